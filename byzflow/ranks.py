@@ -28,31 +28,41 @@ def network(
 
     Runs of `run` values, a power of two, are sorted already. With `total`, these ranks may come in any order, which is
     enough for their sum. Each line holds the row of the lower value, the row of the higher one, and the needed outputs:
-    1 the lower, 2 the higher, 3 both.
+    1 the lower, 2 the higher, 3 both. A line with 4 merges two sorted halves of `run` values at once. It holds the
+    first two of their rows, which are evenly spaced.
     """
-    pairs = []
+    pairs: list[tuple[int, int, tuple[int, int] | None]] = []  # with the merge of `run` values that each is a part of
     p = run
     while p < n:
-        k = p
+        k, apart = p, 2 * p // run
         while k >= 1:
             for j in range(k % p, n - k, 2 * k):
-                pairs += [
-                    (i + j, i + j + k) for i in range(min(k, n - j - k)) if (i + j) // (2 * p) == (i + j + k) // (2 * p)
-                ]
+                for a in range(j, min(j + k, n - k)):
+                    if a // (2 * p) == (a + k) // (2 * p):
+                        first = a - a % (2 * p) + a % apart
+                        whole = k >= apart and first + (run - 1) * apart < n
+                        pairs.append((a, a + k, (first, first + apart) if whole else None))
             k //= 2
         p *= 2
     needed = [low <= i < high for i in range(n)]
     free = [total and each for each in needed]  # whose place among the ranks does not matter
-    kept = []
-    for a, b in reversed(pairs):
-        if free[a] and free[b]:
-            continue
+    kept, pruned = [], set()
+    for a, b, merge in reversed(pairs):
         outputs = needed[a] + 2 * needed[b]
-        if outputs:
-            kept.append((a, b, outputs))
-            needed[a] = needed[b] = True
-            free[a] = free[b] = False
-    return np.array(kept[::-1], dtype=np.uint16).reshape(-1, 3)
+        if not outputs or (free[a] and free[b]):
+            pruned.add(merge)
+            continue
+        kept.append((a, b, outputs, merge))
+        needed[a] = needed[b] = True
+        free[a] = free[b] = False
+    lines, merged = [], set()
+    for a, b, outputs, merge in reversed(kept):
+        if merge is None or merge in pruned:
+            lines.append((a, b, outputs))
+        elif merge not in merged:
+            merged.add(merge)
+            lines.append((*merge, 4))
+    return np.array(lines, dtype=np.uint16).reshape(-1, 3)
 
 
 def ranked(x: Tensor, low: int = 0, high: int | None = None) -> Tensor:

@@ -24,11 +24,9 @@
 
 #ifdef __clang__
 #define UNROLL _Pragma("clang loop unroll(full)")
-#define ROLLED _Pragma("clang loop unroll(disable)")
 #define LANE_BY_LANE _Pragma("clang loop vectorize(assume_safety) interleave(disable)")
 #else
 #define UNROLL _Pragma("GCC unroll 32")
-#define ROLLED _Pragma("GCC unroll 1") /* for a loop whose operands just fit the registers */
 #define LANE_BY_LANE _Pragma("GCC ivdep")
 #endif
 #define INLINE static inline __attribute__((always_inline))
@@ -45,6 +43,8 @@
 #define EACH(lane, w) lane(0, w), lane(1, w)
 #endif
 typedef double vector __attribute__((vector_size(8 * LANES), aligned(8), may_alias));
+#define AT(t, x) (x)[t]
+#define VALUE_AT(t, x) NAME(value)((x)[t])
 
 /* Adds lanes of a to their neighbours at a distance of w, and those of b: of each sum one copy is kept, a's where the
  * lane's number has no bit w, b's where it has. */
@@ -74,49 +74,49 @@ typedef int64_t places __attribute__((vector_size(8 * LANES)));
 #define WIDE 4
 #define SUMS (HIGH * WIDE)
 
-#define STEP (4 * LANES) /* coordinates of a block between two requests to memory */
+#define APART (256 + 8) /* rows of the Gram's tile: a power of 2 apart, they would compete for places in the cache */
 
-/* found[k * WIDE + l] = the product of row k of HIGH rows a with row l of `wide` rows b, over `width` coordinates, a
- * multiple of STEP; rows lie `apart`. Each product is one sum in one order, whatever its place: equal rows get equal
- * products. Meanwhile `width` numbers of `size` bytes are fetched from `next`: memory answers a few requests at a time. */
-INLINE void block(const double *a, const double *b, const int wide, ptrdiff_t apart, int width, double *found,
+/* total[k * WIDE + l] += the product of row k of HIGH rows a with row l of `wide` rows b, over `width` coordinates, a
+ * multiple of LANES; on the `diagonal` only for k <= l. Each product is one sum in one order, whatever its place: equal
+ * rows get equal products. Meanwhile `width` numbers of `size` bytes are fetched from `next`: memory answers a few requests
+ * at a time. */
+INLINE void block(const double *a, const double *b, const int wide, const int diagonal, int width, double *total,
                   const char *next, const int size) {
     vector sum[SUMS];
     UNROLL
     for (int i = 0; i < SUMS; i++) sum[i] = (vector){0};
-    int c = 0;
+    const double *const end = a + width;
     do { /* at least once, or else gcc keeps the sums in memory too */
-        for (int byte = 0; byte < STEP * size; byte += 64) __builtin_prefetch(next + c * size + byte, 0, 2);
-        const int stop = c + STEP;
-        ROLLED
-        do {
-            vector x[HIGH];
-            for (int k = 0; k < HIGH; k++) x[k] = *(const vector *)(a + k * apart + c);
-            for (int l = 0; l < wide; l++) {
-                const vector y = *(const vector *)(b + l * apart + c);
-                for (int k = 0; k < HIGH; k++) sum[k * WIDE + l] += x[k] * y;
-            }
-        } while ((c += LANES) < stop);
-    } while (c < width);
+        __builtin_prefetch(next, 0, 2);
+        vector x[HIGH];
+        for (int k = 0; k < HIGH; k++) x[k] = *(const vector *)(a + k * APART);
+        for (int l = 0; l < wide; l++) {
+            const vector y = *(const vector *)(b + l * APART);
+            for (int k = 0; k < HIGH; k++)
+                if (!diagonal || k <= l) sum[k * WIDE + l] += x[k] * y;
+        }
+        a += LANES, b += LANES, next += LANES * size;
+    } while (a < end);
     int count = SUMS; /* of vectors, which in the end hold one sum a lane */
     HALVE(sum, count, 1)
     HALVE(sum, count, 2)
     HALVE(sum, count, 4)
-    memcpy(found, sum, SUMS * sizeof(double));
+    for (int i = 0; i < count; i++) *(vector *)(total + i * LANES) += sum[i];
 }
 
-/* total += found, the products of rows from `top` on with rows from `left` on. Those of row `own` are not its own: they
- * belong to the origin, and are added to origin[other row]. */
-INLINE void add_block(double *total, double *found, int top, int left, int own, int n, double *origin) {
-    if ((own >= top && own < top + HIGH) || (own >= left && own < left + WIDE))
-        for (int k = 0; k < HIGH; k++)
-            for (int l = 0; l < WIDE; l++) {
-                const int i = top + k, j = left + l;
-                if (i != own && j != own) continue;
-                if (i <= j && j < n) origin[i != own ? i : j != own ? j : n] += found[k * WIDE + l];
-                found[k * WIDE + l] = 0;
-            }
-    for (int i = 0; i < SUMS; i++) total[i] += found[i];
+/* The place of the product of rows i <= j among the blocks, of which a line has `across`. A line starts on the diagonal. */
+INLINE size_t place(unsigned i, unsigned j, size_t across) {
+    const unsigned right = j - i / HIGH * HIGH;
+    return (i / HIGH * across + right / WIDE) * SUMS + i % HIGH * WIDE + right % WIDE;
+}
+
+/* Exchanges the products of row `own` among the blocks for those of the origin, (n + 1,); nothing for row -1. */
+INLINE void exchange(double *blocks, size_t across, int own, int n, double *origin) {
+    for (int i = 0; own >= 0 && i < n; i++) {
+        double *a = blocks + (i < own ? place(i, own, across) : place(own, i, across)), *b = origin + (i == own ? n : i);
+        const double kept = *a;
+        *a = *b, *b = kept;
+    }
 }
 
 #define STRIP (2 * LANES)      /* coordinates of MIXED lines that are mixed at a time, their sums in registers */
@@ -154,7 +154,8 @@ INLINE const share *mix_shares(const double *x, const share *each, const vector 
     for (; each->weight != 0; each++)
         UNROLL
         for (int v = 0; v < 8; v++) sum[v] += each->weight * *(const vector *)(x + each->row * LONG + v * LANES);
-    memcpy(out, sum, sizeof sum);
+    UNROLL
+    for (int v = 0; v < 8; v++) out[v] = sum[v];
     return each + 1;
 }
 
@@ -171,11 +172,14 @@ INLINE void *room(size_t bytes) { return aligned_alloc(64, (bytes + 63) / 64 * 6
 INLINE int median_row(const double *norms, int n) {
     int64_t finite = 0;
     for (int i = 0; i < n; i++) finite += norms[i] < __builtin_inf();
+    double least = -1, most = __builtin_inf(); /* the median lies between them */
     for (int i = 0; i < n; i++) {
-        if (!(norms[i] < __builtin_inf())) continue;
+        if (!(least < norms[i] && norms[i] < most)) continue;
         int64_t below = 0, upto = 0;
         for (int j = 0; j < n; j++) below += norms[j] < norms[i], upto += norms[j] <= norms[i];
-        if (below <= (finite - 1) / 2 && (finite - 1) / 2 < upto) return i;
+        if (below > (finite - 1) / 2) most = norms[i];
+        else if (upto <= (finite - 1) / 2) least = norms[i];
+        else return i;
     }
     return -1;
 }
@@ -201,7 +205,7 @@ typedef struct {
     int32_t low, high;           /* ranks whose mean is the result, or the pivot, or that are not clamped */
     int32_t count;               /* values kept around the pivot */
     int32_t comparators;         /* of the network */
-    const uint16_t *network;     /* (low row, high row, kept) triples; kept: 3 both, 1 the lower, 2 the higher */
+    const uint16_t *network;     /* (low row, high row, kept) triples; see `network` in ranks.py */
     double factor;               /* DEVIATED: mean + factor * standard deviation, of divisor m - count */
 } program;
 
@@ -239,6 +243,11 @@ INLINE double NAME(value)(T x) {
 #endif
 }
 
+/* LANES coordinates as sums take them. Converted straight from memory, they need no shuffle. */
+INLINE vector NAME(values)(const T *x) {
+    return (vector){EACH(VALUE_AT, x)};
+}
+
 /* Whether one of `width` coordinates is NaN or Inf: without the sign, these are the largest of all bit patterns. */
 INLINE int NAME(infinite)(const T *row, int width) {
     BITS largest = 0;
@@ -257,7 +266,7 @@ INLINE void NAME(fetch)(const T *const *rows, int n, ptrdiff_t c, const int B) {
         for (size_t byte = 0; byte < B * sizeof(T); byte += 64) __builtin_prefetch((const char *)(rows[i] + c) + byte, 0, 2);
 }
 
-/* Sort each column of N rows into a tile of N rows of B; 1 if a value is NaN or Inf. Source and tile may be the same.
+/* Sort each column of N rows into a tile of N rows of B; 0 only if all values are finite. Source and tile may be the same.
  *
  * Batcher's odd-even merge sort of one column, written for scalars. N is fixed and every loop is unrolled, so that v
  * lies in registers, and the compiler turns the loop over the columns into one vector of them at a time. */
@@ -267,13 +276,13 @@ INLINE int NAME(sort_columns)(const T *const *rows, T *tile, const int B, const 
         NAME(fetch)(rows, N, c + AHEAD * B, 16);
         LANE_BY_LANE
         for (int j = 0; j < 16; j++) {
-            T v[RUN], zero = odd[j];
+            T v[RUN], sum[4]; /* several sums, so that they do not wait for each other */
             UNROLL
             for (int i = 0; i < N; i++) {
                 v[i] = rows[i][c + j];
-                zero += v[i] * 0;
+                sum[i % 4] = i < 4 ? v[i] : sum[i % 4] + v[i];
             }
-            odd[j] = zero;
+            odd[j] += (N > 2 ? (sum[0] + sum[1]) + (sum[2] + sum[3]) : sum[0] + sum[1]) * 0;
             MERGES_1
             if (N > 2) { MERGES_2 }
             if (N > 4) { MERGES_4 }
@@ -301,6 +310,20 @@ INLINE int NAME(sort_run)(const T *const *rows, int n, T *tile, const int B) {
     }
 }
 
+/* Merge two sorted halves of RUN rows in registers. That stores a third of the values that single comparators store. */
+INLINE void NAME(merge_run)(T *first, size_t apart, const int B) {
+    enum { N = RUN };
+    LANE_BY_LANE
+    for (int j = 0; j < B; j++) {
+        T v[N];
+        UNROLL
+        for (int i = 0; i < N; i++) v[i] = first[i * apart + j];
+        MERGES_8
+        UNROLL
+        for (int i = 0; i < N; i++) first[i * apart + j] = v[i];
+    }
+}
+
 /* The rest of the network, from sorted runs on. */
 INLINE void NAME(merge)(T *restrict tile, const program *p, const int B) {
     const uint16_t *c = p->network;
@@ -312,6 +335,8 @@ INLINE void NAME(merge)(T *restrict tile, const program *p, const int B) {
                 a[j] = y < x ? y : x; /* two comparisons, so that the compiler sees a minimum and a maximum */
                 b[j] = x < y ? y : x;
             }
+        } else if (c[2] == 4) {
+            NAME(merge_run)(a, b - a, B);
         } else if (c[2] == 1) {
             for (int j = 0; j < B; j++) a[j] = b[j] < a[j] ? b[j] : a[j];
         } else {
@@ -323,11 +348,15 @@ INLINE void NAME(merge)(T *restrict tile, const program *p, const int B) {
 /* Sum in double, so that values near the limit of float do not overflow. */
 INLINE void NAME(reduce)(const T *restrict tile, int m, const program *p, double *restrict out, const int B) {
     const int low = p->low, high = p->high;
-    for (int c = 0; c < B; c += 16) {
-        double sum[16] = {0};
-        for (int i = low; i < high; i++)
-            for (int j = 0; j < 16; j++) sum[j] += tile[(size_t)i * B + c + j];
-        memcpy(out + c, sum, sizeof sum);
+    for (int c = 0; c < B; c += LONG) {
+        vector sum[8];
+        UNROLL
+        for (int v = 0; v < 8; v++) sum[v] = (vector){0};
+        for (const T *row = tile + (size_t)low * B + c; row < tile + (size_t)high * B; row += B)
+            UNROLL
+            for (int v = 0; v < 8; v++) sum[v] += (vector){EACH(AT, row + v * LANES)};
+        UNROLL
+        for (int v = 0; v < 8; v++) *(vector *)(out + c + v * LANES) = sum[v];
     }
     if (p->mode == CLAMPED_MEAN) {
         const double below = low, above = m - high;
@@ -378,7 +407,8 @@ INLINE void NAME(lay_out)(const T *const *rows, int n, ptrdiff_t c, int width, d
             row = memcpy(last, row, (size_t)width * sizeof(T));
         }
         for (int s = 0; s < B; s += strip)
-            for (int t = 0; t < strip; t++) x[(ptrdiff_t)s * n + i * strip + t] = NAME(value)(row[s + t]);
+            UNROLL
+            for (int t = 0; t < strip; t += LANES) *(vector *)(x + (ptrdiff_t)s * n + i * strip + t) = NAME(values)(row + s + t);
     }
 }
 
@@ -389,8 +419,9 @@ INLINE void NAME(mix_rows)(const T *const *rows, int n, ptrdiff_t c, int width, 
     if (shares) {
         NAME(lay_out)(rows, n, c, width, x, LONG, B);
         for (int s = 0; s < B; s += LONG, x += (ptrdiff_t)n * LONG) {
-            vector common[8] = {{0}}, sum[8];
-            const share *each = mix_shares(x, shares, common, common);
+            static const vector none[8];
+            vector common[8], sum[8];
+            const share *each = mix_shares(x, shares, none, common);
             for (int r = 0; r < m; r++) {
                 each = mix_shares(x, each, common, sum);
                 UNROLL
@@ -473,9 +504,14 @@ int NAME(byzflow_pass)(const T *const *rows, int n, ptrdiff_t d, const double *w
 /* row = source - reference, in double, with zeros from `width` to `full`; either may be NULL, for zeros. */
 INLINE void NAME(centre)(const T *restrict source, const double *restrict reference, double *restrict row, int width,
                          int full) {
-    if (source && reference)
-        for (int j = 0; j < width; j++) row[j] = NAME(value)(source[j]) - reference[j];
-    else if (source)
+    if (source && reference) {
+        int j = 0;
+        for (; j + LONG <= width; j += LONG)
+            UNROLL
+            for (int t = 0; t < LONG; t += LANES)
+                *(vector *)(row + j + t) = NAME(values)(source + j + t) - *(const vector *)(reference + j + t);
+        for (; j < width; j++) row[j] = NAME(value)(source[j]) - reference[j];
+    } else if (source)
         for (int j = 0; j < width; j++) row[j] = NAME(value)(source[j]);
     else
         for (int j = 0; j < width; j++) row[j] = reference ? -reference[j] : 0;
@@ -486,13 +522,12 @@ INLINE void NAME(centre)(const T *restrict source, const double *restrict refere
 INLINE double NAME(distance)(const T *restrict row, const double *restrict reference, ptrdiff_t width) {
     enum { AT_ONCE = 4 * LANES };
     vector sum[4];
-    memset(sum, 0, sizeof sum);
+    UNROLL
+    for (int v = 0; v < 4; v++) sum[v] = (vector){0}; /* after a memset, gcc keeps the sums in memory */
     const ptrdiff_t whole = width / AT_ONCE * AT_ONCE;
     for (ptrdiff_t c = 0; c < whole; c += AT_ONCE)
         for (int v = 0; v < 4; v++) {
-            vector y;
-            UNROLL
-            for (int t = 0; t < LANES; t++) y[t] = NAME(value)(row[c + v * LANES + t]);
+            vector y = NAME(values)(row + c + v * LANES);
             if (reference) y -= *(const vector *)(reference + c + v * LANES);
             sum[v] += y * y;
         }
@@ -539,9 +574,11 @@ INLINE double NAME(rough_square)(const T *restrict row, int width) {
 #ifndef DOUBLE
     typedef float floats __attribute__((vector_size(8 * LANES), aligned(4), may_alias));
     floats sum[4];
-    memset(sum, 0, sizeof sum);
+    UNROLL
+    for (int v = 0; v < 4; v++) sum[v] = (floats){0};
     const int whole = width / (8 * LANES) * (8 * LANES);
     for (int j = 0; j < whole; j += 8 * LANES)
+        UNROLL
         for (int v = 0; v < 4; v++) {
             const floats x = *(const floats *)(row + j + 2 * LANES * v);
             sum[v] += x * x;
@@ -562,12 +599,13 @@ int NAME(byzflow_gram)(const T *const *rows, int n, int judged, ptrdiff_t d, dou
     const int C = n < 200 ? 256 : 128; /* the rows of one group of blocks stay in the first cache */
     const ptrdiff_t points = n + HIGH + WIDE, across = points / WIDE; /* with zeros that fill blocks up; blocks in a line */
     const ptrdiff_t sums = (n / HIGH + 1) * across * SUMS;
-    double *tile = room((size_t)((points + 1) * C + sums + 2 * n + 1) * sizeof(double));
+    double *tile = room((size_t)((points + 1) * APART + sums + 2 * n + 1) * sizeof(double));
     if (!tile) return NO_MEMORY;
-    double *reference = tile + points * C, *g = reference + C, *origin = g + sums, *norms = origin + n + 1;
+    double *reference = tile + points * APART, *g = reference + APART, *origin = g + sums, *norms = origin + n + 1;
     memset(tile, 0, (size_t)(norms - tile) * sizeof(double));
+    int own = -1; /* the row in whose place the products of the origin are summed */
     for (ptrdiff_t c = 0; c < d; c += C) {
-        const int width = d - c < C ? (int)(d - c) : C, full = (width + STEP - 1) / STEP * STEP;
+        const int width = d - c < C ? (int)(d - c) : C, full = (width + LANES - 1) / LANES * LANES;
         int fetched = 0; /* rows of the next tile */
         for (int i = 0; i < judged; i++) norms[i] = NAME(rough_square)(rows[i] + c, width);
         const int chosen = median_row(norms, judged);
@@ -576,31 +614,31 @@ int NAME(byzflow_gram)(const T *const *rows, int n, int judged, ptrdiff_t d, dou
             const int odd = i < judged && !(norms[i] < __builtin_inf());
             if (odd) bad[i] = 1;
             /* 0 * inf is NaN: a row that is not finite is at the origin here */
-            NAME(centre)(odd || i == chosen ? NULL : rows[i] + c, reference, tile + i * C, width, full);
+            NAME(centre)(odd || i == chosen ? NULL : rows[i] + c, reference, tile + i * APART, width, full);
+        }
+        if (chosen != own) {
+            exchange(g, across, own, n, origin);
+            exchange(g, across, own = chosen, n, origin);
         }
         for (int near = 0; near < n; near += NEAR) /* so many rows stay in the second cache */
-            for (int group = 0; group + near < n; group += 3 * HIGH) /* and so many in the first */
+            for (int group = 0; group + near < n; group += 2 * HIGH) /* and so many in the first */
                 for (int s = near; s < near + NEAR && group + s < n; s += WIDE)
-                    for (int i = group; i < group + 3 * HIGH && i + s < n; i += HIGH) {
-                        const double *a = tile + i * C, *b = a + s * C;
-                        const char *next = (const char *)(rows[fetched < n ? fetched++ : 0] + c + C);
-                        double found[SUMS];
-                        switch (n - i - s) { /* rows that are left */
-                        case 1: block(a, b, 1, C, full, found, next, sizeof(T)); break;
-                        case 2: block(a, b, 2, C, full, found, next, sizeof(T)); break;
-                        case 3: block(a, b, 3, C, full, found, next, sizeof(T)); break;
-                        default: block(a, b, WIDE, C, full, found, next, sizeof(T));
-                        }
-                        add_block(g + (i / HIGH * across + s / WIDE) * SUMS, found, i, i + s, chosen, n, origin);
+                    for (int i = group; i < group + 2 * HIGH && i + s < n; i += HIGH) {
+                        const double *a = tile + i * APART, *b = a + s * APART;
+                        const char *next = fetched < n ? (const char *)(rows[fetched++] + c + C) : (const char *)a;
+                        double *total = g + place(i, i + s, across);
+                        const int left = n - i - s;
+                        if (left == 1) block(a, b, 1, 0, full, total, next, sizeof(T));
+                        else if (left == 2) block(a, b, 2, 0, full, total, next, sizeof(T));
+                        else if (s == 0) block(a, a, WIDE, 1, full, total, next, sizeof(T));
+                        else if (left == 3) block(a, b, 3, 0, full, total, next, sizeof(T));
+                        else block(a, b, WIDE, 0, full, total, next, sizeof(T));
                     }
         NAME(fetch)(rows + fetched, n - fetched, c + C, C);
     }
-    for (int i = 0; i < n; i++)
-        for (int j = i; j < n; j++) {
-            const int top = i / HIGH * HIGH; /* the row where its blocks start, on the diagonal */
-            const double product = g[(top / HIGH * across + (j - top) / WIDE) * SUMS + (i - top) * WIDE + (j - top) % WIDE];
-            inner[i * (ptrdiff_t)(n + 1) + j] = inner[j * (ptrdiff_t)(n + 1) + i] = product;
-        }
+    exchange(g, across, own, n, origin);
+    for (ptrdiff_t i = 0; i < n; i++)
+        for (ptrdiff_t j = i; j < n; j++) inner[i * (n + 1) + j] = inner[j * (n + 1) + i] = g[place(i, j, across)];
     for (int i = 0; i <= n; i++) inner[i * (ptrdiff_t)(n + 1) + n] = inner[n * (ptrdiff_t)(n + 1) + i] = origin[i];
     free(tile);
     return 0;
