@@ -12,7 +12,7 @@ Code that counts axes from the end works for one problem and for thousands.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -76,21 +76,25 @@ class Gram:
 
         `mixing` is (..., m, n), or (..., m, p - 1) with weights for the extra vectors.
         """
-        lines = self.affine(mixing).numpy()
-        others = np.eye(self.origin + 1)[self.n :]
-        full = np.concatenate([lines, np.broadcast_to(others, (*lines.shape[:-2], *others.shape))], axis=-2)
+        (*stack, m, k), points = mixing.shape, self.inner.shape[-1]
+        full = np.zeros((*stack, m + points - self.n, points))
+        lines = full[..., :m, :]
+        lines[..., :k] = mixing.numpy()
+        lines[..., -1] = 1 - lines.sum(-1)
+        full.reshape(*stack, -1)[..., m * points + self.n :: points + 1] = 1  # the other points stay
         inner = product(product(full, self.inner.numpy()), full.swapaxes(-1, -2))
         inner = (inner + inner.swapaxes(-1, -2)) / 2
-        first = first_equal(lines)
-        if (first != np.arange(first.shape[-1])).any():  # equal rows tie to the last bit
-            places = np.broadcast_to(np.arange(full.shape[-2]), full.shape[:-1]).copy()
-            places[..., : first.shape[-1]] = first
-            inner = np.take_along_axis(inner, places[..., :, None], -2)
-            inner = np.take_along_axis(inner, places[..., None, :], -1)
+        first = first_equal(lines)  # equal rows tie to the last bit
+        if first.ndim == 1:
+            inner[:m] = inner.take(first, 0)
+            inner[:, :m] = inner.take(first, 1)
+        elif (first != np.arange(m)).any():
+            inner[..., :m, :] = np.take_along_axis(inner, first[..., :, None], -2)
+            inner[..., :m] = np.take_along_axis(inner, first[..., None, :], -1)
         infinite = None
         if self.infinite is not None:
             infinite = ((mixing[..., : self.n] != 0) & self.infinite.unsqueeze(-2)).any(-1)
-        return replace(self, inner=torch.from_numpy(inner), n=mixing.shape[-2], infinite=infinite, source=None)
+        return Gram(torch.from_numpy(inner), m, self.vectors, infinite, self.norms_only)
 
     @property
     def squares(self) -> Floats:
@@ -120,7 +124,7 @@ class Gram:
         """Return the squared distances of the rows to one of them, (..., n). It works with `measures = "own"`."""
         to_row = self.inner.numpy()[..., row, : self.n]
         lengths = self._lengths(self.squares + self.squares[..., row, None] - 2 * to_row)
-        lengths[..., row] = 0
+        lengths.numpy()[..., row] = 0
         return lengths
 
     def squared_distances_to(self, weights: Tensor) -> Tensor:
@@ -221,6 +225,9 @@ def nearest(distances: Tensor, k: int) -> Tensor:
     if np.isnan(values.min()):
         values = np.nan_to_num(values, nan=np.inf, posinf=np.inf)
     bound = np.partition(values, k - 1, axis=-1)[..., k - 1 : k].copy()  # a view would keep the whole
+    within = values <= bound
+    if np.count_nonzero(within) == k * bound.size:  # no tie at a bound
+        return torch.from_numpy(within)
     below, ties = values < bound, values == bound
     return torch.from_numpy(below | (ties & (ties.cumsum(-1, dtype=np.int32) <= k - below.sum(-1, keepdims=True))))
 
@@ -261,6 +268,9 @@ def take(values: NDArray[Any], order: NDArray[np.intp]) -> Any:
 
 def first_equal(lines: Floats) -> NDArray[np.intp]:
     """Return for each row of (..., m, n) the index of the first equal row: (..., m)."""
+    if lines.ndim == 2:
+        seen: dict[bytes, int] = {}
+        return np.array([seen.setdefault(line.tobytes(), i) for i, line in enumerate(lines + 0.0)])  # -0.0 + 0.0 is 0.0
     marks = (lines * np.cos(np.arange(lines.shape[-1]))).sum(-1)  # equal lines have equal ones
     first = (marks[..., :, None] == marks[..., None, :]).argmax(-1)
     same = (np.take_along_axis(lines, first[..., None], -2) == lines).all(-1)

@@ -11,22 +11,22 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.engine import kernels
 from byzflow.engine.extras import check_stage, extras_for, spread, state_by_row
-from byzflow.engine.passes import column_pass, combine_pass, gram_pass, lying, norm_pass
+from byzflow.engine.passes import column_pass, combine_pass, gram_pass, norm_pass
 from byzflow.engine.result import Aggregation
 from byzflow.engine.row_audit import column_weights
-from byzflow.engine.walk import RowsWalk, weights_of
+from byzflow.engine.short_call import short_call
+from byzflow.engine.walk import RowsWalk, needs_norms_at_most, weights_of
 from byzflow.errors import ByzflowError, ExtraError, NonFiniteRows, RowsError
 from byzflow.gram import Floats, Gram
-from byzflow.layout import CPU, Flat
+from byzflow.layout import Flat
 from byzflow.operators import (
     Attack,
     Chain,
@@ -37,14 +37,12 @@ from byzflow.operators import (
     PreAggregator,
     RowsOperator,
     Step,
-    extras_of,
     keywords,
 )
 from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Ranked, Rows
 
 Columns = Callable[[Tensor], Tensor]
-SMALL = 1 << 17  # coordinates of all rows
 
 
 class _Sight(NamedTuple):
@@ -114,8 +112,7 @@ def execute(
             raise ExtraError(f"{operator} does not take {name!r}; it takes {takes}")
     if rows.layout.total is not None:
         check_shards(operator)
-    plain = not extras and _is_plain(type(operator))  # type: ignore[arg-type]  # classes do hash
-    if plain and (found := _small(operator, rows, audit)):
+    if not extras and (found := short_call(operator, rows, audit)):
         return found
     first = operator.stages[0] if isinstance(operator, Chain) else operator
     if isinstance(first, CoordinateWise) and not isinstance(first, Mixing):
@@ -124,54 +121,6 @@ def execute(
         with suppress(ByzflowError):  # said again below, if it is more than that
             return _by_gram(operator, rows, nonfinite, extras, audit, blind=True)
     return _by_gram(operator, rows, nonfinite, extras, audit)
-
-
-@cache
-def _is_plain(cls: type[Operator]) -> bool:
-    """Return whether an operator of this class is a single aggregator that only needs distances or columns."""
-    if not issubclass(cls, Mixing | CoordinateWise) or issubclass(cls, PreAggregator | Attack):
-        return False
-    if issubclass(cls, Mixing):
-        own = (cls.measures, cls.pivots, cls.finish)
-        if own != ("distances", Mixing.pivots, Mixing.finish) or issubclass(cls, CoordinateWise):
-            return False
-    same = (cls.accepts, cls.remember) == (Operator.accepts, Operator.remember)
-    return same and "round" not in extras_of(cls)  # type: ignore[arg-type]
-
-
-def _small(operator: Operator, rows: AnyRows, audit: bool | None) -> Aggregation | None:
-    """Run one rule on few coordinates, as `_by_gram` and `_by_column` do, but without their code for rare cases.
-
-    That code takes longer than the passes. Returns None in such a case: NaN or Inf, several arrays, or another device.
-    """
-    layout, lib = rows.layout, kernels.library()
-    if lib is None or layout.d * rows.n > SMALL or len(layout.leaves) != 1 or layout.device != CPU or layout.total:
-        return None
-    leaves = lying(rows, 0, layout.leaves[0].dtype)
-    if not leaves or leaves[0].dtype not in lib.gram or not layout.d:
-        return None
-    n, weights, distances = len(leaves), None, None
-    answer = torch.empty(layout.d, dtype=leaves[0].dtype)
-    if isinstance(operator, CoordinateWise):
-        operator.check(n)
-        rule = operator.rule(n)
-        if rule is None or n > kernels.MAX_RANKED or True in kernels.run(lib, leaves, None, rule, answer).tolist():
-            return None
-        if audit and (shares := column_weights([rows], None, operator.columns, rule)) is not None:
-            weights = torch.from_numpy(shares[0])
-    else:
-        assert isinstance(operator, Mixing)
-        inner, bad = kernels.gram(lib, leaves, n)
-        if True in bad.tolist():
-            return None
-        operator.check(n)
-        gram = Gram(inner, n, source=rows)
-        found = weights_of(operator, gram)
-        kernels.combine(lib, leaves, found.numpy()[None], [answer])
-        if audit:
-            weights, distances = found, gram.squared_distances_to(found).sqrt()
-    name = "" if audit is None else str(operator)
-    return Aggregation(layout.restore([answer]), name, n, weights, distances)
 
 
 def check_shards(operator: Operator) -> None:
@@ -368,12 +317,6 @@ def _begin(
     parts = [call.rows, *vectors.values()]
     walk = RowsWalk(gram, None, parts, gram.vectors, call.infinite)
     return replace(call, vectors=vectors) if vectors else call, walk
-
-
-def needs_norms_at_most(operator: Operator) -> bool:
-    """Return whether an operator needs no inner products. After a first mixing, even norms need them."""
-    mixings = [stage for stage in operator.parts if isinstance(stage, Mixing)]
-    return not mixings or (len(mixings) == 1 and mixings[0].measures in ("norms", "nothing") and not mixings[0].pivots)
 
 
 def extra_vectors(operator: Operator, rows: AnyRows, extras: Mapping[str, Any], n: int) -> dict[str, Rows]:

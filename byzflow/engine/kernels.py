@@ -137,8 +137,11 @@ def active() -> str:
 
 def _pointers(tensors: Sequence[Tensor], offset: int) -> bytes:
     """Return an array of pointers to one coordinate of each tensor."""
-    shift = offset * tensors[0].element_size() if offset else 0
-    return pack(f"{len(tensors)}P", *[tensor.data_ptr() + shift for tensor in tensors])
+    places = [*map(Tensor.data_ptr, tensors)]
+    if offset:
+        shift = offset * tensors[0].element_size()
+        places = [place + shift for place in places]
+    return pack(f"{len(places)}P", *places)
 
 
 def _numbers(array: NDArray[np.float64]) -> ctypes.c_double:

@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from byzflow.engine import kernels
-from byzflow.engine.execute import needs_norms_at_most, remembers
+from byzflow.engine.execute import remembers
 from byzflow.engine.extras import about_rows
 from byzflow.engine.passes import column_pass, nonfinite
-from byzflow.engine.walk import Walk, weights_of
+from byzflow.engine.walk import Walk, needs_norms_at_most, weights_of
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.gram import Gram
 from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, PreAggregator, RowsOperator

@@ -7,7 +7,7 @@ between two stages are never computed. One problem and a stack of problems take 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any
 
@@ -82,8 +82,9 @@ class RowsWalk(Walk):
             inner, _ = gram_pass(self.rows, self.parts[1:])
             (inner,) = self.rows.layout.everywhere(inner)
             self.gram, self.grown = Gram(inner, self.rows.n, dict(self.names), self.infinite), False
-        if self.gram.source is None and self.rows.layout.total is None:
-            self.gram = replace(self.gram, source=self.rows)
+        if self.gram.source is None and self.parts[0].layout.total is None:
+            gram = self.gram
+            self.gram = Gram(gram.inner, gram.n, gram.vectors, gram.infinite, gram.norms_only, self.rows)
         return self.gram
 
     def add(self, name: str, vector: AnyRows) -> None:
@@ -91,6 +92,12 @@ class RowsWalk(Walk):
         self.parts, self.names, self.grown = [*self.parts, vector], {**self.names, name: vector.n}, True
         if self.mixing is not None:
             self.mixing = np.concatenate([self.mixing, np.zeros((len(self.mixing), vector.n))], axis=1)
+
+
+def needs_norms_at_most(operator: Operator) -> bool:
+    """Return whether an operator needs no inner products. After a first mixing, even norms need them."""
+    mixings = [stage for stage in operator.parts if isinstance(stage, Mixing)]
+    return not mixings or (len(mixings) == 1 and mixings[0].measures in ("norms", "nothing") and not mixings[0].pivots)
 
 
 def weights_of(stage: Mixing, gram: Gram, extras: Mapping[str, Any] = NO_EXTRAS, n: int = 0) -> Tensor:

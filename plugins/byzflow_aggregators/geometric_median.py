@@ -53,9 +53,12 @@ class GeometricMedian(Mixing):
 
     def weights(self, gram: Gram, *, sample_weights: Tensor | None = None) -> Tensor:
         """Return the weights of the geometric median, (..., n)."""
-        p = torch.ones(gram.n, dtype=torch.float64) if sample_weights is None else sample_weights
-        heaviest(self, self.declared, p)
-        return weiszfeld(gram, (p / p.sum()).numpy(), self.nu * typical_distance(gram), self.steps, self.tol)
+        if sample_weights is None:
+            p = np.full(gram.squares.shape, 1 / gram.n)
+        else:
+            heaviest(self, self.declared, sample_weights)
+            p = (sample_weights / sample_weights.sum()).numpy()
+        return weiszfeld(gram, p, self.nu * typical_distance(gram), self.steps, self.tol)
 
 
 def typical_distance(gram: Gram) -> Floats:
@@ -90,13 +93,13 @@ def weiszfeld(gram: Gram, p: Floats, nu: Floats, steps: int, tol: float) -> Tens
     `p` is (..., n), >= 0, with sum 1. `nu` is (..., 1). If the point is one of the rows, the result is exactly that
     row. That is so if the others pull it with no more than its own p.
     """
-    p = np.broadcast_to(p, gram.squares.shape)
+    own = gram.squares
+    p = p if p.shape == own.shape else np.broadcast_to(p, own.shape)
     if gram.infinite is not None:
         p = np.where(gram.infinite.numpy(), 0.0, p)
         p = p / p.sum(-1, keepdims=True)
     every = p[..., None, :]
     distances = np.where(every > 0, np.sqrt(gram.squared_distances.numpy()), 0.0)
-    own = gram.squares
     unsure = ROUNDING * np.sqrt(own[..., None] + own[..., None, :])  # what rounding can make of equal rows
     near = distances <= np.maximum(nu[..., None], unsure)
     forces = np.where(near, 0.0, every / np.where(near, 1.0, distances))
@@ -130,7 +133,7 @@ def weiszfeld(gram: Gram, p: Floats, nu: Floats, steps: int, tol: float) -> Tens
 
     w = central(distances, p)
     start = np.full_like(w[..., :1], np.inf)
-    found = until_done(step, steps, (w, start, start), (p, inner, gram.squares, np.maximum(nu, 1e-150) ** 2, at_row))
+    found = until_done(step, steps, (w, start, start), (p, inner, own, np.maximum(nu, 1e-150) ** 2, at_row))
     return torch.from_numpy(np.where(at_row, gram.mean_of(nearest).numpy(), found) if at_row.any() else found)
 
 

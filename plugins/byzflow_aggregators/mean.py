@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -29,5 +30,6 @@ class Mean(Mixing):
 
     def weights(self, gram: Gram, *, sample_weights: Tensor | None = None) -> Tensor:
         """Return 1/n for each row, (..., n), or the sample weights divided by their sum."""
-        w = torch.ones(gram.squares.shape, dtype=torch.float64) if sample_weights is None else sample_weights
-        return w / w.sum(-1, keepdim=True)
+        if sample_weights is None:
+            return torch.from_numpy(np.full(gram.squares.shape, 1 / gram.n))
+        return sample_weights / sample_weights.sum(-1, keepdim=True)

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Self
 from torch import Tensor
 
 from byzflow.errors import SpecError
-from byzflow.gram import Gram, smallest
+from byzflow.gram import Gram, lowest
 from byzflow.operators import Measures, Mixing, faults, param
 
 
@@ -51,6 +51,6 @@ class MoNNA(Mixing):
         """Return 1/(n - f) for the rows nearest to the reference."""
         if self.reference_index is None:
             raise SpecError(f"{self} needs reference_index, the participant's own row: write monna(reference_index=0)")
-        distances = gram.squared_distances_from(self.reference_index)
+        distances = gram.squared_distances_from(self.reference_index).numpy()
         distances[..., self.reference_index] = -1
-        return gram.mean_of(smallest(distances, gram.n - self.f))
+        return gram.mean_of(lowest(distances, gram.n - self.f))

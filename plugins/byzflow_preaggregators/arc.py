@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -38,5 +39,5 @@ class ARC(PreAggregator):
         """Return a diagonal matrix with the factor of each row, (..., n, n)."""
         norms = gram.squared_norms.sqrt()
         clipped = 2 * self.f * (gram.n - self.f) // gram.n
-        limit = norms.sort(descending=True).values[..., clipped, None]
+        limit = torch.from_numpy(np.sort(norms.numpy())[..., -1 - clipped, None])
         return torch.diag_embed(shrink(norms, limit))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -15,7 +16,8 @@ from byzflow.operators import Measures, PreAggregator, param
 
 def shrink(norms: Tensor, limit: Tensor | float) -> Tensor:
     """Return min(1, limit / norm), the factor that clips each row to the limit: (..., n). It is 1 for a zero row."""
-    return torch.where(norms > limit, torch.as_tensor(limit, dtype=torch.float64) / norms, 1.0)
+    lengths, most = norms.numpy(), limit.numpy() if isinstance(limit, Tensor) else limit
+    return torch.from_numpy(np.divide(most, lengths, out=np.ones(lengths.shape), where=lengths > most))
 
 
 @dataclass(frozen=True)

@@ -60,6 +60,24 @@ def test_a_pruned_network_sorts_the_ranks_that_are_needed(n: int) -> None:
 
 
 @needs_kernels
+def test_runs_that_are_merged_at_once_rank_any_number_of_rows() -> None:
+    assert 4 in network(100, 49, 51, run=kernels.RUN)[:, 2]
+    draw = torch.Generator().manual_seed(0)
+    for n in (*range(17, 132), 255, 256, 257):
+        x = torch.randint(-200, 200, (n, 70), generator=draw).double()  # their sums are exact in any order
+        for f in (1, n // 5, (n - 1) // 2):
+            expected = x.sort(0).values[f : n - f].sum(0) / (n - 2 * f)
+            assert torch.equal(byzflow.aggregate("trimmed_mean", x, f=f), expected), (n, f)
+
+
+def test_rows_whose_sum_overflows_are_finite() -> None:
+    x = torch.full((7, 100), 3e38)
+    found = byzflow.parse("median").explain(x)
+    assert found.rejected == ()
+    assert torch.equal(found.value, x[0])
+
+
+@needs_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16])
 @pytest.mark.parametrize(("n", "d"), [(1, 1), (2, 63), (7, 64), (10, 1000), (33, 129), (64, 300), (130, 70)])
 def test_kernels_rank_as_torch_does(n: int, d: int, dtype: torch.dtype) -> None:
@@ -386,13 +404,13 @@ def test_the_mean_finds_rows_that_are_not_finite(odd: float, dtype: torch.dtype)
         byzflow.parse("mean")(x, nonfinite="raise")
 
 
-@pytest.mark.parametrize(
-    "spec", ["krum(f=2)", "multi_krum(f=2)", "geometric_median", "caf(f=2)", "median", "phocas(f=2)"]
-)
-def test_few_coordinates_give_the_same_as_many(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    operator, x = byzflow.parse(spec), rows(9, 70)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("before", ["", "nnm |", "arc |", "arc | nnm |"])
+@pytest.mark.parametrize("last", ["krum", "multi_krum", "geometric_median", "caf", "median", "phocas", "mean", "cge"])
+def test_few_coordinates_give_the_same_as_many(before, last, dtype, monkeypatch: pytest.MonkeyPatch) -> None:
+    operator, x = byzflow.parse(before + last, f=2), rows(9, 70, dtype)
     short = operator.explain(x)
-    monkeypatch.setattr("byzflow.engine.execute.SMALL", 0)
+    monkeypatch.setattr("byzflow.engine.short_call.SMALL", 0)
     usual = operator.explain(x)
     for name in ("value", "weights", "distances", "operator", "n", "rejected", "state"):
         ours, expected = getattr(short, name), getattr(usual, name)

@@ -1,0 +1,84 @@
+"""A call on few coordinates: the steps of `byzflow.engine.execute`, with the same bits, without those for rare cases.
+
+The code for these cases would take longer than the passes.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from byzflow.engine import kernels
+from byzflow.engine.passes import lying
+from byzflow.engine.result import Aggregation
+from byzflow.engine.row_audit import column_weights
+from byzflow.engine.walk import RowsWalk, needs_norms_at_most, weights_of
+from byzflow.gram import Gram
+from byzflow.layout import CPU
+from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, PreAggregator, extras_of
+from byzflow.rows import AnyRows
+
+SMALL = 1 << 17  # coordinates of all rows
+
+
+def short_call(operator: Operator, rows: AnyRows, audit: bool | None) -> Aggregation | None:
+    """Run an aggregator or a chain without extras. Return None for NaN or Inf, several arrays, or another device."""
+    layout, lib, stages, n = rows.layout, kernels.library(), operator.parts, rows.n
+    if lib is None or not 0 < layout.d * n <= SMALL or len(layout.leaves) != 1 or layout.device != CPU or layout.total:
+        return None
+    leaves, last = lying(rows, 0, layout.leaves[0].dtype), stages[-1]
+    if not leaves or leaves[0].dtype not in lib.gram or not _are_plain(*map(type, stages)):
+        return None
+    gram = mixing = shares = distances = None
+    if isinstance(stages[0], Mixing) and (gram := _gram(lib, rows, leaves, needs_norms_at_most(operator))) is None:
+        return None
+    operator.check(n)
+    if gram is not None and len(stages) == 1:
+        assert isinstance(last, Mixing)
+        mixing = weights_of(last, gram).numpy().reshape(-1, n)
+    elif gram is not None:
+        walk = RowsWalk(gram, None, [rows])
+        walk.through(stages, lambda stage: weights_of(stage, walk.measured()))
+        mixing = walk.mixing
+    m, answer = n if mixing is None else len(mixing), torch.empty(layout.d, dtype=leaves[0].dtype)
+    if isinstance(last, CoordinateWise):
+        rule = last.rule(m)
+        if rule is None or m > kernels.MAX_RANKED or (mixing is not None and mixing.size * layout.d >= kernels.FEW):
+            return None  # from FEW on, rows without weight would change the order of sums
+        if True in kernels.run(lib, leaves, mixing, rule, answer).tolist():
+            return None
+        shares = column_weights([rows], mixing, last.columns, rule) if audit else None
+    else:
+        assert gram is not None
+        assert mixing is not None
+        kernels.combine(lib, leaves, mixing[:1], [answer])
+        shares = mixing if audit else None
+        if audit and not gram.norms_only:
+            distances = gram.squared_distances_to(torch.from_numpy(mixing[0])).sqrt()
+    weights = None if shares is None else torch.from_numpy(shares[0])
+    return Aggregation(layout.restore([answer]), "" if audit is None else str(operator), n, weights, distances)
+
+
+def _gram(lib: kernels.Library, rows: AnyRows, leaves: list[Tensor], norms_only: bool) -> Gram | None:
+    """Return the Gram of the rows; None if one holds NaN or Inf."""
+    inner, bad = kernels.norms(lib, leaves) if norms_only else kernels.gram(lib, leaves, len(leaves))
+    if norms_only:
+        inner = torch.from_numpy(np.diag([*inner.tolist(), 0.0]))
+    return None if True in bad.tolist() else Gram(inner, len(leaves), norms_only=norms_only, source=rows)
+
+
+@cache
+def _are_plain(*stages: type[Operator]) -> bool:
+    """Return whether stages of these classes make one row, by weights or ranks alone, and keep no state."""
+    for cls in stages:
+        if issubclass(cls, Mixing) == issubclass(cls, CoordinateWise):
+            return False
+        if issubclass(cls, Mixing) and (cls.pivots, cls.finish) != (Mixing.pivots, Mixing.finish):
+            return False
+        same = (cls.accepts, cls.remember) == (Operator.accepts, Operator.remember)
+        if not same or "round" in extras_of(cls):  # type: ignore[arg-type]  # classes do hash
+            return False
+    return not issubclass(stages[-1], PreAggregator | Attack)
