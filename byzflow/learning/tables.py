@@ -160,8 +160,11 @@ def _csv(path: Path) -> Any:
     heads, body = rows[first], [row for row in rows[first + 1 :] if len(row) == len(rows[first])]
     comma = separator != "," and any(re.fullmatch(r"-?\d+,\d+", cell.strip()) for row in body for cell in row)
     named = _names(heads, body)
+    # A thread of pyarrow may free the source later. Python's memory needs the GIL for that, which aborts at exit.
+    source = pa.BufferOutputStream()
+    source.write(text.encode())
     return reader.read_csv(
-        pa.BufferReader(text.encode()),
+        pa.BufferReader(source.getvalue()),
         read_options=reader.ReadOptions(
             skip_rows=first,
             block_size=max(1 << 20, min(len(text) * 4, LONGEST)),  # types are found in the first block
