@@ -196,7 +196,7 @@ class AttackSection(Section, frozen=True):
 
     name: Annotated[
         str | dict[int, str],
-        Meta(description="an attack, such as alie(z=1.5) or label_flip; or one each, by id"),
+        Meta(description="an attack, such as alie(z=1.5), label_flip or none; or one each, by id"),
     ] = "sign_flip"
     knowledge: Annotated[
         Literal["omniscient", "own"],

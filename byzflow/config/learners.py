@@ -33,6 +33,8 @@ SAME = ("worker_momentum", "batch_size", "server_lr", "server_momentum")
 """The keys of `[training]` that `LearnerNode` takes as they are, beside those of `OptimizerStep`."""
 LABEL_FLIP = "label_flip"
 """The attack of nodes that train on wrong labels."""
+TRAINING = frozenset({LABEL_FLIP, "none"})
+"""The values of `attack.name` that are no operators: the nodes train, and send their true result."""
 
 
 @dataclass(frozen=True)
@@ -57,8 +59,14 @@ class Learners:
         nodes = range(config.nodes.count)
         poisons = {node: found for node, attack in attacks.items() if (found := poison(attack)) is not None}
         flips = {node for node, attack in attacks.items() if attack == LABEL_FLIP}
-        learning = [node for node in nodes if own or node not in attacks or node in flips or node in poisons]
+        learning = [
+            node for node in nodes if own or node not in attacks or attacks[node] in TRAINING or node in poisons
+        ]
         parts = _parts(config, split, learning)
+        if split.told:  # first, because a model that does not fit needs these sizes
+            _say(split.told)
+            least = min(len(part) for part, _ in parts.values())
+            _say(f"the smallest of {len(parts)} nodes with data has {least:,} samples")
         with at("model.name"):
             module = model(config, split)
 
@@ -88,8 +96,6 @@ class Learners:
                     raise SpecError(f"attack.name: {attack} has a label that is none of 0 to {split.classes - 1}")
             settings[node] = learner(data, of_all if tested is None else (x[tested], split.train_y[tested]), node)
             settings[node]["aim"] = aim if node not in attacks else None
-        if split.told:
-            _say(f"{split.told}; the smallest node has {min(len(part) for part, _ in parts.values()):,} samples")
         if len(split.train_y):  # a server may have no samples
             with at("training"):  # mistakes in the settings are told here, before a worker makes the nodes
                 _learner(**next(iter(settings.values())))
@@ -117,8 +123,8 @@ class Learners:
 
 @cache
 def poison(attack: str) -> Attack | None:
-    """Return an attack that changes the training data of its nodes; None for others, and for `LABEL_FLIP`."""
-    found = None if attack == LABEL_FLIP else parse_attack(attack, own=True)
+    """Return an attack that changes the training data of its nodes; None for others, and for `TRAINING`."""
+    found = None if attack in TRAINING else parse_attack(attack, own=True)
     return found if found is not None and found.poisons else None
 
 
@@ -134,7 +140,7 @@ def _attacks(resolved: Resolved) -> dict[int, str]:
     attacks = {node: given if isinstance(given, str) else given.get(node, "sign_flip") for node in resolved.byzantine}
     with at("attack.name"):
         for attack in {*attacks.values()} or {given} if isinstance(given, str) else {*given.values()}:
-            if attack != LABEL_FLIP:
+            if attack not in TRAINING:
                 parse_attack(attack, own=not resolved.star and config.attack.knowledge == "omniscient")
     return attacks
 
@@ -177,7 +183,7 @@ def _learner(learner: nn.Module, **settings: Any) -> LearnerNode:
 
 def _attacker(attack: str, settings: Mapping[str, Any] | None) -> AttackNode:
     """Return a Byzantine node, with its own learner if it has data."""
-    if attack == LABEL_FLIP and settings is not None:
+    if attack in TRAINING and settings is not None:
         return PoisonedNode(_learner(**settings))
     return AttackNode(attack, None if settings is None else _learner(**settings))
 

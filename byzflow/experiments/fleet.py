@@ -15,7 +15,7 @@ from torch import Tensor
 
 from byzflow.config import schemas
 from byzflow.config.config import Config, flat
-from byzflow.config.learners import LABEL_FLIP, Learners, poison
+from byzflow.config.learners import TRAINING, Learners, poison
 from byzflow.config.resolved import Resolved
 from byzflow.engine.execute import remembers
 from byzflow.engine.stack import run_stack
@@ -68,7 +68,7 @@ def _poisons(config: Config) -> bool:
     """Return whether Byzantine nodes train on data of their own."""
     given = config.attack.name
     names = [given] if isinstance(given, str) else given.values()
-    return bool(config.nodes.byzantine) and any(name == LABEL_FLIP or poison(name) is not None for name in names)
+    return bool(config.nodes.byzantine) and any(name in TRAINING or poison(name) is not None for name in names)
 
 
 def _settings(config: Config) -> tuple[tuple[Any, ...], dict[str, Any]]:

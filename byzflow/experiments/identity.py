@@ -106,7 +106,7 @@ def first_exchange(config: Config) -> str:
 
 def _over(config: Config, graph: str, told: str) -> dict[str, Any]:
     """Return the settings that count over this graph, which the result calls `told`."""
-    from byzflow.config.learners import LABEL_FLIP
+    from byzflow.config.learners import TRAINING
     from byzflow.config.resolved import Resolved
     from byzflow.registry import GROUP, installed
     from byzflow.spec import parse_attack, parse_rule, stored
@@ -117,9 +117,9 @@ def _over(config: Config, graph: str, told: str) -> dict[str, Any]:
     found["aggregation"]["aggregator"] = " | ".join(map(stored, operators))
     own = graph != "star" and config.attack.knowledge == "omniscient"
     if isinstance(attack, dict):
-        known = {name: _as_first(name, parse_attack(name, own=own)) for name in {*attack.values()} - {LABEL_FLIP}}
+        known = {name: _as_first(name, parse_attack(name, own=own)) for name in {*attack.values()} - TRAINING}
         found["attack"]["name"] = {node: known.get(name, name) for node, name in attack.items()}
-    elif attack != LABEL_FLIP:
+    elif attack not in TRAINING:
         operators.append(parse_attack(attack, own=own))
         found["attack"]["name"] = stored(operators[-1])
     if graph == "cluster":

@@ -17,6 +17,7 @@ from byzflow.config.resolved import Resolved
 from byzflow.errors import DataError, SpecError
 from byzflow.experiments.plan import read as planned
 from byzflow.learning.data_files import read
+from tests.docs.pages import ROOT, blocks
 
 pa = pytest.importorskip("pyarrow")
 pytest.importorskip("pyarrow.csv")
@@ -233,3 +234,45 @@ def test_other_data_in_the_same_file_are_another_run(tmp_path: Path) -> None:
     written(tmp_path, table(rows=ROWS[1:]))
     identity.data_content.cache_clear()
     assert planned(sweep).runs[0].id != first
+
+
+def test_threads_of_pyarrow_get_no_memory_of_python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thread that frees such memory while Python ends aborts the process."""
+    real, owned = pa.csv.read_csv, []
+
+    def read_csv(source: Any, **options: Any) -> Any:
+        owned.append(source.read_buffer().address in addresses)
+        source.seek(0)
+        return real(source, **options)
+
+    class Stream(pa.BufferOutputStream):  # type: ignore[misc, name-defined]
+        def getvalue(self) -> Any:
+            addresses.append((buffer := super().getvalue()).address)
+            return buffer
+
+    addresses: list[int] = []
+    monkeypatch.setattr(pa, "BufferOutputStream", Stream)
+    monkeypatch.setattr(pa.csv, "read_csv", read_csv)
+    read(written(tmp_path, table()), label="kind")
+    assert owned == [True]
+
+
+def test_an_own_model_learns_the_width_of_a_table(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    (shown,) = blocks((ROOT / "docs" / "own_data.md").read_text(), "python")
+    written(tmp_path, shown.text + "def wrong():\n    return nn.Linear(9, 3)\n", "model_of_the_page.py")
+    monkeypatch.syspath_prepend(tmp_path)
+    written(tmp_path, table(), "widths.csv")
+    file = written(tmp_path, "[data]\nname = 'widths.csv'\nlabel = 'kind'\n", "run.toml")
+
+    def learners(name: str) -> Learners:
+        return Learners.of(Resolved(config.load(file, [f"model.name=model_of_the_page:{name}"]), "star"))
+
+    with caplog.at_level("INFO", "byzflow.data"), pytest.raises(SpecError, match="gives no model"):
+        learners("wrong")
+    assert "samples of 5 numbers, 3 classes" in caplog.text
+    assert learners("net").makers[0]().get_parameters().equal(learners("net").makers[1]().get_parameters())
+    with caplog.at_level("INFO", "byzflow.data"):
+        Learners.of(Resolved(config.load(file, ["nodes.count=2"]), "star"))
+    assert caplog.text.count("samples of 5 numbers") == 1
