@@ -14,13 +14,21 @@ import click
 @click.option("--rows", default="", metavar="KEY", help="The key whose values make the rows.")
 @click.option("--columns", default="", metavar="KEY", help="The key whose values make the columns.")
 @click.option("--best", is_flag=True, help="Show the best round, as ByzFL does, and not the last one.")
+@click.option("--curves", is_flag=True, help="Draw the accuracy by round, in a pdf or svg.")
 @click.option(
     "--format", "kind", default="md", show_default=True,
     type=click.Choice(["md", "tex", "csv", "json", "html", "pdf", "svg"]),
-    help="html: one page with heat maps and curves; pdf, svg: the heat maps alone.",
+    help="html: one page with heat maps and curves; pdf, svg: the heat maps, or --curves.",
 )  # fmt: skip
 def command(
-    file: str, parts: tuple[Path, ...], overrides: tuple[str, ...], rows: str, columns: str, best: bool, kind: str
+    file: str,
+    parts: tuple[Path, ...],
+    overrides: tuple[str, ...],
+    rows: str,
+    columns: str,
+    best: bool,
+    kind: str,
+    curves: bool,
 ) -> None:
     """Print the tables of `byzflow sweep FILE`. PARTS are the databases of runs that were trained in parts.
 
@@ -36,6 +44,8 @@ def command(
     from byzflow.experiments.run_page import run_page
     from byzflow.experiments.store import Result, Store
 
+    if curves and kind not in ("pdf", "svg"):
+        raise click.UsageError(f"--curves belongs to --format pdf or svg, got --format {kind}")
     if Path(file).suffix.lower() in (".jsonl", ".csv"):
         if kind != "html":
             raise ByzflowError(f"{file} has the rounds of one run: add --format html")
@@ -67,7 +77,7 @@ def command(
         click.echo(page(plan.name, text, made, failed), nl=False)
         return
     if kind in ("pdf", "svg"):
-        click.echo(figure(made, kind), nl=False)
+        click.echo(figure(made, kind, curves=curves), nl=False)
     else:
         made_text = {
             "md": lambda: report.markdown(plan, made, best=best),

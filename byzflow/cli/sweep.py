@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from byzflow.experiments.store import Result
 
 SOME = 16  # parts whose files tell how the sweep was divided
+FIRST, LONGEST = 5.0, 60.0  # seconds between lines of progress in a log; each pause is twice the last one
 
 
 @click.command(name="sweep", short_help="Train all runs of a file, for a table or a figure.")
@@ -110,7 +111,7 @@ def command(
 
     if left or waiting(path):
         # Ray, and code of the user's, print what is no result.
-        with Store(path, note) as store, _progress(len(left)) as bar, redirect_stdout(sys.stderr):
+        with Store(path, note) as store, _progress(len(left), note) as bar, redirect_stdout(sys.stderr):
             store.begin(plan.runs)
             try:
                 asyncio.run(sweep(left, store, on, jobs, done, options))
@@ -153,16 +154,60 @@ def _amounts(needs: Sequence[str]) -> dict[str, Any]:
 
 
 @contextmanager
-def _progress(total: int) -> Iterator[Callable[[], None]]:
-    """Show a bar on stderr, and yield the function that advances it by one run."""
+def _progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[[], None]]:
+    """Show a bar on stderr, or lines if that is no terminal. Yield the function that counts one run."""
     from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedColumn, TimeRemainingColumn
+    from rich.progress import (
+        BarColumn,
+        MofNCompleteColumn,
+        Progress,
+        SpinnerColumn,
+        TimeElapsedColumn,
+        TimeRemainingColumn,
+    )
 
     console = Console(stderr=True)
-    columns = (BarColumn(), MofNCompleteColumn(), TimeElapsedColumn(), "left", TimeRemainingColumn())
-    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
+    if not console.is_interactive:
+        with _lines(total, note) as count:
+            yield count
+        return
+    # Runs that train together end together, so the count can stand still for long.
+    columns = (SpinnerColumn(), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn(), "left", TimeRemainingColumn())
+    with Progress(*columns, console=console, transient=True) as bar:
         task = bar.add_task("", total=total)
         yield lambda: bar.advance(task)
+
+
+@contextmanager
+def _lines(total: int, note: Callable[[str], None]) -> Iterator[Callable[[], None]]:
+    """Note the progress from time to time, and at the end. Yield the function that counts one run."""
+    from threading import Event, Thread
+    from time import monotonic
+
+    began, ended, over = monotonic(), 0, Event()
+
+    def count() -> None:
+        nonlocal ended
+        ended += 1
+
+    def tell() -> None:
+        note(f"{ended} of {total} run{'s' * (total != 1)} ended after {_time(monotonic() - began)}")
+
+    def repeat() -> None:
+        pause = FIRST
+        while not over.wait(pause):
+            tell()
+            pause = min(2 * pause, LONGEST)
+
+    thread = Thread(target=repeat, daemon=True)
+    thread.start()
+    try:
+        yield count
+    finally:
+        over.set()
+        thread.join()
+    if total:
+        tell()
 
 
 def _json(run: Planned, result: Result) -> str:

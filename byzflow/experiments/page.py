@@ -77,17 +77,26 @@ def _map_cell(cell: Cell, coloured: bool) -> str:
 WIDE, HIGH, LEFT, TOP, BOTTOM = 230, 134, 28, 8, 16
 
 
-def _curves(made: Sequence[Table], axis: tuple[float, float]) -> str:
-    """A panel for each cell, with a line for each table; of one table a panel for each column, with its rows."""
+def panels_of(made: Sequence[Table]) -> dict[str, dict[str, Cell]]:
+    """Return the curves by panel and line.
+
+    One table has a panel for each column and a line for each row. Several have a panel for each cell, and a line each.
+    """
     first = made[0]
     panels: dict[str, dict[str, Cell]] = {}
     for row in first.rows if len(made) > 1 else ():
         for column in first.columns:
             title = ", ".join(f"{head} {each}" for head, each in zip(first.heads, (row, column), strict=True) if head)
-            panels[title] = {table.title: table.cells[row, column] for table in made}
+            panels[title] = {table.title or table.metric: table.cells[row, column] for table in made}
     for column in first.columns if len(made) == 1 else ():
         title = f"{first.heads[1]} {column}".strip()
         panels[title] = {str(row): first.cells[row, column] for row in first.rows}
+    return panels
+
+
+def _curves(made: Sequence[Table], axis: tuple[float, float]) -> str:
+    """The panels with their key; "" if there are no curves, or more than colours."""
+    panels = panels_of(made)
     lines = next(iter(panels.values()))
     if len(lines) > len(LINES) or not any(len(cell.curve) > 1 for each in panels.values() for cell in each.values()):
         return ""

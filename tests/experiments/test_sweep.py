@@ -12,6 +12,7 @@ import time
 from dataclasses import replace
 from operator import itemgetter
 from pathlib import Path
+from queue import Queue
 from typing import Any
 
 import msgspec
@@ -21,6 +22,7 @@ from click.testing import CliRunner
 from benchmarks.experiments import PAGES, tables, written
 from byzflow import registry
 from byzflow.cli import group
+from byzflow.cli.sweep import _progress
 from byzflow.config.config import Config, Section, TrainingSection, checked
 from byzflow.config.typed_file import typed
 from byzflow.errors import SpecError
@@ -496,3 +498,36 @@ def test_a_preset_can_be_written_to_a_file_and_changed(tmp_path: Path) -> None:
 def test_attacks_that_no_star_knows_by_a_spec_can_be_swept(attack: str, topology: str) -> None:
     named = checked({"attack": {"name": attack}, "nodes": {"byzantine": 2}, "federation": {"topology": topology}}, "x")
     assert identity(named) != identity(checked({"nodes": {"byzantine": 2}, "federation": {"topology": topology}}, "x"))
+
+
+def test_figures_name_their_numbers_and_show_curves(file: Path) -> None:
+    pytest.importorskip("matplotlib")
+    sweep(file)
+    assert ">test accuracy<" in byzflow("report", file, "--format", "svg").stdout
+    curves = byzflow("report", file, "--format", "svg", "--curves").stdout
+    assert all(f">{word}<" in curves for word in ("test accuracy", "round", "mean", "median"))
+    assert "belongs to --format pdf or svg" in byzflow("report", file, "--curves").stderr
+    sweep(file, *(once := ("--set", "federation.rounds=1")))
+    assert "two measured rounds" in byzflow("report", file, *once, "--format", "svg", "--curves").stderr
+
+
+def test_a_log_shows_progress_before_any_run_ends(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "12 of 12 runs ended" in sweep(file).stderr
+    monkeypatch.setattr("byzflow.cli.sweep.FIRST", 0.01)
+    lines: Queue[str] = Queue()
+    with _progress(3, lines.put):
+        assert lines.get(timeout=60).startswith("0 of 3 runs ended after")
+
+
+@pytest.mark.parametrize(("topology", "exchange"), [("star", "gradients"), ("star", "updates"), ("complete", "")])
+def test_the_attack_none_trains_as_honest_nodes_do(file: Path, topology: str, exchange: str) -> None:
+    file.write_text(SMALL.replace("honest = 4", "count = 5"))
+
+    def loss(setting: str) -> Any:
+        one = ["aggregation.aggregator=mean", "training.lr=0.1", "federation.seed=0", f"federation.topology={topology}"]
+        one += [f"federation.exchange={exchange}"] * (topology == "star")
+        found = sweep(file, "--json", *(f"--set={each}" for each in (*one, setting)))
+        assert found.exit_code == 0, found.output
+        return json.loads(found.stdout)["loss"]
+
+    assert loss("attack.name=none") == pytest.approx(loss("nodes.byzantine=0"), rel=1e-4)
