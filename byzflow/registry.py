@@ -3,7 +3,7 @@
 A fault of a plugin takes away this part of the plugin alone, and warns. The program goes on. Faults are
 
 - a plugin that does not load
-- a hook that is misspelt, raises, or returns something else
+- a hook that is misspelt, lacks its decorator, raises, or returns something else
 - a name that two plugins use: it then stands for neither
 """
 
@@ -192,6 +192,8 @@ def _register(plugins: Plugins, point: EntryPoint) -> None:
     for name, value in vars(module).items():
         if hasattr(value, f"{GROUP}_impl") and name not in known:
             plugins.fault(f"{told} has no such hook to fill: {name!r}; {did_you_mean(name, known)}")
+        elif name in known and callable(value) and not hasattr(value, f"{GROUP}_impl"):
+            plugins.fault(f"{told} has {name} without its decorator: write @byzflow.hookimpl above it")
 
 
 def _operators(plugins: Plugins) -> Iterator[Entry]:

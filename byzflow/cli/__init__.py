@@ -20,7 +20,7 @@ from typing import IO, Any
 import click
 
 from byzflow import __version__, earlier
-from byzflow.errors import ByzflowError, did_you_mean, one_line, plain_line
+from byzflow.errors import BrokenPlugin, ByzflowError, did_you_mean, one_line, plain_line
 
 AGAIN = 75
 """The exit code of a run that ended early, and goes on when it is started again: EX_TEMPFAIL of sysexits.h."""
@@ -134,7 +134,14 @@ def group() -> None:
 
 def main() -> None:
     """Run the `byzflow` program."""
-    warnings.showwarning = lambda message, *_: click.echo(f"byzflow: warning: {message}", err=True)
+    faults: list[str] = []
+
+    def warn(message: Warning | str, *_: Any, **__: Any) -> None:
+        click.echo(f"byzflow: warning: {message}", err=True)
+        if isinstance(message, BrokenPlugin):
+            faults.append(str(message))
+
+    warnings.showwarning = warn
     logging.basicConfig(format="byzflow: %(levelname)s: %(message)s", level=logging.WARNING)
     logging.addLevelName(logging.WARNING, "warning")
     logging.addLevelName(logging.INFO, "data")
@@ -150,7 +157,10 @@ def main() -> None:
         click.echo("byzflow: stopped", err=True)
         sys.exit(STOPPED)
     except click.ClickException as error:
-        error.show()
+        if faults and isinstance(error, _Mistake):  # the error about an unknown name quotes them
+            _Mistake(error.message.replace("; ".join(faults), "see the warning above")).show()
+        else:
+            error.show()
         sys.exit(error.exit_code)
     except BrokenPipeError:  # `byzflow list | head`
         sys.stderr.close()

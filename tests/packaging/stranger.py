@@ -12,13 +12,14 @@ ROOT = Path(__file__).parents[2]
 
 def run(*command: str | Path, path: Path, **environment: str) -> subprocess.CompletedProcess[str]:
     """Run a command away from the source tree; `path` is where further packages are installed."""
+    paths = os.pathsep.join(filter(None, (str(path), os.environ.get("PYTHONPATH"))))
     return subprocess.run(
         list(map(str, command)),
         capture_output=True,
         text=True,
         timeout=900,
         cwd=path,
-        env=os.environ | {"PYTHONPATH": str(path), "PYTHONDONTWRITEBYTECODE": "1"} | environment,
+        env=os.environ | {"PYTHONPATH": paths, "PYTHONDONTWRITEBYTECODE": "1"} | environment,
     )
 
 

@@ -99,6 +99,7 @@ def test_a_sound_plugin_of_this_making_is_listed(site: Path) -> None:
         (rule("acme").replace("return [Rule]", "return 1 / 0"), ("acme-rules", "ZeroDivisionError")),
         (rule("acme", hook="byzflow_attacks"), ("acme-rules", "attack")),
         (rule("acme").replace("aggregators()", "aggregators(x)"), ("acme-rules", "does not load", "hookimpl")),
+        (rule("acme").replace("@byzflow.hookimpl", ""), ("acme-rules", "write @byzflow.hookimpl above")),
     ],
     ids=[
         "import error",
@@ -113,6 +114,7 @@ def test_a_sound_plugin_of_this_making_is_listed(site: Path) -> None:
         "hook raises",
         "wrong hook",
         "hook with an argument",
+        "no decorator",
     ],
 )
 def test_a_broken_plugin_is_named(source: str, words: tuple[str, ...], site: Path) -> None:
@@ -172,7 +174,8 @@ def test_in_a_terminal(tmp_path: Path) -> None:
     assert (done.returncode, done.stdout) == (2, "")
     *_, error = done.stderr.splitlines()
     assert "unknown operator 'acme'" in error
-    assert "acme-rules does not load: ModuleNotFoundError: No module named 'no_such_module'" in error
+    assert "see the warning above" in error
+    assert done.stderr.count("acme-rules does not load: ModuleNotFoundError: No module named 'no_such_module'") == 1
     assert not (tmp_path / "rounds.csv").exists()
 
     doctor = stranger.byzflow("doctor", path=tmp_path)
