@@ -13,15 +13,16 @@ from byzflow.cli.new import copy, module_of
 @click.command(name="plugin", short_help="A package with an aggregator of your own.")
 @click.argument("name")
 def command(name: str) -> None:
-    """Write a plugin into the new folder NAME: an aggregator, its tests, and its metadata."""
+    """Write a plugin into the new folder NAME: an aggregator, its tests, a comparison, and its metadata."""
     module = module_of(name, "a plugin")
     written = write(name, Path())
     click.echo(
-        f"Wrote {len(written)} files to {name}/. Install the plugin, and run its tests:\n\n"
+        f"Wrote {len(written)} files to {name}/. Install the plugin, test it, and compare it with the default:\n\n"
         f"    cd {name}\n"
-        "    pip install -e .\n"
+        '    pip install -e ".[test]"\n'
         "    python -m pytest\n"
         f"    byzflow show {module}\n"
+        "    byzflow sweep compare.toml\n"
     )
 
 

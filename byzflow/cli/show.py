@@ -6,6 +6,14 @@ import json
 
 import click
 
+CLASSES = {
+    "span": "weighs whole updates",
+    "coordinate": "works on each coordinate",
+    "span, then coordinate": "weighs whole updates, then works on each coordinate",
+    "rows": "reads all numbers of all updates",
+}
+"""The values of `Operator.kind` in words."""
+
 
 @click.command(name="show", short_help="Describe an operator and its parameters.")
 @click.argument("name")
@@ -25,7 +33,7 @@ def command(name: str, as_json: bool) -> None:
         return
     console = Console()
     aliases = f"  (also {', '.join(one['aliases'])})" if one["aliases"] else ""
-    console.print(f"[bold cyan]{one['name']}[/]  {one['kind']}, {one['class']}{aliases}\n")
+    console.print(f"[bold cyan]{one['name']}[/]  {one['kind']}, {CLASSES.get(one['class'], one['class'])}{aliases}\n")
     for paragraph in one["text"].split("\n\n"):  # wrapped for the terminal, not as in the source
         console.print(escape(" ".join(paragraph.split())) + "\n", highlight=False)
     if one["parameters"]:

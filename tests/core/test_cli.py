@@ -68,6 +68,7 @@ def test_list_keys_of_a_configuration_file() -> None:
 
 def test_show_as_text_and_json() -> None:
     text = run("show", "multi-krum").stdout
+    assert "aggregator, weighs whole updates" in text
     for words in ("multi_krum", "mkrum", "an int >= 0", "required", "n-f-2", "1703.02757", "byzflow_aggregators"):
         assert words in text
     shown = json.loads(run("show", "mkrum", "--json").stdout)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
 
 from byzflow.cli import group
+from tests.docs.pages import ROOT, blocks
 from tests.packaging.stranger import byzflow, run
 
 
@@ -32,6 +34,16 @@ def test_it_passes_its_own_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     done = run(sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site)
     assert done.returncode == 0, done.stdout + done.stderr
     assert byzflow("show", "my_aggregator", path=site).returncode == 0
+    assert tomllib.loads((folder / "pyproject.toml").read_text())["project"]["optional-dependencies"]["test"]
+
+    pasted = blocks((ROOT / "docs" / "plugins.md").read_text(), "python")[0].text
+    for place in (folder, site):
+        (place / "my_aggregator.py").write_text(pasted)
+    done = run(sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site)
+    assert done.returncode == 0, done.stdout + done.stderr
+    done = byzflow("sweep", str(folder / "compare.toml"), "--set=federation.rounds=1", "--on=thread:", path=site)
+    assert done.returncode == 0, done.stderr
+    assert "| my_aggregator" in done.stdout
 
 
 @pytest.mark.parametrize(
