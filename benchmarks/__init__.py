@@ -2,6 +2,8 @@
 
     operators   `python -m benchmarks.operators`: the run; writes JSON, a table and a plot
     report      `python -m benchmarks.report FILE`: the Markdown tables and the goals, from that JSON
+    figures     what follows from the samples; goals: how far they meet the goals
+    peak        the most multiply-adds that this processor can do
     workloads   what is measured: rules, shapes, data
     peers       how each other library is called
     ours        how byzflow is called, and its passes one by one

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from benchmarks import flower_step, ours
+from benchmarks import flower_step, ours, peak
 from benchmarks.peers import PEERS, Peer, peers_of
 from benchmarks.workloads import Workload, make_rows
 
@@ -53,10 +53,12 @@ def peer_for(workload: Workload, library: str) -> Peer:
 
 
 def yardsticks(workload: Workload, rows: list[Tensor]) -> dict[str, Case]:
-    """Reading the rows once, byzflow's passes, and a matrix product where growth by n is looked at."""
+    """Reading the rows once, byzflow's passes, the processor's peak, and a matrix product for the growth by n."""
     way, read = fastest_read(rows)
     found = {"read": Case(read, rows, name=way)}
     found |= {name: Case(run, rows) for name, run in ours.passes(workload, rows).items()}
+    if workload.name == "multi_krum" and (at_peak := peak.multiply_adds()):
+        found["peak"] = Case(at_peak, peak.products(workload.n, workload.d))
     if workload.group == "operators":
         found["audited"] = Case(ours.audited(workload, rows), rows)
     if (workload.group == "growth-n" or workload.n >= 1000) and "gram" in found:

@@ -34,6 +34,7 @@ CONTESTANTS: dict[str, dict[str, Any] | None] = {
     "arc | caf": {},
     "nnm | trimmed_mean": {"aggregator": "nnm | trimmed_mean"},
     "arc | caf, after backward": {"overlap": False},
+    "layerwise(rule=arc | caf)": {"aggregator": "layerwise(rule=arc | caf)"},
     "arc | caf, trust='gather'": {"trust": "gather"},
     "DDP with RankWatch in each step": {"watch": 1},
     "DDP with RankWatch": {"watch": 10},

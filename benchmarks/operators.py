@@ -81,6 +81,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--plot", type=Path, help="draw time by d and by n here (.png)")
     parser.add_argument("--quick", action="store_true", help="two shapes, few rounds, a low limit")
     parser.add_argument("--pages", action="store_true", help="what `benchmarks.report --write` needs")
+    parser.add_argument("--large", action="store_true", help="a Flower server's step with large models; needs 20 GB")
     parser.add_argument("--alone", action="store_true", help="without the other libraries")
     parser.add_argument("--only", action="append", default=[], metavar="NAME", help="only this rule; may be repeated")
     parser.add_argument("--section", action="append", choices=SECTIONS, help="only this part; may be repeated")
@@ -101,11 +102,15 @@ class _Parser:
 
     def parse_args(self, arguments: Sequence[str] | None) -> argparse.Namespace:
         found = self.parser.parse_args(arguments)
-        rounds, budget, limit = (5, 0.3, 5.0) if found.quick or found.pages else (15, 1.5, 20.0)
+        rounds, budget, limit = (15, 1.5, 300.0 if found.large else 20.0)
+        if found.quick or found.pages:
+            rounds, budget, limit = (5, 0.3, 5.0) if found.quick else (25, 0.4, 5.0)
+        if found.large and (found.quick or found.pages or found.section or found.shapes or found.leaves):
+            self.parser.error("--large has its own workloads: take --section flower for other shapes")
         found.rounds = found.rounds or rounds
         found.budget = budget if found.budget is None else found.budget
         found.limit = found.limit or limit
-        found.section = found.section or SECTIONS
+        found.section = found.section or (("flower",) if found.large else SECTIONS)
         return found
 
 
@@ -117,8 +122,8 @@ def _shape(text: str) -> tuple[int, int]:
 def _workloads(options: argparse.Namespace) -> Iterator[Workload]:
     from benchmarks import workloads
 
-    if options.pages:
-        yield from workloads.pages()
+    if options.pages or options.large:
+        yield from workloads.pages() if options.pages else workloads.large(options.only)
         return
     shapes = options.shapes or (QUICK_SHAPES if options.quick else workloads.SHAPES)
     if "operators" in options.section:
@@ -135,7 +140,7 @@ def _kernel_shapes(options: argparse.Namespace) -> Sequence[tuple[int, int]]:
     from benchmarks import workloads
 
     return options.shapes or (
-        QUICK_SHAPES[1:] if options.pages else QUICK_SHAPES if options.quick else workloads.SHAPES
+        workloads.COMPARED_SHAPES[2::2] if options.pages else QUICK_SHAPES if options.quick else workloads.SHAPES
     )
 
 

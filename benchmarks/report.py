@@ -7,85 +7,31 @@ from __future__ import annotations
 
 import argparse
 import json
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
 
+from benchmarks.figures import (
+    LIBRARIES,
+    NONE,
+    Record,
+    Table,
+    extra,
+    fastest_run,
+    kernel_names,
+    median,
+    models,
+    passes,
+    quotient,
+    server_steps,
+    share_of_peak,
+    speed_up,
+    to_read,
+)
 from benchmarks.flower_step import STRATEGIES
-from benchmarks.workloads import SHOWN, SHOWN_SHAPE
+from benchmarks.goals import goals
+from benchmarks.workloads import COMPARED, COMPARED_SHAPES, LARGE_LEAVES, SHOWN, SHOWN_SHAPE, SMALL_SHAPE
 
-Record = dict[str, Any]
-LIBRARIES = {"byzfl": "ByzFL", "byzpy": "ByzPy", "flower": "Flower", "flower app": "Flower, Message API"}
-ROBUST = tuple(name for name in STRATEGIES if name != "mean")
-COLUMN_RULES = ("median", "trimmed_mean", "meamed", "phocas")
 OTHERWISE = "≠"
-NONE = "-"
-
-
-class Table(NamedTuple):
-    """A title, a head, and lines of text."""
-
-    title: str
-    head: list[str]
-    lines: list[list[str]]
-
-
-# ---- figures
-
-
-def median(workload: Record, name: str) -> float | None:
-    """Median seconds of a contestant or yardstick."""
-    return workload["contestants"].get(name, {}).get("median")
-
-
-def to_read(workload: Record) -> float | None:
-    """Our time, relative to reading the rows once."""
-    return _ratio(median(workload, "byzflow"), median(workload, "read"))
-
-
-def passes(workload: Record) -> tuple[float | None, str]:
-    """Seconds of the passes that the rule is made of, each measured on its own, and which they are."""
-    parts = {
-        "column": ("read",),
-        "span": ("gram", "read"),
-        "span with a column pivot": ("network", "gram", "read"),
-        "rows out": ("gram", "mix"),
-        "span and column": ("gram", "mix", "network"),
-    }.get(workload["kind"], ())
-    seconds = [median(workload, part) for part in parts]
-    known = [each for each in seconds if each is not None]
-    return (sum(known) if parts and len(known) == len(parts) else None), " + ".join(parts)
-
-
-def fastest_peer(workload: Record) -> tuple[float, str] | None:
-    """The fastest other library, also where it computes something else; None if none ran."""
-    times = {name: median(workload, name) for name in LIBRARIES}
-    found = [(seconds, name) for name, seconds in times.items() if seconds is not None]
-    return min(found) if found else None
-
-
-def speed_up(workload: Record) -> float | None:
-    """How many times faster than the fastest peer."""
-    peer = fastest_peer(workload)
-    return None if peer is None else _ratio(peer[0], median(workload, "byzflow"))
-
-
-def extra(workload: Record, name: str) -> float | None:
-    """Peak extra memory besides the result, relative to the input."""
-    found = workload["contestants"].get(name, {}).get("extra_bytes")
-    return None if found is None else found / workload["input_bytes"]
-
-
-def _ratio(a: float | None, b: float | None) -> float | None:
-    return None if a is None or b is None else a / b
-
-
-def audit_cost(workload: Record) -> float | None:
-    """Return the cost of the audit, relative to its limit: a tenth of the aggregator's time, or 0.3 ms."""
-    alone, audited = median(workload, "byzflow"), median(workload, "audited")
-    return None if alone is None or audited is None else (audited - alone) / max(0.1 * alone, 3e-4)
-
-
 # ---- tables
 
 
@@ -138,7 +84,7 @@ def _line(workload: Record, libraries: Iterable[str]) -> list[str]:
         workload["name"],
         _mine(workload),
         _times(to_read(workload)),
-        _times(_ratio(median(workload, "byzflow"), limit)),
+        _times(quotient(median(workload, "byzflow"), limit)),
         NONE if memory is None else f"{memory:.3f}",
         *(_cell(workload, name) for name in libraries),
         _times(speed_up(workload)),
@@ -160,22 +106,44 @@ def shape_tables(record: Record) -> Iterator[Table]:
 
 
 def flower_table(record: Record) -> Iterator[Table]:
-    """A server's step: Flower's own strategy, then byzflow's, by the number of arrays; and the most extra memory."""
-    workloads = _rounds(record)
-    for n, d in dict.fromkeys((w["n"], w["d"]) for w in workloads):
-        found = {(w["name"], w["leaves"]): w for w in workloads if (w["n"], w["d"]) == (n, d)}
-        names, counts = (list(dict.fromkeys(keys)) for keys in zip(*found, strict=True))
-        lines = []
-        for name in names:
-            row = [found[name, count] for count in counts if (name, count) in found]
-            times = [" / ".join(milliseconds(median(w, each)) for each in ("flower", "byzflow")) for w in row]
-            memory = [max(_models(w, each) or 0.0 for w in row) for each in ("flower", "byzflow")]
-            strategy = STRATEGIES[name][0] if name in STRATEGIES else NONE
-            most = " / ".join(f"{each:.1f}" if each else NONE for each in memory)
-            lines.append([strategy, f"`{name}`", *times, most])
-        head = ["Flower's strategy", "byzflow's aggregator", *(f"{count} arrays" for count in counts), "extra memory"]
-        title = f"A Flower server's step, {n} clients, {d / 1e6:g} million parameters: CPU ms, and memory in models"
-        yield Table(title, head, lines)
+    """A server's step: Flower's own strategy, then byzflow's. The columns are numbers of arrays, or large models."""
+    steps = server_steps(record)
+    usual = [w for w in steps if w["leaves"] != LARGE_LEAVES]
+    for n, d in dict.fromkeys((w["n"], w["d"]) for w in usual):
+        found = {(w["name"], f"{w['leaves']} arrays"): w for w in usual if (w["n"], w["d"]) == (n, d)}
+        yield _steps(f"{n} clients, {d / 1e6:g} million parameters", found)
+    large = [w for w in steps if w["leaves"] == LARGE_LEAVES]
+    for n in dict.fromkeys(w["n"] for w in large):
+        found = {(w["name"], f"{w['d'] / 1e6:g} M"): w for w in large if w["n"] == n}
+        yield _steps(f"{n} clients, {LARGE_LEAVES} arrays", found)
+
+
+def _steps(of: str, found: dict[tuple[str, str], Record]) -> Table:
+    """Steps by aggregator and column, with the most extra memory that the largest model takes."""
+    names, columns = (list(dict.fromkeys(keys)) for keys in zip(*found, strict=True))
+    lines = []
+    for name in names:
+        row = [found[name, column] for column in columns if (name, column) in found]
+        times = [" / ".join(milliseconds(median(w, each)) for each in ("flower", "byzflow")) for w in row]
+        largest = [w for w in row if w["d"] == max(each["d"] for each in row)]
+        memory = [max(models(w, each) or 0.0 for w in largest) for each in ("flower", "byzflow")]
+        strategy = STRATEGIES[name][0] if name in STRATEGIES else NONE
+        lines.append([strategy, f"`{name}`", *times, " / ".join(f"{each:.1f}" if each else NONE for each in memory)])
+    head = ["Flower's strategy", "byzflow's aggregator", *columns, "extra memory"]
+    return Table(f"A Flower server's step, {of}: CPU ms, and memory in models", head, lines)
+
+
+def lead_table(record: Record) -> Table:
+    """How many times faster than the fastest peer, by shape; and the Gram's share of the processor's peak."""
+    found = {(w["name"], (w["n"], w["d"])): w for w in record["workloads"] if w["group"] == "operators"}
+    shapes, absent = (*COMPARED_SHAPES, SMALL_SHAPE), {"contestants": {}}
+    lines = [
+        [f"`{_escaped(name)}`", *(_times(speed_up(found.get((name, shape), absent))) for shape in shapes)]
+        for name in COMPARED
+    ]
+    shares = [share_of_peak(found.get(("multi_krum", shape), absent)) for shape in shapes]
+    lines.append(["Gram pass, of the peak", *(NONE if each is None else f"{100 * each:.0f} %" for each in shares)])
+    return Table("", ["aggregator", *(f"{n} x {d:,}" for n, d in shapes)], lines)
 
 
 def byzpy_table(record: Record) -> Iterator[Table]:
@@ -198,21 +166,13 @@ def byzpy_table(record: Record) -> Iterator[Table]:
 def thread_tables(record: Record) -> Iterator[Table]:
     """Each kernel on one and on two threads; the fastest runs, because a shared host takes a core away at times."""
     for run in record["threads"]:
-        read = _fastest(run, "read 1")
+        read = fastest_run(run, "read 1")
         lines = []
-        for name in _kernel_names(run):
-            one, two = (_fastest(run, f"{name} {count}") for count in (1, 2))
-            lines.append([name, milliseconds(one), milliseconds(two), _times(one / two), _times(_ratio(one, read))])
+        for name in kernel_names(run):
+            one, two = (fastest_run(run, f"{name} {count}") for count in (1, 2))
+            lines.append([name, milliseconds(one), milliseconds(two), _times(one / two), _times(quotient(one, read))])
         head = ["kernel", "1 thread, ms", "2 threads, ms", "gain", "1 thread, x read"]
         yield Table(f"Threads: n = {run['n']}, d = {run['d']:,}", head, lines)
-
-
-def _fastest(run: Record, name: str) -> float:
-    return min(run["kernels"][name]["samples"])
-
-
-def _kernel_names(run: Record) -> list[str]:
-    return [name.removesuffix(" 1") for name in run["kernels"] if name.endswith(" 1") and name != "read 1"]
 
 
 def growth_table(record: Record) -> Iterator[Table]:
@@ -294,140 +254,6 @@ def tables(record: Record) -> Iterator[Table]:
     yield goals(record)
 
 
-# ---- goals
-
-
-class Figure(NamedTuple):
-    """A measured figure, and what it belongs to."""
-
-    value: float
-    where: str
-
-
-def goals(record: Record) -> Table:
-    """Each goal with the worst figure and the number of figures that meet it."""
-    rules = [w for w in record["workloads"] if w["group"] == "operators"]
-    column = [w for w in rules if w["name"] in COLUMN_RULES and w["n"] <= 32]
-    span = [w for w in rules if w["kind"] in ("span", "span with a column pivot", "rows out")]
-    first = [w for w in rules if (w["n"], w["d"]) == SHOWN_SHAPE]
-    lines = [
-        _goal("column rules, n <= 32: time of one read", 1.5, _figures(column, to_read)),
-        _goal("column rules, n <= 32: ahead of the fastest peer", 30, _figures(column, speed_up), least=True),
-        _goal("span rules and chains: Gram pass + one read", 1.3, _figures(span, _to_passes)),
-        _goal("the same: 100 steps of centred clipping, to 10", 1.3, _steps(rules)),
-        _goal(
-            "span rules and chains, n=10, d=1e6: ahead of the fastest peer",
-            8,
-            _figures([w for w in first if w in span], speed_up),
-            least=True,
-        ),
-        _goal(
-            "chains ending in a column rule: Gram + mixing + network",
-            1.3,
-            _figures([w for w in rules if w["kind"] == "span and column"], _to_passes),
-        ),
-        _goal("peak extra memory, of the input", 0.1, _figures(rules, lambda w: extra(w, "byzflow"))),
-        _goal("the Gram of 10 x 1,000,000: time of one read", 3, _figures(first, _gram_to_read)),
-        _goal("krum, 10 x 1,000: ms", 0.3, _milliseconds(rules, "krum", 1000)),
-        _goal("median, 10 x 1,000: ms", 0.2, _milliseconds(rules, "median", 1000)),
-        _goal("nnm | trimmed_mean, 1,000 x 5,000: time of a float64 product of that size", 2, _to_products(rules)),
-        _goal("the audit: of a tenth of the rule, or of 0.3 ms", 1, _figures(rules, audit_cost)),
-        _goal("two threads, kernels above 1.5 reads: gain", 1.7, _gains(record), least=True),
-        _goal("growth by d: exponent", 1.05, _exponents(record, "growth-d")),
-        _goal("growth by n: exponent", 2.05, _exponents(record, "growth-n")),
-        _goal("Gram pass, to the float64 product of a stacked copy", 1.0, _to_product(record)),
-        _goal("ByzPy's own list: ahead", 1.0, _byzpy_lead(record), least=True),
-        _goal("Flower server's step: CPU time, of FedAvg's", 1, _figures(_rounds(record, "mean"), _to_flower)),
-        _goal("the same, of Flower's robust strategies'", 0.5, _figures(_rounds(record, *ROBUST), _to_flower)),
-        _goal("the same: extra memory, of a model", 1.5, _figures(_rounds(record), lambda w: _models(w, "byzflow"))),
-    ]
-    return Table("Goals", ["goal", "bound", "met", "worst", "where"], lines)
-
-
-def _goal(what: str, bound: float, figures: Sequence[Figure], least: bool = False) -> list[str]:
-    sign = ">=" if least else "<="
-    if not figures:
-        return [what, f"{sign} {bound:g}", "not measured", NONE, NONE]
-    met = [each for each in figures if (each.value >= bound if least else each.value <= bound)]
-    worst = min(figures) if least else max(figures)
-    state = "yes" if len(met) == len(figures) else f"{len(met)} of {len(figures)}"
-    return [what, f"{sign} {bound:g}", state, f"{worst.value:.3g}", worst.where]
-
-
-def _figures(workloads: Iterable[Record], value: Callable[[Record], float | None]) -> list[Figure]:
-    pairs = [(value(w), w) for w in workloads]
-    return [Figure(found, f"{w['name']}, {_where(w)}") for found, w in pairs if found is not None]
-
-
-def _where(workload: Record) -> str:
-    arrays = f" in {workload['leaves']} arrays" if workload["group"] == "flower" else ""
-    return f"{workload['n']} x {workload['d']:,}{arrays}"
-
-
-def _to_passes(workload: Record) -> float | None:
-    return _ratio(median(workload, "byzflow"), passes(workload)[0])
-
-
-def _gram_to_read(workload: Record) -> float | None:
-    return _ratio(median(workload, "gram"), median(workload, "read"))
-
-
-def _milliseconds(rules: Sequence[Record], name: str, d: int) -> list[Figure]:
-    found = [w for w in rules if (w["name"], w["d"]) == (name, d)]
-    return _figures(found, lambda w: None if (seconds := median(w, "byzflow")) is None else 1e3 * seconds)
-
-
-def _to_products(rules: Sequence[Record]) -> list[Figure]:
-    found = [w for w in rules if w["n"] >= 1000 and w["name"] == "nnm | trimmed_mean"]
-    return _figures(found, lambda w: _ratio(median(w, "byzflow"), median(w, "gemm float64")))
-
-
-def _steps(rules: Sequence[Record]) -> list[Figure]:
-    ten = {(w["n"], w["d"]): median(w, "byzflow") for w in rules if w["name"] == "centered_clipping"}
-    many = [w for w in rules if w["name"] == "centered_clipping, 100 steps"]
-    return _figures(many, lambda w: _ratio(median(w, "byzflow"), ten.get((w["n"], w["d"]))))
-
-
-def _gains(record: Record) -> list[Figure]:
-    found = []
-    for run in record["threads"]:
-        read = _fastest(run, "read 1")
-        for name in _kernel_names(run):
-            one, two = (_fastest(run, f"{name} {count}") for count in (1, 2))
-            if one > 1.5 * read:
-                found.append(Figure(one / two, f"{name}, {run['n']} x {run['d']:,}"))
-    return found
-
-
-def _exponents(record: Record, group: str) -> list[Figure]:
-    from benchmarks.plot import LARGE, lines, slope
-
-    slopes = {rule: slope(p, LARGE[group]) for (rule, name), p in lines(record, group).items() if name == "byzflow"}
-    return [Figure(value, rule) for rule, value in slopes.items() if value is not None]
-
-
-def _to_product(record: Record) -> list[Figure]:
-    found = [w for w in record["workloads"] if w["group"] == "growth-n" and w["n"] >= 32]
-    return _figures(found, lambda w: _ratio(median(w, "gram"), median(w, "gemm float64")))
-
-
-def _byzpy_lead(record: Record) -> list[Figure]:
-    return _figures([w for w in record["workloads"] if w["group"] == "byzpy" and w["listed"]], speed_up)
-
-
-def _rounds(record: Record, *names: str) -> list[Record]:
-    return [w for w in record["workloads"] if w["group"] == "flower" and (not names or w["name"] in names)]
-
-
-def _to_flower(workload: Record) -> float | None:
-    return _ratio(median(workload, "byzflow"), median(workload, "flower"))
-
-
-def _models(workload: Record, name: str) -> float | None:
-    found = extra(workload, name)
-    return None if found is None else found * workload["n"]
-
-
 # ---- output
 
 
@@ -473,15 +299,12 @@ def about(record: Record) -> str:
 
 
 def in_words(record: Record) -> str:
-    """The README's figures: one aggregator alone, and in a whole step of a Flower server."""
-    rule = next(w for w in record["workloads"] if w["name"] == "trimmed_mean" and (w["n"], w["d"]) == SHOWN_SHAPE)
-    step = next(w for w in _rounds(record, "trimmed_mean") if w["leaves"] == 8)
-    peer = fastest_peer(rule)
+    """The README's figure: the least and the largest lead of the shown aggregators."""
+    rules = [w for w in record["workloads"] if w["group"] == "operators" and (w["n"], w["d"]) == SHOWN_SHAPE]
+    leads = [lead for w in rules if w["name"] in SHOWN and (lead := speed_up(w))]
     return (
-        "The trimmed mean of ten updates with a million parameters takes "
-        f"{milliseconds(median(rule, 'byzflow'))} ms on one CPU core.\n"
-        f"The fastest of ByzFL, ByzPy and Flower takes {milliseconds(peer and peer[0])} ms. A whole step of a Flower\n"
-        f"server takes {milliseconds(median(step, 'byzflow'))} ms instead of {milliseconds(median(step, 'flower'))}.\n"
+        f"On ten updates with a million parameters, common aggregators are {int(min(leads))} to {int(max(leads))} "
+        f"times faster than in ByzFL, ByzPy and\nFlower (one core, {record['machine']['processor']}).\n"
     )
 
 
@@ -491,19 +314,22 @@ def pages(records: Sequence[Record]) -> dict[str, dict[str, str]]:
     for each in records:
         groups.setdefault(each["machine"]["kernels"], []).append(each)
     record, *others = map(merged, groups.values())
-    if not _rounds(record, "trimmed_mean"):
+    if not server_steps(record, "trimmed_mean"):
         raise ValueError("the first run has no step of a Flower server: measure with benchmarks.operators --pages")
     machine = record["machine"]
     ran = f"Processor: {machine['processor']}, {machine['cores']} cores. Kernels: {machine['kernels']}.\n\n"
-    (step,) = flower_table(record)
+    steps = [ran + markdown(each._replace(title="")) for each in flower_table(record)]
+    details = (shape_tables, byzpy_table, thread_tables, growth_table, differences, problems)
     return {
         "README.md": {"speed": in_words(record)},
         "docs/results.md": {
-            "flower": ran + markdown(step._replace(title="")),
+            **dict(zip(("flower", "large"), steps, strict=False)),
+            "lead": markdown(lead_table(record)),
             "speed": ran + markdown(speed_table(record, others)),
         },
         "benchmarks/results/operators.md": {
-            "goals": "\n".join(f"{about(each)}\n{markdown(goals(each))}" for each in (record, *others))
+            "goals": "\n".join([*map(about, records), markdown(goals(record)._replace(title=""))]),
+            "tables": "\n".join(markdown(table) for each in details for table in each(record)),
         },
     }
 

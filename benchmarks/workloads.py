@@ -136,13 +136,33 @@ SHOWN = (
 )
 
 
+COMPARED_SHAPES = (SHOWN_SHAPE, (13, 700_000), (29, 300_000), (47, 120_000), (100, 100_000))
+SMALL_SHAPE = (10, 1000)
+COMPARED = (
+    *("median", "trimmed_mean", "multi_krum"),
+    *("nnm | trimmed_mean", "arc | nnm | trimmed_mean", "arc | nnm | geometric_median"),
+)
+LARGE_SHAPES = tuple((7, d) for d in (150_000, 12_000_000, 82_000_000, 135_000_000))
+LARGE_LEAVES = 100
+
+
+def large(only: Sequence[str] = ()) -> Iterator[Workload]:
+    """A Flower server's step with the sizes of LoRA adapters, ResNet-18, distilgpt2 and SmolLM2-135M."""
+    return flower(only or ("mean", "median", "krum", "bulyan"), LARGE_SHAPES, (LARGE_LEAVES,))
+
+
 def pages() -> Iterator[Workload]:
-    """The cases that the README and the documentation show, and the smallest and largest round with a goal."""
-    yield from operators([SHOWN_SHAPE], SHOWN)
-    yield from operators([(10, 1000)], ("krum", "median"))
+    """The cases that the pages show, and those with a goal; without the large models."""
+    yield from operators([SHOWN_SHAPE])
+    yield from operators(COMPARED_SHAPES[1:], COMPARED)
+    yield from operators(
+        [SMALL_SHAPE], (*SHOWN, *COMPARED, "bulyan", "cge", "mda", "meamed", "mean", "monna", "nnm", "smea")
+    )
     yield from operators([(1000, 5000)], ("nnm | trimmed_mean",))
     for name in FLOWER[:6]:  # those that Flower has
         yield from flower([name], leaves=(8, 150, 600))
+    yield from byzpy()
+    yield from growth()
 
 
 def byzpy(only: Sequence[str] = ()) -> Iterator[Workload]:

@@ -16,6 +16,7 @@ from benchmarks import report
 from benchmarks.apart import THREAD_VARIABLES, Apart
 from benchmarks.case import TOLERANCE, build, contestants, difference, flat, rows_of
 from benchmarks.memory import peak
+from benchmarks.peak import multiply_adds
 from benchmarks.peers import available
 from benchmarks.plot import slope
 from benchmarks.workloads import Workload, byzpy, growth, make_rows, operators
@@ -93,23 +94,40 @@ def test_the_reports_are_made_of_it(record: dict[str, Any], tmp_path: Path, caps
 
 
 def test_the_pages_get_their_figures(record: dict[str, Any], tmp_path: Path) -> None:
-    times = {"median": 0.004}
+    times = {"median": 0.004, "q1": 0.004, "q3": 0.004}
     rule = {"group": "operators", "name": "trimmed_mean", "n": 10, "d": 1_000_000, "kind": "column", "input_bytes": 1}
     step = rule | {"group": "flower", "d": 3_000_000, "leaves": 8}
     both = {"contestants": {name: times | {"state": "ok"} for name in ("byzflow", "byzfl", "flower")}}
-    run = record | {"workloads": [rule | both, step | both]}
+    run = record | {"workloads": [rule | both, step | both, step | both | {"d": 82_000_000, "leaves": 100}]}
     other = run | {"machine": record["machine"] | {"kernels": "C, neon"}}
     for file in report.pages([run]):
         (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / file).write_text((ROOT / file).read_text())
     report.write([run, other], tmp_path)
-    assert "takes 4.0 ms on one CPU core" in (tmp_path / "README.md").read_text()
+    assert "are 1 to 1 times faster" in (tmp_path / "README.md").read_text()
     results = (tmp_path / "docs/results.md").read_text()
     assert "| aggregator | byzflow | byzflow, neon | ByzFL" in results
     assert "| `trimmed_mean` | 4.0 | 4.0 | 4.0 | - | 4.0 |" in results
-    assert results.count("<!-- end -->") == 2
+    assert results.count("<!-- end -->") == 4
+    assert "| 82 M | extra memory |" in results
+    assert "| `trimmed_mean` | 1.00x | - |" in results
     with pytest.raises(ValueError, match="no step of a Flower server"):
         report.write([record], tmp_path)
+
+
+def test_a_goal_that_is_missed_has_its_limit(record: dict[str, Any]) -> None:
+    rule = {"group": "operators", "name": "multi_krum", "n": 100, "d": 100_000, "kind": "span", "input_bytes": 1}
+    rule["contestants"] = {"peak": {"samples": [0.7, 0.65]}, "gram": {"samples": [1.0, 2.0]}}
+    met, missed, *_ = report.goals(record | {"workloads": [rule]}).lines
+    assert (met[2], met[3], met[5]) == ("yes", "0.65", "-")
+    assert missed[2] == "0 of 1"
+    assert "converted to float64" in missed[5]
+
+
+def test_the_peak_does_its_multiply_adds() -> None:
+    if (run := multiply_adds()) is None:
+        pytest.skip("no C compiler")
+    assert run(1) > run(1000) > run(100_000) >= 24  # each sum falls towards 1
 
 
 def test_records_of_different_kernels_are_not_compared(
