@@ -81,7 +81,8 @@ class Layout:
     def only(self, span: Span) -> Layout:
         """Return the layout of these coordinates alone, as a vector without a name."""
         size = span.stop - span.start
-        return Layout((Leaf(None, (size,), self.leaves[span.leaf].dtype, size),), self.device, stacked=False)
+        leaf = Leaf(None, (size,), self.leaves[span.leaf].dtype, size)
+        return Layout((leaf,), self.device, stacked=False, total=self.total)
 
     def everywhere(self, *sums: Tensor) -> list[Tensor]:
         """Return sums over all shards from sums over this one. A bool is True if it is True on any shard."""

@@ -320,6 +320,8 @@ class RowsOperator(Operator):
     kind: ClassVar[str] = "rows"
     many: ClassVar[bool] = False
     """Whether the result is a list of rows."""
+    by_leaf: ClassVar[bool] = False
+    """Whether it only runs other operators on each leaf. Then it works on shards that all name the same leaves."""
 
     def produce(self, rows: AnyRows) -> list[Flat]:
         """Return the rows of the result, each as a list of flat tensors, see `Layout.empty`.

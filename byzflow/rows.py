@@ -149,7 +149,7 @@ class Mixed(_Arranged):
         self.layout = parts[0].layout
         parts, lines = _where_they_lie(parts, np.asarray(weights))
         self.n, points = lines.shape
-        live = (lines if self.n == 1 else lines.any(0)).nonzero()[-1]
+        live = np.nonzero(lines if self.n == 1 else lines.any(0))[-1]
         if len(live) < points:
             lines, used, start = lines.take(live, 1), live.tolist(), 0
             some = []

@@ -111,7 +111,7 @@ def execute(
             takes = ", ".join(sorted(operator.accepts)) or "no extras"
             raise ExtraError(f"{operator} does not take {name!r}; it takes {takes}")
     if rows.layout.total is not None:
-        check_shards(operator)
+        check_shards(operator, named=rows.layout.leaves[0].name is not None)
     if not extras and (found := short_call(operator, rows, audit)):
         return found
     first = operator.stages[0] if isinstance(operator, Chain) else operator
@@ -123,10 +123,14 @@ def execute(
     return _by_gram(operator, rows, nonfinite, extras, audit)
 
 
-def check_shards(operator: Operator) -> None:
-    """Raise RowsError for an operator that needs whole rows. One that needs some coordinates is refused by its Gram."""
+def check_shards(operator: Operator, named: bool = False) -> None:
+    """Raise RowsError for an operator that needs whole rows. One that needs some coordinates is refused by its Gram.
+
+    With `named`, each shard has a part of every leaf, which may be empty.
+    """
     for stage in operator.parts:
-        if isinstance(stage, RowsOperator) or (isinstance(stage, Mixing) and type(stage).finish is not Mixing.finish):
+        whole = isinstance(stage, RowsOperator) and not (named and stage.by_leaf)
+        if whole or (isinstance(stage, Mixing) and type(stage).finish is not Mixing.finish):
             raise RowsError(f"{stage} needs whole rows, and here each place has some of their coordinates")
 
 

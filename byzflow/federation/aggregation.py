@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from logging import getLogger
 from typing import Any
 
@@ -49,6 +50,11 @@ class Outcome:
     """The inputs of the aggregation, as arguments of `Ledger.record`, where a ledger records them."""
 
 
+@cache  # once, and not for each node
+def _tell_one_layer(spec: str) -> None:
+    log.warning("%s sees one layer, because nodes send flat vectors: for layers, use Flower or Lightning", spec)
+
+
 class NodeAggregator:
     """An aggregator with its memory, for the vectors that one node receives.
 
@@ -61,6 +67,8 @@ class NodeAggregator:
 
     def __init__(self, operator: Operator, f: int = 0, neutral: Neutral = "zero", audit: bool = True) -> None:
         self.operator, self.f, self.neutral, self.audit = operator, f, neutral, audit
+        if getattr(operator.parts[-1], "by_leaf", False):
+            _tell_one_layer(str(operator))
         self.state: dict[str, Any] = {}
         self.recorded = False
         """Whether outcomes contain their inputs."""

@@ -21,13 +21,14 @@ from byzflow.rows import AnyRows, Rows
 class Layerwise(RowsOperator):
     """Apply an aggregator to every layer separately, so that each layer has its own weights.
 
-    Layers are the named arrays of an update; a plain vector is one layer. In a whole model, the largest layers decide
-    distances and angles, and an attack on a small layer can hide behind them. A coordinate-wise aggregator gives the
-    same result with and without this. Extra vectors of the aggregator are divided in the same way. An update's weight
-    is its mean over all coordinates.
+    Layers are the named arrays of an update. A plain vector is one layer, as in federations and sweeps. In a whole
+    model, the largest layers decide distances and angles, and an attack on a small layer can hide behind them. A
+    coordinate-wise aggregator gives the same result with and without this. Extra vectors of the aggregator are divided
+    in the same way. An update's weight is its mean over all coordinates.
     """
 
     name: ClassVar[str] = "layerwise"
+    by_leaf: ClassVar[bool] = True
     rule: Operator = param("the rule, or chain")
 
     def __post_init__(self) -> None:
@@ -78,16 +79,18 @@ class Layerwise(RowsOperator):
         """Return also the weights: their mean over the leaves, by size."""
         parts = self._parts(rows, extras, audit=True)
         total = torch.zeros(rows.n, dtype=torch.float64)
-        for leaf, part in zip(rows.layout.leaves, parts, strict=True):
-            if leaf.numel and part.weights is None:
+        (sizes,) = rows.layout.everywhere(torch.tensor([leaf.numel for leaf in rows.layout.leaves]))
+        d = float(sizes.sum())
+        for size, part in zip(sizes.tolist(), parts, strict=True):
+            if size and part.weights is None:
                 return [[part.value.view(-1) for part in parts]], None
-            total += 0 if part.weights is None else part.weights * (leaf.numel / rows.layout.d)
+            total += 0 if part.weights is None else part.weights * (size / d)
         return [[part.value.view(-1) for part in parts]], total
 
     def _parts(self, rows: AnyRows, extras: Mapping[str, Any], audit: bool) -> list[Aggregation]:
         parts = []
         for k, leaf in enumerate(rows.layout.leaves):
-            if not leaf.numel:  # nothing to measure, so nothing can fail
+            if not leaf.numel and rows.layout.total is None:  # nothing to measure here, nor on other shards
                 parts.append(Aggregation(rows.layout.empty(1)[0][k], str(self.rule), rows.n))
                 continue
             own = {name: value.sources[0][k] if isinstance(value, Rows) else value for name, value in extras.items()}

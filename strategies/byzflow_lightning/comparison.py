@@ -45,6 +45,11 @@ class Comparison:
         self._events = 0
         self._last: Numbers = np.zeros(n, dtype=bool)  # ranks that were strange in the step before
 
+    @property
+    def needed(self) -> int:
+        """The fewest comparisons in which a rank can stand out more often than chance allows."""
+        return next(window for window in WINDOWS if unlikely(window, window, self.n))
+
     def add_steps(self, norms: Tensor) -> None:
         """Add the lengths of a small part of each rank's gradient in some steps, (steps, n)."""
         for row in norms.double().numpy():
@@ -89,9 +94,7 @@ class Comparison:
         directions = np.median(cosines, 0)
         for rank in range(self.n):
             if usual[rank] > LARGER and unlikely(int((largest == rank).sum()), count, self.n):
-                self.suspects[rank] = (
-                    f"gradients {usual[rank]:.3g} times as large as the others', until step {self.steps}"
-                )
+                self._suspect_size(rank, float(usual[rank]))
             elif usual[rank] < VANISHED and unlikely(int((smallest == rank).sum()), count, self.n):
                 self.suspects[rank] = f"hardly any gradient, until step {self.steps}"
             else:

@@ -11,6 +11,7 @@ There are two ways. In both, every rank gets the aggregate.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import accumulate, pairwise
 from typing import Any, Literal
 
 import torch
@@ -37,31 +38,43 @@ def held(d: int, n: int, rank: int) -> int:
     return min(width, max(0, d - rank * width))
 
 
-def sharded(aggregate: Aggregate, row: Tensor, room: Tensor, d: int, group: dist.ProcessGroup) -> Aggregation:
+def sharded(
+    aggregate: Aggregate, row: Tensor, room: Tensor, leaves: int | Sequence[int], group: dist.ProcessGroup
+) -> Aggregation:
     """Replace this rank's gradient, in place, by the aggregate of all ranks. Every rank must call this.
 
     `row` is flat and has `padded(d, n)` elements; `room` is a buffer of the same size. An error of `aggregate` is the
     same on every rank, and leaves `row` unchanged. The value in the result is this rank's shard.
+
+    `leaves` is d, or the sizes of the layers if the aggregator must see them. Their sum is d.
     """
     n, rank = group.size(), group.rank()
     dist.all_to_all_single(room, row, group=group)
-    parts, here = room.view(n, -1), held(d, n, rank)
-    result = aggregate(shard(parts[:, :here].unbind(), group))
-    mine = row.view(n, -1)[rank]
-    mine[:here] = result.value
+    parts, mine = room.view(n, -1), row.view(n, -1)[rank]
+    here = [held(leaves, n, rank)] if isinstance(leaves, int) else _within(leaves, rank * len(mine), len(mine))
+    pieces = parts[:, : sum(here)]
+    if isinstance(leaves, int):
+        result = aggregate(shard(pieces.unbind(), group))
+        mine[: sum(here)] = result.value
+    else:
+        result = aggregate(shard([each.split_with_sizes(here) for each in pieces], group))
+        torch.cat(result.value, out=mine[: sum(here)])
     for work in start_gather(row, mine, group):
         work.wait()
     return result
 
 
-def gathered(aggregate: Aggregate, row: Tensor, leaves: Sequence[int], group: dist.ProcessGroup) -> Aggregation:
-    """Do the same as `sharded`, with whole gradients on every rank.
+def _within(leaves: Sequence[int], start: int, width: int) -> list[int]:
+    """Return how many coordinates of each leaf are among the `width` from `start` on."""
+    ends = [min(max(end - start, 0), width) for end in accumulate(leaves, initial=0)]
+    return [end - begin for begin, end in pairwise(ends)]
 
-    `leaves` are the sizes of the parts that the aggregator sees. Their sum is d.
-    """
-    d = sum(leaves)
+
+def gathered(aggregate: Aggregate, row: Tensor, leaves: int | Sequence[int], group: dist.ProcessGroup) -> Aggregation:
+    """Do the same as `sharded`, with whole gradients on every rank."""
+    d = leaves if isinstance(leaves, int) else sum(leaves)
     gradients = from_all(row, group)[:, :d]
-    if len(leaves) == 1:
+    if isinstance(leaves, int) or len(leaves) == 1:
         result = aggregate(gradients)
         row[:d] = result.value
         return result

@@ -104,8 +104,14 @@ class RankWatch(Callback):
         self.attach(trainer.strategy.model)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        """Watch no more."""
+        """Watch no more. Tell if nobody was named: silence would hide a training that was too short."""
         self.detach()
+        if self._comparison is None or self.suspects() or dist.get_rank(self._group):
+            return
+        count, needed = -(-self._passes // self.every), self._comparison.needed
+        remedy = "train longer" + (", or take RankWatch(every=1)" if self.every > 1 else "")
+        short = f", but most faults take {needed}: {remedy}" if count < needed else ""
+        log.warning("RankWatch: no rank stood out in %d comparisons%s", count, short)
 
     # Each backward pass
 

@@ -39,7 +39,7 @@ class RobustReducer(earlier.RobustReducer):
         reducer.reduce(optimizer)                # on every rank, before clipping and optimizer.step()
 
     `attach` makes DDP leave each rank its own gradient. `reduce` then aggregates the whole gradients of an optimizer,
-    never bucket by bucket, because distances between parts of gradients say little. With FSDP, each of its modules is
+    never bucket by bucket, because DDP changes its buckets after each start. With FSDP, each of its modules is
     aggregated during the backward pass, and `reduce` returns the audit.
 
     A rank without a usable gradient is rejected. This never lowers f. If too few ranks are left for the aggregator, the
@@ -81,6 +81,11 @@ class RobustReducer(earlier.RobustReducer):
             raise SpecError(f"trust must be 'shard' or 'gather', got {trust!r}")
         if self.aggregator.vector_names and self.aggregator.kind == "rows":
             raise SpecError(f"{self.aggregator} looks at parameters one by one, and so cannot remember vectors here")
+        # whether the aggregator sees the parameters one by one
+        self._layers = self.aggregator.kind == "rows" or getattr(self.aggregator.parts[-1], "by_leaf", False)
+        if self._layers and self.aggregator.vector_names:
+            log.warning("%s remembers flat vectors, so it takes the whole gradient as one layer", self.aggregator)
+            self._layers = False
         self.f = self.aggregator.made_for if f is None else f
         self.trust = trust
         self.audit = StepAudit(str(self.aggregator))
@@ -107,7 +112,7 @@ class RobustReducer(earlier.RobustReducer):
 
         With `overlap`, gradients are exchanged during the backward pass, which takes less memory and time. They are
         then aggregated when `backward` returns. This needs one optimizer for all parameters, and no loss scale. It has
-        no effect with trust="gather", or if the aggregator keeps a state between steps. FSDP always does so.
+        no effect with trust="gather", or if the aggregator keeps a state or is `layerwise`. FSDP always does so.
         """
         if not isinstance(model, DistributedDataParallel):
             self._attach_shards(model)
@@ -116,7 +121,7 @@ class RobustReducer(earlier.RobustReducer):
         self._shards = None
         self.f = self.withstands(model.process_group.size())
         self._try(model.process_group, next(model.parameters()).device)
-        overlap = overlap and not self._remembers and self.trust == "shard"
+        overlap = overlap and not self._remembers and not self._layers and self.trust == "shard"
         self._overlap = Overlap(partial(self._aggregate, extras={}), model.process_group) if overlap else None
         # without annotations: torch reads them, and not as strings
         model.register_comm_hook(None, lambda _, bucket: self._hook(bucket))
@@ -133,6 +138,8 @@ class RobustReducer(earlier.RobustReducer):
         shards = ShardReducer(model)
         if self.trust == "gather":
             raise SpecError("trust='gather' needs whole gradients on each rank, and FSDP keeps shards: leave it out")
+        if self._layers:
+            raise SpecError(f"{self.aggregator} needs single parameters, and FSDP reduces modules: take the default")
         self.f = self.withstands(shards.group.size())
         self._try(shards.group, next(model.parameters()).device)
         if self._remembers:
@@ -213,11 +220,11 @@ class RobustReducer(earlier.RobustReducer):
             return StepAudit.of_none(group.size())
         slot.fill(scale, absent=group.rank() in absent)
         aggregate = partial(self._aggregate, extras=slot.state, absent=absent)
+        leaves = slot.leaves if self._layers else slot.d
         try:
             if self.trust == "shard":
-                result = sharded(aggregate, slot.row, slot.room, slot.d, group)
+                result = sharded(aggregate, slot.row, slot.room, leaves, group)
             else:
-                leaves = slot.leaves if self.aggregator.kind == "rows" else [slot.d]
                 result = gathered(aggregate, slot.row, leaves, group)
         except RowsError:  # no row is left
             return StepAudit.of_none(group.size())
@@ -279,9 +286,9 @@ class RobustReducer(earlier.RobustReducer):
         aggregate = partial(self._aggregate, extras={})
         try:
             if self.trust == "shard":
-                result = sharded(aggregate, row, row.clone(), len(row), group)
+                result = sharded(aggregate, row, row.clone(), [len(row)] if self._layers else len(row), group)
             else:
-                result = gathered(aggregate, row, [8 * n], group)
+                result = gathered(aggregate, row, len(row), group)
         except RowsError as error:
             raise SpecError(f"{error}; trust='gather' has whole gradients on every rank") from None
         except ByzflowError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import dataclass, field
 
@@ -10,6 +11,7 @@ from byzflow import Aggregation
 IGNORED = 0.9
 """Share of steps with weight 0 from which a rank is reported, if at most f ranks reach it."""
 ENOUGH = 10  # steps with weights that a report needs
+SHOWN = 8  # ranks whose weights a line tells
 NOTHING = 0.01  # of an equal share: a smaller weight counts as 0
 
 
@@ -71,6 +73,8 @@ class Record:
     """Rank -> number of steps in which its gradient could not be used."""
     ignored: Counter[int] = field(default_factory=Counter)
     """Rank -> number of steps in which its gradient was usable but got weight 0, or hardly more."""
+    weights: dict[int, float] = field(default_factory=dict)
+    """Rank -> its mean weight in the steps with weights."""
 
     def add(self, audit: StepAudit) -> None:
         """Count one step."""
@@ -78,6 +82,9 @@ class Record:
         self.skipped += audit.skipped
         self.weighed += bool(audit.weights)
         self.rejected.update(audit.rejected)
+        for rank, weight in enumerate(audit.weights):
+            mean = self.weights.get(rank, 0.0)
+            self.weights[rank] = mean + (weight - mean) / self.weighed
         least = NOTHING / max(1, len(audit.weights))
         self.ignored.update(r for r, weight in enumerate(audit.weights) if weight < least and r not in audit.rejected)
 
@@ -92,6 +99,14 @@ class Record:
         shares = {rank: count / self.weighed for rank, count in self.ignored.items()}
         found = {rank: share for rank, share in sorted(shares.items()) if share >= IGNORED}
         return found if len(found) <= f else {}
+
+    def least_weights(self) -> str:
+        """Return the ranks of least mean weight as one line, or "" if the weights are equal or not known."""
+        ranked = sorted(self.weights.items(), key=lambda each: each[1])
+        if not ranked or math.isclose(ranked[0][1], ranked[-1][1]):
+            return ""
+        told = ", ".join(f"rank {rank} {weight:.3f}" for rank, weight in ranked[:SHOWN])
+        return f"mean weights in {self.weighed} steps, the least first: {told}"
 
     def line(self, f: int) -> str:
         """Return a summary by rank, or "" if there is nothing to report."""

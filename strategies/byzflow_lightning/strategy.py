@@ -433,7 +433,7 @@ class RobustRanks(Base):
         return checkpoint
 
     def teardown(self) -> None:
-        """Restore the module's own hooks."""
+        """Tell the weights of a training, and restore the module's own hooks."""
         if self._gradients is not None:
             self._gradients.release()
         module = self.lightning_module
@@ -442,6 +442,9 @@ class RobustRanks(Base):
                 if isinstance(hook, Hook):
                     del vars(module)[name]
             metrics.speak_again(module.trainer)
+            trained = self.is_global_zero and module.trainer.state.fn == "fit"
+            if trained and (line := self.reducer.record.least_weights()):
+                log.warning(line)
         super().teardown()
 
 

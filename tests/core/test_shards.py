@@ -96,6 +96,25 @@ def test_state_stays_on_its_shard(spec: str) -> None:
         whole, states = expected.state, [each.state for each in parts]
 
 
+@pytest.mark.parametrize("spec", ["layerwise(rule=arc | caf)", "arc | layerwise(rule=caf)", "layerwise(rule=median)"])
+def test_layers_may_lie_on_any_shards(spec: str) -> None:
+    x, cut = torch.randn(7, 30, generator=torch.Generator().manual_seed(0)), Sum()
+    x[4, 29] = torch.nan
+    operator, held = byzflow.parse(spec, f=2), ([3, 7, 0, 0], [0, 10, 0, 0], [0, 5, 0, 5])
+
+    def run(place: int) -> Aggregation:
+        rows = [row.split(held[place]) for row in x.tensor_split(PLACES, dim=1)[place]]
+        return operator.explain(Rows.of(rows).shard(cut.at(place)))
+
+    with ThreadPoolExecutor(PLACES) as pool:
+        parts = list(pool.map(run, range(PLACES)))
+    whole = operator.explain([row.split([3, 22, 0, 5]) for row in x])
+    torch.testing.assert_close(torch.cat([leaf for each in parts for leaf in each.value]), torch.cat(whole.value))
+    for each in parts:
+        torch.testing.assert_close(each.weights, whole.weights)
+        assert each.rejected == (4,)
+
+
 def test_an_error_is_the_same_everywhere() -> None:
     x = torch.randn(5, 12)
     x[:, 2] = torch.nan  # in the first shard alone

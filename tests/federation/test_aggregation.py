@@ -151,3 +151,9 @@ def test_a_memory_forgets_nodes_that_left_long_ago() -> None:
         aggregator.aggregate(Heard({node: torch.ones(3) for node in nodes}))
     (kept,) = (value for value in aggregator.state.values() if isinstance(value, ByNode))
     assert set(kept) == set(range(480, 500))  # those that are there, and as many that were there last
+
+
+def test_layers_that_an_aggregator_cannot_see_are_told_once(caplog: pytest.LogCaptureFixture) -> None:
+    for _ in range(3):
+        NodeAggregator(aggregator_for("arc | layerwise(rule=caf)", f=7))
+    assert caplog.text.count("sees one layer") == 1

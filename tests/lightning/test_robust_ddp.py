@@ -34,6 +34,12 @@ def test_an_attacker_is_named_though_its_gradients_are_finite(four: Found) -> No
     assert found["ignored"]["3"] > 0.9 * found["steps"]
     (line,) = [line for line in four["uses"]["logged"]["said"] if line.startswith("epoch 1")]
     assert line == "epoch 1: so far rank 3 had weight 0 in 100% of the steps"
+    assert four["uses"]["logged"]["said"][-1].startswith("mean weights in 10 steps, the least first: rank 3 0.000, ")
+
+
+def test_a_watch_tells_that_a_training_was_too_short(four: Found) -> None:
+    (line,) = four["uses"]["watched"]
+    assert line.endswith("in 2 comparisons, but most faults take 20: train longer, or take RankWatch(every=1)")
 
 
 @pytest.mark.parametrize("case", ["nan / mean", "nan / None", "absent / mean", "absent / median"])
@@ -189,7 +195,9 @@ def test_parameters_that_thaw_are_aggregated(four: Found) -> None:
 
 
 def test_rules_on_whole_gradients_run_where_those_are(four: Found) -> None:
-    assert four["uses"]["layerwise"] == {"identical": True}
+    assert four["uses"]["layerwise"]["identical"]
+    for case, gap in four["uses"]["layerwise"]["gaps"].items():
+        assert gap < 1e-4, case
 
 
 def test_fabric_does_the_same(four: Found) -> None:
@@ -236,6 +244,6 @@ def test_the_example_learns_beside_a_malicious_rank(four: Found) -> None:
 
 def test_the_page_begins_with_the_example() -> None:
     example = (ROOT / "examples" / "lightning_ddp.py").read_text()
-    page = (ROOT / "docs" / "lightning_ddp.md").read_text()
+    page = (ROOT / "docs" / "tutorial_lightning.md").read_text()
     assert page.split("```python\n")[1].split("```")[0] == example
     assert example.count("\n") <= 40

@@ -24,7 +24,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from byzflow.errors import ByzflowError
-from byzflow_lightning import RobustDDP, RobustDDPStrategy, RobustReducer, exchange, refusals
+from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy, RobustReducer, exchange, refusals
 from tests.lightning.model import Attacker, Net, blobs
 from tests.lightning.run import QUIET, fit, flat, fresh, half, identical, rank, shared_folder, world
 
@@ -45,6 +45,7 @@ def everything() -> dict[str, Any]:
         other_world,
         unfrozen,
         layerwise,
+        watched,
         fabric,
         other_namespace,
         refused,
@@ -273,10 +274,30 @@ def unfrozen() -> dict[str, Any]:
 
 
 def layerwise() -> dict[str, Any]:
-    """A rule that looks at whole gradients works where they are."""
+    """Each parameter has weights of its own, with either trust, and also at the end of a chain."""
+    found = {}
+    for spec in ("layerwise(rule=nnm | median)", "layerwise(rule=arc | caf)", "arc | layerwise(rule=caf)"):
+        for trust in ("shard", "gather"):
+            model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(5, 7), nn.Linear(7, 3)))
+            reducer = RobustReducer(spec, f=1, trust=trust)
+            reducer.attach(model, overlap=True)
+            model(torch.randn(4, 5, generator=torch.Generator().manual_seed(rank()))).square().sum().backward()
+            layers = [exchange.from_all(p.grad.flatten(), dist.group.WORLD) for p in model.parameters()]
+            expected = reducer.aggregator.explain(list(zip(*layers, strict=True)))
+            audit = reducer.reduce(torch.optim.SGD(model.parameters()))
+            ours = torch.cat([p.grad.flatten() for p in model.parameters()])
+            gaps = torch.cat([ours - torch.cat(expected.value), torch.tensor(audit.weights) - expected.weights])
+            found[f"{spec}, {trust}"] = float(gaps.abs().max())
     module = fresh(Net)
-    fit(module, {}, {}, RobustDDP("layerwise(rule=nnm(f=1) | median)", trust="gather"))
-    return {"identical": identical(flat(module))}
+    fit(module, {}, {}, RobustDDP("layerwise(rule=arc | caf)", f=1))
+    return {"identical": identical(flat(module)), "gaps": found}
+
+
+def watched() -> list[str]:
+    """The log of a training that is too short for `RankWatch`."""
+    with said() as lines:
+        fit(fresh(Net), {}, {"max_epochs": 1, "limit_train_batches": 3}, RankWatch(every=2))
+    return lines
 
 
 def fabric() -> dict[str, Any]:
