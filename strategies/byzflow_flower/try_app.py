@@ -13,7 +13,7 @@ import sys
 import tempfile
 import time
 import tomllib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, replace
 from functools import partial, wraps
@@ -107,9 +107,7 @@ def run(app: App, plan: Plan, metric: str | None, watcher: Watcher) -> Outcome:
                 if metric is None:
                     metric = next((name for word in ("acc", "loss") for name in curves if word in name.lower()), None)
                 if metric not in curves:
-                    names = ", ".join(curves) or "none"
-                    missing = "no accuracy and no loss: set --metric" if metric is None else f"no metric {metric!r}"
-                    raise ByzflowError(f"the app reports {missing}; it has: {names}")
+                    raise ByzflowError(_no_metric(metric, curves))
                 if len(curves[metric]) < 2:
                     raise ByzflowError("the app trained for no round: set more in its run-config")
                 poisons = attack != "none" and parse_attack(attack).poisons
@@ -126,6 +124,18 @@ def run(app: App, plan: Plan, metric: str | None, watcher: Watcher) -> Outcome:
             outcome = Outcome.of(shown, cells, started)
             watcher.result(outcome, cell)
     return outcome
+
+
+def _no_metric(metric: str | None, reported: Iterable[str]) -> str:
+    """Return the message for a metric that the app lacks. The metrics that `Robust` adds are not the app's."""
+    names = ", ".join(name for name in reported if not name.startswith("robust-"))
+    if not names:
+        return (
+            "the app reports no metric: pass evaluate_fn to the strategy's start(), "
+            "or let the clients evaluate, with fraction_evaluate above 0"
+        )
+    missing = "no accuracy and no loss: set --metric" if metric is None else f"no metric {metric!r}"
+    return f"the app reports {missing}; it has: {names}"
 
 
 def _check(plan: Plan) -> None:

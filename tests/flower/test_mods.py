@@ -285,3 +285,13 @@ def test_malformed_lies_are_rejected(name: str) -> None:
     robust = Robust(FedAvg(), "median", f=2)
     robust.start(local, record(SENT), num_rounds=1)
     assert [each.node_id for each in robust.audit[0].rejected] == [100, 101]
+
+
+@pytest.mark.parametrize(
+    ("attack", "kind", "attackers"),
+    [("sign_flip", MessageType.TRAIN, 2), ("none", MessageType.TRAIN, 0), ("sign_flip", MessageType.EVALUATE, 0)],
+)
+def test_attackers_log_their_node_ids(attack: str, kind: str, attackers: int, caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level("INFO", "flwr"):
+        replies(byzantine(mods.chosen("attack"), f=2), kind=kind, run_config={"attack": attack})
+    assert caplog.messages == [f"node {100 + k} attacks (partition-id {k})" for k in range(attackers)]

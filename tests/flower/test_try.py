@@ -108,6 +108,18 @@ def test_without_evaluation_the_loss_of_training_is_shown(app: Path) -> None:
     assert len(polylines(Path(found["page"]))) == 4
 
 
+@pytest.mark.parametrize(
+    ("reported", "ending"), [("", "with fraction_evaluate above 0"), ('"f1": loss, ', "set --metric; it has: f1")]
+)
+def test_only_the_apps_own_metrics_are_offered(app: Path, reported: str, ending: str) -> None:
+    server, client = (app / "tried_app" / name for name in ("server_app.py", "client_app.py"))
+    server.write_text(server.read_text().replace("evaluate_fn=evaluate_fn)", "evaluate_fn=None)"))
+    client.write_text(client.read_text().replace('"train_loss": loss, ', reported))
+    done = tried(str(app), "--run-config", "num-server-rounds=1 fraction-evaluate=0.0")
+    assert done.exit_code == 2
+    assert done.output.strip().endswith(ending)
+
+
 def test_a_metric_of_the_last_round_alone_is_shown(app: Path) -> None:
     """As of apps that have another name for it, because the last model meets other data."""
     server = app / "tried_app" / "server_app.py"

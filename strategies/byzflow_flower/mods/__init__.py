@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from flwr.app import Context, Message
+from flwr.app import Context
 
 from byzflow.errors import SpecError
 from byzflow.spec import parse_attack
@@ -26,7 +26,7 @@ from byzflow_flower.mods.absent import crash, silent, slow
 from byzflow_flower.mods.broken import MALFORMED, malformed, wrong_keys
 from byzflow_flower.mods.lying import free_rider, gaussian, inflate_weight, nan, send, sends_alone, sign_flip
 from byzflow_flower.mods.poisoning import backdoor, label_flip, wants_backdoor, wants_label_flip
-from byzflow_flower.mods.who import ClientAppCallable, Mod, byzantine, partition, reveal_partition
+from byzflow_flower.mods.who import Choice, ClientAppCallable, Mod, byzantine, partition, reveal_partition
 
 __all__ = [
     "MALFORMED",
@@ -77,15 +77,15 @@ def chosen(key: str, mods: Mapping[str, Mod] | None = None) -> Mod:
     `-` means `_`.
     """
 
-    def choosing(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+    def choose(context: Context) -> Mod | None:
         name = str(context.run_config[key])
         known = {**MODS, **MALFORMED} if mods is None else mods
         mod = known.get(name.replace("-", "_"))
         if mod is None and mods is None and _is_attack_of_one(name):
             mod = send(name)
-        return mod(message, context, call_next) if mod else call_next(message, context)
+        return mod
 
-    return choosing
+    return Choice(choose)
 
 
 def _is_attack_of_one(spec: str) -> bool:

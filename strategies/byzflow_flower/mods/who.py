@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
+from logging import getLogger
 
 from flwr.app import ConfigRecord, Context, Message
 
@@ -11,9 +13,25 @@ PARTITION_RECORD = "byzflow"  # the record in which the mod `reveal_partition` s
 ClientAppCallable = Callable[[Message, Context], Message]
 Mod = Callable[[Message, Context, ClientAppCallable], Message]
 
+logger = getLogger("flwr")  # Flower's own
+
+
+@dataclass(frozen=True)
+class Choice:
+    """A mod that acts as the mod that `choose` returns, and does nothing for None."""
+
+    choose: Callable[[Context], Mod | None]
+
+    def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Return the reply, as the chosen mod leaves it."""
+        mod = self.choose(context)
+        return mod(message, context, call_next) if mod else call_next(message, context)
+
 
 def byzantine(mod: Mod, f: int | str) -> Mod:
     """Return a mod that acts only in clients with partition ids 0 to f - 1.
+
+    In each round, these clients log their node id, by which the audit names them.
 
     `f` may be the name of a key in the run-config. Raises ValueError (an error reply) in a client whose node-config has
     no `partition-id`, and TypeError for other arguments.
@@ -25,8 +43,14 @@ def byzantine(mod: Mod, f: int | str) -> Mod:
 
     def limited(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         bound = f if isinstance(f, int) else int(context.run_config[f])
-        lies = partition(context) < bound
-        return mod(message, context, call_next) if lies else call_next(message, context)
+        if partition(context) >= bound:
+            return call_next(message, context)
+        attack = mod.choose(context) if isinstance(mod, Choice) else mod
+        if attack is None:
+            return call_next(message, context)
+        if is_training(message):
+            logger.info("node %d attacks (partition-id %d)", context.node_id, partition(context))
+        return attack(message, context, call_next)
 
     return limited
 
