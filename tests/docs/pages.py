@@ -71,6 +71,10 @@ def given() -> dict[str, Any]:
         }
         return Message(RecordDict(content), reply_to=message)
 
+    @app.evaluate()
+    def evaluate(message: Message, context: Context) -> Message:
+        return Message(RecordDict({"metrics": MetricRecord({"num-examples": 10, "loss": 0.5})}), reply_to=message)
+
     grid = LocalGrid(dict.fromkeys(range(100, 107), app))
     return {"grid": grid, "arrays": ArrayRecord({"weights": Array(np.zeros(4, np.float32))})}
 

@@ -1,0 +1,45 @@
+"""Pages are short, and say each thing once."""
+
+from __future__ import annotations
+
+from difflib import SequenceMatcher
+from itertools import combinations
+
+from tests.docs.pages import PAGES, ROOT, blocks
+
+TEXTS = {page.stem: page.read_text() for page in (*PAGES, ROOT / "SECURITY.md")}
+MOST_WORDS = 900  # as `wc -w` counts them, with code and tables
+MOST_SHARED = 12  # lines of two blocks, without imports and empty lines
+
+
+def test_only_the_reference_has_long_pages() -> None:
+    reference = TEXTS["index"].partition(":caption: Reference")[2].partition("```")[0].split()
+    words = {name: len(text.split()) for name, text in TEXTS.items() if name not in reference}
+    assert not {name: count for name, count in words.items() if count > MOST_WORDS}
+
+
+def shared_lines(one: str, other: str) -> int:
+    """Count the lines that two blocks have in the same order, so that a copy with small changes is found too."""
+    first, second = (
+        [line for line in map(str.strip, text.splitlines()) if line and not line.startswith(("import ", "from "))]
+        for text in (one, other)
+    )
+    return sum(match.size for match in SequenceMatcher(None, first, second).get_matching_blocks())
+
+
+def test_no_long_block_stands_in_two_pages() -> None:
+    languages = ("python", "pycon", "sh", "toml", "text")
+    found = [(name, block) for name, text in TEXTS.items() for block in blocks(text, *languages)]
+    assert not [
+        f"{page}.md:{block.line} and {other_page}.md:{other.line}"
+        for (page, block), (other_page, other) in combinations(found, 2)
+        if page != other_page and shared_lines(block.text, other.text) > MOST_SHARED
+    ]
+
+
+def test_a_changed_copy_is_found() -> None:
+    assert shared_lines("import os\n\na = 1\nb = 2\nc = 3", "import os\n\na = 1\nb = 5\nc = 3") == 2
+
+
+def test_one_page_has_the_install_line() -> None:
+    assert [name for name, text in TEXTS.items() if 'pip install ".[flower' in text] == ["README"]
