@@ -1,8 +1,23 @@
-"""Show indented text of docstrings as it is written, and not as a quotation."""
+"""Show docstrings as they are written: indented text is no quotation, and `name : text` names no type."""
 
 from __future__ import annotations
 
+import re
 from typing import Any
+
+SECTION = re.compile(r"^(Parameters|Attributes|Raises)\n-+\n((?:.+\n?)+)", re.MULTILINE)
+ENTRY = re.compile(r"^(\S.*?) : ", re.MULTILINE)
+
+
+def list_entries(app: Any, what: str, name: str, obj: Any, options: Any, lines: list[str]) -> None:
+    """Turn each section of `name : text` into a list. napoleon would read the paragraphs below it as more names."""
+
+    def listed(section: re.Match[str]) -> str:
+        entries, count = ENTRY.subn(r"*   **\1**: ", section[2])
+        return f".. rubric:: {section[1]}\n\n{entries}" if count else section[0]
+
+    if lines:
+        lines[:] = SECTION.sub(listed, "\n".join(lines)).split("\n")
 
 
 def keep_indented(app: Any, what: str, name: str, obj: Any, options: Any, lines: list[str]) -> None:
@@ -19,4 +34,5 @@ def keep_indented(app: Any, what: str, name: str, obj: Any, options: Any, lines:
 def setup(app: Any) -> dict[str, bool]:
     """Run before napoleon, which knows no literal blocks of its own."""
     app.connect("autodoc-process-docstring", keep_indented, priority=100)
+    app.connect("autodoc-process-docstring", list_entries, priority=101)
     return {"parallel_read_safe": True}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from importlib.metadata import entry_points
+from inspect import cleandoc
 from pathlib import Path
 from typing import Any
 
@@ -139,7 +140,7 @@ def command_page(path: str, command: click.Command, depth: int = 1) -> str:
     """Return the page of a command: its help, its arguments and its options; then those below it."""
     context = click.Context(command, info_name=path)
     usage = " ".join([path, *command.collect_usage_pieces(context)])
-    parts = [f"{'#' * depth} {path}", (command.help or "").replace("\b\n", ""), f"```text\n{usage}\n```"]
+    parts = [f"{'#' * depth} {path}", cleandoc(command.help or "").replace("\b\n", ""), f"```text\n{usage}\n```"]
     rows = []
     for option in command.get_params(context):
         record = option.get_help_record(context)

@@ -13,6 +13,7 @@ from tests.docs.pages import ROOT
 sys.path.insert(0, str(ROOT / "docs"))
 
 import federation_keys
+import plain_docstrings
 import reference_pages
 
 OPERATORS = reference_pages.ours()
@@ -48,3 +49,15 @@ def test_every_key_of_a_file_is_described() -> None:
     rows = federation_keys.table()
     assert len(rows) > 40
     assert all(kind and meaning for _, kind, _, meaning in rows)
+
+
+def test_an_example_below_the_parameters_is_no_parameter() -> None:
+    lines = ["Parameters", "----------", "f : a number,", "    or none.", "", ">>> g(1, 2)"]
+    plain_docstrings.list_entries(None, "function", "g", None, None, lines)
+    assert lines == [".. rubric:: Parameters", "", "*   **f**: a number,", "    or none.", "", ">>> g(1, 2)"]
+
+
+def test_the_help_of_a_command_is_text_and_its_example_is_code() -> None:
+    page = reference_pages.command_page("byzflow try", reference_pages.commands()["try"])
+    assert "\n\nThe app's own" in page
+    assert "\n\n    byzflow try ." in page
