@@ -75,7 +75,7 @@ def command(
     with demo_progress.Progress(plan) as progress:
         outcome = demo_grid.run(plan, progress)
 
-    page = demo_page.draw(outcome, out)
+    page = demo_page.draw(outcome, out, click.get_current_context())
     if as_json:
         click.echo(demo_table.as_json(outcome, page))
     else:

@@ -1,17 +1,21 @@
-"""The page of the demo and of `byzflow try`: a table of the final values, and their curves under each attack."""
+"""The page of the demo and of `byzflow try`: the final values, their curves, the clients' weights, and the command."""
 
 from __future__ import annotations
 
 import math
+import shlex
+from html import escape
 from pathlib import Path
+
+import click
 
 from byzflow.experiments.page import page
 from byzflow.experiments.report import Cell, Mean, Table
 from byzflow_flower.demo_grid import Outcome
 
 
-def draw(outcome: Outcome, folder: Path) -> Path:
-    """Save `folder`/demo.html and return its path."""
+def draw(outcome: Outcome, folder: Path, called: click.Context | None = None) -> Path:
+    """Save `folder`/demo.html and return its path. `called` is the command that led to the outcome."""
     plan = outcome.plan
     cells = {}
     for each in outcome.cells:
@@ -21,8 +25,38 @@ def draw(outcome: Outcome, folder: Path) -> Path:
     path = folder / "demo.html"
     table = Table("", plan.aggregators, plan.attacks, ("aggregator", "attack"), cells)
     axis = None if plan.share else _axis(outcome)
-    path.write_text(page(plan.title, text, [table], axis=axis), encoding="utf-8")
+    results = page(plan.title, text, [table], axis=axis).removesuffix("</html>\n")
+    repeat = f"<h2>Repeat it</h2><p><code>{escape(_command(called))}</code></p>" if called else ""
+    path.write_text(f"{results}{_weights(outcome)}{repeat}</html>\n", encoding="utf-8")
     return path
+
+
+def _weights(outcome: Outcome) -> str:
+    """Return the section with each client's weight in the last round, if the aggregator gives weights."""
+    cell = outcome.audited
+    if not cell.audit or not (weights := cell.audit[-1].weights):
+        return ""
+    rows = ""
+    for node in range(outcome.plan.clients):
+        sent = cell.attack if node < outcome.plan.f and cell.attack != "none" else "its update"
+        weight = f"{weights[node]:.3f}" if node in weights else "-"
+        rows += f"<tr><th>{node}</th><td>{escape(sent)}</td><td>{weight}</td></tr>"
+    return (
+        f"<h2>Who moved the model</h2><p>Round {cell.audit[-1].server_round}, with {escape(cell.aggregator)}.</p>"
+        f"<table><thead><tr><th>node</th><th>sent</th><th>weight</th></tr></thead>{rows}</table>"
+    )
+
+
+def _command(called: click.Context) -> str:
+    """Return the command with all of its settings, but without the options for its output."""
+    words = ["byzflow", str(called.command.name)]
+    for each in called.command.params:
+        given = called.params.get(str(each.name))
+        if each.name in ("out", "as_json") or given is None or given == "":
+            continue
+        for value in given if each.multiple else [given]:
+            words += [each.opts[0], str(value)] if isinstance(each, click.Option) else [str(value)]
+    return shlex.join(words)
 
 
 def _axis(outcome: Outcome) -> tuple[float, float]:

@@ -82,7 +82,7 @@ def command(
         raise ByzflowError(f"cannot make the folder {out}: {problem.strerror}") from None
     with demo_progress.Progress(plan) as progress:
         outcome = try_app.run(found, plan, metric, progress)
-    page = demo_page.draw(outcome, out)
+    page = demo_page.draw(outcome, out, click.get_current_context())
     if as_json:
         click.echo(demo_table.as_json(outcome, page))
     else:

@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator
+from html import unescape
 from math import inf, nan
 from pathlib import Path
 
@@ -74,7 +75,9 @@ def test_an_app_is_attacked_unprotected_and_protected(app: Path, tmp_path: Path)
     accuracy = {cell["aggregator"]: cell["accuracy"] for cell in found["cells"]}
     assert accuracy["unprotected"] < 0.3 < 0.5 < accuracy["arc | caf"]
     assert [len(cell["curve"]) for cell in found["cells"]] == [4, 4]
-    assert Path(found["page"]).is_file()
+    page = unescape(Path(found["page"]).read_text())
+    assert page.partition("Who moved the model")[2].count("<td>its update</td>") == 5
+    assert f"try {app} --attack 'sign_flip(scale=8)' --clients 7 --f 2 --run-config '{CONFIG}' --seed 0<" in page
     assert not list(tmp_path.rglob("final_model.pt"))
     assert Strategy.start is start
 
