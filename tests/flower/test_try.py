@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator
+from html import unescape
 from math import inf, nan
 from pathlib import Path
 
@@ -74,7 +75,9 @@ def test_an_app_is_attacked_unprotected_and_protected(app: Path, tmp_path: Path)
     accuracy = {cell["aggregator"]: cell["accuracy"] for cell in found["cells"]}
     assert accuracy["unprotected"] < 0.3 < 0.5 < accuracy["arc | caf"]
     assert [len(cell["curve"]) for cell in found["cells"]] == [4, 4]
-    assert Path(found["page"]).is_file()
+    page = unescape(Path(found["page"]).read_text())
+    assert page.partition("Who moved the model")[2].count("<td>its update</td>") == 5
+    assert f"try {app} --attack 'sign_flip(scale=8)' --clients 7 --f 2 --run-config '{CONFIG}' --seed 0<" in page
     assert not list(tmp_path.rglob("final_model.pt"))
     assert Strategy.start is start
 
@@ -106,6 +109,18 @@ def test_without_evaluation_the_loss_of_training_is_shown(app: Path) -> None:
     assert max(free[-1], free_robust[-1], robust[-1]) < free[1] < attacked[-1]
     assert found["audit"]["attack"] == "sign_flip(scale=8)"
     assert len(polylines(Path(found["page"]))) == 4
+
+
+@pytest.mark.parametrize(
+    ("reported", "ending"), [("", "with fraction_evaluate above 0"), ('"f1": loss, ', "set --metric; it has: f1")]
+)
+def test_only_the_apps_own_metrics_are_offered(app: Path, reported: str, ending: str) -> None:
+    server, client = (app / "tried_app" / name for name in ("server_app.py", "client_app.py"))
+    server.write_text(server.read_text().replace("evaluate_fn=evaluate_fn)", "evaluate_fn=None)"))
+    client.write_text(client.read_text().replace('"train_loss": loss, ', reported))
+    done = tried(str(app), "--run-config", "num-server-rounds=1 fraction-evaluate=0.0")
+    assert done.exit_code == 2
+    assert done.output.strip().endswith(ending)
 
 
 def test_a_metric_of_the_last_round_alone_is_shown(app: Path) -> None:
