@@ -144,6 +144,11 @@ def _pointers(tensors: Sequence[Tensor], offset: int) -> bytes:
     return pack(f"{len(places)}P", *places)
 
 
+def _zeros(shape: int | tuple[int, int], dtype: type[np.generic]) -> Tensor:
+    """Return a small tensor of zeros, sooner than `torch.zeros` does."""
+    return torch.from_numpy(np.zeros(shape, dtype))
+
+
 def _numbers(array: NDArray[np.float64]) -> ctypes.c_double:
     """Return the first number of an array, and with it the array's memory; faster than `array.ctypes`."""
     return ctypes.c_double.from_buffer(np.ascontiguousarray(array, dtype=np.float64).data)
@@ -217,7 +222,7 @@ def run(
     function, target, size = lib.ranked[out.dtype], out.data_ptr(), out.element_size()
 
     def part(start: int, stop: int) -> Tensor:
-        bad = torch.zeros(n, dtype=torch.bool)
+        bad = _zeros(n, np.bool_)
         place = target + start * size
         _done(
             function(
@@ -237,7 +242,7 @@ def gram(lib: Library, rows: Sequence[Tensor], judged: int) -> tuple[Tensor, Ten
     n, function = len(rows), lib.gram[rows[0].dtype]
 
     def part(start: int, stop: int) -> tuple[Tensor, Tensor]:
-        inner, bad = torch.empty(n + 1, n + 1, dtype=torch.float64), torch.zeros(judged, dtype=torch.bool)
+        inner, bad = _zeros((n + 1, n + 1), np.float64), _zeros(judged, np.bool_)
         _done(function(_pointers(rows, start), n, judged, stop - start, inner.data_ptr(), bad.data_ptr()))
         return inner, bad
 
@@ -267,7 +272,7 @@ def norms(lib: Library, rows: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
     n, function = len(rows), lib.norms[rows[0].dtype]
 
     def part(start: int, stop: int) -> tuple[Tensor, Tensor]:
-        squares, bad = torch.zeros(n, dtype=torch.float64), torch.zeros(n, dtype=torch.bool)
+        squares, bad = _zeros(n, np.float64), _zeros(n, np.bool_)
         function(_pointers(rows, start), n, stop - start, squares.data_ptr(), bad.data_ptr())
         return squares, bad
 
