@@ -39,7 +39,7 @@ def command(
     from byzflow.errors import ByzflowError
     from byzflow.experiments import report
     from byzflow.experiments.figure import figure
-    from byzflow.experiments.page import page
+    from byzflow.experiments.page import page, repeat
     from byzflow.experiments.plan import read
     from byzflow.experiments.run_page import run_page
     from byzflow.experiments.store import Result, Store
@@ -74,7 +74,8 @@ def command(
         made_by = " and ".join(sorted(versions))
         text = f"{report.reading(plan, made, best=best)} {len(mine)} of {len(plan.runs)} runs, byzflow {made_by}."
         failed = sorted({result.error for result in mine if result.error})
-        click.echo(page(plan.name, text, made, failed), nl=False)
+        words = ["byzflow", "sweep", Path(file).name, *(word for each in overrides for word in ("--set", each))]
+        click.echo(page(plan.name, text, made, failed, more=repeat(words)), nl=False)
         return
     if kind in ("pdf", "svg"):
         click.echo(figure(made, kind, curves=curves), nl=False)

@@ -174,8 +174,8 @@ def _progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[[], 
     # Runs that train together end together, so the count can stand still for long.
     columns = (SpinnerColumn(), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn(), "left", TimeRemainingColumn())
     with Progress(*columns, console=console, transient=True) as bar:
-        task = bar.add_task("", total=total)
-        yield lambda: bar.advance(task)
+        task = bar.add_task("", total=None)  # the bar pulses until the first run ends
+        yield lambda: bar.update(task, total=total, advance=1)
 
 
 @contextmanager

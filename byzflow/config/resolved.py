@@ -9,6 +9,7 @@ from functools import cached_property
 from byzflow.config.config import ClustersSection, Config, TrainingSection
 from byzflow.config.typed_file import at
 from byzflow.errors import SpecError
+from byzflow.federation.aggregation import tell_if_layers_are_missing
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.messages import SERVER, NodeId
 from byzflow.federation.validation import check_names, check_on_graph
@@ -129,6 +130,7 @@ class Resolved:
 
     def check_aggregator(self) -> None:
         """Raise SpecError if the aggregator needs more vectors than some node aggregates, or one of the server."""
+        tell_if_layers_are_missing(self.aggregator)  # a sweep hides the warnings of its runs
         heard, operator, data = self.heard, self.aggregator, self.config.data
         if self.trains_server and not self.star:
             told = f"{operator} needs an update of the server, and this graph has no server: take the topology star"

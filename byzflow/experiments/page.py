@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 
@@ -34,22 +35,29 @@ def head(title: str) -> str:
     )
 
 
+def repeat(words: Iterable[str]) -> str:
+    """Return the section with the command that repeats a result."""
+    return f"<h2>Repeat it</h2><p><code>{escape(shlex.join(words))}</code></p>"
+
+
 def page(
     title: str,
     text: str,
     made: Sequence[Table],
     failed: Iterable[str] = (),
     axis: tuple[float, float] | None = None,
+    more: str = "",
 ) -> str:
     """Return one HTML page without scripts: a heat map for each table, and curves over rounds.
 
     Values that are no accuracies need the lowest and the highest value of their `axis`. Their tables have no colours.
+    `more` is HTML for the end of the page.
     """
     bad = "".join(f'<p class="bad">Failed: {escape(error)}</p>' for error in failed)
     return (
         f"{head(title)}<p>{escape(text)}</p>"
         f'{bad}<div class="maps">{"".join(_map(table, axis is None) for table in made)}</div>'
-        f"{_curves(made, axis or (0, 1))}</html>\n"
+        f"{_curves(made, axis or (0, 1))}{more}</html>\n"
     )
 
 

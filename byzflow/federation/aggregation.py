@@ -50,6 +50,12 @@ class Outcome:
     """The inputs of the aggregation, as arguments of `Ledger.record`, where a ledger records them."""
 
 
+def tell_if_layers_are_missing(operator: Operator) -> None:
+    """Warn of an aggregator that works layer by layer."""
+    if getattr(operator.parts[-1], "by_leaf", False):
+        _tell_one_layer(str(operator))
+
+
 @cache  # once, and not for each node
 def _tell_one_layer(spec: str) -> None:
     log.warning("%s sees one layer, because nodes send flat vectors: for layers, use Flower or Lightning", spec)
@@ -67,8 +73,7 @@ class NodeAggregator:
 
     def __init__(self, operator: Operator, f: int = 0, neutral: Neutral = "zero", audit: bool = True) -> None:
         self.operator, self.f, self.neutral, self.audit = operator, f, neutral, audit
-        if getattr(operator.parts[-1], "by_leaf", False):
-            _tell_one_layer(str(operator))
+        tell_if_layers_are_missing(operator)
         self.state: dict[str, Any] = {}
         self.recorded = False
         """Whether outcomes contain their inputs."""

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import math
-import shlex
 from html import escape
 from pathlib import Path
 
 import click
 
-from byzflow.experiments.page import page
+from byzflow.experiments.page import page, repeat
 from byzflow.experiments.report import Cell, Mean, Table
 from byzflow_flower.demo_grid import Outcome
 
@@ -25,9 +24,8 @@ def draw(outcome: Outcome, folder: Path, called: click.Context | None = None) ->
     path = folder / "demo.html"
     table = Table("", plan.aggregators, plan.attacks, ("aggregator", "attack"), cells)
     axis = None if plan.share else _axis(outcome)
-    results = page(plan.title, text, [table], axis=axis).removesuffix("</html>\n")
-    repeat = f"<h2>Repeat it</h2><p><code>{escape(_command(called))}</code></p>" if called else ""
-    path.write_text(f"{results}{_weights(outcome)}{repeat}</html>\n", encoding="utf-8")
+    more = _weights(outcome) + (repeat(_command(called)) if called else "")
+    path.write_text(page(plan.title, text, [table], axis=axis, more=more), encoding="utf-8")
     return path
 
 
@@ -47,7 +45,7 @@ def _weights(outcome: Outcome) -> str:
     )
 
 
-def _command(called: click.Context) -> str:
+def _command(called: click.Context) -> list[str]:
     """Return the command with all of its settings, but without the options for its output."""
     words = ["byzflow", str(called.command.name)]
     for each in called.command.params:
@@ -56,7 +54,7 @@ def _command(called: click.Context) -> str:
             continue
         for value in given if each.multiple else [given]:
             words += [each.opts[0], str(value)] if isinstance(each, click.Option) else [str(value)]
-    return shlex.join(words)
+    return words
 
 
 def _axis(outcome: Outcome) -> tuple[float, float]:

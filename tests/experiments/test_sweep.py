@@ -369,6 +369,7 @@ def test_every_format_has_every_cell(file: Path) -> None:
         assert "median" in text
     assert "<script" not in shown["html"]
     assert "http" not in shown["html"]
+    assert f"<code>byzflow sweep {file.name}</code>" in shown["html"]
     swapped = byzflow("report", file, "--columns", "aggregation.aggregator").stdout
     assert "| mean" in swapped.splitlines()[0]
     assert "did you mean aggregation.aggregator" in byzflow("report", file, "--rows", "aggregator").stderr
