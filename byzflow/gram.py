@@ -21,6 +21,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.engine.kernels import on_one_thread
 from byzflow.engine.passes import gram_pass
 from byzflow.errors import ExtraError, NonFiniteRows, RowsError
 from byzflow.rows import AnyRows, Rows
@@ -238,21 +239,21 @@ def times(square: Floats, vector: Floats) -> Floats:
 
 
 def product(a: Floats, b: Floats) -> Floats:
-    """Return a @ b, computed on torch's number of threads.
+    """Return a @ b, computed on one thread.
 
     NumPy's own threads wait for each other. On a busy machine, a product of 100 x 100 can thus take 50 ms.
     """
     if a.shape[-1] * a.shape[-2] <= ONE_THREAD:
         return a @ b  # starts sooner
-    return torch.matmul(torch.from_numpy(a), torch.from_numpy(b)).numpy()
+    return on_one_thread(torch.matmul, torch.from_numpy(a), torch.from_numpy(b)).numpy()
 
 
 def eigenpairs(square: Floats) -> tuple[Floats, Floats]:
     """Return the eigenvalues of a symmetric matrix, (..., n), in ascending order, and the eigenvectors as columns.
 
-    It runs on torch's number of threads, see `product`.
+    It runs on one thread, see `product`.
     """
-    values, vectors = torch.linalg.eigh(torch.from_numpy(square))
+    values, vectors = on_one_thread(torch.linalg.eigh, torch.from_numpy(square))
     return values.numpy(), vectors.numpy()
 
 

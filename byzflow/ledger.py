@@ -217,8 +217,8 @@ def entries(file: str | Path) -> Iterator[Entry | Fault]:
 def check(ledger: str | Path, inputs: str | Path) -> list[Fault]:
     """Compute every output of a ledger again from the kept arrays, and return the differences.
 
-    The bits are the same for one version of byzflow and torch and one family of kernels, on any number of threads. If
-    another family ran, the fault names it.
+    The bits are the same for one version of byzflow and torch and one family of kernels. If another family ran, the
+    fault names it. With torch for Linux on x86, the number of threads does not matter.
     """
     faults: list[Fault] = []
     rounds: list[int] = []

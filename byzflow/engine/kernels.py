@@ -38,8 +38,10 @@ RUN = 16  # rows that kernels.c sorts at a time
 SPLIT = 1 << 15  # coordinates of 8 rows below which a second part is not worth its start
 PARTS = 16  # of a sum at most, and so many threads are of use
 MAX_RANKED = 4096  # rows: beyond it comparator networks grow too long to build
-ORDER = 2
-"""The order in which these kernels add numbers. Ledgers hold it, because another order may change the last bit."""
+ORDER = 3
+"""The order in which these kernels add numbers. Ledgers hold it, because another order may change the last bit.
+
+From 2 on, mixings are sums of differences, and summed ranks have no order. From 3 on, n x n work has one thread."""
 FEW = 1 << 22  # products of a mixing below which it is not worth to look for equal weights
 R = TypeVar("R")
 
@@ -154,17 +156,39 @@ def _numbers(array: NDArray[np.float64]) -> ctypes.c_double:
     return ctypes.c_double.from_buffer(np.ascontiguousarray(array, dtype=np.float64).data)
 
 
-_first_order = ContextVar("_first_order", default=False)
+_order = ContextVar("_order", default=ORDER)
 
 
 @contextmanager
 def as_recorded(order: int) -> Iterator[None]:
     """Add numbers in the block in this order, which a ledger holds."""
-    before = _first_order.set(order == 1)
+    before = _order.set(order)
     try:
         yield
     finally:
-        _first_order.reset(before)
+        _order.reset(before)
+
+
+def on_one_thread(function: Callable[..., R], *tensors: Tensor) -> R:
+    """Call a matrix function of torch. MKL gets one thread for it, because its last bits depend on their number."""
+    limit = _thread_limit()
+    if limit is None or _order.get() < 3:
+        return function(*tensors)
+    torch.get_num_threads()  # torch sets the limit of a new thread at its first call
+    before = limit(1)
+    try:
+        return function(*tensors)
+    finally:
+        limit(before)
+
+
+@cache
+def _thread_limit() -> Callable[[int], int] | None:
+    """Return MKL's setter for the calling thread, if torch has it. `torch.set_num_threads` would change others, too."""
+    try:
+        return ctypes.CDLL(torch._C.__file__).MKL_Set_Num_Threads_Local
+    except (OSError, AttributeError):
+        return None
 
 
 def _shares(weights: NDArray[np.float64], d: int) -> NDArray[Any] | None:
@@ -174,7 +198,7 @@ def _shares(weights: NDArray[np.float64], d: int) -> NDArray[Any] | None:
     of `nnm` leave out a few of many rows, and `arc` gives each line one row.
     """
     m, n = weights.shape
-    if _first_order.get() or m * n * d < FEW:
+    if _order.get() == 1 or m * n * d < FEW:
         return None
     most = weights.max(0)
     common = np.where(2 * (weights == most).sum(0) > m, most, 0.0)
@@ -216,7 +240,7 @@ def run(
     n, m = len(rows), len(rows) if weights is None else len(weights)
     lines = None if weights is None else _numbers(weights)
     mixing = None if lines is None else ctypes.byref(lines)
-    program, _ = _program(rule, m, _first_order.get())
+    program, _ = _program(rule, m, _order.get() == 1)
     shares = None if weights is None else _shares(weights, rows[0].numel())
     lists = None if shares is None else shares.ctypes.data
     function, target, size = lib.ranked[out.dtype], out.data_ptr(), out.element_size()

@@ -431,3 +431,26 @@ def test_mixing_by_differences_gives_the_result_of_all_products(
     quick = byzflow.parse(f"{first} | trimmed_mean(f=2)").explain(given)
     torch.testing.assert_close(quick.value, plain.value, rtol=1e-6, atol=1e-6)
     assert quick.rejected == plain.rejected
+
+
+@needs_kernels
+@pytest.mark.skipif(kernels._thread_limit() is None, reason="this torch has no MKL")
+@pytest.mark.parametrize("n", [33, 100, 230])
+@pytest.mark.parametrize("spec", ["arc | caf", "nnm | caf", "arc | nnm | geometric_median"])
+def test_weights_have_the_same_bits_on_any_number_of_threads(spec: str, n: int) -> None:
+    operator, x, found = byzflow.parse(spec, f=n // 5), rows(n, 500, torch.float64), []
+    for count in (1, 2):
+        with threads(count):
+            found.append(operator.explain(x).weights)
+            assert f"mkl_get_max_threads() : {count}" in torch.__config__.parallel_info()
+    assert torch.equal(*found)
+
+
+def test_earlier_ledgers_are_checked_with_the_threads_that_they_had(monkeypatch: pytest.MonkeyPatch) -> None:
+    limits: list[int] = []
+    monkeypatch.setattr(kernels, "_thread_limit", lambda: lambda count: limits.append(count) or 7)
+    with kernels.as_recorded(2):
+        kernels.on_one_thread(torch.linalg.eigh, torch.eye(2))
+    assert limits == []
+    kernels.on_one_thread(torch.linalg.eigh, torch.eye(2))
+    assert limits == [1, 7]
