@@ -1,4 +1,4 @@
-"""Reads the golden vectors: inputs and expected outputs computed by brute force, outside this tree."""
+"""Reads the golden vectors: inputs and expected outputs computed by brute force."""
 
 from __future__ import annotations
 
@@ -12,16 +12,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-FOLDER = Path(os.environ.get("BYZFLOW_GOLDEN", Path(__file__).parents[2] / "shared" / "golden"))
-PRESENT = (FOLDER / "cases.json").exists()
+FOLDER = Path(__file__).parent / "data" / "golden"
 DEVICE = os.environ.get("BYZFLOW_TEST_DEVICE", "cpu")  # "cuda" takes every case through the GPU's path
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "float16": torch.float16, "bfloat16": torch.bfloat16}
 
 
 @cache
 def cases() -> list[dict[str, Any]]:
-    """All cases, or none where the vectors are not beside this checkout."""
-    return json.loads((FOLDER / "cases.json").read_text())["cases"] if PRESENT else []
+    """All cases."""
+    return json.loads((FOLDER / "cases.json").read_text())["cases"]
 
 
 @cache

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import io
-import os
 import shutil
 import sys
 import warnings
@@ -24,12 +23,11 @@ from byzflow.topology.advice import advise
 from byzflow.topology.topology import topology
 from byzflow_flower import audit_file
 
-INPUTS = Path(os.environ.get("BYZFLOW_INPUTS", Path(__file__).parents[3] / "shared" / "inputs"))
-pytestmark = pytest.mark.skipif(not INPUTS.exists(), reason="the files are not beside this checkout")
+INPUTS = Path(__file__).parents[1] / "data" / "inputs"
 
 
 def files(folder: str) -> list[str]:
-    return sorted(each.name for each in (INPUTS / folder).glob("*")) if INPUTS.exists() else []
+    return sorted(each.name for each in (INPUTS / folder).iterdir())
 
 
 @pytest.mark.parametrize("name", files("graphs"))

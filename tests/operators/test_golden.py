@@ -12,8 +12,6 @@ from byzflow.errors import UnknownOperator
 from byzflow.registry import canonical
 from tests import golden
 
-pytestmark = pytest.mark.skipif(not golden.PRESENT, reason="the golden vectors are not beside this checkout")
-
 
 def known(case: dict[str, Any]) -> bool:
     return all(canonical(name) in byzflow.installed().names for name in case["op"].split("|"))

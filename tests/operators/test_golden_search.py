@@ -10,8 +10,6 @@ import torch
 import byzflow
 from tests import golden
 
-pytestmark = pytest.mark.skipif(not golden.PRESENT, reason="the golden vectors are not beside this checkout")
-
 
 @pytest.mark.parametrize("case", [c for c in golden.cases() if c["kind"] == "attack-search"], ids=lambda c: c["id"])
 def test_search(case: dict[str, Any]) -> None:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 
-FOLDER = Path(os.environ.get("BYZFLOW_RELEASED", Path(__file__).parents[3] / "shared" / "released"))
+FOLDER = Path(__file__).parents[1] / "data" / "released"
 RELEASES = sorted(file.parent.name for file in FOLDER.glob("*/interface.json"))
-ABSENT = f"the records of released states are not in {FOLDER}"
 
 
 def program(file: Path) -> ModuleType:

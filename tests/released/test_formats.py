@@ -28,11 +28,10 @@ from byzflow.memory import ByNode
 from byzflow_flower import audit_file
 from byzflow_flower.round_audit import RoundAudit
 from tests.released import later
-from tests.released.releases import ABSENT, FOLDER, program
+from tests.released.releases import FOLDER, program
 
 STORED = FOLDER / "843d8bb" / "stored"
 ROOT = Path(__file__).parents[2]
-old = pytest.mark.skipif(not STORED.is_dir(), reason=ABSENT)
 
 
 @pytest.fixture
@@ -47,7 +46,6 @@ def run(*arguments: object) -> Any:
     return CliRunner().invoke(group, list(map(str, arguments)), catch_exceptions=False)
 
 
-@old
 def test_a_run_goes_on_from_its_checkpoint_ledger_and_rounds(stored: Path) -> None:
     found = run("run", "star.toml", "--resume", "--json")
     assert found.exit_code == 0, found.output
@@ -61,7 +59,6 @@ def test_a_run_goes_on_from_its_checkpoint_ledger_and_rounds(stored: Path) -> No
     assert page.count(" to the model: ") == 4
 
 
-@old
 def test_a_checkpoint_of_other_defaults_names_the_setting(stored: Path) -> None:
     file = (stored / "star.toml").read_text()
     (stored / "new.toml").write_text(file.replace("[defence]\nrule", "[aggregation]\naggregator"))
@@ -72,13 +69,11 @@ def test_a_checkpoint_of_other_defaults_names_the_setting(stored: Path) -> None:
     assert "set aggregator to 'median(f=1)' to go on from it" in told
 
 
-@old
 def test_an_audit_without_votes_is_shown(stored: Path) -> None:
     found = json.loads(run("audit", "audit.jsonl", "--json").stdout)
     assert found["nodes"]
 
 
-@old
 def test_the_state_of_an_aggregator_continues(stored: Path) -> None:
     """843d8bb itself comes to the same model and suspicions."""
     app = program(stored / "flower_app.py")

@@ -15,10 +15,9 @@ from click.testing import CliRunner
 
 from byzflow import earlier
 from byzflow.cli import group
-from tests.released.releases import ABSENT, FOLDER, RELEASES, program
+from tests.released.releases import FOLDER, RELEASES, program
 
 pytestmark = [
-    pytest.mark.skipif(not RELEASES, reason=ABSENT),
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]
 

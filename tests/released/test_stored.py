@@ -7,13 +7,12 @@ import sys
 
 import pytest
 
-from tests.released.releases import ABSENT, FOLDER
+from tests.released.releases import FOLDER
 
 OPENERS = sorted(FOLDER.glob("*/open_all.py"))
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not OPENERS, reason=ABSENT)
 @pytest.mark.parametrize("opener", OPENERS, ids=lambda file: file.parent.name)
 def test_all_files_open(opener) -> None:
     done = subprocess.run([sys.executable, opener], capture_output=True, text=True, timeout=900)

@@ -6,6 +6,7 @@ import json
 import shutil
 import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +19,9 @@ from byzflow.experiments.identity import SAME_FIGURES
 from byzflow.parameters import ALWAYS, first_defaults, show
 from byzflow.registry import installed
 from tests.released import later
-from tests.released.releases import ABSENT, FOLDER, RELEASES
+from tests.released.releases import FOLDER, RELEASES
 
 SWEEPS = [release for release in RELEASES if (FOLDER / release / "sweep").is_dir()]
-pytestmark = pytest.mark.skipif(not SWEEPS, reason=ABSENT)
 
 
 @pytest.fixture(params=SWEEPS)
@@ -90,8 +90,12 @@ def test_a_stored_sweep_is_read_without_writing(sweeps: Path) -> None:
 
 
 def test_parts_of_several_releases_join(sweeps: Path) -> None:
+    """Releases divide the runs differently. The second part must train the runs that the stored first one lacks."""
+    with closing(sqlite3.connect("small.0-of-2.db")) as first_part:
+        (stored,) = first_part.execute("SELECT COUNT(DISTINCT run) FROM metric").fetchone()
     (sweeps / "small.1-of-2.db").unlink()
-    assert byzflow("sweep", "small.toml", "--part", "1/2", "--on", "thread:", "--json").count("accuracy") == 1
+    output = byzflow("sweep", "small.toml", "--part", "1/2", "--on", "thread:", "--json")
+    assert output.count('"accuracy"') == 4 - stored
     (found, expected) = figures("small.0-of-2.db", "small.1-of-2.db"), figures()
     assert [(each["row"], each["done"]) for each in found] == [(each["row"], each["done"]) for each in expected]
 
