@@ -1,0 +1,179 @@
+"""The catalogue of twin programs, by the features that Lightning's manual lists."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import torch
+from lightning.pytorch import callbacks
+from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.plugins import MixedPrecision
+from torch import nn
+from torch.optim import lr_scheduler
+
+from tests.lightning.twins import modules as m
+
+DEFAULTS = {
+    "accelerator": "cpu",
+    "max_epochs": 2,
+    "num_sanity_val_steps": 0,
+    "logger": False,
+    "enable_checkpointing": False,
+    "enable_progress_bar": False,
+    "enable_model_summary": False,
+}
+
+
+@dataclass(frozen=True)
+class Program:
+    """A module with its data, and the arguments of its Trainer."""
+
+    make_module: Callable[[], m.Classifier] = m.Classifier
+    options: dict[str, Any] | Callable[[Path], dict[str, Any]] = field(default_factory=dict)
+    """Arguments of the Trainer, or a function that makes them from a folder for files."""
+    stages: tuple[str, ...] = ("fit",)
+    """Methods of the Trainer to call. "resume" fits a new module for one more epoch, from a checkpoint."""
+    ddp: dict[str, Any] = field(default_factory=dict)
+    """Arguments that DDPStrategy needs."""
+    fsdp: bool = True
+    """Whether the program runs with plain FSDP2, and that has something to do with it."""
+
+    def module(self) -> m.Classifier:
+        """Return a new module, always with the same weights."""
+        torch.manual_seed(3)
+        return self.make_module()
+
+    def trainer_arguments(self, folder: Path) -> dict[str, Any]:
+        """Return new arguments for a Trainer, without strategy and devices."""
+        return DEFAULTS | (self.options(folder) if callable(self.options) else self.options)
+
+
+def with_callbacks(*makers: Callable[[], pl.Callback], **options: Any) -> Callable[[Path], dict[str, Any]]:
+    return lambda folder: {"callbacks": [make() for make in makers], **options}
+
+
+def float16(scale: float, **options: Any) -> Callable[[Path], dict[str, Any]]:
+    def arguments(folder: Path) -> dict[str, Any]:
+        scaler = torch.amp.GradScaler("cpu", init_scale=scale, growth_interval=4)
+        return {"plugins": MixedPrecision("16-mixed", "cpu", scaler), **options}
+
+    return arguments
+
+
+def best_checkpoints(folder: Path) -> dict[str, Any]:
+    best = callbacks.ModelCheckpoint(folder, "{epoch}-{val_loss:.3f}", monitor="val_loss", save_top_k=2)
+    return {"callbacks": [best], "enable_checkpointing": True, "max_epochs": 3}
+
+
+def step_checkpoints(folder: Path) -> dict[str, Any]:
+    best = callbacks.ModelCheckpoint(folder, "{step}", monitor="train_loss_step", every_n_train_steps=2)
+    return {"callbacks": [best], "enable_checkpointing": True}
+
+
+def csv_logger(folder: Path) -> dict[str, Any]:
+    monitor = callbacks.LearningRateMonitor("step")
+    return {"logger": CSVLogger(folder, version=0), "log_every_n_steps": 1, "callbacks": [monitor]}
+
+
+def optimized_by(kind: type, **options: Any) -> Callable[[], m.Classifier]:
+    return partial(m.Classifier, optimizer=partial(kind, **options))
+
+
+BATCH_NORM = partial(nn.BatchNorm1d, m.HIDDEN)
+STEP_LR = partial(lr_scheduler.StepLR, step_size=1, gamma=0.8)
+ONE_CYCLE = partial(lr_scheduler.OneCycleLR, max_lr=0.2, total_steps=100, pct_start=0.03)
+PLATEAU = partial(lr_scheduler.ReduceLROnPlateau, patience=0, threshold=0.9, factor=0.5)
+UNUSED = {"find_unused_parameters": True}
+
+PROGRAMS = {
+    # Optimizers and schedulers
+    "plain": Program(),
+    "adamw": Program(optimized_by(torch.optim.AdamW, lr=0.03)),
+    "scheduler by epoch": Program(partial(m.Classifier, scheduler=STEP_LR)),
+    "scheduler by step": Program(partial(m.Classifier, scheduler=ONE_CYCLE, interval="step")),
+    "plateau scheduler": Program(partial(m.Validates, scheduler=PLATEAU, monitor="val_loss"), {"max_epochs": 3}),
+    # Flags of the Trainer
+    "accumulation": Program(options={"accumulate_grad_batches": 2, "max_epochs": 3}),
+    "clip norm": Program(options={"gradient_clip_val": 0.8}),
+    "clip value": Program(options={"gradient_clip_val": 0.1, "gradient_clip_algorithm": "value"}, fsdp=False),
+    "max steps": Program(options={"max_steps": 5}),
+    "validation within epochs": Program(m.Validates, {"val_check_interval": 2, "num_sanity_val_steps": 1}),
+    "reloaded loaders": Program(m.Shuffles, {"reload_dataloaders_every_n_epochs": 1}),
+    # Precision
+    "bf16-mixed": Program(options={"precision": "bf16-mixed"}),
+    "64-true": Program(options={"precision": "64-true"}, fsdp=False),
+    "16-mixed": Program(m.ReadsGradients, float16(1024.0, gradient_clip_val=1.0), fsdp=False),
+    "16-mixed overflows": Program(options=float16(2.0**20, max_epochs=4), fsdp=False),
+    "16-mixed fused": Program(optimized_by(torch.optim.Adam, lr=0.03, fused=True), float16(1024.0), fsdp=False),
+    # Hooks of the module
+    "warm-up by global_step": Program(m.WarmsUp),
+    "batch transfer hooks": Program(m.TransformsBatches),
+    "hooks read gradients": Program(m.ReadsGradients),
+    "hook changes gradients": Program(m.NormalizesGradients),
+    "own optimizer_step": Program(m.OverridesOptimizerStep),
+    "own backward": Program(m.OverridesBackward),
+    "own clipping": Program(m.OverridesClipping),
+    "epochs ended early": Program(m.SkipsBatches, {"max_epochs": 3}),
+    "should_stop": Program(m.StopsItself, {"max_epochs": 4}),
+    # Models
+    "dropout": Program(partial(m.Classifier, partial(nn.Dropout, 0.1))),
+    "activation checkpointing": Program(m.Recomputes),
+    "gradient penalty": Program(m.PenalizesGradient, fsdp=False),
+    "unused layer": Program(m.HasUnusedLayer, ddp=UNUSED),
+    "frozen layer": Program(m.HasFrozenLayer),
+    "tied weights": Program(m.TiesWeights, fsdp=False),
+    "teacher": Program(m.HasTeacher),
+    "static graph": Program(ddp={"static_graph": True}, fsdp=False),
+    "many buckets": Program(ddp={"bucket_cap_mb": 1e-4, "gradient_as_bucket_view": False}, fsdp=False),
+    # Buffers
+    "batch norm": Program(partial(m.Validates, BATCH_NORM), fsdp=False),
+    "buffers of inf and nan": Program(m.HasMask, fsdp=False),
+    "codebook": Program(m.HasCodebook),
+    "replaced buffer": Program(m.ReplacesBuffer, fsdp=False),
+    # Manual optimization
+    "manual": Program(partial(m.Manual, scheduler=STEP_LR)),
+    "manual plain optimizer": Program(partial(m.Manual, wrapped=False)),
+    "manual clipping": Program(m.ManualClips),
+    "manual accumulation": Program(m.ManualAccumulates),
+    "manual accumulation without sync": Program(partial(m.ManualAccumulates, quiet=True), fsdp=False),
+    "manual closure": Program(m.ManualClosure),
+    "manual 16-mixed": Program(m.Manual, float16(1024.0), fsdp=False),
+    "two passes": Program(m.TwoPasses),
+    "two optimizers": Program(m.TwoOptimizers, ddp=UNUSED, fsdp=False),
+    "two optimizers, one backward": Program(partial(m.TwoOptimizers, shared=True)),
+    # Data
+    "iterable dataset": Program(m.Streams),
+    "combined loaders": Program(m.CombinesLoaders),
+    # Metrics
+    "logged means": Program(m.Validates, stages=("fit", "validate", "test")),
+    "two validation loaders": Program(m.ValidatesTwice),
+    "logged without sync": Program(m.LogsWithoutSync),
+    "logged sums and extremes": Program(m.LogsReductions),
+    "all_gather": Program(m.GathersOutputs),
+    "logged torchmetrics": Program(m.LogsMetricObjects),
+    "computed torchmetrics": Program(m.ComputesMetrics),
+    "unequal test shards": Program(m.UnequalShards, {"use_distributed_sampler": False}, ("fit", "test"), fsdp=False),
+    "predict": Program(m.Predicts, stages=("fit", "predict"), fsdp=False),
+    "predict equal shards": Program(partial(m.Predicts, 47), stages=("fit", "predict")),
+    # Callbacks, loggers and checkpoints
+    "early stopping": Program(
+        m.Validates, with_callbacks(partial(callbacks.EarlyStopping, "val_loss", 5.0, patience=2), max_epochs=6)
+    ),
+    "best checkpoints": Program(m.Validates, best_checkpoints),
+    "checkpoints by step": Program(m.Validates, step_checkpoints, fsdp=False),
+    "resume": Program(partial(m.SavesExtraState, scheduler=STEP_LR), stages=("fit", "resume")),
+    "csv logger": Program(partial(m.Validates, scheduler=STEP_LR), csv_logger),
+    "accumulation scheduler": Program(
+        options=with_callbacks(partial(callbacks.GradientAccumulationScheduler, {0: 3, 1: 1}), max_epochs=3)
+    ),
+    "weight averaging": Program(
+        partial(m.Classifier, BATCH_NORM),
+        with_callbacks(partial(callbacks.StochasticWeightAveraging, 0.05, swa_epoch_start=2), max_epochs=3),
+        fsdp=False,
+    ),
+}
