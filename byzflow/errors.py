@@ -3,6 +3,7 @@
     ByzflowError
     ├── SpecError(ValueError)            a setting or a spec that is wrong: syntax, parameter, range
     │   └── UnknownOperator              no plugin registered that name
+    ├── ArgumentError(TypeError)         an argument of the wrong type, or one that is given twice
     ├── RowsError(ValueError)            rows that cannot be aggregated: kind, shape, dtype, device, empty
     │   └── NonFiniteRows                NaN or Inf where the policy is "raise", or in every row
     ├── NotEnoughSenders(ValueError)     n is below the operator's bound for its f
@@ -11,6 +12,7 @@
     ├── ModelError(ValueError)           a model, or a vector or state for it, that does not fit
     ├── LimitExceeded(RuntimeError)      an exact search larger than its limit
     ├── PluginError(RuntimeError)        a schema without a function, or with a name that is taken
+    │   └── ContractError(TypeError)     an operator whose class or result breaks the contract for plugins
     ├── GraphError(ValueError)           a graph that cannot run: names, inputs, outputs
     ├── ActorError(RuntimeError)         a worker, an object, a channel, keys or certificates that cannot be used
     │   ├── WorkerDied                   a worker ended before it answered
@@ -32,6 +34,8 @@
         └── Stopped                      the run was stopped while a node waited
 
     WeakAttack(UserWarning)              a warning: the attack has no effect with these n and f
+    LoweredF(UserWarning)                a warning: so many rows hold NaN or Inf that a plain call lowered f
+    NoPrivacy(UserWarning)               a warning: noise that looks like differential privacy, and is none
     BrokenPlugin(UserWarning)            a warning: a plugin, or a part of it, cannot be used
 
 Each message is one line: the fault, the bound, the value, and the next step.
@@ -64,6 +68,10 @@ class UnknownOperator(SpecError):
     ) -> None:
         self.name, self.missing = name, missing
         super().__init__(f"unknown {what} {name!r}; {did_you_mean(name, known, otherwise)}{missing}")
+
+
+class ArgumentError(ByzflowError, TypeError):
+    """Raised for an argument of the wrong type, or one that is given twice."""
 
 
 class RowsError(ByzflowError, ValueError):
@@ -107,6 +115,10 @@ class LimitExceeded(ByzflowError, RuntimeError):
 
 class PluginError(ByzflowError, RuntimeError):
     """Raised for a schema that is no function, or uses a name that another one has."""
+
+
+class ContractError(PluginError, TypeError):
+    """Raised for an operator whose class or result breaks the contract for plugins."""
 
 
 class GraphError(ByzflowError, ValueError):
@@ -194,6 +206,14 @@ class Stopped(FederationError):
 
 class WeakAttack(UserWarning):
     """A warning about an attack that, with these n and f, moves no aggregator away from the honest mean."""
+
+
+class LoweredF(UserWarning):
+    """A warning that a plain call withstands fewer malicious rows than asked, because rows held NaN or Inf."""
+
+
+class NoPrivacy(UserWarning):
+    """A warning about noise that is set by `epsilon` and `delta`, and gives no differential privacy."""
 
 
 class BrokenPlugin(UserWarning):
