@@ -1,0 +1,92 @@
+"""Raw samples as a reader returns them: named columns or images, before a description encodes them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from numpy.typing import NDArray
+
+Kind = Literal["number", "word", "unused"]
+MAX_WORDS = 50
+"""A column with more different words is not used, unless a description lists its words."""
+
+
+@dataclass(frozen=True, eq=False)
+class Numbers:
+    """A column of numbers (n,), of any real dtype. NaN is a missing value."""
+
+    values: NDArray[Any]
+
+    def __len__(self) -> int:
+        return len(self.values)
+
+
+@dataclass(frozen=True, eq=False)
+class Words:
+    """A column of words. `codes` (n,) are signed indices into `words`, and -1 is a missing value.
+
+    The words stand in the order of their first appearance.
+    """
+
+    codes: NDArray[Any]
+    words: tuple[str, ...]
+
+    def __len__(self) -> int:
+        return len(self.codes)
+
+
+Column = Numbers | Words
+
+
+@dataclass(frozen=True, eq=False)
+class Samples:
+    """The n samples of a file. They have either `columns` or an `array`."""
+
+    labels: Column | None = None
+    """The class or target of each sample. None only if `ReadOptions.labelled` is false and the file has no labels."""
+    label_name: str = ""
+    """The name of the column with the labels, if they come from a table."""
+    columns: Mapping[str, Column] = field(default_factory=dict)
+    """The inputs of a table in the order of the file, without the labels, the groups and the unused columns."""
+    unused: Mapping[str, str] = field(default_factory=dict)
+    """The other columns of a table, each with the reason, such as "it numbers the rows"."""
+    array: NDArray[Any] | None = None
+    """Images (n, channels, height, width) with their raw pixel values, or the array (n, ...) of an archive."""
+    images: bool = False
+    """Whether `array` holds images."""
+    groups: NDArray[Any] | None = None
+    """For each sample, the value by which the data are divided among the nodes."""
+    sources: tuple[str, ...] = ()
+    """For each sample of a folder of images, its path below that folder."""
+    notes: tuple[str, ...] = ()
+    """What the reader changed or left out, for the user."""
+
+    def __len__(self) -> int:
+        if self.array is not None:
+            return len(self.array)
+        return len(next(iter(self.columns.values()), self.labels or ()))
+
+
+@dataclass(frozen=True)
+class ReadOptions:
+    """What the configuration and the description tell a reader.
+
+    Names of columns match in any letter case. A name in `kinds` or `missing` that the file lacks is no error.
+    """
+
+    label: str = ""
+    """The column with the labels. Default: the one with a usual name, such as "label"."""
+    group: str = ""
+    """The column by which the data are divided: `user` for LEAF, `folder` for images."""
+    header: bool | None = None
+    """Whether the first row names the columns. Default: the reader finds out."""
+    kinds: tuple[tuple[str, Kind], ...] = ()
+    """Columns whose kind is decided. The reader returns them as that kind, or raises DataError."""
+    missing: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    """By column, further cells that are missing values, such as "unknown"."""
+    image_shape: tuple[int, int, int] | None = None
+    """The (channels, height, width) to which all images are converted. Default: the reader chooses."""
+    labelled: bool = True
+    """False for prediction: all rows stay in their order, and labels may be missing or absent."""
