@@ -37,6 +37,12 @@ class Split:
     """For each training sample, the part of the data that it belongs to, if these are divided already."""
     told: str = ""
     """A summary of the file in one line: its samples, classes and missing values."""
+    target_scale: tuple[float, float] | None = None
+    """The (centre, scale) of a regression, whose y is float32 and means y * scale + centre. It has one class."""
+    group_names: tuple[str, ...] = ()
+    """The name of each value of `groups`."""
+    test_groups: Tensor | None = None
+    """The same as `groups`, for each test sample; -1 for a part that has no training samples."""
 
     @classmethod
     def of(
