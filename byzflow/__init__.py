@@ -42,7 +42,7 @@ from typing import TYPE_CHECKING
 
 from byzflow.lazy import exports
 
-__version__ = "0.1.0"
+__version__ = "0.2.0.dev0"
 
 if TYPE_CHECKING:
     from byzflow.api import aggregate as aggregate

@@ -17,7 +17,6 @@ import ssl
 import time
 from collections.abc import Sequence
 
-from byzflow import __version__
 from byzflow.errors import ActorError, legible
 from byzflow.transport.keys import EXPIRED, NOT_YET
 from byzflow.transport.link import Frame
@@ -25,6 +24,8 @@ from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
 
 WIRE = 1  # version of the messages on a link
+PROTOCOL = "0.1.0"
+"""The first version of byzflow that understands today's peers. Both sides send it, so they can upgrade one by one."""
 OPENING, READY = "handshake", "ready"
 NONCE = 16  # bytes
 SKEW = 60.0  # seconds that two clocks may differ without a warning
@@ -33,7 +34,7 @@ SKEW = 60.0  # seconds that two clocks may differ without a warning
 async def greet(link: SocketLink, said: str, purpose: str) -> None:
     """Send the handshake as the dialler, and check the answer. Raises ActorError if it is refused, and LinkClosed."""
     nonce, began = secrets.token_bytes(NONCE), time.time()
-    await link.send(Frame(OPENING, WIRE, [__version__, said[:64], purpose, began, nonce]))
+    await link.send(Frame(OPENING, WIRE, [PROTOCOL, said[:64], purpose, began, nonce]))
     match await link.recv():
         case Frame(kind="handshake", number=1, body=[str(), float(clock), bytes(echo), bytes(theirs)]):
             if not secrets.compare_digest(echo, nonce):
@@ -61,13 +62,13 @@ async def welcome(link: SocketLink, purposes: Sequence[str], limits: Limits) -> 
     if link.lapsed:
         raise ActorError(f"the certificate of {link.peer} {link.lapsed}")
     if not _fits(version):
-        raise ActorError(f"versions differ: byzflow {legible(version, 20)} asks, byzflow {__version__} answers; {SAME}")
+        raise ActorError(f"versions differ: protocol {legible(version, 20)} asks, protocol {PROTOCOL} answers; {SAME}")
     if asked not in purposes:
         raise ActorError(
             f"this side is here for {purposes[0]!r}, not for {link.purpose!r}: another port, or another run"
         )
     own, link.limits = secrets.token_bytes(NONCE), limits  # the peer's first frames may follow its answer at once
-    await link.send(Frame(OPENING, WIRE, [__version__, time.time(), nonce[:64], own]))
+    await link.send(Frame(OPENING, WIRE, [PROTOCOL, time.time(), nonce[:64], own]))
     match await link.recv():
         case Frame(kind="ready", number=1, body=bytes(echo)) if secrets.compare_digest(echo, own):
             return
@@ -106,5 +107,5 @@ def _skew(theirs: float, own: float) -> float:
 
 def _fits(version: str) -> bool:
     """Return whether the other version is compatible: the same 0.x, or from 1.0 on the same major version."""
-    own, other = __version__.split("."), version.split(".")
+    own, other = PROTOCOL.split("."), version.split(".")
     return own[:2] == other[:2] if own[0] == "0" else own[0] == other[0]

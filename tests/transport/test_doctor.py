@@ -106,7 +106,7 @@ def test_versions_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub, "welcome", older)
     found = looked(None, None)
     assert found.state == "broken"
-    assert "versions differ: byzflow 0.99.0 asks" in found.detail
+    assert "versions differ: protocol 0.99.0 asks" in found.detail
     assert "install the same byzflow on both sides" in found.detail
 
 
