@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 
 from byzflow.bounds import Bounds
+from byzflow.engine.extras import join_declarations
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ExtraError, NotEnoughSenders, SpecError
 from byzflow.gram import Gram
@@ -76,6 +77,8 @@ class Operator:
     """The names of extras that are one vector of d coordinates."""
     memories: ClassVar[frozenset[str]] = frozenset()
     """The names of extras that are one vector of d coordinates for each row."""
+    needs_server_update: ClassVar[bool] = False
+    """Whether it needs the server's own update as the vector `server`. A run without one is then refused."""
     per_row: ClassVar[tuple[str, ...]] = ()
     """The names of extras that have one number or one bool for each row. Rows that are left out take theirs along."""
     row_numbers: ClassVar[tuple[str, ...]] = ()
@@ -460,8 +463,9 @@ class Chain(Operator):
 
     vectors = _of_stages("vectors", lambda names: tuple(dict.fromkeys(chain.from_iterable(names))))
     memories = _of_stages("memories", lambda names: frozenset().union(*names))
-    per_row = _of_stages("per_row", lambda names: tuple(dict.fromkeys(chain.from_iterable(names))))
-    row_numbers = _of_stages("row_numbers", lambda names: tuple(dict.fromkeys(chain.from_iterable(names))))
+    needs_server_update = _of_stages("needs_server_update", any)
+    per_row = _of_stages("per_row", join_declarations)
+    row_numbers = _of_stages("row_numbers", join_declarations)
     accepts = _of_stages("accepts", lambda names: frozenset().union(*names))
     shift_invariant = _of_stages("shift_invariant", all)
     permutation_equivariant = _of_stages("permutation_equivariant", all)

@@ -25,7 +25,7 @@ import torch
 from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
-from byzflow.engine.extras import PerRow, Undeclared, spread, with_votes
+from byzflow.engine.extras import PerRow, ask_for_declaration, spread, with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.errors import NonFiniteRows, RowsError, SpecError
 from byzflow.operators import Chain, Operator
@@ -142,12 +142,13 @@ def aggregate_round(
         votes = 0 if neutral == "none" else votes_for_no_change(operator, f, len(left), missing + gone)
         some, places = _with_votes(rows.take(left) if gone else rows, votes, neutral), None
         try:
-            try:
+            request = ask_for_declaration(operator, given, left, rows.n)
+            if not request or neutral == "none":
+                if request:
+                    warnings.warn(request, stacklevel=2)
                 fitted = with_votes(operator, given, left, rows.n, votes, own=neutral == "own")
-            except Undeclared as error:  # a participant could end the run, so each row keeps its number
-                if neutral == "none":
-                    raise
-                warnings.warn(f"{error}. Until then, they vote for no change", stacklevel=2)
+            else:  # a participant could shift the numbers, so each row keeps its place
+                warnings.warn(f"{request}. Until then, these rows vote for no change", stacklevel=2)
                 places = [*left, *sorted(set(range(rows.n)) - set(left))]
                 some = _with_votes(rows.take(left), gone, neutral).take(sorted(range(rows.n), key=places.__getitem__))
                 fitted = with_votes(operator, given, range(rows.n), rows.n)

@@ -5,6 +5,8 @@ A fault of a plugin takes away this part of the plugin alone, and warns. The pro
 - a plugin that does not load
 - a hook that is misspelt, lacks its decorator, raises, or returns something else
 - a name that two plugins use: it then stands for neither
+
+A name of LATER_NAMES stands for the operator of another package, if there is one: that package may be older.
 """
 
 from __future__ import annotations
@@ -31,6 +33,12 @@ GROUP = "byzflow"
 T = TypeVar("T")
 DISABLE = "BYZFLOW_DISABLE_PLUGINS"
 KINDS = ("aggregator", "pre-aggregator", "attack")
+LATER_NAMES = frozenset({
+    "backdoor", "balance", "bridge", "dissensus", "hide_in_noise", "ios", "isolation", "iterative_outlier_scissor",
+    "mozi", "remove_then_clip", "rtc", "sign_flipping", "sketchguard", "sparse_alie", "sparse_ipm", "spectral",
+    "tr_mean", "ubar",
+})  # fmt: skip
+"""The names and aliases that byzflow's own operators got after its first release."""
 
 
 @dataclass(frozen=True)
@@ -174,9 +182,30 @@ def load(points: tuple[EntryPoint, ...]) -> Registry:
             )
         else:
             _register(plugins, *found.values())
-    entries = tuple(_operators(plugins))
-    names = ((canonical(name), e.plugin, e) for e in entries for name in (e.operator.name, *e.operator.aliases))
+    offered = tuple(_operators(plugins))
+    taken = _find_taken_names(offered, plugins)
+    entries = tuple(entry for entry in offered if entry.package != GROUP or entry.operator.name not in taken)
+    names = (
+        (name, entry.plugin, entry)
+        for entry in entries
+        for name in _list_names(entry)
+        if entry.package != GROUP or name not in taken
+    )
     return Registry(entries, plugins.undisputed("operator name", names), plugins)
+
+
+def _list_names(entry: Entry) -> list[str]:
+    return [canonical(name) for name in (entry.operator.name, *entry.operator.aliases)]
+
+
+def _find_taken_names(entries: tuple[Entry, ...], plugins: Plugins) -> set[str]:
+    """Return those of LATER_NAMES that byzflow and another package both use, and warn of each."""
+    own = {name for entry in entries if entry.package == GROUP for name in _list_names(entry)} & LATER_NAMES
+    taken = {name: entry for entry in entries if entry.package != GROUP for name in _list_names(entry) if name in own}
+    for name, entry in taken.items():
+        hidden = f"{plugins.told(entry.plugin)} hides byzflow's own {name!r}"
+        warnings.warn(f"{hidden}: rename it, or {_without(entry.plugin)} to use byzflow's", BrokenPlugin, stacklevel=2)
+    return set(taken)
 
 
 def _register(plugins: Plugins, point: EntryPoint) -> None:

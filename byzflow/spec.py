@@ -15,7 +15,7 @@ from typing import Any, Literal
 from byzflow.errors import SpecError, UnknownOperator, did_you_mean
 from byzflow.operators import Attack, Chain, Operator, extras_of
 from byzflow.parameters import ALWAYS, Parameter, arms, first_defaults, parameters, show
-from byzflow.registry import Registry, installed
+from byzflow.registry import GROUP, Registry, installed
 
 TOKEN = re.compile(r"""\s*(?:(?P<quoted>'[^']*'|"[^"]*")|(?P<mark>[|(),=])|(?P<word>[^\s|(),='"]+))""")
 PRESETS = ("byzfl", "byzpy", "flower", "garfield", "paper")
@@ -89,12 +89,18 @@ def stored(operator: Operator) -> str:
     """
     if isinstance(operator, Chain):
         return " | ".join(map(stored, operator.stages))
-    first, written = first_defaults()["operators"].get(operator.name, {}), []
+    first, written = _get_first_defaults(type(operator)), []
     for each in parameters(type(operator)):
         value = getattr(operator, each.name)
         if value != first.get(each.name, each.default):
             written.append(f"{each.name}={stored(value) if isinstance(value, Operator) else show(value)}")
     return f"{operator.name}({', '.join(written)})" if written else operator.name
+
+
+def _get_first_defaults(cls: type[Operator]) -> Mapping[str, Any]:
+    """Return the first defaults of one of byzflow's operators. Another package's operator of that name has none."""
+    entry = installed().names.get(cls.name)
+    return {} if entry is not None and entry.package != GROUP else first_defaults()["operators"].get(cls.name, {})
 
 
 def parse_stored(spec: str) -> Operator:
@@ -154,7 +160,7 @@ class _Reader:
         """Return the parameters that the preset sets."""
         if self.preset != STORED:
             return cls.presets.get(self.preset or "", {})
-        first = first_defaults()["operators"].get(cls.name, {})
+        first = _get_first_defaults(cls)
         changed = (each.name for each in parameters(cls) if first.get(each.name, ALWAYS) not in (ALWAYS, each.default))
         return {name: first[name] for name in changed}
 

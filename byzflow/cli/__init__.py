@@ -74,8 +74,10 @@ class Commands(click.Group):
         self.entry_points = entry_points
 
     def points(self) -> dict[str, EntryPoint]:
-        """Return the entry points by command name."""
-        return {point.name: point for point in entry_points(group=self.entry_points)}
+        """Return the entry points by command name. Another package's command hides byzflow's own of that name."""
+        points = entry_points(group=self.entry_points)
+        own_first = sorted(points, key=lambda point: point.dist is None or point.dist.name != "byzflow")
+        return {point.name: point for point in own_first}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of all commands."""

@@ -37,6 +37,7 @@ def deploy(config: Config, graph: str) -> Deployment:
     run = Run(
         lambda: joined, trainers, f, centre, rounds, given.seed, str(operator), exchange=exchange, bits=given.bits
     )
+    run.server_trains = resolved.trains_server
     vector = ModelVector(model(config, split))
 
     def node(id: NodeId) -> Any:

@@ -125,8 +125,10 @@ class Resolved:
 
     @property
     def trains_server(self) -> bool:
-        """Whether the aggregator compares the nodes with the server's own vector."""
-        return SERVER in self.aggregator.vector_names
+        """Whether the aggregator gets the server's own vector: it needs one, or takes one that the server has."""
+        data, operator = self.config.data, self.aggregator
+        has_data = self.star and (data.server_share is not None or data.partition == OWN)
+        return operator.needs_server_update or (has_data and SERVER in operator.vector_names)
 
     def check_aggregator(self) -> None:
         """Raise SpecError if the aggregator needs more vectors than some node aggregates, or one of the server."""

@@ -8,7 +8,8 @@ them, asks here.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+import warnings
+from collections.abc import Iterable, Mapping, Sequence
 from operator import index
 from typing import Any, Protocol
 
@@ -36,10 +37,6 @@ class Operator(Protocol):
     def accepts(self) -> frozenset[str]: ...
     @property
     def parts(self) -> tuple[Operator, ...]: ...
-
-
-class Undeclared(ExtraError):
-    """Raised where rows are rejected, for an argument that no class declares: it may speak of single rows."""
 
 
 class PerRow(list[Any]):
@@ -178,9 +175,19 @@ COMMON: Mapping[str, Entries] = {
 }
 
 
+def join_declarations(declarations: Iterable[Any]) -> tuple[str, ...]:
+    """Return the names in some values of `per_row` or `row_numbers`.
+
+    A plugin may have a parameter or a method with one of these two names. That declares nothing.
+    """
+    collections = (names for names in declarations if isinstance(names, list | tuple | set | frozenset))
+    return tuple(dict.fromkeys(name for names in collections for name in names))
+
+
 def declared(operator: Operator) -> dict[str, Entries]:
     """Return the arguments that an operator declares in `per_row` and `row_numbers`."""
-    return {name: Entries(name) for name in operator.per_row} | {name: Numbers(name) for name in operator.row_numbers}
+    entries = {name: Entries(name) for name in join_declarations([operator.per_row])}
+    return entries | {name: Numbers(name) for name in join_declarations([operator.row_numbers])}
 
 
 def about_rows(operator: Operator) -> dict[str, Entries]:
@@ -195,6 +202,8 @@ def extras_for(operator: Operator, extras: Mapping[str, Any], rows: Sequence[int
     """
     if not extras:
         return {}
+    if request := ask_for_declaration(operator, extras, rows, n):
+        warnings.warn(request, stacklevel=2)
     known = about_rows(operator)
     return {
         name: known[name].kept(value, rows, n)
@@ -222,33 +231,42 @@ def with_votes(
 
 
 def _other(operator: Operator, name: str, value: Any, rows: Sequence[int], n: int) -> Any:
-    """Return an argument that is not declared to speak of rows.
-
-    Raises Undeclared if it may do so nevertheless, and would now point to other rows: a malicious participant could
-    choose them.
-    """
+    """Return an argument that is not declared to speak of rows: a state for each row follows its rows."""
     if isinstance(value, PerRow) or name in operator.memories:
         if len(value) != n:
             raise ExtraError(f"{name} needs one entry a row: {n}, got {len(value)}")
         return PerRow(value[row] for row in rows)
-    if len(rows) == n or name in operator.vector_names:
-        return value
-    mask = is_mask(value)
-    named = None if mask else listed(value, n)
-    if (mask and len(value) == n) or (named is not None and renumbered(named, rows) != named):
-        stage = next((each for each in operator.parts if name in each.accepts), operator)
-        home = "per_row" if mask else "row_numbers"
-        raise Undeclared(
-            f"{name} may speak of single rows, and {n - len(rows)} of {n} are left out: declare it in the class of "
-            f"{stage.name}, {home} = ({name!r},)"
-        )
     return value
+
+
+def ask_for_declaration(operator: Operator, extras: Mapping[str, Any], rows: Sequence[int], n: int) -> str:
+    """Return a request to declare an argument that would name other rows if it named rows; "" without such an argument.
+
+    A malicious participant could choose these rows. A class that sets the declaration, also to (), is not asked.
+    """
+    if len(rows) == n:
+        return ""
+    for name in sorted(extras.keys() - about_rows(operator).keys() - operator.vector_names):
+        value = extras[name]
+        mask = is_mask(value)
+        named = None if mask else listed(value, n)
+        shifts = len(value) == n if mask else named is not None and renumbered(named, rows) != named
+        if isinstance(value, PerRow) or not shifts:
+            continue
+        stage = next((part for part in operator.parts if name in part.accepts), operator)
+        home = "per_row" if mask else "row_numbers"
+        if sum(home in vars(base) for base in type(stage).__mro__) < 2:  # the base class of all operators has one
+            return (
+                f"{n - len(rows)} of {n} rows are left out, and {name} may name rows. In the class of {stage.name}, "
+                f"declare {home} = ({name!r},) if it does, or {home} = () if not"
+            )
+    return ""
 
 
 def check_stage(stage: Operator, extras: Mapping[str, Any], rows: int, n: int) -> None:
     """Raise ExtraError if a stage of a chain takes extras that speak of n rows, and sees another number of rows."""
     if rows != n:
-        for name in extras.keys() & stage.accepts & {*stage.per_row, *stage.row_numbers, *COMMON}:
+        for name in extras.keys() & stage.accepts & about_rows(stage).keys():
             raise ExtraError(f"{name} speaks of {n} rows, and an earlier stage makes {rows} of them for {stage.name}")
 
 

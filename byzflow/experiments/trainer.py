@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 import torch
 
+from byzflow.actors.backend import make_task_pool
 from byzflow.actors.calls import task_group
 from byzflow.actors.pool import ActorPool, ActorPoolConfig
 from byzflow.actors.schemes import resolve
@@ -95,7 +96,7 @@ async def to_the_end(work: Coroutine[Any, Any, T]) -> T:
 
 async def _pool(on: str, jobs: int | None, most: int, options: Mapping[str, Any]) -> Tasks:
     """Start at most so many workers. A scheduler needs none. Where no process can start, they are threads."""
-    if (tasks := resolve(on, **options).tasks(jobs)) is not None:
+    if (tasks := make_task_pool(resolve(on, **options), jobs)) is not None:
         return tasks
     jobs = min(jobs or processors(), most)
     pool = ActorPool(ActorPoolConfig(on, jobs, options=dict(options)))

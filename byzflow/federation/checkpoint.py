@@ -83,12 +83,13 @@ class Checkpoint:
     def exchange(self) -> str:
         """Return the exchange of the run that resumes; "" without one.
 
-        Release 7c9663f took gradients where the aggregator has no f, also under attack. Such a run goes on with them.
+        A checkpoint that names none is from a release that took gradients where the aggregator has no f, also under
+        attack. Such a run goes on with them.
         """
         if not self.resume or self.file is None or not exists(self.file):
             return ""
         with understood(self.file):
-            return str(as_today(load(self.file)).get("exchange", ""))
+            return str(as_today(load(self.file)).get("exchange", "gradients"))
 
     def due(self, done: int) -> Path | None:
         """Return the file to write after this many rounds; None if no checkpoint is due."""

@@ -144,6 +144,8 @@ class Federation(earlier.Federation):
         settings = {} if self.grouping is None else {SETTING: self.grouping.groups}
         known = f, self.centre, rounds, seed, str(operator), settings, self.exchange
         run = Run(lambda: network.topology, frozenset(trainers), *known, bits=bits)
+        takes_server = self.centre is not None and SERVER in operator.vector_names
+        run.server_trains = takes_server and can(server, STEPS[self.exchange][0])
         check_numbers(run)
         check_server(operator, server, run)
         check_misconduct(adversary.misconduct, run)

@@ -16,7 +16,7 @@ from byzflow.actors.subtask import Pool
 from byzflow.errors import ExtraError, FederationError, SpecError, Stopped, WorkerDied, one_line
 from byzflow.federation.adversary import AdversaryView, Audience, Lies, messages
 from byzflow.federation.aggregation import NO_VECTOR, NodeAggregator, Outcome, fits, is_vector
-from byzflow.federation.messages import SERVER, Heard, NodeId
+from byzflow.federation.messages import Heard, NodeId
 from byzflow.federation.network import LocalNetwork
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds import RoundBarrier, Run
@@ -270,7 +270,7 @@ class NodeContext:
         if weights is not None and heard.ages:
             weights = {node: weight / (1 + heard.ages.get(node, 0)) for node, weight in weights.items()}
         losses = await self._losses(heard, own) if "losses" in aggregator.operator.accepts else None
-        compares = SERVER in aggregator.operator.vector_names
+        compares = self.run.server_trains or aggregator.operator.needs_server_update
         server = await self.train(t) if compares else None
         if compares and server is None:
             why = "the server made no update of its own"

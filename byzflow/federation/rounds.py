@@ -146,6 +146,8 @@ class Run:
     """16 if gradients and updates travel as bfloat16."""
     byzantine: Collection[NodeId] = ()
     """The nodes that an unreliable network spares."""
+    server_trains: bool = False
+    """Whether the server has data, and the aggregator takes its update."""
     _mixing: tuple[Topology | Varying, int, Weights] | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from byzflow.errors import FederationError, NotEnoughSenders, SpecError, did_you_mean
 from byzflow.federation.members import Member
-from byzflow.federation.messages import SERVER, SUPERVISOR, NodeId
+from byzflow.federation.messages import SUPERVISOR, NodeId
 from byzflow.federation.node_context import STEPS, can
 from byzflow.federation.nodes import AttackNode, LearnerNode
 from byzflow.federation.rounds import Run
@@ -60,7 +60,7 @@ def check_nodes(members: Iterable[Member], step: str) -> None:
 
 def check_server(rule: Operator, server: Any, run: Run) -> None:
     """Raise SpecError if the aggregator compares the nodes with a server that cannot train."""
-    if SERVER not in rule.vector_names:
+    if not rule.needs_server_update:
         return
     if run.centre is None:
         raise SpecError(f"{rule} needs an update of the server, and this graph has no server: take a star")

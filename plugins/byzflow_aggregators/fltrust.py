@@ -27,6 +27,7 @@ class FLTrust(Mixing):
     aliases: ClassVar[tuple[str, ...]] = ("fl_trust",)
     paper: ClassVar[str] = "https://arxiv.org/abs/2012.13995"
     vectors: ClassVar[tuple[str, ...]] = ("server",)
+    needs_server_update: ClassVar[bool] = True
     f: int | None = faults(default=None)
 
     @property

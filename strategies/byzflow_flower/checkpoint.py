@@ -103,8 +103,11 @@ class ResumableRun(Strategy):
             self._compared = True
             if differ := _difference(arrays, self.model):
                 raise FederationError(f"{self.file} is of another model, see array {differ!r}: take another folder")
-            more = "" if self.done < self.rounds else "; to train anew, take another folder"
-            logger.info("Resumed from %s: %d of %d rounds are done%s", self.file, self.done, self.rounds, more)
+            resumed = f"Resumed from {self.file}: {self.done} of {self.rounds} rounds are done"
+            if self.done < self.rounds:
+                logger.info("%s", resumed)
+            else:
+                logger.warning("%s, so no client trains; to train anew, take another folder", resumed)
             logger.disabled = True  # Flower would log each finished round again
             self._give_back()  # the strategy's own loop may have set them for a new run
         return []

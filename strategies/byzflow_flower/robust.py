@@ -165,9 +165,9 @@ class Robust(Strategy):
             raise ValueError("exclude_after needs f, how many clients of a round may be malicious, and f is 0")
         if not audit and (audit_file is not None or tensorboard_dir is not None):
             raise ValueError("audit_file and tensorboard_dir need the audit: remove them, or remove audit=False")
-        if (SERVER in self.operator.vector_names) != (server_update is not None):
-            if server_update is not None:
-                raise SpecError(f"{self.operator} does not use an update of the server: leave server_update out")
+        if server_update is not None and SERVER not in self.operator.vector_names:
+            raise SpecError(f"{self.operator} does not use an update of the server: leave server_update out")
+        if server_update is None and self.operator.needs_server_update:
             raise SpecError(f"{self.operator} needs an update of the server: pass server_update=train_on_my_data")
         self._server_update = server_update
         self._audits = audit

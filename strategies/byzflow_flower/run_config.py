@@ -1,16 +1,24 @@
-"""Options of `Robust` in an app's run-config, whose values are bool, int, float and str."""
+"""Options of `Robust` in an app's run-config, whose values are bool, int, float and str.
+
+The app's own keys stand in the same table. So each new key gets the prefix "robust-".
+"""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from difflib import get_close_matches
+from logging import getLogger
+from pathlib import Path
 from typing import Any
 
 from byzflow import earlier
 from byzflow.errors import SpecError
 
+logger = getLogger("flwr")
 Scalar = bool | float | int | str
 
+PREFIX = "robust-"
 # Key -> the allowed types, and the argument of `Robust`. For UNSET_IF_EMPTY, "" and 0 mean "not set".
 KEYS: Mapping[str, tuple[tuple[type, ...], str]] = {
     "aggregator": ((str,), "aggregator"),
@@ -23,22 +31,23 @@ KEYS: Mapping[str, tuple[tuple[type, ...], str]] = {
     "audit": ((bool,), "audit"),
     "audit-file": ((str,), "audit_file"),
     "tensorboard-dir": ((str,), "tensorboard_dir"),
-    "checkpoint": ((str,), "checkpoint"),
+    "robust-checkpoint": ((str,), "checkpoint"),
 }
-UNSET_IF_EMPTY = ("aggregator", "examples-cap", "exclude-after", "audit-file", "tensorboard-dir", "checkpoint")
+UNSET_IF_EMPTY = ("aggregator", "examples-cap", "exclude-after", "audit-file", "tensorboard-dir", "robust-checkpoint")
 WORDS = {str: "a string", int: "an integer", float: "a number", bool: "true or false"}
+MODEL_SUFFIXES = (
+    ".bin", ".ckpt", ".gguf", ".h5", ".hdf5", ".joblib", ".json", ".keras", ".msgpack", ".npy", ".npz", ".onnx",
+    ".pickle", ".pkl", ".pt", ".pth", ".safetensors", ".tar", ".zip",
+)  # fmt: skip
 
 
 def options_in(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
     """Return the arguments of `Robust`, without the strategy. Other keys belong to the app and are ignored.
 
-    Raises SpecError, with the key, for a value of the wrong type. It is also raised for a key that looks like a
-    misspelt one of KEYS, because that would be ignored.
+    Raises SpecError, with the key, for a value of the wrong type, and for a misspelt key.
     """
     run_config = earlier.run_config(run_config)
-    for key in run_config.keys() - KEYS.keys():
-        if near := get_close_matches(key, KEYS.keys() - run_config.keys(), n=1, cutoff=0.9):
-            raise SpecError(f"run-config: {key!r} is not known; did you mean {near[0]!r}?")
+    _check_spelling(run_config)
     options: dict[str, Any] = {}
     for key, (kinds, name) in KEYS.items():
         if key not in run_config:
@@ -49,6 +58,54 @@ def options_in(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
             raise SpecError(f"run-config: {key} must be {words}, got {value!r}")
         if not (key in UNSET_IF_EMPTY and not value):
             options[name] = value
+    if folder := _read_bare_checkpoint(run_config):
+        options["checkpoint"] = folder
     if options.get("f", "auto") != "auto":
         options.pop("fraction", None)  # an app has a default fraction, and a run may override it by f
     return options
+
+
+def _check_spelling(run_config: Mapping[str, Scalar]) -> None:
+    """Raise SpecError for a key that is nearly one of KEYS. Only warn where a released version left it to the app."""
+    unused = KEYS.keys() - run_config.keys()
+    bare = {key for key in unused if not key.startswith(PREFIX)}
+    for key in sorted(run_config.keys() - KEYS.keys()):
+        if near := get_close_matches(key, bare, n=1, cutoff=0.9):
+            raise SpecError(f"run-config: {key!r} is not known; did you mean {near[0]!r}?")
+        spelling = key.lower().replace("_", "-")
+        if near := get_close_matches(spelling, unused, n=1, cutoff=0.9) or list(bare & {spelling.removeprefix(PREFIX)}):
+            logger.warning("run-config: Robust ignores the key %r; did you mean %r?", key, near[0])
+
+
+def _read_bare_checkpoint(run_config: Mapping[str, Scalar]) -> str:
+    """Return the run's folder from the deprecated key `checkpoint`, or "" if that key belongs to the app.
+
+    One released version reads this key. Apps of the versions before it may have a key of their own with this name.
+    """
+    value = run_config.get("checkpoint", "")
+    if value == "" or "robust-checkpoint" in run_config:
+        return ""
+    if isinstance(value, str) and _can_be_run_folder(value):
+        logger.warning(
+            "run-config: Robust saves and resumes the run in the folder checkpoint = %r. This key is deprecated: "
+            'rename it to robust-checkpoint. If it is the key of your app, add robust-checkpoint = ""',
+            value,
+        )
+        return value
+    logger.warning(
+        "run-config: checkpoint = %r is no folder, so Robust leaves it to your app and saves no run. "
+        'Set robust-checkpoint to a folder, or to "" for none',
+        value,
+    )
+    return ""
+
+
+def _can_be_run_folder(name: str) -> bool:
+    """Return whether a name is a folder, or can become one and does not name a model file or a URL."""
+    path = Path(name).absolute()
+    if os.path.isdir(path):
+        return True
+    if "://" in name or path.suffix.lower() in MODEL_SUFFIXES:
+        return False
+    parent = next(place for place in (path, *path.parents) if os.path.lexists(place))
+    return os.path.isdir(parent) and os.access(parent, os.W_OK)

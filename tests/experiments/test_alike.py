@@ -6,7 +6,6 @@ import logging
 import warnings
 from contextlib import ExitStack
 from copy import deepcopy
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,6 @@ from byzflow.config.resolved import Resolved
 from byzflow.experiments import trainer
 from byzflow.experiments.plan import Plan, read
 from byzflow.experiments.store import Result, Store
-from byzflow.federation import Checkpoint
 from byzflow.learning import load, make_model
 
 SWEEP = """
@@ -79,22 +77,6 @@ def nodes() -> list[Any]:
 def test_python_trains_alike() -> None:
     assert Federation(nodes(), "star", "mean").exchange == "updates"
     assert Federation(nodes()[:3], "star", "mean").exchange == "gradients"
-
-
-def test_a_saved_run_goes_on_with_the_exchange_of_its_release(tmp_path: Path) -> None:
-    """7c9663f took gradients for the mean, and named them in the checkpoint only."""
-    saved = Checkpoint(tmp_path / "python")
-    Federation(nodes(), "star", "mean", exchange="gradients", checkpoint=saved).train(2)
-    again = Federation(nodes(), "star", "mean", checkpoint=replace(saved, resume=True))
-    assert len(again.train(1)) == 3
-    (tmp_path / "run.toml").write_text(
-        "federation.rounds = 2\nfederation.checkpoint = 'file'\nnodes.byzantine = 1\n"
-        "data.name = 'synthetic'\naggregation.aggregator = 'mean'"
-    )
-    for more in (["--set", "federation.exchange=gradients"], ["--resume", "--set", "federation.rounds=3"]):
-        told = CliRunner().invoke(group, ["run", str(tmp_path / "run.toml"), "--json", *more])
-        assert told.exit_code == 0, told.output
-    assert '"rounds":3' in told.stdout
 
 
 def test_a_baseline_without_attackers_is_found_again(file: Path) -> None:

@@ -140,10 +140,10 @@ def test_a_finished_run_gives_its_result_again_and_trains_on_if_there_are_more_r
 ) -> None:
     first = train(Robust(FedAvg(), f=1, checkpoint=tmp_path), grid(), rounds=2)
     again = Robust(FedAvg(), f=1, checkpoint=tmp_path)
-    with caplog.at_level("INFO", "flwr"):
+    with caplog.at_level("WARNING", "flwr"):
         assert numpy(train(again, grid(), rounds=2).arrays).keys() == numpy(first.arrays).keys()
     assert not again.audit
-    assert "2 of 2 rounds are done; to train anew, take another folder" in caplog.text
+    assert "2 of 2 rounds are done, so no client trains; to train anew, take another folder" in caplog.text
     more = Robust(FedAvg(), f=1, checkpoint=tmp_path)
     train(more, grid(), rounds=3)
     assert [audit.server_round for audit in more.audit] == [3]

@@ -36,11 +36,12 @@ class Without(Mixing):
         return gram.mean_of([row for row in range(gram.n) if row not in excluded])
 
 
-class Undeclared(Without):
+@dataclass(frozen=True)
+class Undeclared(Mixing):
     """The same, written before there was a declaration."""
 
     name: ClassVar[str] = "undeclared"
-    row_numbers: ClassVar[tuple[str, ...]] = ()
+    weights = Without.weights
 
 
 class Wrong(Undeclared):
@@ -138,11 +139,11 @@ def test_what_is_remembered_of_rows_belongs_to_their_senders() -> None:
     assert next_round({"new": 7, "c": 2, "b": 1, "d": 5}) == pytest.approx(10 / 3)
 
 
-def test_an_undeclared_argument_never_names_other_rows() -> None:
+def test_an_undeclared_argument_warns_and_keeps_its_rows_in_a_round() -> None:
     x = torch.tensor([[1.0], [NAN], [100.0], [3.0]])
-    with pytest.raises(ExtraError, match=r"1 of 4 are left out: declare it .* undeclared, row_numbers = \('excluded',"):
+    with pytest.warns(UserWarning, match=r"1 of 4 rows are left out.* undeclared, declare row_numbers = \('excluded',"):
         Undeclared()(x, excluded=[2])
-    with pytest.warns(UserWarning, match="excluded may speak of single rows.* vote for no change"):
+    with pytest.warns(UserWarning, match="excluded may name rows.* vote for no change"):
         result = aggregate_round(Undeclared(), x, f=1, extras={"excluded": [2]})
     assert result.value.item() == pytest.approx(4 / 3)  # of 1, 0 and 3: no participant ends a run
     assert (result.rejected, result.votes) == ((1,), 1)

@@ -1,0 +1,306 @@
+"""Programs, plugins and files of a release keep their meaning, also where no name has changed."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pytest
+import torch
+from click.testing import CliRunner
+from flwr.serverapp.strategy import FedAvg
+from torch import Tensor
+
+import byzflow
+from byzflow import Federation
+from byzflow.actors.backend import make_task_pool
+from byzflow.actors.thread import ThreadBackend
+from byzflow.cli import group
+from byzflow.config import config
+from byzflow.config.deployment import deploy
+from byzflow.errors import ActorError, BrokenPlugin, SpecError
+from byzflow.gram import Gram
+from byzflow.operators import Mixing, Step
+from byzflow.participation import aggregate_round
+from byzflow.registry import LATER_NAMES, canonical
+from byzflow.spec import parse_stored, stored
+from byzflow.transport.link import Frame
+from byzflow_flower import Robust
+from tests.federation.test_server_update import learners
+from tests.flower.federation import grid, train
+from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
+from tests.released.releases import FOLDER, program
+
+
+def invoke(*words: str) -> str:
+    result = CliRunner().invoke(group, words, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+# The run-config of a Flower app
+
+
+def count_trained_rounds(run_config: Mapping[str, Any]) -> int:
+    strategy = Robust.from_run_config(FedAvg(), {"f": 1, **run_config})
+    train(strategy, grid(), rounds=2)
+    return len(strategy.audit)
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Path:
+    monkeypatch.chdir(tmp_path)
+    caplog.set_level("WARNING", "flwr")
+    return tmp_path
+
+
+def test_the_key_with_the_prefix_resumes_and_a_run_that_trains_nothing_warns(folder, caplog) -> None:
+    assert count_trained_rounds({"robust-checkpoint": "run"}) == 2
+    assert not caplog.text
+    assert count_trained_rounds({"robust-checkpoint": "run"}) == 0
+    assert "no client trains" in caplog.text
+
+
+def test_the_bare_key_still_names_the_folder_and_warns(folder, caplog) -> None:
+    assert count_trained_rounds({"checkpoint": "distilbert-base-uncased"}) == 2
+    assert 'add robust-checkpoint = ""' in caplog.text
+    assert count_trained_rounds({"checkpoint": "distilbert-base-uncased"}) == 0
+
+
+@pytest.mark.parametrize("own", ["", "run"])
+def test_the_bare_key_belongs_to_the_app_beside_the_new_one(own, folder, caplog) -> None:
+    assert count_trained_rounds({"checkpoint": "distilbert-base-uncased", "robust-checkpoint": own}) == 2
+    assert [path.name for path in folder.iterdir()] == ([own] if own else [])
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("value", [True, False, 5, 0.5, "weights", "weights/last", "out/model.pt", "s3://bucket/run"])
+def test_the_bare_key_belongs_to_the_app_if_it_can_be_no_folder(value, folder, caplog) -> None:
+    (folder / "weights").touch()
+    assert [count_trained_rounds({"checkpoint": value}) for _ in range(2)] == [2, 2]
+    assert [path.name for path in folder.iterdir()] == ["weights"]
+    assert "leaves it to your app" in caplog.text
+
+
+def test_keys_near_the_bare_key_belong_to_the_app(folder, caplog) -> None:
+    assert count_trained_rounds({"checkpoints": 5, "checkpoint-dir": "out"}) == 2
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("key", "meant"),
+    [
+        ("per_layer", "per-layer"),
+        ("Audit", "audit"),
+        ("robust_checkpoint", "robust-checkpoint"),
+        ("robust-buffers", "buffers"),
+    ],
+)
+def test_a_key_in_another_spelling_warns(key, meant, folder, caplog) -> None:
+    assert count_trained_rounds({key: True}) == 2
+    assert f"ignores the key {key!r}; did you mean {meant!r}" in caplog.text
+
+
+# The exchange of a star with an attacker and the mean
+
+
+@pytest.fixture
+def expected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """The results of 7c9663f without a break, with copies of its files in the working folder."""
+    shutil.copytree(FOLDER / "7c9663f" / "mean", tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    return json.loads(Path("expected.json").read_text())
+
+
+def run_to_loss(*words: str) -> float:
+    return json.loads(invoke("run", "mean.toml", "--json", *words).splitlines()[-1])["metrics"]["loss"]
+
+
+def test_a_checkpoint_without_an_exchange_resumes_with_gradients(expected) -> None:
+    assert run_to_loss("--resume") == pytest.approx(expected["loss"], rel=1e-4)
+    model = program(Path("program.py").absolute()).train(2, "python_checkpoint")
+    assert model == pytest.approx(expected["model"], abs=1e-5)
+
+
+@pytest.mark.parametrize(("aggregator", "figure"), [("mean", "loss"), ("foolsgold", "loss with foolsgold")])
+def test_the_key_that_the_changelog_names_restores_the_figures(aggregator, figure, expected) -> None:
+    assert 'federation.exchange = "gradients"' in (Path(__file__).parents[2] / "CHANGELOG.md").read_text()
+    words = "--set", f"aggregation.aggregator={aggregator}"
+    assert run_to_loss(*words, "--set", "federation.exchange=gradients") == pytest.approx(expected[figure], rel=1e-3)
+    assert run_to_loss(*words) != pytest.approx(expected[figure], rel=1e-3)
+
+
+def test_the_refusal_of_an_old_worker_names_the_key_that_admits_it(expected) -> None:
+    registration = Frame("register", 1, expected["registration"])
+    with pytest.raises(ActorError, match=r'set federation\.exchange = "gradients"'):
+        deploy(config.load("mean.toml"), "star").contract.registered(registration)
+    restored = config.load("mean.toml", ["federation.exchange=gradients"])
+    assert deploy(restored, "star").contract.registered(registration) == 0
+
+
+# Plugins
+
+ATTACK = """
+import byzflow
+from dataclasses import dataclass
+
+@dataclass(frozen=True)
+class Backdoor(byzflow.Attack, byzflow.CoordinateWise):
+    name = "backdoor"
+    scale: float = 5.0
+    def columns(self, x):
+        return self.scale * x[0]
+
+@byzflow.hookimpl
+def byzflow_attacks():
+    return [Backdoor]
+"""
+
+
+def test_an_attack_of_a_plugin_keeps_a_name_that_byzflow_took_later(site) -> None:  # noqa: F811
+    install(site, "acme-attacks", ATTACK)
+    with pytest.warns(BrokenPlugin, match="acme-attacks hides byzflow's own 'backdoor'"):
+        attack = byzflow.parse("backdoor", f=1)
+    assert type(attack).__module__ == "acme_attacks"
+    assert stored(attack) == "backdoor(f=1)"  # byzflow's first default of `scale` does not hold for it
+    assert parse_stored("backdoor(f=1)") == attack
+    assert [entry.package for entry in byzflow.installed().entries if entry.operator.name == "backdoor"] == [
+        "acme-attacks"
+    ]
+
+
+def test_a_plugin_with_a_later_alias_leaves_the_operator_its_name(site) -> None:  # noqa: F811
+    install(site, "acme-rules", rule("tr_mean"))
+    with pytest.warns(BrokenPlugin, match="hides byzflow's own 'tr_mean'"):
+        assert byzflow.installed().find("tr_mean").package == "acme-rules"
+    assert byzflow.installed().find("trimmed_mean").package == "byzflow"
+
+
+def test_all_names_after_the_first_release_yield_to_plugins() -> None:
+    interface = json.loads((FOLDER / "843d8bb" / "interface.json").read_text())["interface"]
+    first = {canonical(line.partition(" ")[2]) for line in interface}
+    own = {name for name, entry in byzflow.installed().names.items() if entry.package == "byzflow"}
+    assert own - first == LATER_NAMES & own
+    assert not LATER_NAMES & first
+
+
+def test_a_command_of_a_plugin_keeps_its_name(site, monkeypatch) -> None:  # noqa: F811
+    install(site, "acme-cli", "import click\ncommand = click.Command('advise', callback=lambda: print('acme'))")
+    (site / "acme_cli-1.0.dist-info" / "entry_points.txt").write_text("[byzflow.commands]\nadvise = acme_cli:command")
+    assert invoke("advise") == "acme\n"
+
+
+@dataclass(frozen=True)
+class Anchored(Mixing):
+    """The mean of the rows and the last result, which it calls `server`."""
+
+    name: ClassVar[str] = "anchored"
+    vectors: ClassVar[tuple[str, ...]] = ("server",)
+
+    def weights(self, gram: Gram) -> Tensor:
+        points = len(gram.products)
+        return torch.full((points,), 1 / points, dtype=torch.float64)
+
+    def remember(self, step: Step) -> Mapping[str, Any]:
+        return {"server": step.value}
+
+
+def test_a_vector_called_server_needs_no_update_of_the_server(site) -> None:  # noqa: F811
+    assert len(train(Robust(FedAvg(), Anchored()), grid(), rounds=2).train_metrics_clientapp) == 2
+    for graph in ("star", "full"):
+        history = Federation(learners(4), graph, Anchored()).train(2)
+        assert [report.problem for report in history] == ["", ""]
+    install(site, "acme-rules", f"from {__name__} import Anchored\nimport byzflow\n"
+            "@byzflow.hookimpl\ndef byzflow_aggregators():\n    return [Anchored]")  # fmt: skip
+    (site / "run.toml").write_text(
+        "federation.rounds = 2\ndata.name = 'synthetic'\naggregation.aggregator = 'anchored'"
+    )
+    assert json.loads(invoke("run", str(site / "run.toml"), "--json").splitlines()[-1])["idle_rounds"] == 0
+
+
+def test_only_a_declaration_makes_the_update_of_the_server_necessary() -> None:
+    class Declared(Anchored):
+        needs_server_update = True
+
+    with pytest.raises(SpecError, match="needs an update of the server"):
+        Robust(FedAvg(), byzflow.parse("clipping") >> Declared())
+    updates = []
+    train(Robust(FedAvg(), Anchored(), server_update=lambda model: updates.append(model) or model), grid(), rounds=2)
+    assert len(updates) == 2
+
+
+class WithAttribute(ThreadBackend):
+    def __init__(self) -> None:
+        super().__init__()
+        self.tasks = []
+
+    @classmethod
+    def from_url(cls, url: str, **options: Any) -> ThreadBackend:
+        return cls()
+
+
+class WithMethod(ThreadBackend):
+    def tasks(self) -> list[Any]:
+        return []
+
+
+class WithProperty(ThreadBackend):
+    tasks = property(lambda self: [])
+
+
+class WithFilter(ThreadBackend):
+    def tasks(self, state: str) -> list[Any]:
+        return []
+
+
+@pytest.mark.parametrize("backend", [WithAttribute, WithMethod, WithProperty, WithFilter])
+def test_a_backend_may_use_the_name_tasks(backend) -> None:
+    assert make_task_pool(backend(), 2) is None
+
+
+def test_a_sweep_trains_on_a_backend_with_the_attribute_tasks(site) -> None:  # noqa: F811
+    source = f"import byzflow, {__name__} as test\nclass Own(test.WithAttribute):\n    scheme = 'acme'\n"
+    install(site, "acme-workers", source + "@byzflow.hookimpl\ndef byzflow_backends():\n    return [Own]")
+    sweep = "federation.rounds = 1\ndata.name = 'synthetic'\n[sweep.each]\n'federation.seed' = [0, 1]"
+    (site / "sweep.toml").write_text(sweep)
+    invoke("sweep", str(site / "sweep.toml"), "--on", "acme:")
+    assert "2 runs, 2 done" in invoke("sweep", str(site / "sweep.toml"), "--check")
+
+
+@dataclass(frozen=True)
+class Layered(Mixing):
+    """The mean, times the sum of `layers`, which names no rows."""
+
+    name: ClassVar[str] = "layered"
+
+    def weights(self, gram: Gram, *, layers: Sequence[int] = ()) -> Tensor:
+        return gram.mean_of(range(gram.n)) * sum(layers)
+
+
+ROWS = torch.tensor([[1.0], [torch.nan], [2.0], [6.0]])
+
+
+def test_an_argument_that_names_no_rows_stays_as_it_is_beside_nan() -> None:
+    with pytest.warns(UserWarning, match=r"layers may name rows.* row_numbers = \(\) if not"):
+        assert Layered()(ROWS, layers=[0, 2]).item() == 6
+    with pytest.warns(UserWarning, match="layers may name rows"):
+        assert aggregate_round(Layered(), ROWS, neutral="none", extras={"layers": [0, 2]}).value.item() == 6
+
+    class Declared(Layered):
+        row_numbers = ()
+
+    assert Declared()(ROWS, layers=[0, 2]).item() == 6
+    assert aggregate_round(Declared(), ROWS, extras={"layers": [0, 2]}).value.item() == 6
+
+
+def test_a_parameter_may_have_the_name_of_a_later_declaration() -> None:
+    @dataclass(frozen=True)
+    class Normalizing(Layered):
+        per_row: bool = True
+
+    for operator in (Normalizing(), byzflow.parse("clipping(c=9)") >> Normalizing()):
+        assert operator(ROWS, layers=[9]).item() == 27
