@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Literal
+
+import torch
 
 from byzflow.earlier import arguments
-from byzflow.errors import SpecError
-from byzflow.operators import Attack, Nonfinite, Operator
-from byzflow.records import aggregated, is_record
+from byzflow.errors import NonFiniteRows, SpecError
+from byzflow.operators import Attack, Nonfinite, Operator, PreAggregator
+from byzflow.participation import aggregate_round
+from byzflow.records import Records, is_record
+from byzflow.rows import Rows
 from byzflow.spec import parse, parse_attack
+
+Policy = Nonfinite | Literal["vote"]
 
 
 @arguments(spec="aggregator", rows="updates")
@@ -18,7 +26,8 @@ def aggregate(
     f: int | None = None,
     *,
     preset: str | None = None,
-    nonfinite: Nonfinite = "reject",
+    nonfinite: Policy = "reject",
+    buffer_names: Sequence[str | int] | None = None,
     **extras: Any,
 ) -> Any:
     """Aggregate n updates into one, of the same kind, dtype and device.
@@ -31,7 +40,11 @@ def aggregate(
         Flower records.
     f : the number of malicious participants to withstand; it fills each f that `aggregator` does not set.
     preset : a library whose default parameters to use: "byzfl", "byzpy", "flower", "garfield" or "paper".
-    nonfinite : for updates with NaN or Inf, "reject" removes them, "raise" is an error, "keep" uses them.
+    nonfinite : for updates with NaN or Inf, "reject" removes them, "raise" is an error, "keep" uses them. If too few
+        are left for f, "reject" lowers f and warns. "vote" keeps f, and adds as many zero updates as f needs. It also
+        takes None for a missing update. Use it for updates and gradients, not for whole models.
+    buffer_names : shell patterns, or positions in a list, of floating-point arrays that are no weights. Each of their
+        elements is a median. Default: the statistics of BatchNorm, found by name or by their order in a list.
     extras : arrays that some aggregators take, such as `center`.
 
     >>> byzflow.aggregate("nnm | trimmed_mean", [torch.ones(3), torch.zeros(3), torch.ones(3)], f=1)
@@ -40,10 +53,53 @@ def aggregate(
     operator = parse(aggregator, f=f, preset=preset, kind="aggregator")
     if isinstance(operator, Attack):
         raise SpecError(f"{operator.name} is an attack: call byzflow.attack")
+    if buffer_names is not None and "buffer_names" in operator.accepts:  # a plugin's own argument
+        extras, buffer_names = extras | {"buffer_names": buffer_names}, None
+    missing: list[int] = []
+    if nonfinite == "vote" and isinstance(updates, list | tuple):
+        missing = [i for i, update in enumerate(updates) if update is None]
+        updates = [update for update in updates if update is not None]
     if not is_record(updates):
-        return operator(updates, nonfinite=nonfinite, **extras)
+        if buffer_names is not None:
+            raise SpecError("buffer_names needs updates that are lists or mappings of arrays")
+        return _call(operator, updates, nonfinite, missing, extras)
     robust = operator.made_for is not None or operator.bounds(3, 1, None).breakdown != 0
-    return aggregated(updates, lambda floating: operator(floating, nonfinite=nonfinite, **extras), robust)
+    records = Records(updates, buffer_names if robust or buffer_names is not None else ())
+    weights = _aggregate_weights(operator, records, nonfinite, missing, extras)
+    median = parse("median", f=min(operator.declared, (len(updates) + len(missing) - 1) // 2))
+    return records.restore(weights, lambda arrays: _call(median, arrays, nonfinite, missing, {}))
+
+
+def _aggregate_weights(
+    operator: Operator, records: Records, nonfinite: Policy, missing: list[int], extras: Mapping[str, Any]
+) -> Any:
+    """Return the result for the weights of the records. The search for constants is saved where no row holds Inf."""
+
+    def run(policy: Policy) -> Any:
+        vectors = {name: records.weights_of(extras[name]) for name in operator.vectors if name in extras}
+        return _call(operator, records.weights, policy, missing, {**extras, **vectors}) if records.weight_names else {}
+
+    if nonfinite in ("reject", "raise"):
+        with suppress(NonFiniteRows):
+            return run("raise")
+    records.find_constants()
+    return run(nonfinite)
+
+
+def _call(operator: Operator, rows: Any, nonfinite: Policy, missing: list[int], extras: Mapping[str, Any]) -> Any:
+    """Return the result of the operator. `missing` are the positions of rows that were None, and are not in `rows`."""
+    if nonfinite != "vote":
+        return operator(rows, nonfinite=nonfinite, **extras)
+    if isinstance(operator.parts[-1], PreAggregator) or operator.starts_from_own:
+        raise SpecError(f"nonfinite='vote' needs an aggregator that treats all updates alike, got {operator}")
+    if missing:
+        present = Rows.of(rows)
+        sources = list(present.sources)
+        placeholder = tuple(torch.zeros_like(leaf) for leaf in sources[0])
+        for position in missing:
+            sources.insert(position, placeholder)
+        rows = Rows(tuple(sources), present.layout)
+    return aggregate_round(operator, rows, absent=missing, audit=False, extras=extras).value
 
 
 @arguments(spec="name")

@@ -45,6 +45,8 @@ from __future__ import annotations
 
 import builtins
 import copy
+import sys
+import warnings
 from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import Any
@@ -218,6 +220,14 @@ class NoPrivacy(UserWarning):
 
 class BrokenPlugin(UserWarning):
     """A warning about an installed plugin that cannot be used, in whole or in part. Everything else works."""
+
+
+def warn_caller(warning: Warning) -> None:
+    """Issue a warning at the line that called byzflow, however deep in byzflow it arose."""
+    frame, level = sys._getframe(), 1
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(("byzflow.", "byzflow_")):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(warning, stacklevel=level)
 
 
 def did_you_mean(name: str, known: Iterable[str], otherwise: str = "") -> str:

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from byzflow.engine.kernels import on_one_thread
 from byzflow.engine.passes import gram_pass
-from byzflow.errors import ExtraError, NonFiniteRows, RowsError
+from byzflow.errors import ContractError, ExtraError, NonFiniteRows, RowsError
 from byzflow.rows import AnyRows, Rows
 
 Floats = NDArray[np.float64]
@@ -186,7 +186,7 @@ class Gram:
 
     def _whole(self) -> None:
         if self.norms_only:
-            raise RuntimeError("the rule declares measures = 'norms', but asks for more: declare 'distances'")
+            raise ContractError("the rule declares measures = 'norms', but asks for more: declare 'distances'")
 
     def unit(self, index: int) -> Tensor:
         """Return the weights that select one row or extra vector, (p - 1,)."""

@@ -6,17 +6,26 @@ tied array has several names, and training may return only one of them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+from torch import Tensor
 
 BATCH_NORM = ("*running_mean", "*running_var", "*num_batches_tracked")
 """Shell patterns of the names that PyTorch gives the statistics."""
-STATISTICS = (*BATCH_NORM, "*moving_mean", "*moving_variance")
-"""The same, with Keras's names."""
+STATISTICS = (
+    *BATCH_NORM,
+    "*moving_mean",
+    "*moving_variance",
+    "*moving_mean:0",
+    "*moving_variance:0",
+    "batch_stats[./]*",
+)
+"""The same, with the names of Keras, TensorFlow and Flax."""
+Array = NDArray[Any] | Tensor
 
 
 def is_statistic(name: object) -> bool:
@@ -24,27 +33,52 @@ def is_statistic(name: object) -> bool:
     return isinstance(name, str) and any(fnmatchcase(name, pattern) for pattern in STATISTICS)
 
 
-def statistics_without_names(arrays: Mapping[str, NDArray[Any]]) -> list[str]:
-    """Return BatchNorm's running means and variances in a model that is a list, so that its arrays have no names.
+def is_floating(array: Array) -> bool:
+    """Return whether a tensor or an array holds floating-point numbers."""
+    return array.is_floating_point() if isinstance(array, Tensor) else array.dtype.kind == "f"
+
+
+def find_statistics(*models: Mapping[Any, Array]) -> list[Any]:
+    """Return the names of the statistics in models with equal keys: by name, or by order if the keys are positions."""
+    return [name for name in models[0] if is_statistic(name)] + statistics_without_names(*models)
+
+
+def statistics_without_names(*models: Mapping[Any, Array]) -> list[Any]:
+    """Return BatchNorm's running means and variances in models that are lists, so that their keys are positions.
 
     They are found by their order: PyTorch has a count after the two, and Keras has scale and offset before them. All
-    are vectors of one length, and a variance is positive.
+    are vectors of one length, and a variance is positive. Of several models the majority decides about that, so a
+    malicious one cannot turn the statistics into weights.
     """
-    if not all(name.isdecimal() for name in arrays):
+    arrays = models[0]
+    if not all(str(name).isdecimal() for name in arrays):
         return []
-    found: list[str] = []
-    run: list[str] = []  # consecutive floating-point vectors of one length
-    for name, values in [*arrays.items(), ("", np.zeros(()))]:
-        if values.ndim == 1 and values.dtype.kind == "f" and (not run or values.shape == arrays[run[0]].shape):
+    has_kernel = any(array.ndim > 1 for array in arrays.values())
+    statistics: list[Any] = []
+    run: list[Any] = []  # consecutive floating-point vectors of one length
+    for name, array in [*arrays.items(), ("", np.zeros(()))]:
+        is_vector = array.ndim == 1 and is_floating(array)
+        if is_vector and (not run or array.shape == arrays[run[0]].shape):
             run.append(name)
             continue
-        if len(run) >= 2 and values.ndim == 0 and values.dtype.kind == "i":
-            found += run[-2:]
-        while len(run) >= 4 and run[-1] not in found and (arrays[run[-1]] > 0).all():
-            found += run[-2:]
-            run = run[:-4]
-        run = [name] if values.ndim == 1 and values.dtype.kind == "f" else []
-    return found
+        if len(run) >= 2 and array.ndim == 0 and _is_signed_integer(array):
+            statistics += run[-2:]
+        elif has_kernel:
+            while len(run) >= 4 and _is_variance([model[run[-1]] for model in models]):
+                statistics += run[-2:]
+                run = run[:-4]
+        run = [name] if is_vector else []
+    return statistics
+
+
+def _is_signed_integer(array: Array) -> bool:
+    return str(array.dtype).removeprefix("torch.").startswith("int")
+
+
+def _is_variance(vectors: Sequence[Array]) -> bool:
+    """Return whether most vectors without NaN are positive. The variance of a dead unit may have decayed to 0."""
+    votes = [bool((vector >= 0).all() and (vector > 0).any()) for vector in vectors if (vector == vector).all()]
+    return 2 * sum(votes) > len(votes)
 
 
 def tied(

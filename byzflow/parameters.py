@@ -14,7 +14,7 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
-from byzflow.errors import SpecError
+from byzflow.errors import ContractError, SpecError
 
 COMPARISONS = {"ge": (">=", ge), "gt": (">", gt), "le": ("<=", le), "lt": ("<", lt)}
 
@@ -23,7 +23,7 @@ def param(help: str, default: Any = MISSING, *, kw_only: bool = False, **bounds:
     """Declare a parameter by a line of help and its range: `ge`, `gt`, `le` or `lt`."""
     unknown = bounds.keys() - COMPARISONS.keys()
     if unknown:
-        raise TypeError(f"param() knows the bounds {', '.join(COMPARISONS)}, not {', '.join(sorted(unknown))}")
+        raise ContractError(f"param() knows the bounds {', '.join(COMPARISONS)}, not {', '.join(sorted(unknown))}")
     return field(default=default, kw_only=kw_only, metadata={"help": help, "bounds": bounds})
 
 
@@ -86,10 +86,10 @@ def _fits(value: Any, arm: Any) -> tuple[bool, Any]:
 
 
 def _checked(cls: type, name: str, annotation: Any) -> Any:
-    """Return the type of a parameter. Raises TypeError for one that no spec can hold."""
+    """Return the type of a parameter. Raises ContractError for one that no spec can hold."""
     for arm in arms(annotation):
         if get_origin(arm) not in (None, Literal):
-            raise TypeError(
+            raise ContractError(
                 f"{cls.__name__}.{name}: a parameter is an int, float, bool, str, Literal, an operator, or one of "
                 "these or None; a list about single updates is an argument of the call, which `row_numbers` or "
                 "`per_row` names"

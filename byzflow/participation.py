@@ -5,8 +5,8 @@ whatever honest participants do. Honest participants crash, arrive late or send 
 are malicious. So f stays f. If too few vectors are left for it, the missing participants vote for no change. A bad
 round makes the step smaller, and never an attack stronger.
 
-All code that aggregates a round uses this module; none decides about f by itself. A plain call has no vector that
-stands for no change: see `byzflow.operators.Operator.for_rows_left`.
+All code that aggregates a round uses this module; none decides about f by itself. A plain call does so only with
+`nonfinite="vote"`. Otherwise it may lower f, with a warning: see `byzflow.operators.Operator.for_rows_left`.
 """
 
 from __future__ import annotations

@@ -429,7 +429,8 @@ def _flat(i: int, row: Any, layout: Layout, strict: bool = True) -> tuple[Tensor
             raise RowsError(f"row {i} is not of the same kind as row 0: one is a single array, the other is not")
         missing = sorted(str(k) for k in set(names) - set(named))
         extra = sorted(str(k) for k in set(named) - set(names))
-        raise RowsError(f"row {i} has other keys than row 0: missing {missing}, extra {extra}")
+        subject = f"row {i} has other keys than row 0" if strict else "it has other keys"
+        raise RowsError(f"{subject}: missing {missing}, extra {extra}")
     flat = []
     for leaf in layout.leaves:
         shape, value = named[leaf.name]

@@ -11,7 +11,18 @@ from typing import Any
 
 from byzflow.actors import calls
 from byzflow.actors.calls import ended
-from byzflow.errors import MESSAGE, ActorError, LinkClosed, WorkerDied, WorkerGone, legible, portable, restored, told
+from byzflow.errors import (
+    MESSAGE,
+    ActorError,
+    ArgumentError,
+    LinkClosed,
+    WorkerDied,
+    WorkerGone,
+    legible,
+    portable,
+    restored,
+    told,
+)
 from byzflow.transport.link import REFUSED, Frame, Link, Unreadable
 
 Handle = Callable[[str, list[Any]], AbstractAsyncContextManager[Any]]
@@ -153,7 +164,7 @@ class Rpc:
         async with AsyncExitStack() as until_sent:
             try:
                 if isinstance(frame.body, Unreadable):
-                    raise TypeError(f"what was sent does not read in the worker: {frame.body.why}")
+                    raise ArgumentError(f"what was sent does not read in the worker: {frame.body.why}")
                 result = await until_sent.enter_async_context(self._handle(frame.kind, frame.body))
             except asyncio.CancelledError:
                 await self._answer(frame.number, ActorError("the call was cancelled"))
@@ -197,7 +208,7 @@ def _settle(future: asyncio.Future[Any], answer: Frame, peer: str) -> None:
         future.set_result(answer.body)
         return
     if isinstance(answer.body, Unreadable):
-        error: Exception = TypeError(f"the worker's answer does not read here: {answer.body.why}")
+        error: Exception = ArgumentError(f"the worker's answer does not read here: {answer.body.why}")
     else:
         error = answer.body if isinstance(answer.body, Exception) else restored(answer.body)
     if peer:

@@ -24,7 +24,7 @@ from byzflow.engine.result import Aggregation
 from byzflow.engine.row_audit import column_weights
 from byzflow.engine.short_call import short_call
 from byzflow.engine.walk import RowsWalk, needs_norms_at_most, weights_of
-from byzflow.errors import ByzflowError, ExtraError, NonFiniteRows, RowsError
+from byzflow.errors import ByzflowError, ContractError, ExtraError, LoweredF, NonFiniteRows, RowsError, warn_caller
 from byzflow.gram import Floats, Gram
 from byzflow.layout import Flat
 from byzflow.operators import (
@@ -81,7 +81,7 @@ class Call:
         for name, each in found.items():
             if name not in stage.accepts or isinstance(each, Step):
                 what = "must return arguments of the next call, such as step.value"
-                raise TypeError(f"{stage.name}: remember(step) {what}; got {name}={type(each).__name__}")
+                raise ContractError(f"{stage.name}: remember(step) {what}; got {name}={type(each).__name__}")
         return state_by_row(stage, found, seen.rows.n, len(self.indices))
 
     def rule(self, operator: CoordinateWise, n: int) -> RankMean | None:
@@ -102,7 +102,9 @@ def execute(
 ) -> Aggregation:
     """Run an operator, see `Operator.explain`."""
     if nonfinite not in ("reject", "raise", "keep"):
-        raise ExtraError(f"nonfinite must be 'reject', 'raise' or 'keep', got {nonfinite!r}")
+        raise ExtraError(
+            f"nonfinite must be 'reject', 'raise' or 'keep', or 'vote' in byzflow.aggregate, got {nonfinite!r}"
+        )
     if isinstance(operator, Chain) and len(operator.stages) == 1:
         operator = operator.stages[0]
     if extras:
@@ -264,7 +266,7 @@ def _produced(
     sizes = [leaf.numel for leaf in work.rows.layout.leaves]
     if not isinstance(answers, list) or any([*map(torch.numel, row)] != sizes for row in answers):
         what = f"a list of rows, each a list of flat tensors with {' and '.join(map(str, sizes))} numbers"
-        raise TypeError(f"{operator.name}: produce(rows) must return {what}")
+        raise ContractError(f"{operator.name}: produce(rows) must return {what}")
     if weights is None:
         return answers, None
     shares = weights.numpy()[None]
@@ -355,6 +357,13 @@ def _filter(operator: Operator, rows: AnyRows, bad: Tensor, nonfinite: Nonfinite
     if not indices:
         raise NonFiniteRows(f"all {rows.n} rows hold NaN or Inf: nothing is left to aggregate")
     reduced = operator.for_rows_left(rejected, rows.n)
+    if reduced.declared < operator.declared:
+        warn_caller(
+            LoweredF(
+                f"{len(rejected)} of {rows.n} rows hold NaN or Inf, so f was lowered from {operator.declared} to "
+                f"{reduced.declared}: to keep f, call byzflow.aggregate with nonfinite='vote'"
+            )
+        )
     return Call(
         reduced, rows.take(indices), indices, {}, extras_for(operator, extras, indices, rows.n), nonfinite, bound
     )

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from byzflow.engine import cuda, kernels
+from byzflow.errors import ContractError
 from byzflow.layout import CPU, Flat, Layout, Span
 from byzflow.ranks import RankMean
 from byzflow.rows import TILE_ELEMENTS, AnyRows, Mixed, Rows, Shifted, saturated
@@ -108,9 +109,13 @@ def column_pass(
         bad |= nonfinite(tile)
         found = columns(tile)
         if not isinstance(found, Tensor):  # such as torch's (values, indices) of a median
-            raise TypeError(f"columns(x) must return a tensor with a value for each column, got {type(found).__name__}")
+            raise ContractError(
+                f"columns(x) must return a tensor with a value for each column, got {type(found).__name__}"
+            )
         if found.numel() != count * tile.shape[1]:
-            raise TypeError(f"columns(x) must return {tile.shape[1]} values, one a column, got {tuple(found.shape)}")
+            raise ContractError(
+                f"columns(x) must return {tile.shape[1]} values, one a column, got {tuple(found.shape)}"
+            )
         for answer, values in zip(answers, found.view(count, -1), strict=True):
             answer[span.leaf][span.start : span.stop].copy_(values)
     return answers, bad.cpu()

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from byzflow.engine.extras import check_stage
 from byzflow.engine.passes import gram_pass
+from byzflow.errors import ContractError
 from byzflow.gram import Floats, Gram, product
 from byzflow.operators import Mixing, Operator, PreAggregator, keywords
 from byzflow.rows import AnyRows, Mixed
@@ -103,7 +104,7 @@ def needs_norms_at_most(operator: Operator) -> bool:
 def weights_of(stage: Mixing, gram: Gram, extras: Mapping[str, Any] = NO_EXTRAS, n: int = 0) -> Tensor:
     """Return the weights of a stage. `extras` are those of the whole call, for n rows.
 
-    Raises TypeError for weights of another length, because kernels would read beyond their end.
+    Raises ContractError for weights of another length, because kernels would read beyond their end.
     """
     taken = {}
     if extras:
@@ -116,5 +117,5 @@ def weights_of(stage: Mixing, gram: Gram, extras: Mapping[str, Any] = NO_EXTRAS,
     if not sound or found.dtype == torch.bool or (makes_rows and found.ndim < gram.inner.ndim):
         got = f"{found.dtype} of shape {tuple(found.shape)}" if isinstance(found, Tensor) else type(found).__name__
         wanted = f"(m, {gram.n}) weights, a line for each new row" if makes_rows else f"{gram.n} weights, one a row"
-        raise TypeError(f"{stage.name}: weights(gram) must return a tensor with {wanted}, got {got}")
+        raise ContractError(f"{stage.name}: weights(gram) must return a tensor with {wanted}, got {got}")
     return found

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from byzflow.errors import LinkClosed
+from byzflow.errors import ArgumentError, LinkClosed
 from byzflow.transport.arena import Arena, Mirror
 from byzflow.transport.link import Frame, Link
 from byzflow.transport.objects import dumps, loads
@@ -61,7 +61,7 @@ class ProcessLink(Link):
             spans = b"".join(SPAN.pack(at, each.nbytes) for at, each in zip(offsets, buffers, strict=True))
             if len(spans) > CONTROL:  # even the list of offsets is too long for one message
                 self._free(slot.number)
-                raise TypeError(f"{len(buffers)} arrays in one value; at most {CONTROL // SPAN.size} can travel")
+                raise ArgumentError(f"{len(buffers)} arrays in one value; at most {CONTROL // SPAN.size} can travel")
             message = HEADER.pack(SHARED, slot.number, len(buffers)) + spans + head
             try:
                 await self._write(message, () if slot.fd is None else (slot.fd,))

@@ -10,7 +10,7 @@ from typing import Any
 import cloudpickle
 import torch
 
-from byzflow.errors import one_line
+from byzflow.errors import ArgumentError, one_line
 from byzflow.transport.link import Frame, Unreadable
 
 OUTSIDE = 1 << 14  # bytes from which a buffer travels outside the pickle: a shared slot costs two more messages
@@ -58,7 +58,7 @@ def dumps(frame: Frame) -> tuple[bytes, list[memoryview]]:
     try:
         _Pickler(stream, protocol=5, buffer_callback=outside).dump(frame.body)
     except (Exception, SystemExit) as error:  # an object's own __reduce__ may raise anything
-        raise TypeError(f"this cannot travel to another process: {one_line(error)}") from None
+        raise ArgumentError(f"this cannot travel to another process: {one_line(error)}") from None
     return stream.getvalue(), buffers
 
 

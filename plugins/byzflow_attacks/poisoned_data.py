@@ -14,6 +14,8 @@ from collections.abc import Callable, Mapping
 import torch
 from torch import Tensor
 
+from byzflow.errors import DataError
+
 
 def label_flip(y: Tensor, classes: int, mapping: Mapping[int, int] | None = None) -> Tensor:
     """Return flipped labels: classes - 1 - y, or those of a mapping, where labels without an entry stay.
@@ -22,7 +24,7 @@ def label_flip(y: Tensor, classes: int, mapping: Mapping[int, int] | None = None
     tensor([9, 8, 0])
     """
     if y.numel() and not 0 <= int(y.min()) <= int(y.max()) < classes:
-        raise ValueError(f"labels must be 0 to {classes - 1}, got {int(y.min())} to {int(y.max())}")
+        raise DataError(f"labels must be 0 to {classes - 1}, got {int(y.min())} to {int(y.max())}")
     if mapping is None:
         return classes - 1 - y
     flipped = y.clone()

@@ -54,6 +54,7 @@ def check(operator: Operator, x: Tensor) -> None:
 
 @pytest.mark.parametrize("entry", RULES, ids=lambda entry: entry.operator.name)
 @pytest.mark.filterwarnings("ignore::byzflow.errors.WeakAttack")
+@pytest.mark.filterwarnings("ignore::byzflow.errors.LoweredF")
 def test_every_rule_gives_each_problem_what_it_gives_it_alone(entry: Entry) -> None:
     operator = instance(entry, 2)
     check(operator, problems(operator.min_senders, 1))
