@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -85,7 +86,8 @@ def _summary(federation: Federation) -> Summary:
     """Return the result of all rounds."""
     from byzflow.cli.run_summary import summary
 
-    return summary(federation.history, [member.id for member in federation.members.values() if member.byzantine])
+    byzantine = [member.id for member in federation.members.values() if member.byzantine]
+    return summary(federation.history, byzantine, federation.state.run.rounds.weights)
 
 
 async def _rounds(
@@ -117,12 +119,12 @@ async def _rounds(
                 settings = changed(given) | {"aggregation.aggregator": str(federation.aggregator)}
                 if given.nodes.byzantine and isinstance(given.attack.name, str):
                     settings["attack.name"] = given.attack.name
-                file = RoundFile(given.metrics.file, columns, done, settings)
+                file = RoundFile(given.metrics.file, columns, done, settings, extend=True)
                 sink = open_while.enter_context(closing(file))
                 federation.sinks = (*federation.sinks, sink)
             if given.metrics.monitors:
                 settings = dict(flat(given.as_dict()))
-                watched = open_while.enter_context(closing(Monitors(given.metrics.monitors, settings, done)))
+                watched = open_while.enter_context(Monitors(given.metrics.monitors, settings, done))
                 federation.sinks = (*federation.sinks, watched)
             if live is not None:
                 open_while.enter_context(live)
@@ -171,6 +173,16 @@ def _jsonable(value: Any) -> Any:
     return value
 
 
+def _describe_attackers(config: Config, byzantine: Sequence[int]) -> str:
+    """Return the number of Byzantine nodes, and the attacks of these nodes alone."""
+    attack = config.attack.name
+    if not byzantine:
+        return "0 Byzantine"
+    if not isinstance(attack, str):
+        attack = ", ".join(f"node {node}: {attack.get(node, 'sign_flip')}" for node in byzantine)
+    return f"{len(byzantine)} Byzantine ({attack})"
+
+
 def _told(given: Config) -> str:
     """Return one line that describes a run."""
     from byzflow.config import schemas
@@ -185,7 +197,7 @@ def _told(given: Config) -> str:
     resolved = Resolved(given, graph)
     unreliable = [f"{key} {value}" for key in SIMULATED if (value := getattr(given.federation, key))]
     parts = [
-        f"{plan}: {given.nodes.count} nodes, {len(resolved.byzantine)} Byzantine ({given.attack.name})",
+        f"{plan}: {given.nodes.count} nodes, {_describe_attackers(given, resolved.byzantine)}",
         str(resolved.aggregator),
         f"{given.model.name} on {given.data.name}, {given.data.partition}",
         ", ".join([f"{given.federation.rounds} rounds", *unreliable]),

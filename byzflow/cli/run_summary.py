@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
-from dataclasses import asdict, dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, field
+from functools import partial
 from statistics import fmean
 from typing import Any
 
 from byzflow.federation.messages import NodeId
-from byzflow.federation.round_report import History, in_order
+from byzflow.federation.result_text import mean_weights, recall_lines, site_results, site_table
+from byzflow.federation.round_report import NAMES, History, in_order
+from byzflow.federation.site_metrics import WeightTracker
+from byzflow.metric_names import merit, without_recalls
 
 
 @dataclass(frozen=True)
@@ -20,7 +24,7 @@ class Summary:
     metrics: dict[str, float]
     """The last of each."""
     best: dict[str, float]
-    """The highest accuracy, and the lowest value of each other metric."""
+    """The best of each: the highest accuracy, AUC, recall and R², and the lowest value of other metrics."""
     seconds_per_round: float
     honest_weight: float | None
     """The mean share of honest nodes in the aggregates. None if the aggregator reports no weights."""
@@ -38,6 +42,10 @@ class Summary:
     idle_rounds: int
     """The number of rounds without a step. `problem` is the last reason."""
     problem: str
+    sites: dict[str, dict[str, float]] = field(default_factory=dict)
+    """The last metrics of each site on its own test data, and its mean weight, by its name."""
+    ignored: tuple[str, ...] = ()
+    """The names of the honest nodes whose weight stayed near 0 until the end."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the summary as plain data."""
@@ -45,13 +53,19 @@ class Summary:
 
     def lines(self) -> list[str]:
         """Return the summary as lines of text."""
-        final = ", ".join(f"{name} {value:.4g}" for name, value in self.metrics.items()) or "nobody evaluated"
-        lines = [f"{self.rounds} rounds, {self.seconds_per_round:.3g} s each: {final}"]
+        final = (
+            ", ".join(f"{name} {value:.4g}" for name, value in without_recalls(self.metrics).items())
+            or "nobody evaluated"
+        )
+        lines = [f"{self.rounds} rounds, {self.seconds_per_round:.3g} s each: {final}", *recall_lines(self.metrics)]
         if self.honest_weight is not None and self.byzantine_weight is not None:
             heaviest = (
                 "" if self.heaviest is None else f"; heaviest: node {self.heaviest[0]} with {self.heaviest[1]:.3f}"
             )
             lines.append(f"weight: honest {self.honest_weight:.3f}, Byzantine {self.byzantine_weight:.3f}{heaviest}")
+        if self.ignored:
+            more = f" and {len(self.ignored) - NAMES} more" if len(self.ignored) > NAMES else ""
+            lines.append(f"the model hardly learns from {', '.join(self.ignored[:NAMES])}{more}: weight near 0")
         for what, counts in (("rejected", self.rejected), ("missing", self.missing), ("failed", self.errors)):
             if counts:
                 lines.append(f"{what}: " + ", ".join(
@@ -62,27 +76,25 @@ class Summary:
             lines.append("models equal after every round" if self.digests_equal else "models differed in some round")
         if self.idle_rounds:
             lines.append(f"{self.idle_rounds} rounds without a step: {self.problem}")
-        return lines
+        return lines + site_table(self.sites)
 
 
-def summary(history: History, byzantine: Collection[NodeId] = ()) -> Summary:
-    """Return the summary of a run with these Byzantine nodes."""
+def summary(
+    history: History, byzantine: Collection[NodeId] = (), sizes: Mapping[NodeId, float] | None = None
+) -> Summary:
+    """Return the summary of a run with these Byzantine nodes. `sizes` are the declared weights of the nodes."""
     rounds = list(history)
     names = dict.fromkeys(name for report in rounds for name in report.metrics)
     series = {name: history.metric(name) for name in names}
-    totals: dict[NodeId, list[float]] = {}
-    for report in rounds:
-        whole = sum(report.weights.values())
-        for node, weight in report.weights.items():
-            totals.setdefault(node, []).append(weight / whole if whole else 0.0)
-    told = sum(bool(report.weights) for report in rounds)
-    shares = {node: sum(each) / told for node, each in totals.items()}
+    shares, tracker = mean_weights(rounds), WeightTracker(sizes)
+    for report in rounds if rounds and not rounds[-1].moved else ():  # in a graph, weights are no shares of one model
+        tracker.add(report.weights)
     digests = [report.digests for report in rounds if report.digests]
     problems = [report.problem for report in rounds if report.problem]
     return Summary(
         rounds=len(rounds),
         metrics={name: each[-1] for name, each in series.items()},
-        best={name: max(each) if name == "accuracy" else min(each) for name, each in series.items()},
+        best={name: max(each, key=partial(merit, name)) for name, each in series.items()},
         seconds_per_round=fmean(report.seconds for report in rounds) if rounds else 0.0,
         honest_weight=sum(share for node, share in shares.items() if node not in byzantine) if shares else None,
         byzantine_weight=sum(share for node, share in shares.items() if node in byzantine) if shares else None,
@@ -94,4 +106,6 @@ def summary(history: History, byzantine: Collection[NodeId] = ()) -> Summary:
         digests_equal=all(len(each) == 1 for each in digests) if digests else None,
         idle_rounds=len(problems),
         problem=problems[-1] if problems else "",
+        sites=site_results(rounds),
+        ignored=tuple(rounds[-1].site_name(node) for node in tracker.ignored if node not in byzantine),
     )

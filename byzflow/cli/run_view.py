@@ -13,7 +13,9 @@ from rich.text import Text
 
 from byzflow.federation.federation import Federation
 from byzflow.federation.members import Member
+from byzflow.federation.result_text import recall_lines
 from byzflow.federation.round_report import RoundReport
+from byzflow.metric_names import without_recalls
 
 BARS = "▁▂▃▄▅▆▇█"
 WIDTH = 48  # characters of a curve
@@ -32,10 +34,13 @@ def live_view(federation: Federation, rounds: int, title: str) -> RenderableType
         Text(f"{fmean(report.seconds for report in history):.3g} s a round" if done else "", "dim"),
     )
     curves = Table.grid(padding=(0, 1))
-    for name in dict.fromkeys(name for report in history for name in report.metrics):
+    for name in dict.fromkeys(name for report in history for name in without_recalls(report.metrics)):
         values = history.metric(name)
         curves.add_row(Text(name, "bold"), Text(curve(values), "green"), Text(f"{values[-1]:.4g}"))
-    return Group(head, curves, Text(), nodes(federation, history[-1] if done else None))
+    last = next((report.metrics for report in reversed(history) if report.metrics), {})
+    return Group(
+        head, curves, *map(Text, recall_lines(last)[:1]), Text(), nodes(federation, history[-1] if done else None)
+    )
 
 
 def nodes(federation: Federation, report: RoundReport | None) -> Table:
@@ -52,7 +57,7 @@ def nodes(federation: Federation, report: RoundReport | None) -> Table:
         weight = weights.get(member.id)
         refused = sum(member.id in each.rejected for each in federation.history)
         table.add_row(
-            Text(str(member.id), "red" if member.byzantine else "cyan"),
+            Text(federation.observer.site_names.get(member.id, str(member.id)), "red" if member.byzantine else "cyan"),
             Text("Byzantine" if member.byzantine else member.role, "red" if member.byzantine else ""),
             Text(word, STYLES[word]),
             "" if weight is None else f"{weight:.3f}",

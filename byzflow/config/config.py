@@ -179,6 +179,13 @@ class TrainingSection(Section, frozen=True):
     prox_mu: Annotated[float, Meta(ge=0, description="FedProx: pulls local steps towards the round's start")] = 0.0
     server_lr: Annotated[float, Meta(gt=0, description="of the step that all take with an aggregated update")] = 1.0
     server_momentum: Annotated[float, Meta(ge=0, lt=1, description="of the same step")] = 0.0
+    class_weights: (
+        Annotated[
+            Literal["balanced"] | dict[str, Annotated[float, Meta(gt=0, le=1e6)]],
+            Meta(description="Weights of the classes in the loss: balanced, or a table by class. Default: all are 1."),
+        ]
+        | None
+    ) = None
 
 
 class AggregationSection(Section, frozen=True):
@@ -217,6 +224,18 @@ class MetricsSection(Section, frozen=True):
     every: Annotated[int, Meta(ge=1, description="rounds between evaluations; the last one counts always")] = 1
     audit: Annotated[bool, Meta(description="find how much each node moved the model; false saves time")] = True
     digests: Annotated[bool, Meta(description="whether a star compares the nodes' models in each round")] = False
+    score: (
+        Annotated[
+            Literal["accuracy", "balanced_accuracy", "auc", "r2"],
+            Meta(
+                description="The metric by which sweeps compare and choose. Default: accuracy, or r2 in a regression."
+            ),
+        ]
+        | None
+    ) = None
+    sites: Annotated[
+        bool, Meta(description="Whether each site with test data of its own reports its metrics. Default: true.")
+    ] = True
 
 
 class Config(Section, frozen=True):
@@ -245,8 +264,8 @@ PATHS = ("federation.checkpoint", "federation.ledger", "server.keys", "model.fil
 A path in a file is relative to the file, one on the command line to the working folder. This holds for files of graphs
 and data, too.
 """
-BY_ID = ("nodes.roles.", "nodes.addresses.", "attack.name.", "data.shards.")
-"""Keys that hold a value for each node."""
+BY_ID = ("nodes.roles.", "nodes.addresses.", "attack.name.", "data.shards.", "training.class_weights.")
+"""Keys that hold a value for each node or class."""
 Note = Callable[[str], None]
 """Called with a message for each key that has no effect."""
 

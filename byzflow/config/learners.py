@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from copy import deepcopy
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import cache, partial
 from statistics import median
 from typing import Any
@@ -17,6 +17,7 @@ from byzflow.config.config import Config
 from byzflow.config.data import SERVER, VALIDATION, Pair, held_out
 from byzflow.config.own_code import named
 from byzflow.config.resolved import Resolved
+from byzflow.config.tasks import has_site_metrics, make_task, site_names, site_test
 from byzflow.config.typed_file import at
 from byzflow.errors import SpecError, one_line
 from byzflow.federation.messages import NodeId
@@ -25,6 +26,7 @@ from byzflow.learning.datasets import Split
 from byzflow.learning.models import make_model
 from byzflow.learning.partitions import OPTIONS, by_groups, hold_out, partition
 from byzflow.learning.randomness import random_numbers
+from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.operators import Attack
 from byzflow.spec import parse_attack
 
@@ -49,6 +51,9 @@ class Learners:
     """Makes the server's own learner, for an aggregator that compares the nodes with it."""
     aim: Pair | None = None
     """Test samples with the labels that an attack wants."""
+    task: Task = CLASSIFICATION
+    site_names: Mapping[NodeId, str] = field(default_factory=dict)
+    """The names of the nodes, if they report metrics on test data of their own."""
 
     @classmethod
     def of(cls, resolved: Resolved) -> Learners:
@@ -69,12 +74,16 @@ class Learners:
             _say(f"the smallest of {len(parts)} nodes with data has {least:,} samples")
         with at("model.name"):
             module = model(config, split)
+        task, by_site = make_task(config, split), has_site_metrics(config, split)
+        if task.regression and (poisoners := sorted({*flips, *poisons})):
+            raise SpecError(f"attack.name: {attacks[poisoners[0]]} needs classes, got a regression: take sign_flip")
 
         def learner(data: Pair, test: Pair, place: int) -> dict[str, Any]:
             return {
                 "learner": module,
                 "data": data,
                 "test": test,
+                "task": task,
                 "validation": apart.get(VALIDATION),
                 "local_steps": _local_steps(config, len(data[1])),
                 "seed": config.federation.seed + place,
@@ -94,7 +103,10 @@ class Learners:
                 data = attack.poisoned(*data, most)
                 if len(data[1]) and int(data[1].max()) >= split.classes:
                     raise SpecError(f"attack.name: {attack} has a label that is none of 0 to {split.classes - 1}")
-            settings[node] = learner(data, of_all if tested is None else (x[tested], split.train_y[tested]), node)
+            test = of_all if tested is None else (x[tested], split.train_y[tested])
+            settings[node] = learner(data, test, node)
+            if by_site:
+                settings[node]["site_test"] = site_test(split, part, test) if tested is None else test
             settings[node]["aim"] = aim if node not in attacks else None
         if len(split.train_y):  # a server may have no samples
             with at("training"):  # mistakes in the settings are told here, before a worker makes the nodes
@@ -108,7 +120,9 @@ class Learners:
         sizes = {node: len(part) for node, (part, _) in parts.items()}
         kept = apart.get(SERVER) if resolved.trains_server else None
         server = None if kept is None else partial(_learner, **learner(kept, of_all, config.nodes.count))
-        return cls(split, makers, {node: sizes.get(node, round(median(sizes.values()))) for node in nodes}, server, aim)
+        samples = {node: sizes.get(node, round(median(sizes.values()))) for node in nodes}
+        names = site_names(config, split, {node: part for node, (part, _) in parts.items()}) if by_site else {}
+        return cls(split, makers, samples, server, aim, task, names)
 
     def weights(self, resolved: Resolved) -> dict[NodeId, float]:
         """Return the weight of each node by its samples, at most twice the median; nothing if all count alike."""

@@ -5,7 +5,7 @@ The nodes, data, attacks and aggregators are those of a `Federation`, so that th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,12 +24,14 @@ from byzflow.experiments.identity import content
 from byzflow.experiments.store import Value
 from byzflow.federation.aggregation import NodeAggregator
 from byzflow.federation.members import INLINE
-from byzflow.federation.messages import Heard
+from byzflow.federation.messages import Heard, NodeId
 from byzflow.federation.node_context import STEPS
 from byzflow.federation.nodes import UPDATE_STEPS, AttackNode, LearnerNode
 from byzflow.learning import datasets, partitions
 from byzflow.learning.optimizer import STACKS, OptimizerStep
+from byzflow.learning.task import Task
 from byzflow.learning.together import SMALL, Layers
+from byzflow.metric_names import of_site
 from byzflow.operators import Attack, Operator
 from byzflow.spec import parse_attack
 
@@ -37,6 +39,7 @@ MOST = 24  # runs of a fleet: more save little time, and a break loses them all
 EQUAL = (
     "federation.rounds", "metrics.every", "model.name", "data.name", "data.features", "data.classes",
     "training.batch_size", "training.local_steps", "training.server_lr", "training.server_momentum",
+    "data.label", "data.task",
 )  # fmt: skip
 """The keys that all runs of a fleet have in common."""
 KNOWN = {
@@ -44,9 +47,12 @@ KNOWN = {
     *(f"federation.{name}" for name in ("schema", "topology", "seed", "exchange")),
     *(f"data.{name}" for name in ("partition", "validation", *partitions.OPTIONS, *datasets.OPTIONS)),
     *(f"training.{name}" for name in (*STACKS, "worker_momentum", "milestones", "lr_decay")),
-    *("nodes.count", "nodes.byzantine", "aggregation.aggregator", "aggregation.f", "attack.name"),
+    *("nodes.count", "nodes.byzantine", "aggregation.aggregator", "aggregation.f", "attack.name", "metrics.score"),
 }
 """The keys that fleets know. A run trains alone if another one that can change its figures is set."""
+
+SharedNodes = tuple[Sequence[LearnerNode], Mapping[NodeId, str]]
+"""The honest nodes of runs with the same data, and the names of their sites."""
 
 
 def kind(config: Config) -> Hashable:
@@ -74,7 +80,8 @@ def _poisons(config: Config) -> bool:
 def _settings(config: Config) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return the values of EQUAL, and the settings that fleets do not know."""
     found = dict(flat(content(config)))
-    return tuple(map(found.get, EQUAL)), {key: value for key, value in found.items() if key not in KNOWN}
+    known = (*KNOWN, *(key for key in found if key.startswith("training.class_weights")))
+    return tuple(map(found.get, EQUAL)), {key: value for key, value in found.items() if key not in known}
 
 
 @dataclass(eq=False)
@@ -93,19 +100,23 @@ class FleetRun:
     aggregator: NodeAggregator
     rule: Operator | None
     """The aggregator, if it remembers nothing."""
+    site_names: Mapping[NodeId, str]
+    """The names of the nodes, if they have test data of their own."""
     metrics: list[Value] = field(default_factory=list)
     alone: bool = False
     """Whether it left the fleet for an error or a NaN, to train as a federation, which tells the reason."""
 
     @classmethod
-    def of(cls, config: Config, known: dict[Hashable, Sequence[LearnerNode]]) -> FleetRun:
+    def of(cls, config: Config, known: dict[Hashable, SharedNodes]) -> FleetRun:
         """Build the run of a configuration. `known` has the nodes of earlier ones, and gets new ones."""
         resolved = Resolved(config, "star")
         operator, f = resolved.aggregator, len(resolved.byzantine)
-        data = msgspec.json.encode(config.data), config.federation.seed
+        data = msgspec.json.encode((config.data, config.federation.seed, config.training.class_weights, config.metrics))
         if data not in known:
-            makers = Learners.of(resolved).makers
-            known[data] = [makers[node]() for node in resolved.trainers if node not in resolved.byzantine]
+            learners = Learners.of(resolved)
+            honest = [learners.makers[node]() for node in resolved.trainers if node not in resolved.byzantine]
+            known[data] = honest, learners.site_names
+        nodes, site_names = known[data]
         attack, attacker = parse_attack(str(config.attack.name), f) if f else None, AttackNode(str(config.attack.name))
         attacker.attack_against(str(operator), STEPS[resolved.exchange][0])
         against = str(operator) if attack is not None and "against" in attack.accepts else ""
@@ -113,27 +124,36 @@ class FleetRun:
         if attack is not None and (attack.knowledge != "omniscient" or attack.accepts - needs):
             attack = None
         rule = None if any(map(remembers, operator.parts)) else operator
-        whole = all(node.samples() >= config.training.batch_size for node in known[data])  # batches of one size
+        whole = all(node.samples() >= config.training.batch_size for node in nodes)  # batches of one size
         memory = NodeAggregator(operator, operator.declared, audit=False)
-        return cls(resolved, known[data], f, attacker, attack, against, memory, rule, alone=not whole)
+        return cls(resolved, nodes, f, attacker, attack, against, memory, rule, site_names, alone=not whole)
 
     def evaluate(self, number: int, model: Tensor) -> None:
-        """Measure a model after this round, from 1."""
-        self.nodes[0].set_parameters(model)
-        self.metrics += [(number, name, value) for name, value in self.nodes[0].evaluate().items()]
+        """Measure a model after this round, from 1, as `record_rounds` does."""
+        last, judge = number == self.resolved.config.federation.rounds, self.nodes[0]
+        judge.set_parameters(model)
+        metrics = judge.evaluate() if last else judge.evaluate_briefly()
+        for id, node in enumerate(self.nodes) if last and self.site_names else ():
+            node.set_parameters(model)
+            metrics |= of_site(self.site_names[id], node.evaluate_site())
+        self.metrics += [(number, name, value) for name, value in metrics.items()]
 
 
 def train(configs: Sequence[Config]) -> list[list[Value] | None]:
     """Return the metrics of these runs of one kind; None for one that has to train alone."""
-    known: dict[Hashable, Sequence[LearnerNode]] = {}
+    known: dict[Hashable, SharedNodes] = {}
     runs: list[FleetRun | None] = []
     for config in configs:
         try:
             runs.append(FleetRun.of(config, known))
         except ByzflowError:  # alone it tells the reason
             runs.append(None)
-    if whole := [run for run in runs if run is not None and not run.alone]:
-        _Fleet(whole).train()
+    fleets: dict[Hashable, list[FleetRun]] = {}
+    for run in runs:
+        if run is not None and not run.alone:  # the words of a table, and so the model, may differ with the seed
+            fleets.setdefault(tuple(Layers(run.nodes[0].learner.module).shapes), []).append(run)
+    for alike in fleets.values():
+        _Fleet(alike).train()
     return [None if run is None or run.alone else run.metrics for run in runs]
 
 
@@ -151,6 +171,7 @@ class _Fleet:
         self.rows = [list(each) for each in rows]
         """The vectors that each server receives, honest ones first; they are in one memory."""
         momenta = [run.resolved.config.training.worker_momentum for run in runs]
+        self.class_weights = _class_weights([run.nodes[0].learner.task for run in runs], self.layers.shapes[-1][0])
         self.worker_momentum = torch.tensor(momenta)[:, None, None]
 
     def train(self) -> None:
@@ -167,7 +188,9 @@ class _Fleet:
 
     def gradients(self, models: Tensor) -> Tensor:
         """Return the gradients (runs, nodes, d) of the next batches, for a model of each run or of each node."""
-        return self.layers.gradients(models.flatten(0, 1), *self.data.next())[0]
+        x, y = self.data.next()
+        weights = None if self.class_weights is None else self.class_weights.gather(1, y.flatten(1)).view(y.shape)
+        return self.layers.gradients(models.flatten(0, 1), x, y, weights)[0]
 
     def gradient_round(self, step: OptimizerStep) -> None:
         """Train one round by gradients."""
@@ -240,6 +263,13 @@ class _Fleet:
         """Let these runs train alone."""
         for place in places:
             self.runs[place].alone = True
+
+
+def _class_weights(tasks: Sequence[Task], classes: int) -> Tensor | None:
+    """Return the weights (runs, classes); None if no run has any."""
+    if all(task.class_weights is None for task in tasks):
+        return None
+    return torch.tensor([task.class_weights or (1.0,) * classes for task in tasks], dtype=torch.float32)
 
 
 class Data:

@@ -33,7 +33,7 @@ SAME_FIGURES = {
     "nodes": ("honest", "backend", "workers", "max_restarts", "addresses"),  # `count` says how many are honest
     "data": ("root",),
     "model": ("file",),
-    "metrics": ("file", "monitors", "audit", "digests"),
+    "metrics": ("file", "monitors", "audit", "digests", "sites"),
     "server": None,
 }
 """Keys that change no figure; None for a whole table."""

@@ -148,7 +148,11 @@ def read(name: str, overrides: Iterable[str] = (), note: Note = lambda text: Non
     """
     path = Path(name)
     data = plain(path, (), note) if path.exists() or path.suffix else tomllib.loads(preset(name))
-    axes = _axes(data.pop("sweep", {}), path)
+    table = data.pop("sweep", {})
+    only_tolerated = table.pop("only_tolerated", False) if isinstance(table, dict) else False
+    if not isinstance(only_tolerated, bool):
+        raise SpecError(f"{path}: sweep.only_tolerated: must be true or false, got {only_tolerated!r}")
+    axes = _axes(table, path)
     for role, given in axes.items():
         axes[role] = {key: tuple(located(path, key, value) for value in values) for key, values in given.items()}
     for override in overrides:
@@ -169,7 +173,16 @@ def read(name: str, overrides: Iterable[str] = (), note: Note = lambda text: Non
     values = {key: each for axis in axes.values() for key, each in axis.items()}
     if (count := prod(map(len, values.values()))) > MOST:
         raise SpecError(f"{path} has {count} runs, at most {MOST} are made: take fewer values")
-    return Plan(path.stem, axes, tuple(_runs(data, values, path)))
+    runs = tuple(run for run in _runs(data, values, path) if not only_tolerated or _is_tolerated(run))
+    if not runs:
+        raise SpecError(f"{path}: each run has more Byzantine nodes than it tolerates: raise aggregation.f")
+    return Plan(path.stem, axes, runs)
+
+
+def _is_tolerated(run: Planned) -> bool:
+    """Return whether a run has at most f Byzantine nodes. A baseline has its f on the axis alone."""
+    f, byzantine = run.point.get("aggregation.f", run.config.aggregation.f), run.config.nodes.byzantine
+    return f is None or (byzantine if isinstance(byzantine, int) else len(set(byzantine))) <= f
 
 
 def _distinct(values: tuple[Any, ...]) -> tuple[Any, ...]:

@@ -111,7 +111,9 @@ def tables(
         for rest in product(*(each[key] for key in others)):
             fixed = dict(zip(others, rest, strict=True))
             cells = {
-                (row, column): found[tuple((fixed | {rows: row, columns: column})[key] for key in each)]
+                (row, column): found.get(
+                    tuple((fixed | {rows: row, columns: column})[key] for key in each), Cell(None, {}, {}, 0, 0, {})
+                )
                 for row in down
                 for column in across
             }

@@ -17,6 +17,7 @@ from byzflow import formats
 from byzflow.errors import SpecError
 from byzflow.experiments.page import LINES, head
 from byzflow.json_text import json_text
+from byzflow.metric_names import without_recalls
 
 SIZE, ROUND, NODE = 460, 180, 13  # the picture, the circle of the nodes, and a node
 SERVER = "the model"  # the node that stands for the server's model
@@ -40,7 +41,7 @@ def _told(rounds: Sequence[Mapping[str, Any]], malicious: int) -> str:
     nodes = {str(node) for each in rounds for node in each.get("connected", ())}
     last: dict[str, Any] = next((each["metrics"] for each in reversed(rounds) if each.get("metrics")), {})
     who = f"{len(nodes)} nodes{f', {malicious} of them malicious' if malicious else ''}, {len(rounds)} rounds"
-    figures = ", ".join(f"{name} {value:.4g}" for name, value in last.items() if value is not None)
+    figures = ", ".join(f"{name} {value:.4g}" for name, value in without_recalls(last).items() if value is not None)
     return f"{who}. In the end: {figures}." if figures else f"{who}."
 
 
@@ -48,7 +49,7 @@ def _curves(rounds: Sequence[Mapping[str, Any]]) -> str:
     """Return a curve for each metric, and for the distance between the honest models."""
     found: dict[str, dict[int, float]] = {}
     for each in rounds:
-        for name, value in (each.get("metrics") or {}).items():
+        for name, value in without_recalls(each.get("metrics") or {}).items():
             if value is not None:
                 found.setdefault(name, {})[each["round"] + 1] = value
     if apart := {each["round"] + 1: each["apart"] for each in rounds if each["apart"] is not None}:

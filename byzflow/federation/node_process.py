@@ -27,6 +27,7 @@ from byzflow.federation.node_context import STEPS, NodeContext, NodeEvent, Parti
 from byzflow.federation.protocol import Check, Contract
 from byzflow.federation.round_report import TRAFFIC, History, RoundReport, Sink
 from byzflow.federation.rounds import RoundBarrier, Run
+from byzflow.federation.site_metrics import median_over_sites
 from byzflow.federation.tcp_network import Handler, TcpNetwork
 from byzflow.operators import Operator
 from byzflow.participation import Neutral, Repeats
@@ -73,6 +74,7 @@ class Deployment:
     evaluate_every : rounds between two evaluations; 0 for none.
     checkpoint : where the server saves the run, always before it sends the saved step to a worker.
     audit : whether each aggregation finds how much each node moved the model.
+    site_metrics : the names of the metrics that workers report of their own test data. Without any, they report none.
     """
 
     run: Run
@@ -87,6 +89,7 @@ class Deployment:
     evaluate_every: int = 1
     checkpoint: Checkpoint = Checkpoint()
     audit: bool = True
+    site_metrics: tuple[str, ...] = ()
 
     def url(self, node: NodeId) -> str:
         """Return the URL at which others reach a node. Raises FederationError if host or port is not given."""
@@ -95,6 +98,10 @@ class Deployment:
             key = "server" if node == SERVER else f"nodes.addresses.{node}"
             raise FederationError(f"node {node} needs host and port, where the others reach it: set {key}")
         return _url(address.host, address.port)
+
+    def evaluates(self, done: int) -> bool:
+        """Return whether the model is evaluated after this many rounds."""
+        return bool(self.evaluate_every) and (done % self.evaluate_every == 0 or done == self.total)
 
     def names(self) -> dict[str, NodeId]:
         """Return the node ids by the names that the nodes have in folders of keys."""
@@ -315,9 +322,9 @@ class NodeProcess:
 
     async def _report(self, number: int, seconds: float, **more: Any) -> None:
         """Make the report of a finished round, and pass it to the sinks."""
-        every = self.deployment.evaluate_every
-        due = every and ((number + 1) % every == 0 or number + 1 == self.deployment.total)
-        metrics = finite(await self._evaluate()) if due else {}
+        metrics = finite(await self._evaluate()) if self.deployment.evaluates(number + 1) else {}
+        if more.get("sites") and not metrics and not self._has_test_data():
+            metrics, more["from_sites"] = median_over_sites(more["sites"], self.common.f), True
         told, self._events = self._events, []
         more |= self._traffic()
         report = RoundReport.of(number, seconds, self.network.linked, told, metrics=metrics, **more)
@@ -334,6 +341,9 @@ class NodeProcess:
 
     async def _evaluate(self) -> dict[str, float]:
         raise NotImplementedError
+
+    def _has_test_data(self) -> bool:
+        return True
 
 
 class _Context(NodeContext):

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from byzflow.earlier import arguments
 from byzflow.errors import FederationError, ModelError, SpecError
 from byzflow.federation.model_file import arrays_of
+from byzflow.federation.server_model import ServerModel as ServerModel
+from byzflow.federation.site_metrics import SAMPLES
 from byzflow.learning.batches import TensorBatches
 from byzflow.learning.learner import Learner
-from byzflow.learning.model_vector import ModelVector, check_finite
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.together import Together
-from byzflow.learning.training import evaluate
 from byzflow.operators import Attack
 from byzflow.spec import parse, parse_attack
 
@@ -247,6 +248,10 @@ class AttackNode(ByzantineNode):
         """Return the metrics of its learner."""
         return {} if self.learner is None else self.learner.evaluate()
 
+    def evaluate_site(self) -> dict[str, float]:
+        """Return the metrics of its learner on the site's own test data."""
+        return self.learner.evaluate_site() if isinstance(self.learner, LearnerNode) else {}
+
     def state(self) -> dict[str, Any]:
         """Return the state from which the node can continue."""
         return super().state() | {"lies": self._lies}
@@ -279,7 +284,8 @@ class LearnerNode(HonestNode):
     ----------
     learner : a `Learner`, or a module. With a module, `data` and `settings` are those of its `Learner`.
     test : test data for `evaluate`: (x, y), a `Split` or a loader. Nothing is evaluated without it.
-    validation : data for `evaluate` to measure the accuracy "validation", by which settings are chosen.
+    validation : data for `evaluate` to measure the task's score as "validation", by which settings are chosen.
+    site_test : the test data (x, y) of this site alone, for `evaluate_site`.
     aim : samples with the labels that an attack wants, for `evaluate` to measure "attack_success".
     worker_momentum : if > 0, the node sends a running mean of its gradients, in which less noise hides attacks.
     server_lr, server_momentum : step size and momentum of the step that all nodes take with aggregated updates.
@@ -292,6 +298,7 @@ class LearnerNode(HonestNode):
         *,
         test: Any = None,
         validation: Any = None,
+        site_test: tuple[Tensor, Tensor] | None = None,
         aim: Any = None,
         worker_momentum: float = 0.0,
         server_lr: float = 1.0,
@@ -300,6 +307,7 @@ class LearnerNode(HonestNode):
     ) -> None:
         self.learner = learner if isinstance(learner, Learner) else Learner(learner, data, **settings)
         self.test, self.validation, self.aim = test, validation, aim
+        self.site_test = site_test
         if not 0 <= worker_momentum < 1:
             raise SpecError(f"worker_momentum must be >= 0 and < 1, got {worker_momentum!r}")
         self._worker_momentum = worker_momentum
@@ -401,12 +409,27 @@ class LearnerNode(HonestNode):
         return arrays_of(self.learner.module)
 
     def evaluate(self) -> dict[str, float]:
-        """Return accuracy and loss on the test data, the accuracy on the validation data, and an attack's success."""
-        found = {} if self.test is None else self.learner.evaluate(self.test)
-        for name, data in (("validation", self.validation), ("attack_success", self.aim)):
-            if data is not None:
-                found[name] = self.learner.evaluate(data)["accuracy"]
-        return found
+        """Return the metrics on the test data, the score on the validation data, and an attack's success."""
+        return self._evaluate(brief=False)
+
+    def evaluate_briefly(self) -> dict[str, float]:
+        """Return the same as `evaluate` in less time: without recalls, and without AUC unless it is the score."""
+        return self._evaluate(brief=True)
+
+    def evaluate_site(self) -> dict[str, float]:
+        """Return the metrics on `site_test` and the number of its "samples"; nothing without such samples."""
+        if self.site_test is None or not (samples := len(self.site_test[1])):
+            return {}
+        return {SAMPLES: samples, **self.learner.evaluate(self.site_test)}
+
+    def _evaluate(self, brief: bool) -> dict[str, float]:
+        metrics = {} if self.test is None else self.learner.evaluate(self.test, brief=brief)
+        if self.validation is not None:
+            score = self.learner.task.score_name
+            metrics["validation"] = self.learner.evaluate(self.validation, brief=True).get(score, math.nan)
+        if self.aim is not None:
+            metrics["attack_success"] = self.learner.evaluate(self.aim, brief=True)["accuracy"]
+        return metrics
 
     def state(self) -> dict[str, Tensor | int]:
         """Return the state from which a restarted node can continue."""
@@ -423,81 +446,3 @@ class LearnerNode(HonestNode):
             raise ModelError(f"the state's server_velocity is not one of the model's {len(like)} numbers")
         self.learner.load_state({name: value for name, value in state.items() if name != "server_velocity"})
         self._server_velocity = None if velocity is None else velocity.to(like, copy=True)
-
-
-class ServerModel:
-    """The model of a server. Its steps are equal to those of a `LearnerNode`, bit by bit.
-
-    `step` is the optimizer step of the nodes: their own for gradients, their server step for updates. `test` is the
-    data for `evaluate`, and `aim` as of a `LearnerNode`. `learner` has the server's own training data, for aggregators
-    that need them.
-    """
-
-    def __init__(
-        self,
-        module: nn.Module,
-        step: OptimizerStep,
-        test: Any = None,
-        learner: LearnerNode | None = None,
-        aim: Any = None,
-    ) -> None:
-        self.model, self.test, self.aim, self._learner = ModelVector(module), test, aim, learner
-        self.velocity: Tensor | None = None
-        self._step, self._frozen = step, ~self.model.trainable
-
-    def own_vector(self, round: int, updates: bool) -> Tensor:
-        """Return the update or the gradient (d,) that the server's own data give in this round."""
-        if self._learner is None:
-            raise FederationError("the server has no data of its own")
-        self._learner.rejoin(round, self.model.get(), self.velocity, updates)
-        made = self._learner.local_update() if updates else self._learner.honest_gradient_for_next_batch()
-        assert isinstance(made, Tensor)
-        return made
-
-    def after(self, gradient: Tensor) -> dict[str, Tensor]:
-        """Return the state after a step with a gradient (d,). The model itself does not change.
-
-        Raises ModelError for another length, and NonFiniteRows if the model would hold NaN or Inf.
-        """
-        x = self.model.get()
-        if gradient.shape != x.shape:
-            raise ModelError(f"the model has a gradient of {len(x)} numbers, got {tuple(gradient.shape)}")
-        new, velocity = self._step(x, gradient.to(x), self.velocity, frozen=self._frozen)
-        check_finite(new)
-        return {"vector": new} if velocity is None else {"vector": new, "velocity": velocity}
-
-    def apply_server_gradient(self, gradient: Tensor) -> None:
-        """Take the same step as all nodes, with this aggregated gradient (d,)."""
-        self.load_state(self.after(gradient))
-
-    def apply_server_update(self, update: Tensor) -> None:
-        """Take the same step as all nodes, with this aggregated update (d,)."""
-        self.load_state(self.after(-update))
-
-    def digest(self) -> str:
-        """Return the SHA-256 of the model."""
-        return self.model.digest()
-
-    def trained(self) -> dict[str, Tensor]:
-        """Return copies of the model's arrays by name, for `load_state_dict`."""
-        return arrays_of(self.model.module)
-
-    def evaluate(self) -> dict[str, float]:
-        """Return accuracy and loss on the test data, and how often an attack gets the labels that it wants."""
-        found = {} if self.test is None else evaluate(self.model.module, self.test)
-        if self.aim is not None:
-            found["attack_success"] = evaluate(self.model.module, self.aim)["accuracy"]
-        return found
-
-    def state(self) -> dict[str, Tensor]:
-        """Return a copy of the model, "vector", and of its momentum, "velocity", if there is one."""
-        state = {"vector": self.model.get().clone()}
-        return state if self.velocity is None else state | {"velocity": self.velocity.clone()}
-
-    def load_state(self, state: Mapping[str, Any]) -> None:
-        """Continue from a state that `state` returned. Raises ModelError if it is of another model."""
-        for name, each in state.items():
-            if each.shape != self.model.get().shape:
-                raise ModelError(f"the {name} has {len(each)} numbers, the model {len(self.model)}")
-        self.model.set(state["vector"], finite=True)
-        self.velocity = state.get("velocity")

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from logging import getLogger
-from statistics import median
 from typing import Any
 
 from byzflow.errors import FederationError
@@ -18,9 +17,11 @@ from byzflow.federation.messages import NodeId
 from byzflow.federation.node_context import NodeEvent, can
 from byzflow.federation.round_report import RoundReport
 from byzflow.learning.learner import Learner
+from byzflow.metric_names import median_metric
 from byzflow.participation import Repeats, common_fault
 
 log = getLogger("byzflow")
+BRIEFLY = "evaluate_briefly"
 HELP = "a longer deadline, more nodes or a smaller f help"
 
 
@@ -34,6 +35,10 @@ class Observer:
     def __init__(self, state: RunState, grouping: Grouping | None, every: int, digests: bool, audit: bool) -> None:
         self._state, self._grouping, self.every, self._compares = state, grouping, every, digests
         self._audit = audit
+        self.site_names: Mapping[NodeId, str] = {}
+        """The names of the nodes whose own metrics the reports get."""
+        self.brief = False
+        """Whether to save time: nodes then use `evaluate_briefly` if they have it, and sites are not evaluated."""
         self.told: dict[int, list[NodeEvent]] = {}
         """The events of rounds that have no report yet."""
         self._late: dict[int, set[NodeId]] = {}
@@ -65,7 +70,9 @@ class Observer:
         told = [each for round in sorted(self.told) if round <= number for each in self.told.pop(round)]
         alive = [member for member in self._state.members.values() if member.here]
         there = [member for member in alive if self._state.barrier.at.get(member.id, number + 1) > number]
-        metrics = await self._evaluate(there, number) if self.every and self._due(number) else {}
+        due = bool(self.every) and self._due(number)
+        metrics = await self._evaluate(there, number) if due else {}
+        sites = await self._evaluate_sites(there, number) if due and self.site_names and not self.brief else {}
         digests = await self.digests(number, there) if self._compares else {}
         supervisor = self._state.supervisor
         events, supervisor.events = supervisor.events, {}
@@ -80,6 +87,8 @@ class Observer:
             told,
             self._state.accomplices,
             metrics=metrics,
+            sites=sites,
+            names=self.site_names,
             digests=digests,
             events=events,
             away=tuple(member.id for member in alive if member.id in away),
@@ -132,13 +141,28 @@ class Observer:
     async def _evaluate(self, alive: Sequence[Member], number: int) -> dict[str, float]:
         """Return the median of each metric over the honest nodes that evaluate."""
         judges = [m for m in alive if not m.byzantine and {"eval", "test"} & set(m.role.split("-"))]
-        asked = (self._state.supervisor.ask(m, "evaluate", number) for m in judges if can(m.node, "evaluate"))
-        told: dict[str, list[float]] = {}
+        asked = (
+            self._state.supervisor.ask(m, BRIEFLY if self.brief and can(m.node, BRIEFLY) else "evaluate", number)
+            for m in judges
+            if can(m.node, "evaluate")
+        )
+        series: dict[str, list[float]] = {}
         for answer in await asyncio.gather(*asked):
-            for name, value in answer.items() if isinstance(answer, Mapping) else ():
-                if isinstance(name, str) and (metric := _number(value)) is not None:
-                    told.setdefault(name, []).append(metric)
-        return {name: median(values) for name, values in told.items()}
+            for name, value in _metrics(answer).items():
+                series.setdefault(name, []).append(value)
+        return {name: median_metric(name, values) for name, values in series.items()}
+
+    async def _evaluate_sites(self, alive: Sequence[Member], number: int) -> dict[NodeId, dict[str, float]]:
+        """Return the metrics of each honest node on the test data of its site."""
+        sites = [m for m in alive if m.id in self.site_names and not m.byzantine and can(m.node, "evaluate_site")]
+        answers = await asyncio.gather(*(self._state.supervisor.ask(m, "evaluate_site", number) for m in sites))
+        return {site.id: metrics for site, metrics in zip(sites, map(_metrics, answers), strict=True) if metrics}
+
+
+def _metrics(answer: Any) -> dict[str, float]:
+    """Return the named numbers in a node's answer."""
+    pairs = answer.items() if isinstance(answer, Mapping) else ()
+    return {name: number for name, value in pairs if isinstance(name, str) and (number := _number(value)) is not None}
 
 
 def _number(value: Any) -> float | None:

@@ -1,6 +1,6 @@
-"""The server, the workers and the peers of a federation whose nodes are processes.
+"""The server and the workers of a federation whose nodes are processes.
 
-Each process runs one of them:
+Each process runs one of them, or a `Peer`:
 
     outcome = await process_of(deployment, 3).run()
 """
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -25,11 +24,14 @@ from byzflow.federation.messages import SERVER, NodeId
 from byzflow.federation.network import AHEAD
 from byzflow.federation.node_context import NodeContext, NodeEvent, Participant
 from byzflow.federation.node_process import LONGEST, NEVER, Deployment, Follower, NodeProcess, Outcome, finite, hints
-from byzflow.federation.nodes import ServerModel
 from byzflow.federation.older_checkpoint import as_today
+from byzflow.federation.peer_process import Peer
 from byzflow.federation.protocol import Check
+from byzflow.federation.result_text import format_metrics, recall_lines, site_results
 from byzflow.federation.rounds import RoundBarrier
-from byzflow.federation.tcp_network import LAST, Handler
+from byzflow.federation.server_model import ServerModel
+from byzflow.federation.site_metrics import IGNORED_HINT, SAMPLES, SiteInbox, WeightTracker, encode_metrics
+from byzflow.federation.tcp_network import Handler
 
 ANSWER = 1.0  # seconds to wait for the digests of the workers' models
 LAST_CALL = 6.0  # seconds to wait for workers if all rounds were done at the start
@@ -78,6 +80,8 @@ class Server(NodeProcess):
         self._followed: set[NodeId] = set()
         """The workers that have told a digest of their model."""
         self._over = False
+        self._sites, self._weights = SiteInbox(deployment.site_metrics), WeightTracker(self.common.rounds.weights)
+        self._names = {node: name for name, node in deployment.names().items() if node != SERVER}
         self._saved, self._memory = self.next, self.aggregator.state
         """The round of the newest checkpoint, and the aggregator's memory at the next round."""
 
@@ -86,6 +90,7 @@ class Server(NodeProcess):
             self._types("update"): vector,
             "digest": (protocol.digest, self._digest_came),
             "sync": (protocol.nothing, self._sync_came),
+            "metrics": (lambda _, values: self._sites.check(values), self._metrics_came),
         }
 
     async def run(self) -> Outcome:
@@ -114,7 +119,20 @@ class Server(NodeProcess):
                 await self._ended(program)
             await self._save_model(self.model, self.next)
             await self._all_know()
-        return Outcome(self.next, self.model.digest(), finite(await self._evaluate()))
+        for site, results in site_results(self.history).items():
+            self.say(
+                f"site {site} reports: {format_metrics(results)}"
+                if SAMPLES in results
+                else f"site {site} reports no metrics"
+            )
+        last = self.history[-1] if self.history else None
+        metrics = dict(last.metrics) if last is not None and last.from_sites else finite(await self._evaluate())
+        for line in recall_lines(metrics):
+            self.say(line)
+        if last is not None and last.sites and not metrics:
+            needed = 2 * self.common.f + 1
+            self.warn(f"no overall metrics: the server has no test data, and fewer than 2f + 1 = {needed} sites report")
+        return Outcome(self.next, self.model.digest(), metrics)
 
     def _context(self) -> NodeContext:
         return NodeContext(
@@ -150,7 +168,12 @@ class Server(NodeProcess):
                 await self._save_model(self.model, self.next)
             except CheckpointError as error:
                 self.warn(str(error))
-        await self._report(number, time.perf_counter() - began, digests=digests)
+        sites = await self._site_metrics()
+        await self._report(number, time.perf_counter() - began, digests=digests, sites=sites, names=self._names)
+        for node in self._weights.add(self.history[-1].weights):
+            self.warn(
+                f"the model hardly learns from {self._names[node]}: {self._weights.ignored[node]}; {IGNORED_HINT}"
+            )
         for kept in (self._digests, self._own):
             for round in [each for each in kept if each < number - AHEAD]:
                 del kept[round]
@@ -191,6 +214,22 @@ class Server(NodeProcess):
 
     async def _evaluate(self) -> dict[str, float]:
         return await asyncio.to_thread(self.model.evaluate)
+
+    def _has_test_data(self) -> bool:
+        return self.model.has_test_data
+
+    async def _site_metrics(self) -> dict[NodeId, dict[str, float]]:
+        """Return the metrics that the workers claim for the current model. They have until the deadline."""
+        if not self._sites.names or not self.deployment.evaluates(self.next):
+            return {}
+        deadline = self.common.rounds.deadline or LONGEST
+        await self._until(lambda: not self._sites.awaited(self.next, self.network.linked), deadline)
+        return self._sites.take(self.next, self.network.linked)
+
+    def _metrics_came(self, message: Message) -> None:
+        if message.round is not None and abs(message.round - self.next) <= AHEAD:
+            self._sites.put(message.sender, message.round, message.value)
+            self.changed.set()
 
     # ------------------------------------------------------------------ workers
 
@@ -381,6 +420,8 @@ class Worker(Follower):
             await self.node.rejoin(round, model, velocity, self.deployment.exchange == "updates")
             self.say(f"has the server's model, goes on with round {round + 1} of {rounds}")
             await self._tell_digest(round)
+            if not self.deployment.site_metrics and SERVER in self.network.lines:
+                self.network.post([SERVER], "metrics", None, round)  # so that the server does not wait for any
             await (self.deployment.program or programs.worker)(self._context(barrier))
 
         self._begin(round, session, rounds)
@@ -408,6 +449,10 @@ class Worker(Follower):
 
     async def _finished(self, number: int, seconds: float) -> None:
         await self._tell_digest(number + 1)
+        if self.deployment.site_metrics and self.deployment.evaluates(number + 1):
+            values = encode_metrics(await self.node.evaluate_site(), self.deployment.site_metrics)
+            if SERVER in self.network.lines:
+                self.network.post([SERVER], "metrics", values, number + 1)
 
     async def _tell_digest(self, round: int) -> None:
         self._rounds, digest = round, await self.node.digest()
@@ -417,76 +462,3 @@ class Worker(Follower):
     def _tell(self, event: NodeEvent) -> None:
         if event.error:
             self.warn(f"round {event.round + 1}: {event.error}")
-
-
-class Peer(Follower):
-    """A node of a graph without a server: it trains, exchanges models with neighbours, and catches up if it is late.
-
-    After a restart or a lost connection, a node may find f + 1 neighbours two or more rounds ahead. It then jumps to
-    their round, sends nothing there, and continues from the aggregate of their models.
-    """
-
-    def __init__(self, deployment: Deployment, id: NodeId, **options: Any) -> None:
-        super().__init__(deployment, id, **options)
-        self._done: set[NodeId] = set()
-        self._early: dict[NodeId, deque[Message]] = {}
-        """The last vectors that came too early, because this node was behind. It needs them where it jumps to."""
-
-    def _accepts(self, vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
-        return {
-            self._types("half"): (vector, self._vector_came),
-            "done": (protocol.nothing, self._done_came),
-        }
-
-    async def run(self) -> Outcome:
-        """Take part in all rounds. Raises QuorumLost if too few neighbours connect or send."""
-        total = self.deployment.total
-        self._over = asyncio.get_running_loop().create_future()
-        async with await spawn(lambda: self.deployment.node(self.id)) as self.node, self.network:
-            self.on_open()
-            try:
-                await self._gathered()
-                if self._session is None:  # it has not jumped yet
-                    self._live(0)
-                await self._over
-                near = {*self.common.receivers(self.id, total)}
-                self.network.post(tuple(near), "done", None, total)
-                await self._until(
-                    lambda: near & self.network.lines.keys() <= self._done, self.common.rounds.deadline or LONGEST
-                )
-                await self.network.flush(1.0)
-                await self._save_model(self.node, total)
-            finally:
-                await self._cancelled()
-            return await self._outcome(total)
-
-    def _live(self, round: int, jumped: bool = False) -> None:
-        """Run the program from this round on."""
-
-        async def session(barrier: RoundBarrier) -> None:
-            context = self._context(barrier, self._aggregator("own"))
-            context.jumped = round if jumped else None
-            await (self.deployment.program or programs.peer)(context)
-            if not self._over.done():
-                self._over.set_result(None)
-
-        self._begin(round, session, self.deployment.total)
-
-    def _vector_came(self, message: Message) -> None:
-        mailbox, f = self.network.mailbox(self.id), self.common.f
-        ahead = sorted(self.network.rounds.values(), reverse=True)
-        place = min(ahead[f], self.deployment.total - 1) if len(ahead) > f else 0  # "done" comes with round = total
-        if place >= mailbox.round + AHEAD and not self._over.done():
-            self.warn(f"{place - mailbox.round} rounds behind {f + 1} neighbours: on with round {place + 1}")
-            mailbox.begin(place)
-            for each in (each for early in self._early.values() for each in early if mailbox.near(each.round or 0)):
-                mailbox.deliver(each)
-            self._early.clear()
-            self._live(place, jumped=True)
-        elif (message.round or 0) > mailbox.round + AHEAD:
-            self._early.setdefault(message.sender, deque(maxlen=LAST)).append(message)
-        mailbox.deliver(message)
-
-    def _done_came(self, message: Message) -> None:
-        self._done.add(message.sender)
-        self.changed.set()

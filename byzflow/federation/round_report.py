@@ -9,9 +9,10 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from io import SEEK_END, FileIO, StringIO
-from itertools import takewhile
+from itertools import chain, islice, takewhile
 from logging import getLogger
 from pathlib import Path
+from shutil import copymode
 from statistics import fmean
 from typing import Any, Self
 from urllib.parse import quote
@@ -25,6 +26,7 @@ from byzflow.federation.aggregation import NOT_FINITE, Outcome, fits
 from byzflow.federation.messages import NodeId
 from byzflow.federation.node_context import NodeEvent
 from byzflow.ledger import INPUTS, Ledger
+from byzflow.metric_names import of_site, without_recalls
 from byzflow.operators import Operator
 
 log = getLogger("byzflow")
@@ -77,6 +79,12 @@ class RoundReport:
     sent_bytes: int | None = None
     time: str = field(default="", compare=False)
     """The time at which the round ended, such as "2026-01-31T09:30:00+00:00"."""
+    sites: Mapping[NodeId, Mapping[str, float]] = field(default_factory=dict)
+    """The metrics of each site on its own test data, with the number of "samples". Other processes only claim them."""
+    names: Mapping[NodeId, str] = field(default_factory=dict)
+    """The names of the sites."""
+    from_sites: bool = False
+    """Whether `metrics` are medians of `sites`, because the server has no test data."""
 
     @classmethod
     def of(
@@ -113,6 +121,17 @@ class RoundReport:
         """Return the report as a dictionary that JSON can hold."""
         return asdict(self)
 
+    def site_name(self, node: NodeId) -> str:
+        """Return the name of a node; "node-3" if it has none."""
+        return self.names.get(node) or f"node-{node}"
+
+    def all_metrics(self) -> dict[str, float]:
+        """Return the metrics, and after them those of the sites under names such as "site/cleveland/auc"."""
+        metrics = dict(self.metrics)
+        for node, site_metrics in self.sites.items():
+            metrics |= of_site(self.site_name(node), site_metrics)
+        return metrics
+
     def fault(self, byzantine: Collection[NodeId] = ()) -> str:
         """Return why this round makes the run an invalid experiment; empty if it does not.
 
@@ -127,7 +146,11 @@ class RoundReport:
 
     def line(self) -> str:
         """Return the round as one line of text."""
-        parts = [f"round {self.round + 1}", *(f"{name} {value:.4g}" for name, value in self.metrics.items())]
+        parts = [
+            f"round {self.round + 1}",
+            *(f"{name} {value:.4g}" for name, value in without_recalls(self.metrics).items()),
+        ]
+        parts += [f"medians of {len(self.sites)} sites"] if self.from_sites and self.metrics else []
         parts += [] if self.virtual_seconds is None else [f"{self.virtual_seconds:.4g} virtual s"]
         parts.append(f"{len(self.connected)} connected")
         parts += [f"{who} rejected: {why}" for who, why in self.rejected.items()]
@@ -190,6 +213,7 @@ class Reports:
     ledger : a folder in which each node that aggregates records every round and its inputs; `byzflow ledger check`
         computes them again. Only for aggregators that remember nothing from round to round. A folder with rounds of an
         earlier run is refused, unless that run is resumed.
+    sites : names by id. The reports get the metrics of these nodes on their `site_test`; see `LearnerNode`.
     """
 
     evaluate_every: int = 1
@@ -197,6 +221,7 @@ class Reports:
     compare_digests: bool = True
     sinks: Sequence[Sink] = ()
     ledger: str | Path | None = None
+    sites: Mapping[NodeId, str] = field(default_factory=dict, repr=False)
 
 
 class History(list[RoundReport]):
@@ -255,6 +280,7 @@ def check_recordable(rule: Operator) -> None:
         )
 
 
+MAX_COLUMNS = 2000
 COUNTS = ("connected", "rejected", "missing", "errors")
 TRAFFIC = ("received_bytes", "sent_bytes")
 
@@ -266,7 +292,7 @@ def metrics_of(report: RoundReport) -> dict[str, float]:
     """
     counts = {name: len(getattr(report, name)) for name in COUNTS}
     others = {name: value for name in ("virtual_seconds", *TRAFFIC) if (value := getattr(report, name)) is not None}
-    return {"round": report.round + 1, "seconds": report.seconds, **counts, **others, **report.metrics}
+    return {"round": report.round + 1, "seconds": report.seconds, **counts, **others, **report.all_metrics()}
 
 
 class RoundFile:
@@ -275,8 +301,9 @@ class RoundFile:
     RoundFile("metrics.csv", metrics=("accuracy", "loss"))
 
     `metrics` are the columns after round, seconds and the counts. A metric that a round does not have is left empty;
-    in JSON, NaN and Inf are null. The last column is the time at which a round ended. An existing file keeps its first
-    `done` rounds, for a run that continues after them. In JSON, the first line also holds the `settings`.
+    in JSON, NaN and Inf are null. Then comes the time at which a round ended. With `extend`, each further metric gets a
+    column after the time, when a round first has it. An existing file keeps its first `done` rounds, for a run that
+    continues after them, and its columns if it has metrics. In JSON, the first line also holds the `settings`.
     Raises SpecError for a file that cannot be written, that holds something else, or whose name ends otherwise.
     """
 
@@ -286,6 +313,8 @@ class RoundFile:
         metrics: Sequence[str] = ("accuracy", "loss"),
         done: int = 0,
         settings: Mapping[str, Any] | None = None,
+        *,
+        extend: bool = False,
     ) -> None:
         self.check(path)
         self._settings = dict(settings or {})
@@ -295,7 +324,10 @@ class RoundFile:
         columns = ("round", "seconds", *COUNTS, *metrics, "time")
         if table and self._file.tell():  # an earlier release, or other metrics, made the file's columns
             with Path(path).open(encoding="utf-8", newline="") as begun:
-                columns = tuple(next(csv.reader(begun)))
+                rows = csv.DictReader(begun)
+                columns = tuple(rows.fieldnames or ())
+                extend = extend and not any(row.get("loss") or row.get("accuracy") for row in rows)
+        self._extend = extend and self.path.is_file()
         self._columns = columns if table else None
         if table and not self._file.tell():
             try:
@@ -318,6 +350,8 @@ class RoundFile:
             more = {"settings": self._settings} if self._settings and not self._file.tell() else {}
             line = msgspec.json.encode({"format": formats.ROUNDS, **report.as_dict(), **more}).decode()
         else:
+            if self._extend:
+                self._add_columns([name for name in report.all_metrics() if name not in self._columns])
             row = StringIO(newline="")
             writer = csv.DictWriter(row, self._columns, extrasaction="ignore", lineterminator="")
             writer.writerow(metrics_of(report) | {"time": report.time})
@@ -331,6 +365,31 @@ class RoundFile:
             self._full = True
         else:
             self._full = False
+
+    def _add_columns(self, names: Sequence[str]) -> None:
+        """Replace the table by one with these further columns, up to MAX_COLUMNS. On a full disk it stays as it is."""
+        assert self._columns is not None
+        if not (names := names[: max(0, MAX_COLUMNS - len(self._columns))]):
+            return
+        path = self.path.resolve()
+        wider = path.with_name(f".{path.name}.new")
+        try:
+            with path.open(encoding="utf-8", newline="") as old, wider.open("w", encoding="utf-8", newline="") as new:
+                rows = (row + [""] * len(names) for row in islice(csv.reader(old), 1, None))
+                csv.writer(new, lineterminator="\n").writerows(chain([[*self._columns, *names]], rows))
+            copymode(path, wider)
+            self._file.close()  # Windows replaces no open file
+            try:
+                wider.replace(path)
+            finally:
+                self._file = path.open("ab", buffering=0)
+        except OSError as error:
+            log.warning("%s lacks the column %s and further ones: %s", self.path, names[0], error.strerror or error)
+            self._extend = False
+            with suppress(OSError):
+                wider.unlink()
+        else:
+            self._columns = (*self._columns, *names)
 
     def _append(self, line: str) -> None:
         """Append a whole line, or raise OSError and append nothing."""

@@ -13,10 +13,12 @@ from torch import Tensor, nn
 
 from byzflow.errors import DataError, ModelError, SpecError
 from byzflow.learning.batches import batches_of
+from byzflow.learning.metrics import evaluate
 from byzflow.learning.model_vector import Buffers, ModelVector, is_finite
 from byzflow.learning.optimizer import OptimizerStep, running_mean
 from byzflow.learning.randomness import random_numbers, seed_of
-from byzflow.learning.training import Loss, batch_loss, draws_random_numbers, evaluate, is_lightning, make_optimizer
+from byzflow.learning.task import CLASSIFICATION, Task
+from byzflow.learning.training import Loss, batch_loss, draws_random_numbers, is_lightning, make_optimizer
 
 
 @dataclass(frozen=True, eq=False)
@@ -58,7 +60,8 @@ class Learner:
     module : an nn.Module or a LightningModule. The latter gives the loss by `training_step`, and the optimiser of
         `train` by `configure_optimizers`, which must return a single one without a schedule.
     data : (x, y), two tensors (samples, ...), or a DataLoader, or another iterable that can be repeated.
-    loss : a function (scores, y) -> mean loss, by default cross entropy.
+    loss : a function (scores, y) -> mean loss, by default that of the task.
+    task : classes with their names and weights, or a regression. It sets the loss and the metrics; see `Task`.
     batch_size : samples in a batch from two tensors. A loader has its own.
     lr, momentum : used by all steps, see `OptimizerStep`.
     weight_decay : adds weight_decay * x to the gradient of every step, except for frozen parameters.
@@ -83,6 +86,7 @@ class Learner:
         data: tuple[Tensor, Tensor] | Iterable[Any],
         *,
         loss: Loss | None = None,
+        task: Task = CLASSIFICATION,
         batch_size: int = 64,
         lr: float = 0.05,
         momentum: float = 0.0,
@@ -98,10 +102,12 @@ class Learner:
         self.optimizer_step = OptimizerStep(lr, momentum, weight_decay, prox_mu, **step)
         if local_steps is not None and local_steps < 1:
             raise SpecError(f"local_steps must be an int >= 1, got {local_steps!r}")
+        if task.class_weights is not None and (loss is not None or is_lightning(module)):
+            raise SpecError("class_weights have no effect on a loss of your own: apply them there, and leave them out")
         self.model = ModelVector(module, buffers=buffers)
         if not bool(self.model.trainable.any()):
             raise ModelError(f"all parameters of {type(module).__name__} are frozen: there is nothing to learn")
-        self.module, self.criterion, self.seed = module, loss, seed
+        self.module, self.criterion, self.task, self.seed = module, loss, task, seed
         self._learning_parameters = [each for each in module.parameters() if each.requires_grad]
         self.batches = batches_of(data, batch_size, seed)
         self.local_steps, self.make_optimizer, self.batch_attack = local_steps, optimizer, batch_attack
@@ -138,7 +144,8 @@ class Learner:
         before = [(buffer, buffer.clone()) for buffer in self.module.buffers()]
         self.module.train()
         with self._own_random_numbers("step"), torch.enable_grad():
-            loss, self.logged = batch_loss(self.module, self.criterion, given, max(0, self.batches.position - 1))
+            index = max(0, self.batches.position - 1)
+            loss, self.logged = batch_loss(self.module, self.criterion, given, index, self.task)
             found = (
                 [None] * len(parameters) if loss is None else torch.autograd.grad(loss, parameters, allow_unused=True)
             )
@@ -160,7 +167,7 @@ class Learner:
             if at is not None:
                 self.model.set(at)
             with self._own_random_numbers("loss"), torch.no_grad():
-                loss, _ = batch_loss(self.module, self.criterion, given, 0)
+                loss, _ = batch_loss(self.module, self.criterion, given, 0, self.task)
                 return math.nan if loss is None else float(loss)
         finally:
             self.module.train(training)
@@ -246,10 +253,10 @@ class Learner:
         """Replace the model by (n,) numbers. Raises ModelError for another length, NonFiniteRows for NaN or Inf."""
         self.model.set(vector, finite=True)
 
-    def evaluate(self, data: Any) -> dict[str, float]:
-        """Return "loss" and, for labels, "accuracy" on (x, y), a `Split`'s test set, or a loader of pairs."""
+    def evaluate(self, data: Any, *, brief: bool = False) -> dict[str, float]:
+        """Return the metrics on (x, y), a `Split`'s test set, or a loader of pairs; see `metrics.measure`."""
         with self._own_random_numbers("evaluate"):
-            return evaluate(self.module, data, self.criterion)
+            return evaluate(self.module, data, self.criterion, self.task, brief=brief)
 
     def state(self) -> dict[str, Tensor | int]:
         """Return the whole state as a flat mapping of copies. A restarted node continues from it bit by bit."""

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from byzflow.learning.learner import Learner
 from byzflow.learning.optimizer import running_mean
+from byzflow.learning.task import Task
 
 SMALL = ("softmax", "mlp")
 """Models of linear layers with ReLU between them, so small that many at once take less time than one by one."""
@@ -32,10 +33,13 @@ class Layers:
             start = end
 
     @torch.no_grad()
-    def gradients(self, models: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return gradients (runs, nodes, d) and losses (runs, nodes) of the cross entropy.
+    def gradients(
+        self, models: Tensor, x: Tensor, y: Tensor, sample_weights: Tensor | None = None
+    ) -> tuple[Tensor, Tensor]:
+        """Return gradients (runs, nodes, d) and losses (runs, nodes) of `Task.loss`; floating y are of a regression.
 
-        x is (runs, nodes, batch, ...) and y (runs, nodes, batch). There is a model (d,) for each run, or for each node.
+        x is (runs, nodes, batch, ...). y and the weights of its classes are (runs, nodes, batch). There is a model (d,)
+        for each run, or for each node.
         """
         layers = list(self.of(models))
         seen = [x.reshape(len(models), -1, self.shapes[0][1])]
@@ -43,11 +47,7 @@ class Layers:
             seen.append(torch.baddbmm(bias, seen[-1], weights.mT))
             if len(seen) <= len(layers):
                 seen[-1].relu_()
-        scores = seen.pop().log_softmax(2)
-        chosen = y.reshape(len(models), -1, 1)
-        losses = -scores.gather(2, chosen).view(y.shape).mean(2)
-        slope = torch.zeros_like(scores).scatter_(2, chosen, -1.0 / y.shape[2])
-        slope = torch._log_softmax_backward_data(slope, scores, 2, scores.dtype)
+        losses, slope = _loss_and_slope(seen.pop(), y, sample_weights)
         parts: list[Tensor] = []
         for (weights, _), given in zip(reversed(layers), reversed(seen), strict=True):
             mine, theirs = (each.view(y.shape[0] * y.shape[1], y.shape[2], -1) for each in (slope, given))
@@ -91,10 +91,12 @@ class Together:
 
     def _compute(self) -> None:
         waiting, self._waiting = self._waiting, []
-        alike: dict[tuple[int, int | None], list[tuple[Learner, asyncio.Future[Tensor]]]] = {}
+        alike: dict[tuple[int, int | None, Task], list[tuple[Learner, asyncio.Future[Tensor]]]] = {}
         for learner, steps, future in waiting:
-            alike.setdefault((steps, getattr(learner.batches, "size", None)), []).append((learner, future))
-        for (steps, _), group in alike.items():
+            alike.setdefault((steps, getattr(learner.batches, "size", None), learner.task), []).append(
+                (learner, future)
+            )
+        for (steps, *_), group in alike.items():
             learners = [learner for learner, _ in group]
             places = [(learner.batches.epoch, learner.batches.position) for learner in learners]
             found = self._updates(learners, steps) if steps else self._gradients(learners)
@@ -112,7 +114,7 @@ class Together:
 
     @staticmethod
     def serves(learner: Learner) -> bool:
-        """Return whether a learner can compute with others: by cross entropy, and with numbers that stack."""
+        """Return whether a learner can compute with others: by its task's loss, and with numbers that stack."""
         return learner.criterion is None and learner.make_optimizer is None and learner.optimizer_step.stacks
 
     def _alone(self, learner: Learner, steps: int) -> Tensor:
@@ -167,10 +169,29 @@ class Together:
         self._last = gradient, model, velocity, learner.model.get().clone(), learner.velocity
 
 
+def _loss_and_slope(outputs: Tensor, y: Tensor, sample_weights: Tensor | None) -> tuple[Tensor, Tensor]:
+    """Return the losses (runs, nodes) and their gradient by the outputs (models, samples, classes)."""
+    targets, batch_size = y.reshape(len(outputs), -1, 1), y.shape[2]
+    if y.is_floating_point():
+        errors = outputs - targets
+        return errors.square().view(y.shape).mean(2) / 2, errors / batch_size
+    scores = outputs.log_softmax(2)
+    losses, slope = -scores.gather(2, targets), torch.zeros_like(scores)
+    if sample_weights is None:
+        slope.scatter_(2, targets, -1.0 / batch_size)
+    else:
+        weights = sample_weights.reshape(targets.shape)
+        losses *= weights
+        slope.scatter_(2, targets, weights / -batch_size)
+    return losses.view(y.shape).mean(2), torch._log_softmax_backward_data(slope, scores, 2, scores.dtype)
+
+
 def _next(learners: Sequence[Learner], models: Tensor) -> tuple[Tensor, Tensor]:
     """Return the gradients (learners, d) and losses (learners,) on the next batch of each."""
     x, y = (torch.stack(parts)[None] for parts in zip(*(each.batch() for each in learners), strict=True))
-    gradients, losses = Layers(learners[0].module).gradients(models, x, y)
+    class_weights = learners[0].task.weight_tensor
+    sample_weights = None if class_weights is None else class_weights.to(models)[y]
+    gradients, losses = Layers(learners[0].module).gradients(models, x, y, sample_weights)
     return gradients[0], losses[0]
 
 

@@ -1,21 +1,18 @@
-"""The loss of one batch, for a module with a loss function or for a LightningModule, and the evaluation of a model."""
+"""The loss of one batch, for a module with a loss function or for a LightningModule."""
 
 from __future__ import annotations
 
 import inspect
-import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
 
 from byzflow.errors import ModelError, SpecError
-from byzflow.learning.datasets import Split
+from byzflow.learning.task import CLASSIFICATION, Task
 
-SIZE = 1024  # samples in one forward pass
 Loss = Callable[[Tensor, Tensor], Tensor]
 """A function (scores, y) -> mean loss of a batch, a tensor with one number."""
 
@@ -33,11 +30,13 @@ def loss_of(output: Any) -> Tensor | None:
     return loss
 
 
-def batch_loss(module: nn.Module, loss: Loss | None, batch: Any, index: int) -> tuple[Tensor | None, dict[str, float]]:
+def batch_loss(
+    module: nn.Module, loss: Loss | None, batch: Any, index: int, task: Task = CLASSIFICATION
+) -> tuple[Tensor | None, dict[str, float]]:
     """Return the loss of one batch with its graph, and the metrics that the module logged.
 
     Without `loss`, a LightningModule computes it by its `training_step`. Otherwise a batch is (x, y), and the default
-    loss is cross entropy.
+    loss is that of the task.
     """
     if is_lightning(module) and loss is None:
         step: Callable[..., Any] = module.training_step  # type: ignore[assignment]
@@ -45,7 +44,7 @@ def batch_loss(module: nn.Module, loss: Loss | None, batch: Any, index: int) -> 
             given = (batch, index)[: len(inspect.signature(step).parameters)]  # by position, as Lightning does
             return loss_of(step(*given)), numbers
     x, y = pair(batch)
-    found = (loss or functional.cross_entropy)(module(x), y)
+    found = (loss or task.loss)(module(x), y)
     if found.numel() != 1:
         raise ModelError(f"the loss of a batch must be one number, got {tuple(found.shape)}: take the mean")
     return found, {}
@@ -105,37 +104,3 @@ def _logged(module: nn.Module) -> Iterator[dict[str, float]]:
     finally:
         del vars(module)["log"], vars(module)["log_dict"]
         vars(module).update(hidden)
-
-
-@torch.no_grad()
-def evaluate(module: nn.Module, data: Any, loss: Loss | None = None) -> dict[str, float]:
-    """Return the mean loss and, if y holds labels, the accuracy. The module is not changed.
-
-    `data` is a `Split`, of which the test set is used, a pair (x, y), or a loader of pairs. Without samples the results
-    are NaN.
-    """
-    training = module.training
-    module.eval()
-    count, right, total, labels = 0, 0, 0.0, True
-    try:
-        for x, y in _parts(data):
-            scores = module(x)
-            total += float((loss or functional.cross_entropy)(scores, y)) * len(y)
-            count += len(y)
-            labels = labels and not y.is_floating_point() and scores.ndim == 2
-            right += int((scores.argmax(1) == y).sum()) if labels else 0
-    finally:
-        module.train(training)
-    found = {"loss": total / count if count else math.nan}
-    return {"accuracy": right / count if count else math.nan, **found} if labels else found
-
-
-def _parts(data: Any) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield pairs of at most SIZE samples. A loader's batches stay as they are."""
-    if isinstance(data, Split):
-        data = (data.test_x, data.test_y)
-    match data:
-        case (Tensor() as x, Tensor() as y):
-            yield from ((x[i : i + SIZE], y[i : i + SIZE]) for i in range(0, len(y), SIZE))
-        case _:
-            yield from (pair(batch) for batch in data)

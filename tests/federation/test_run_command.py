@@ -132,7 +132,7 @@ def test_the_rounds_of_a_gossip_run_make_a_picture(file: str, tmp_path: Path) ->
     assert all(sum(weights.values()) == pytest.approx(1) for weights in last["moved"].values())
     star = page("star").stdout
     assert star.count(" to the model: ") == 5
-    assert star.count("polyline") == 2, "accuracy and loss"
+    assert star.count("polyline") == 4, "accuracy, loss, balanced accuracy and AUC"
     assert "The file has no weights of single nodes" in page("star", "--set", "metrics.audit=false").stdout
     text = unescape(star.partition("<pre>")[2].partition("</pre>")[0])
     (tmp_path / "again.toml").write_text(text)

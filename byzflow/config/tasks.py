@@ -1,0 +1,71 @@
+"""The task of a configuration, and the test data and names of its sites."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from byzflow.config.config import Config
+from byzflow.config.data import Pair
+from byzflow.config.typed_file import at
+from byzflow.errors import SpecError, plain_line
+from byzflow.federation.messages import NodeId
+from byzflow.federation.site_metrics import MAX_SITES
+from byzflow.learning.datasets import Split
+from byzflow.learning.metrics import MAX_DETAILED_CLASSES
+from byzflow.learning.partitions import OWN
+from byzflow.learning.task import MAX_NAME_LENGTH, Task, balanced_weights, weights_by_name
+
+
+def make_task(config: Config, split: Split) -> Task:
+    """Return the task of these data. Balanced weights are those of all training samples that this process has.
+
+    Raises SpecError for class weights or a score that do not fit the data.
+    """
+    weights = config.training.class_weights
+    if split.target_scale is not None:
+        if weights is not None:
+            raise SpecError("training.class_weights: a regression has no classes: leave it out")
+        task = Task(regression=True, scale=split.target_scale[1])
+    else:
+        numbered = range(split.classes if weights is not None or split.classes <= MAX_DETAILED_CLASSES else 0)
+        names = split.names or tuple(map(str, numbered))
+        with at("training.class_weights"):
+            if isinstance(weights, Mapping):
+                task = Task(names, weights_by_name(weights, names))
+            elif weights is not None:
+                task = Task(names, balanced_weights(torch.bincount(split.train_y, minlength=split.classes).tolist()))
+            else:
+                task = Task(names)
+    with at("metrics.score"):
+        return replace(task, score=config.metrics.score)
+
+
+def has_site_metrics(config: Config, split: Split) -> bool:
+    """Return whether the nodes have test data of their own, and report their metrics on them."""
+    own_data = config.data.partition == OWN or config.data.own_test is not None or split.test_groups is not None
+    return own_data and config.metrics.sites and config.nodes.count <= MAX_SITES
+
+
+def site_test(split: Split, part: Any, test: Pair) -> Pair:
+    """Return the test samples of the groups to which the training samples `part` belong; without groups, `test`."""
+    if split.groups is None or split.test_groups is None:
+        return test
+    rows = torch.isin(split.test_groups, split.groups[part].unique())
+    return split.test_x[rows], split.test_y[rows]
+
+
+def site_names(config: Config, split: Split, parts: Mapping[int, Any]) -> dict[NodeId, str]:
+    """Return a different name for each node: that of its address, or those of its groups, or "node-3"."""
+    names: dict[NodeId, str] = {}
+    for node in range(config.nodes.count):
+        name = config.nodes.addresses[node].name if node in config.nodes.addresses else ""
+        if not name and node in parts and split.groups is not None and split.group_names:
+            groups = split.groups[parts[node]].unique().tolist()
+            name = "+".join(split.group_names[group] for group in groups[:3]) + "+..." * (len(groups) > 3)
+        name = plain_line(name, MAX_NAME_LENGTH) or f"node-{node}"
+        names[node] = f"{name} ({node})" if name in names.values() else name
+    return names

@@ -1,0 +1,148 @@
+"""The metrics of single sites, and the sites that hardly move the model.
+
+A site in another process only claims its metrics. Their size and range are checked, and a summary needs 2f + 1 sites.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Collection, Mapping
+from statistics import fmean, median
+from typing import Any
+
+from byzflow.federation.messages import NodeId
+from byzflow.metric_names import is_share, merit
+
+SAMPLES = "samples"
+"""Among the metrics of a site, the number of its test samples."""
+MAX_SITES = 100
+"""With more nodes, a run has no metrics of single sites."""
+MAX_VALUE = 1e30
+NEAR_ZERO = 0.1
+"""A weight is near 0 below this part of the weight that the node would have in the mean."""
+MIN_WEIGHT_ROUNDS = 10
+IGNORED_HINT = "its updates differ from the others': check its data and labels, or it may be malicious"
+SiteMetrics = Mapping[NodeId, Mapping[str, float]]
+
+
+def encode_metrics(metrics: Mapping[str, float], names: Collection[str]) -> list[float | None]:
+    """Return the values of these names for a message; None for one that is missing or out of range."""
+    return [float(metrics[name]) if _is_valid(name, metrics.get(name)) else None for name in names]
+
+
+def _is_valid(name: str, value: Any) -> bool:
+    low, high = (
+        (-MAX_VALUE, 1) if name == "r2" else (0, 1) if is_share(name) else (0, 1e12 if name == SAMPLES else MAX_VALUE)
+    )
+    return isinstance(value, int | float) and not isinstance(value, bool) and low <= value <= high
+
+
+class SiteInbox:
+    """The metrics that workers have sent to the server, by the number of rounds that the model had.
+
+    A message has one number or None for each of `names`, so that no text of a worker reaches a log or a file.
+    Without names, all messages are dropped.
+    """
+
+    def __init__(self, names: Collection[str]) -> None:
+        self.names = names
+        self._claims: dict[int, dict[NodeId, list[float | None]]] = {}
+        self._late: set[NodeId] = set()
+        self._taken = -1
+
+    def check(self, values: Any) -> str | None:
+        """Return the fault of a message; None if it is valid."""
+        if values is None or not self.names:
+            return None
+        if not isinstance(values, list) or len(values) != len(self.names):
+            return "malformed metrics"
+        pairs = zip(self.names, values, strict=True)
+        return None if all(value is None or _is_valid(name, value) for name, value in pairs) else "metrics out of range"
+
+    def put(self, node: NodeId, done: int, values: list[float | None] | None) -> None:
+        """Keep a valid message, unless the report of its round is made. None says that the node will send none."""
+        if values is None or not self.names:
+            self._late.add(node)
+            return
+        if done > self._taken:
+            self._claims.setdefault(done, {}).setdefault(node, values)
+        if done >= self._taken:
+            self._late.discard(node)
+
+    def awaited(self, done: int, nodes: Collection[NodeId]) -> set[NodeId]:
+        """Return the nodes that have not reported yet, except those whose last report is still missing."""
+        return {*nodes} - self._claims.get(done, {}).keys() - self._late
+
+    def take(self, done: int, nodes: Collection[NodeId]) -> dict[NodeId, dict[str, float]]:
+        """Return the metrics of the nodes that have some, and forget them and all earlier ones."""
+        self._late |= self.awaited(done, nodes)
+        claims, self._taken = self._claims.get(done, {}), done
+        self._claims = {later: values for later, values in self._claims.items() if later > done}
+        sites = {
+            node: {name: value for name, value in zip(self.names, claims[node], strict=True) if value is not None}
+            for node in sorted(claims, key=lambda node: (isinstance(node, str), node))
+        }
+        return {node: metrics for node, metrics in sites.items() if metrics}
+
+
+def median_over_sites(sites: SiteMetrics, f: int) -> dict[str, float]:
+    """Return the median of each metric that 2f + 1 sites report. So it lies between the values of honest sites."""
+    values = defaultdict[str, list[float]](list)
+    for metrics in sites.values():
+        for name, value in metrics.items():
+            values[name].append(value)
+    return {name: median(claims) for name, claims in values.items() if name != SAMPLES and len(claims) > 2 * f}
+
+
+def is_improvement(sites: SiteMetrics, best: SiteMetrics, name: str, f: int) -> bool:
+    """Return whether a metric is better at the sites than in the best round so far, which is {} at first.
+
+    Each site is compared with itself. The f largest and f smallest gains are dropped, and the rest must have a positive
+    mean. So f sites can neither accept a round that helps no honest site, nor reject one that helps them all. Medians
+    of two rounds would allow both, as far as honest sites differ from each other.
+    """
+    now, before = (
+        {
+            node: merit(name, metrics[name])
+            for node, metrics in each.items()
+            if math.isfinite(metrics.get(name, math.nan))
+        }
+        for each in (sites, best)
+    )
+    if not before:
+        return len(now) > 2 * f
+    gains = sorted(now[node] - before[node] for node in now.keys() & before.keys())
+    return len(gains) > 2 * f and fmean(gains[f : len(gains) - f]) > 0
+
+
+class WeightTracker:
+    """Finds the nodes whose weight in the aggregate stays near 0.
+
+    It looks at a node's last rounds: 10, or 5 for each node if that is more, because an aggregator such as `krum`
+    selects one node in a round. `sizes` are the nodes' declared weights, if they have some.
+    """
+
+    def __init__(self, sizes: Mapping[NodeId, float] | None = None) -> None:
+        self._sizes = sizes or {}
+        self._shares: dict[NodeId, deque[tuple[float, float]]] = {}
+        self.ignored: dict[NodeId, str] = {}
+        """The nodes whose weight is near 0 now, each with a sentence about it."""
+
+    def add(self, weights: Mapping[NodeId, float]) -> list[NodeId]:
+        """Record the weights of a round, and return the nodes that `ignored` has gained."""
+        total, total_size = sum(weights.values()), sum(self._sizes.get(node, 1.0) for node in weights)
+        if len(weights) > MAX_SITES or not (total > 0 and total_size > 0):
+            return []
+        before, window = set(self.ignored), max(MIN_WEIGHT_ROUNDS, 5 * len(weights))
+        selects = 2 * sum(weight > 0 for weight in weights.values()) <= len(weights)
+        for node, weight in weights.items():
+            shares = self._shares.setdefault(node, deque(maxlen=window))
+            shares.append((weight / total, self._sizes.get(node, 1.0) / total_size))
+            share, expected = (fmean(column) for column in zip(*shares, strict=True))
+            enough = len(shares) == shares.maxlen or (not selects and len(shares) >= MIN_WEIGHT_ROUNDS)
+            if enough and share < NEAR_ZERO * expected:
+                self.ignored[node] = f"weight {share:.2g} in its last {len(shares)} rounds, instead of {expected:.2g}"
+            elif share > 2 * NEAR_ZERO * expected:  # a node at the limit is not told again and again
+                self.ignored.pop(node, None)
+        return [node for node in self.ignored if node not in before]
