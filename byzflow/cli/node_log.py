@@ -16,6 +16,9 @@ from byzflow.errors import plain_line
 if TYPE_CHECKING:
     from byzflow.federation.round_report import RoundReport
 
+LEVELS = {logging.DEBUG: "debug", logging.INFO: "info", logging.WARNING: "warning", logging.ERROR: "error"}
+"""The names that collectors of logs know. Other commands give INFO another name."""
+
 
 class _Lines(logging.Handler):
     def __init__(self, id: str, err: bool) -> None:
@@ -24,7 +27,7 @@ class _Lines(logging.Handler):
         self.setFormatter(logging.Formatter("%(asctime)s %(level)s [%(node)s] %(message)s", "%Y-%m-%dT%H:%M:%S%z"))
 
     def emit(self, record: logging.LogRecord) -> None:
-        record.level, record.node = logging.getLevelName(record.levelno).lower(), self.id
+        record.level, record.node = LEVELS.get(record.levelno, record.levelname.lower()), self.id
         click.echo(plain_line(self.format(record)), err=self.err)  # it may quote a file or a peer
 
 

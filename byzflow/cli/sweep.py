@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from math import inf, nan
 from pathlib import Path
+from string import ascii_letters
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -18,6 +20,14 @@ if TYPE_CHECKING:
 
 SOME = 16  # parts whose files tell how the sweep was divided
 FIRST, LONGEST = 5.0, 60.0  # seconds between lines of progress in a log; each pause is twice the last one
+RAY_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
+"""Resources for which Ray has an option of their own."""
+BYTE_UNITS = {"": 1, "B": 1} | {
+    prefix + suffix: base**power
+    for power, prefix in enumerate("KMGT", 1)
+    for suffix, base in (("", 1000), ("B", 1000), ("I", 1024), ("IB", 1024))
+}
+MIN_MEMORY_BYTES = 10**6  # no run needs less, so the user meant another unit
 
 
 @click.command(name="sweep", short_help="Train all runs of a file, for a table or a figure.")
@@ -26,7 +36,11 @@ FIRST, LONGEST = 5.0, 60.0  # seconds between lines of progress in a log; each p
 @click.option("--jobs", type=click.IntRange(1), help="Runs at the same time. [default: one a core that it may use]")
 @click.option("--on", default="process:", show_default=True, help="Workers: process:, ray: or tcp://host:port.")
 @click.option(
-    "--need", "needs", multiple=True, metavar="NAME=AMOUNT", help="Resources of a run on ray:, such as CPU=2."
+    "--need",
+    "needs",
+    multiple=True,
+    metavar="NAME=AMOUNT",
+    help="Resources of a run on Ray, such as CPU=2 or memory=4GB.",
 )
 @click.option("--keys", type=click.Path(path_type=Path), help="Folder of keys, for workers at tcp://host:port.")
 @click.option("--plain", is_flag=True, help="Go without encryption and authentication, with a warning.")
@@ -56,6 +70,7 @@ def command(
     import sys
     from contextlib import redirect_stdout
 
+    from byzflow.actors.schemes import resolve
     from byzflow.experiments.plan import read
     from byzflow.experiments.report import database, markdown, tables
     from byzflow.experiments.store import Store, waiting
@@ -69,6 +84,8 @@ def command(
     if needs and not on.startswith("ray:"):
         raise click.UsageError(f"--need belongs to --on ray:, got --on {on}")
     options = _amounts(needs) if needs else {"keys": keys, "plain": plain} if on.startswith("tcp:") else {}
+    if needs:
+        resolve(on, **options)  # raises for amounts that Ray refuses, and starts nothing
     plan = read(file, overrides, note)
     plan.check()
     place, parts = _part(part)
@@ -138,19 +155,30 @@ def _part(text: str | None) -> tuple[int, int]:
 
 def _amounts(needs: Sequence[str]) -> dict[str, Any]:
     """Return the options of a Ray task that takes these amounts, each given as NAME=AMOUNT."""
-    from math import isfinite
-
-    found = {}
+    amounts: dict[str, float] = {}
     for need in needs:
-        name, _, amount = need.partition("=")
-        try:
-            found[name] = float(amount)
-        except ValueError:
-            found[name] = -1.0
-        if not name or found[name] <= 0 or not isfinite(found[name]):
-            raise click.UsageError(f"--need is NAME=AMOUNT with an amount above 0, such as CPU=2, got {need}")
-    options = {"num_cpus": found.pop("CPU", 1.0), "num_gpus": found.pop("GPU", 0.0)}
-    return options | {"resources": found}
+        name, _, text = (part.strip() for part in need.partition("="))
+        name = next((known for known in RAY_OPTIONS if known.lower() == name.lower()), name)
+        amount = _parse_amount(text, BYTE_UNITS if name == "memory" else {"": 1})
+        if not name or not 0 < amount < inf:
+            example = "memory=4GB" if name == "memory" else "CPU=2"
+            raise click.UsageError(f"--need is NAME=AMOUNT with an amount above 0, such as {example}, got {need}")
+        if name in amounts:
+            raise click.UsageError(f"--need names {name} twice: keep one")
+        if name == "memory" and amount < MIN_MEMORY_BYTES:
+            raise click.UsageError(f"--need memory counts bytes, got {need}: add a unit, such as memory=4GB")
+        amounts[name] = amount
+    options = {RAY_OPTIONS[name]: amounts.pop(name) for name in RAY_OPTIONS if name in amounts}
+    return options | {"resources": amounts}
+
+
+def _parse_amount(text: str, units: Mapping[str, int]) -> float:
+    """Return a number with one of these units, or NaN."""
+    number = text.rstrip(ascii_letters)
+    try:
+        return float(number) * units[text[len(number) :].upper()]
+    except (ValueError, KeyError):
+        return nan
 
 
 @contextmanager

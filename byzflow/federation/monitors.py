@@ -3,27 +3,42 @@
 from __future__ import annotations
 
 import re
+import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
-from concurrent.futures import Future
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from importlib.util import find_spec
 from logging import getLogger
-from queue import Full, Queue
-from threading import Thread
-from typing import Any
+from threading import Event, Thread
+from typing import Any, Literal, NamedTuple, Self
 
-from byzflow.errors import SpecError, did_you_mean, one_line
+from byzflow.errors import CutShort, SpecError, did_you_mean, one_line
 from byzflow.federation.round_report import TRAFFIC, RoundReport, metrics_of
 
 log = getLogger("byzflow")
-WAITING = 1000  # rounds that may wait for a slow monitor
-CLOSING = 10.0  # seconds for the last rounds to reach the monitors
+MAX_QUEUED_ROUNDS = 50_000  # for each monitor
+MAX_METRICS_PER_BATCH = 1000  # MLflow's limit
+MAX_NAME_CHARS, MAX_PARAM_CHARS = 240, 500  # each version of MLflow takes so many
+CONNECT_TIMEOUT_S = 10.0
+OPEN_TIMEOUT_S = 120.0  # includes the import of a package, and the creation of a database
+STALL_TIMEOUT_S = 30.0  # at the end of a run, for one batch
 HOST = "127.0.0.1"
+Status = Literal["FINISHED", "FAILED", "KILLED"]
+"""How a run ended, in MLflow's words."""
+
+
+class RoundMetrics(NamedTuple):
+    """The metrics of one round, with its number from 1 and the Unix time at which it ended."""
+
+    step: int
+    time: float
+    values: Mapping[str, float]
 
 
 class Monitor(ABC):
-    """One place that shows the numbers of each round."""
+    """One place that shows the metrics of each round. All methods of an instance run in one thread."""
 
     package: str
     """The package that it needs, as pip names it."""
@@ -32,19 +47,36 @@ class Monitor(ABC):
     @classmethod
     @abstractmethod
     def check(cls, place: str) -> None:
-        """Raise SpecError for a place that cannot be one."""
+        """Raise SpecError for an invalid place."""
 
     @abstractmethod
     def __init__(self, place: str, settings: Mapping[str, Any], done: int) -> None:
         """Open it for a run with these settings, of which `done` rounds are over."""
 
     @abstractmethod
-    def tell(self, round: int, numbers: Mapping[str, float]) -> None:
-        """Show the numbers of a round, from 1."""
+    def write(self, rounds: Sequence[RoundMetrics]) -> None:
+        """Show the metrics of these rounds."""
 
     @abstractmethod
-    def close(self) -> None:
+    def close(self, status: Status) -> None:
         """Close it."""
+
+
+class _ValidNames(dict[str, str]):
+    """Maps names to those that a monitor accepts. Names of classes and sites hold any text, and must stay distinct."""
+
+    def __init__(self, clean: Callable[[str], str]) -> None:
+        self._clean, self._taken = clean, set[str]()
+
+    def __missing__(self, name: str) -> str:
+        valid = stem = self._clean(name[:MAX_NAME_CHARS])
+        number = 1
+        while valid in self._taken:
+            number += 1
+            valid = f"{stem}_{number}"
+        self._taken.add(valid)
+        self[name] = valid
+        return valid
 
 
 class _Prometheus(Monitor):
@@ -61,24 +93,24 @@ class _Prometheus(Monitor):
         from prometheus_client import CollectorRegistry, start_http_server
 
         self._registry, self._metrics = CollectorRegistry(), dict[str, Any]()
+        self._names = _ValidNames(lambda name: f"byzflow_{re.sub(r'[^a-zA-Z0-9_]', '_', name)}")
         try:
             host = place.rpartition(":")[0].strip("[]") or HOST
             self._server, self._thread = start_http_server(_port(place), host, self._registry)
         except OSError as error:
             raise SpecError(f"prometheus:{place}: {error.strerror or error}: take another port") from None
 
-    def tell(self, round: int, numbers: Mapping[str, float]) -> None:
+    def write(self, rounds: Sequence[RoundMetrics]) -> None:
         from prometheus_client import Counter, Gauge
 
-        for name, value in numbers.items():
-            key = f"byzflow_{re.sub(r'[^a-zA-Z0-9_]', '_', name)}"
-            kind = Counter if name in TRAFFIC else Gauge
-            if key not in self._metrics:
-                self._metrics[key] = kind(key, MEANING.get(name, f"{name} on the test data"), registry=self._registry)
-            metric = self._metrics[key]
+        for name, value in (item for round in rounds for item in round.values.items()):
+            if name not in self._metrics:
+                kind, meaning = Counter if name in TRAFFIC else Gauge, MEANING.get(name, f"{name} on the test data")
+                self._metrics[name] = kind(self._names[name], meaning, registry=self._registry)
+            metric = self._metrics[name]
             metric.inc(value) if name in TRAFFIC else metric.set(value)
 
-    def close(self) -> None:
+    def close(self, status: Status) -> None:
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()
@@ -99,12 +131,13 @@ class _TensorBoard(Monitor):
 
         self._writer: Any = SummaryWriter(place, purge_step=done + 1 if done else None)
 
-    def tell(self, round: int, numbers: Mapping[str, float]) -> None:
-        for name, value in numbers.items():
-            self._writer.add_scalar(name, value, round)
+    def write(self, rounds: Sequence[RoundMetrics]) -> None:
+        for round in rounds:
+            for name, value in round.values.items():
+                self._writer.add_scalar(name, value, round.step, round.time)
         self._writer.flush()
 
-    def close(self) -> None:
+    def close(self, status: Status) -> None:
         self._writer.close()
 
 
@@ -122,20 +155,56 @@ class _MLflow(Monitor):
 
         if place:
             mlflow.set_tracking_uri(place)
-        self._client, self._run = mlflow.MlflowClient(), mlflow.start_run().info.run_id
-        mlflow.log_params({name: str(value)[:MOST] for name, value in settings.items()})
+        _check_reachable(mlflow.get_tracking_uri())
+        self._client, self._names = mlflow.MlflowClient(), _ValidNames(_mlflow_name)
+        run = mlflow.start_run()  # it reads MLFLOW_EXPERIMENT_NAME and MLFLOW_RUN_ID
+        self._run_id, keys = run.info.run_id, _ValidNames(_mlflow_name)
+        params = {keys[name]: str(value)[:MAX_PARAM_CHARS] for name, value in settings.items()}
+        try:  # MLflow refuses another value for a parameter of a run that continues
+            mlflow.log_params({name: value for name, value in params.items() if name not in run.data.params})
+        except Exception:
+            self.close("FAILED")
+            raise
 
-    def tell(self, round: int, numbers: Mapping[str, float]) -> None:
-        for name, value in numbers.items():
-            self._client.log_metric(self._run, name, value, step=round)
+    def write(self, rounds: Sequence[RoundMetrics]) -> None:
+        from mlflow.entities import Metric
 
-    def close(self) -> None:
+        metrics = [
+            Metric(self._names[name], float(value), int(round.time * 1000), round.step)
+            for round in rounds
+            for name, value in round.values.items()
+        ]
+        for start in range(0, len(metrics), MAX_METRICS_PER_BATCH):
+            self._client.log_batch(self._run_id, metrics[start : start + MAX_METRICS_PER_BATCH])
+
+    def close(self, status: Status) -> None:
         import mlflow
 
-        mlflow.end_run()
+        mlflow.end_run(status)
 
 
-MOST = 500  # characters of a setting: what each version of MLflow takes
+def _mlflow_name(name: str) -> str:
+    """Return a name that MLflow accepts. It must also be a relative path in normal form."""
+    parts = re.sub(r"[^/\w.\- ]", "_", name).split("/")
+    return "/".join(re.sub(r"^(\.|$)", "_", part) for part in parts)
+
+
+def _check_reachable(uri: str) -> None:
+    """Raise SpecError if no server answers at a tracking URI. MLflow's own client would retry for four minutes."""
+    if not uri.startswith(("http://", "https://")):
+        return
+    import requests  # type: ignore[import-untyped, unused-ignore]  # MLflow's own way, with the same proxies
+
+    try:
+        with suppress(requests.exceptions.SSLError):  # MLflow has its own settings for certificates
+            requests.get(f"{uri.rstrip('/')}/health", timeout=CONNECT_TIMEOUT_S, allow_redirects=False).close()
+    except (requests.ConnectionError, requests.Timeout):
+        address = re.sub(r"//[^/]*@", "//", uri)
+        raise SpecError(
+            f"no MLflow server answers at {address}: start it, or correct the address in metrics.monitors"
+        ) from None
+
+
 KINDS: Mapping[str, type[Monitor]] = {"prometheus": _Prometheus, "tensorboard": _TensorBoard, "mlflow": _MLflow}
 MEANING = {
     "round": "rounds that are done",
@@ -151,83 +220,148 @@ MEANING = {
 
 def check(places: Iterable[str]) -> None:
     """Raise SpecError for monitors that cannot work: unknown, without a place, or without their package."""
-    for each in places:
-        kind, _, place = each.partition(":")
+    kinds = []
+    for spec in places:
+        kind, _, place = spec.partition(":")
         if kind not in KINDS:
             raise SpecError(f"there is no monitor {kind!r}: {did_you_mean(kind, KINDS)}")
         KINDS[kind].check(place)
         if find_spec(KINDS[kind].module) is None:
-            raise SpecError(f"{each} needs {KINDS[kind].package}: pip install {KINDS[kind].package}")
+            raise SpecError(f"{spec} needs {KINDS[kind].package}: pip install {KINDS[kind].package}")
+        kinds.append(kind)
+    if kinds.count("mlflow") > 1:
+        raise SpecError(f"a run can have one mlflow monitor, got {kinds.count('mlflow')}: keep one")
+
+
+class _MonitorThread(Thread):
+    """Opens one monitor, writes the queued rounds to it in batches, and closes it."""
+
+    def __init__(self, spec: str, settings: Mapping[str, Any], done: int) -> None:
+        super().__init__(name=f"byzflow monitor {spec.partition(':')[0]}", daemon=True)
+        self._spec, self._settings, self._done = spec, settings, done
+        self._label = re.sub(r"//[^/]*@", "//", spec)  # without a password
+        self._queue, self._wake, self._opened = deque[RoundMetrics](), Event(), Future[None]()
+        self._status: Status | None = None
+        self._batches, self._warned = 0, False
+
+    def wait_until_open(self) -> None:
+        """Raise SpecError if the monitor cannot be opened in time."""
+        if not wait([self._opened], OPEN_TIMEOUT_S).done:
+            raise SpecError(f"{self._label} did not open within {OPEN_TIMEOUT_S:g} s: check it, or leave it out")
+        self._opened.result()
+
+    def put(self, round: RoundMetrics) -> None:
+        """Queue a round, without waiting."""
+        if len(self._queue) >= MAX_QUEUED_ROUNDS:
+            self._warn(f"is {MAX_QUEUED_ROUNDS:,} rounds behind, and lacks round {round.step}; the run goes on")
+            return
+        self._queue.append(round)
+        self._wake.set()
+
+    def finish(self, status: Status) -> None:
+        """Let the thread close the monitor after the queued rounds."""
+        self._status = status
+        self._wake.set()
+
+    def wait_until_closed(self) -> None:
+        """Wait as long as the monitor takes batches."""
+        while self._opened.done() and self.is_alive():
+            batches = self._batches
+            self.join(STALL_TIMEOUT_S)
+            if self.is_alive() and self._batches == batches:
+                log.warning("%s gave no answer for %g s: it lacks the end of the run", self._label, STALL_TIMEOUT_S)
+                return
+
+    def run(self) -> None:
+        """Serve the monitor until `finish`."""
+        kind, _, place = self._spec.partition(":")
+        try:
+            monitor = KINDS[kind](place, self._settings, self._done)
+        except Exception as error:
+            failure = SpecError(f"{self._label} cannot be opened: {one_line(error)}")
+            self._opened.set_exception(error if isinstance(error, SpecError) else failure)
+            return
+        self._opened.set_result(None)
+        status = None
+        while status is None:
+            self._wake.wait()
+            self._wake.clear()
+            status = self._status  # read before the queue, so that no round comes after it
+            while batch := self._pop_batch():
+                try:
+                    monitor.write(batch)
+                except Exception as error:
+                    self._warn(f"lacks round {batch[0].step}: {one_line(error)}; the run goes on")
+                self._batches += 1
+        try:
+            monitor.close(status)
+        except Exception as error:
+            self._warn(f"lacks the end of the run: {one_line(error)}")
+
+    def _pop_batch(self) -> list[RoundMetrics]:
+        batch, size = list[RoundMetrics](), 0
+        while self._queue and (not batch or size + len(self._queue[0].values) <= MAX_METRICS_PER_BATCH):
+            batch.append(self._queue.popleft())
+            size += len(batch[-1].values)
+        return batch
+
+    def _warn(self, problem: str) -> None:
+        """Log the first problem of the monitor."""
+        if not self._warned:
+            log.warning("%s %s", self._label, problem)
+        self._warned = True
 
 
 class Monitors:
-    """A sink that sends each round to these monitors, from a thread: one that is slow or gone holds up no run.
+    """A sink that sends each round to these monitors. Each has a thread, so a slow one holds up nothing else.
 
-    Monitors(["prometheus:9464", "tensorboard:runs/first", "mlflow:http://10.0.0.5:5000"])
+    with Monitors(["prometheus:9464", "tensorboard:runs/first", "mlflow:http://10.0.0.5:5000"]) as sink: ...
 
-    `settings` are those of the run, for MLflow. `done` rounds are over already. Raises SpecError as `check`, and for a
-    monitor that cannot be opened, such as a port that is taken.
+    The end of the block tells MLflow whether the run finished, failed or was stopped. `settings` are those of the run,
+    for MLflow. `done` rounds are over already. Raises SpecError as `check`, and for a monitor that cannot be opened,
+    such as a port that is taken.
     """
 
     def __init__(self, places: Sequence[str], settings: Mapping[str, Any] | None = None, done: int = 0) -> None:
         check(places)
-        self._rounds: Queue[RoundReport | None] = Queue(WAITING)
-        self._silent: set[str] = set()
-        opened: Future[None] = Future()
-        given = tuple(places), settings or {}, done, opened
-        self._thread = Thread(target=self._serve, args=given, name="byzflow monitors", daemon=True)
-        self._thread.start()
-        opened.result()
+        self._threads: list[_MonitorThread] = []
+        try:
+            for spec in places:  # one after the other: packages that share modules must not be imported at once
+                self._threads.append(thread := _MonitorThread(spec, settings or {}, done))
+                thread.start()
+                thread.wait_until_open()
+        except BaseException as error:
+            self.close(_status_after(error))
+            raise
 
     def __call__(self, report: RoundReport) -> None:
         """Send a round."""
-        try:
-            self._rounds.put_nowait(report)
-        except Full:
-            self._warn("a monitor", f"takes no more than {WAITING} rounds behind: it lacks some")
+        round = RoundMetrics(report.round + 1, time.time(), metrics_of(report))
+        for thread in self._threads:
+            thread.put(round)
 
-    def _serve(self, places: Sequence[str], settings: Mapping[str, Any], done: int, opened: Future[None]) -> None:
-        """Open the monitors, send them the rounds, and close them: MLflow knows a run in its own thread alone."""
-        monitors: dict[str, Monitor] = {}
-        for each in places:
-            kind, _, place = each.partition(":")
-            try:
-                monitors[each] = KINDS[kind](place, settings, done)
-            except Exception as error:
-                self._shut(monitors)
-                told = SpecError(f"{each} cannot be opened: {one_line(error)}")
-                opened.set_exception(error if isinstance(error, SpecError) else told)
-                return
-        opened.set_result(None)
-        while (report := self._rounds.get()) is not None:
-            numbers = metrics_of(report)
-            for each, monitor in monitors.items():
-                try:
-                    monitor.tell(report.round + 1, numbers)
-                except Exception as error:
-                    self._warn(each, f"lacks round {report.round + 1}: {one_line(error)}")
-        self._shut(monitors)
+    def __enter__(self) -> Self:
+        return self
 
-    def _shut(self, monitors: Mapping[str, Monitor]) -> None:
-        for each, monitor in monitors.items():
-            try:
-                monitor.close()
-            except Exception as error:
-                self._warn(each, f"lacks the end of the run: {one_line(error)}")
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.close(_status_after(error))
 
-    def _warn(self, which: str, what: str) -> None:
-        """Log that a monitor lacks rounds, once for each."""
-        if which not in self._silent:
-            log.warning("%s %s; the run goes on", which, what)
-        self._silent.add(which)
+    def close(self, status: Status = "FINISHED") -> None:
+        """Close all monitors, after the last rounds have reached those that answer."""
+        threads, self._threads = self._threads, []
+        for thread in threads:
+            thread.finish(status)
+        for thread in threads:
+            thread.wait_until_closed()
 
-    def close(self) -> None:
-        """Close all monitors, after the last rounds have reached them or some seconds."""
-        with suppress(Full):
-            self._rounds.put(None, timeout=CLOSING)
-            self._thread.join(CLOSING)
-        if self._thread.is_alive():
-            self._warn("a monitor", "does not answer: it lacks the last rounds")
+
+def _status_after(error: BaseException | None) -> Status:
+    """Return the status of a run that ended with this exception. Ctrl-C and SIGTERM give KILLED."""
+    if isinstance(error, SystemExit):  # a command turns the cause into its exit code
+        error = (error.__context__ or error) if error.code else None
+    if error is None:
+        return "FINISHED"
+    return "KILLED" if type(error) is CutShort or not isinstance(error, Exception) else "FAILED"
 
 
 def _port(place: str) -> int:

@@ -11,9 +11,9 @@ from byzflow.errors import ActorError, LinkClosed
 from byzflow.transport.link import Frame, Link, MemoryLink
 from byzflow.transport.objects import dumps, loads
 from byzflow_ray.cluster import join
-from byzflow_ray.tasks import RayTasks, asked
+from byzflow_ray.tasks import RayTasks, asked, check_needs
 
-NEEDS = ("num_cpus", "num_gpus", "resources")
+NEEDS = ("num_cpus", "num_gpus", "memory", "resources")
 OPTIONS = {*NEEDS, "max_restarts", "placement_group", "bundle", "address"}
 
 
@@ -22,7 +22,8 @@ class RayBackend(LinkBackend):
 
     Options:
 
-    - `num_cpus` (default 1) and `num_gpus` (default 0; may be a fraction), and other `resources`
+    - `num_cpus` (default 1) and `num_gpus` (default 0; a fraction of one, or a whole number), `memory` in bytes, and
+      other `resources`
     - `max_restarts` by Ray itself (default 0, because a pool replaces dead workers)
     - a `placement_group` and its `bundle` (default -1: any)
     - the `address` of the cluster, as for `ray.init`
@@ -45,6 +46,7 @@ class RayBackend(LinkBackend):
         super().__init__()
         self.address = options.pop("address", None)
         self.options = {"num_cpus": 1, "num_gpus": 0, "max_restarts": 0} | options
+        check_needs(self.options)
         self.capabilities = frozenset({"gpu" if self.options["num_gpus"] else "cpu"})
         self._actor: Any = None
         self._reserved: Any = None

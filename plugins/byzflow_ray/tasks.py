@@ -15,13 +15,18 @@ from byzflow.errors import ActorError, WorkerDied, one_line
 from byzflow_ray.cluster import join
 
 log = logging.getLogger("byzflow")
+OWN_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
+"""Resources for which Ray has an option of their own."""
+ACCELERATORS = ("GPU", "TPU", "NPU", "HPU", "RBLN", "neuron_cores")
+MIN_AMOUNT = 0.0001
 
 
 class RayTasks:
     """A pool without workers of its own: each call waits in Ray's queue for its part of the cluster.
 
     `size` is the number of calls that should be made at the same time, by default as many as the CPUs suffice for.
-    `needs` are the resources of a call, as options of Ray: `num_cpus` (default 1), `num_gpus` and `resources`.
+    `needs` are the resources of a call, as options of Ray: `num_cpus` (default 1), `num_gpus`, `memory` in bytes and
+    `resources`.
     """
 
     def __init__(
@@ -29,6 +34,7 @@ class RayTasks:
     ) -> None:
         self.size, self._counts, self._address = size or 1, size is None, address
         self._needs = {"num_cpus": 1} | dict(needs or {})
+        check_needs(self._needs)
         self._joined = False
 
     async def __aenter__(self) -> Self:
@@ -75,8 +81,23 @@ class RayTasks:
 
 def asked(options: Mapping[str, Any]) -> dict[str, float]:
     """Return the amounts above 0 that these options of Ray ask for, by the name of the resource."""
-    amounts = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), **(options.get("resources") or {})}
+    amounts = {name: options.get(option) for name, option in OWN_OPTIONS.items()} | dict(options.get("resources") or {})
     return {name: amount for name, amount in amounts.items() if amount}
+
+
+def check_needs(options: Mapping[str, Any]) -> None:
+    """Raise ActorError for resources that Ray would refuse in each call."""
+    for name in options.get("resources") or {}:
+        if name in OWN_OPTIONS:
+            raise ActorError(f"Ray takes no {name} in `resources`: use the option {OWN_OPTIONS[name]}")
+        if name in ("object_store_memory", "bundle"):
+            raise ActorError(f"a call on Ray cannot reserve {name}: leave it out")
+    for name, amount in asked(options).items():
+        if amount < MIN_AMOUNT:
+            raise ActorError(f"Ray reserves at least {MIN_AMOUNT:g} {name}, got {amount:g}: ask for more")
+        if name in ACCELERATORS and amount > 1 and amount % 1:
+            whole = f"{int(amount)} or {int(amount) + 1}"
+            raise ActorError(f"above 1, Ray reserves a whole number of {name}, got {amount:g}: ask for {whole}")
 
 
 async def _awaited(reference: Any) -> Any:

@@ -72,11 +72,11 @@ def given() -> dict[str, float]:
 @pytest.mark.filterwarnings("ignore")
 def test_a_task_takes_what_it_needs() -> None:
     async def main() -> None:
-        tasks = resolve("ray:", num_cpus=1.5).tasks(None)
+        tasks = resolve("ray:", num_cpus=1.5, memory=1e6).tasks(None)
         assert tasks is not None
         async with tasks:
             assert tasks.size == 2  # of 3 CPUs
-            assert await tasks.run_subtask(SubTask(given)) == {"CPU": 1.5}
+            assert await tasks.run_subtask(SubTask(given)) == {"CPU": 1.5, "memory": 1e6}
 
     asyncio.run(main())
 

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import os
 import re
 import signal
+import subprocess
 import sys
 import threading
 import urllib.request
 from contextlib import closing
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 from typing import Any
 from urllib.error import URLError
 
@@ -70,46 +73,26 @@ def test_prometheus_reads_a_server_while_it_runs(tmp_path: Path) -> None:
     assert page(port) == ""  # it ends with the run
 
 
-def test_tensorboard_and_mlflow_get_each_round_of_a_run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Both are stood in for: their packages are large."""
-    written, settings = dict[Any, float](), dict[str, str]()
-
-    class SummaryWriter:
-        def __init__(self, folder: str, purge_step: int | None) -> None:
-            assert (folder, purge_step) == (str(tmp_path / "board"), None)
-
-        def add_scalar(self, name: str, value: float, step: int) -> None:
-            written["board", name, step] = value
-
-        def flush(self) -> None: ...
-        def close(self) -> None:
-            written["board", "closed", 0] = 1
-
-    class Client:
-        def log_metric(self, run: str, name: str, value: float, step: int) -> None:
-            written[run, name, step] = value
-
-    board, flow = ModuleType("torch.utils.tensorboard"), ModuleType("mlflow")
-    board.SummaryWriter = SummaryWriter  # type: ignore[attr-defined]
-    flow.__dict__.update(
-        set_tracking_uri=lambda place: written.setdefault(("uri", place, 0), 1),
-        MlflowClient=Client,
-        start_run=lambda: SimpleNamespace(info=SimpleNamespace(run_id="run")),
-        log_params=settings.update,
-        end_run=lambda: written.setdefault(("run", "ended", 0), 1),
-    )
-    monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", board)
-    monkeypatch.setitem(sys.modules, "mlflow", flow)
-    monkeypatch.setattr(monitors, "find_spec", lambda name: name)
-    both = f'["tensorboard:{tmp_path / "board"}", "mlflow:http://127.0.0.1:5000"]'
-    file = write(nodes(free_port(), federation={"rounds": 2}), tmp_path / "run.json")
-    ended = CliRunner().invoke(group, ["run", str(file), "--set", f"metrics.monitors={both}"])
-    assert ended.exit_code == 0, ended.output
-    for place in ("board", "run"):
-        assert {step for where, name, step in written if (where, name) == (place, "accuracy")} == {1, 2}
-    assert written["uri", "http://127.0.0.1:5000", 0]
-    assert written["run", "ended", 0] == written["board", "closed", 0] == 1
-    assert settings["federation.rounds"] == "2"
+@pytest.mark.slow
+def test_real_mlflow_and_tensorboard_get_each_round_and_the_status(tmp_path: Path) -> None:
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("MLFLOW_")}
+    environment |= {"MLFLOW_DISABLE_TELEMETRY": "true", "DO_NOT_TRACK": "true", "no_proxy": "127.0.0.1"}
+    script = Path(__file__).with_name("monitored_runs.py")
+    command = [sys.executable, "-P", str(script)]
+    process = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=600)
+    assert process.returncode == 0, process.stderr
+    seen = json.loads((tmp_path / "seen.json").read_text())
+    for monitor in ("mlflow", "tensorboard"):
+        assert [step for step, _ in seen[monitor]] == list(range(1, 301))
+    assert dict(seen["mlflow"]) == pytest.approx(dict(seen["tensorboard"]))
+    assert seen["rounds"] == "300"
+    assert seen["statuses"] == ["FINISHED", "FAILED", "KILLED", "KILLED"]
+    assert seen["metrics"].items() >= {"recall/__50K": 0.25, "recall/__50K_2": 0.5, "recall/_.": 0.75}.items()
+    assert seen["params"] == {"sizes.St. Mary_s": "3"}
+    code, message = seen["server_off"]
+    assert code == 2
+    assert "no MLflow server answers at http://127.0.0.1:" in message
+    assert "secret" not in message
 
 
 @pytest.mark.parametrize(
@@ -145,12 +128,12 @@ def test_a_monitor_that_fails_is_told_once_and_holds_up_nothing(
 
     class Broken(monitors.KINDS["tensorboard"]):  # type: ignore[name-defined, misc]
         def __init__(self, place: str, settings: Any, done: int) -> None: ...
-        def tell(self, round: int, numbers: Any) -> None:
+        def write(self, rounds: Any) -> None:
             at_work.set()
             assert go_on.wait(300)
             raise ConnectionError("gone")
 
-        def close(self) -> None:
+        def close(self, status: str) -> None:
             raise ConnectionError("still gone")
 
     port = free_port()
@@ -161,9 +144,10 @@ def test_a_monitor_that_fails_is_told_once_and_holds_up_nothing(
         assert at_work.wait(300)
         for round in range(1, 4):
             sink(report(round, accuracy=0.25))  # returns though the monitor hangs
-        go_on.set()
-        until(lambda: numbers(page(port)).get("round") == 4)
+        until(lambda: numbers(page(port)).get("sent_bytes_total") == 40)  # nor does the other monitor wait
+        until(lambda: "accuracy" in numbers(page(port)))
         text = page(port)
+        go_on.set()
     assert [each.getMessage() for each in caplog.records] == [
         "tensorboard:here lacks round 1: ConnectionError: gone; the run goes on"
     ]
@@ -176,3 +160,30 @@ def test_a_monitor_that_cannot_be_opened_is_one_line(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(monitors, "find_spec", lambda name: name)
     with pytest.raises(SpecError, match=r"^mlflow:http://127\.0\.0\.1:5000 cannot be opened: AttributeError: "):
         Monitors([f"prometheus:{free_port()}", "mlflow:http://127.0.0.1:5000"])
+
+
+def test_the_end_of_a_run_does_not_wait_for_a_monitor_that_hangs(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    release = threading.Event()
+
+    class Hanging(monitors.KINDS["tensorboard"]):  # type: ignore[name-defined, misc]
+        def __init__(self, place: str, settings: Any, done: int) -> None: ...
+        def close(self, status: str) -> None: ...
+        def write(self, rounds: Any) -> None:
+            release.wait(300)
+
+    monkeypatch.setattr(monitors, "KINDS", {"tensorboard": Hanging})
+    monkeypatch.setattr(monitors, "STALL_TIMEOUT_S", 0.01)
+    with Monitors(["tensorboard:here"]) as sink:
+        sink(report(0))
+    release.set()
+    assert "tensorboard:here gave no answer for 0.01 s" in caplog.text
+
+
+def test_names_that_differ_in_signs_alone_stay_apart_in_prometheus() -> None:
+    port = free_port()
+    with Monitors([f"prometheus:{port}"]) as sink:
+        sink(report(0, **{"recall/+": 0.25, "recall/-": 0.5}))
+        until(lambda: numbers(page(port)).get("recall___2") == 0.5)
+        assert numbers(page(port))["recall__"] == 0.25

@@ -1,0 +1,15 @@
+"""The lines of `byzflow node` have the usual levels."""
+
+import logging
+
+from byzflow.cli.node_log import node_log
+
+
+def test_levels_keep_their_usual_names_when_the_program_renames_them(capsys, monkeypatch):
+    monkeypatch.setitem(logging._levelToName, logging.INFO, "data")  # as `byzflow` does for other commands
+    with node_log("3", err=False) as log:
+        log.info("connected")
+        log.warning("late")
+        log.error("stopped")
+    lines = [line.split(" ", 1)[1] for line in capsys.readouterr().out.splitlines()]
+    assert lines == ["info [3] connected", "warning [3] late", "error [3] stopped"]
