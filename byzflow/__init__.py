@@ -13,6 +13,7 @@
     gram           computations on the n x n matrix of inner products
     memory         the state of aggregators between rounds
     participation  decides which participants count in a round, and which f holds
+    declared_sizes weighs sites by the sizes that the server's owner declares
     bounds         proven bounds of one operator
     robustness     proven bounds of a whole chain: theory
     worst_case     searches for rows on which an aggregator does badly

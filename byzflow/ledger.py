@@ -13,7 +13,7 @@ import hashlib
 import math
 import os
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
@@ -50,6 +50,7 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     kernels: str = ""  # the family that ran; another one may round differently
     format: int = 0  # 0 in the first formats, which have no number
     order: int = 1  # in which the kernels added numbers, see `byzflow.engine.kernels.ORDER`
+    sizes: list[float] | msgspec.UnsetType = msgspec.UNSET  # declared sizes; the key is only written if there are any
 
 
 @dataclass(frozen=True)
@@ -138,11 +139,12 @@ class Ledger:
         missing: int = 0,
         neutral: Neutral | None = None,
         f: int = 0,
+        sizes: Sequence[float] | None = None,
     ) -> Entry:
         """Record that `operator` computed `output` from the rows of `inputs`, in the order of their senders' ids.
 
-        `missing`, `neutral` and `f` are the arguments of `byzflow.participation.aggregate_round`, if it made the
-        output.
+        `missing`, `neutral`, `f` and `sizes` are the arguments of `byzflow.participation.aggregate_round`, if it made
+        the output.
         """
         entry = Entry(
             self.node,
@@ -157,6 +159,7 @@ class Ledger:
             family(),
             formats.LEDGER,
             ORDER,
+            msgspec.UNSET if sizes is None else [float(size) for size in sizes],
         )
         self._out.write(msgspec.json.encode(entry) + b"\n")
         self._out.flush()
@@ -258,9 +261,9 @@ def _differs(entry: Entry, folder: Path) -> str:
         if entry.neutral is None:
             again = digest(aggregate(operator, rows, **extras))
         else:
-            result = aggregate_round(
-                parse_rule(operator), rows, entry.missing, f=entry.f, neutral=entry.neutral, audit=False, extras=extras
-            )
+            sizes = None if entry.sizes is msgspec.UNSET else entry.sizes
+            options: dict[str, Any] = {"f": entry.f, "neutral": entry.neutral, "extras": extras, "sizes": sizes}
+            result = aggregate_round(parse_rule(operator), rows, entry.missing, audit=False, **options)
             again = digest(result.value)
     except ByzflowError as error:
         return str(error)

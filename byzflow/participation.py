@@ -25,6 +25,7 @@ import torch
 from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
+from byzflow.declared_sizes import check_sizes, weigh_by_size
 from byzflow.engine.extras import PerRow, ask_for_declaration, spread, with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.errors import NonFiniteRows, RowsError, SpecError
@@ -108,6 +109,7 @@ def aggregate_round(
     neutral: Neutral = "zero",
     audit: bool = True,
     extras: Mapping[str, Any] | None = None,
+    sizes: Sequence[float] | None = None,
 ) -> Aggregation:
     """Aggregate the vectors of one round by the rules of this module. f stays f, however many participants are missing.
 
@@ -121,6 +123,8 @@ def aggregate_round(
         for gossip, where the first row is the node's own. With "none" nobody votes.
     extras : further arguments of the operator. `sample_weights` are claims: the largest are cut until any f
         participants together weigh less than half.
+    sizes : the sizes that the server's owner declares, see `byzflow.declared_sizes`: one for each row, and then one for
+        each missing participant. They need `neutral="zero"`, and exclude `sample_weights`.
 
     Rows with NaN or Inf count as missing. Raises RowsError if no row is left, or if the node's own row is not finite;
     then the model has to stay as it is. Raises NotEnoughSenders if the operator is not valid for the number of expected
@@ -132,6 +136,8 @@ def aggregate_round(
         rows = Rows.of(rows)
     f = (operator.declared if operator.made_for is not None else f) or 0
     given = dict(extras or {})
+    if sizes is not None:
+        _check_round_sizes(sizes, operator, f, rows.n + missing, neutral, given)
     left = [row for row in range(rows.n) if row not in absent]
     if neutral == "own":
         operator = operator.starting_from(0)
@@ -163,8 +169,27 @@ def aggregate_round(
             continue
         if places is not None:
             result = _reordered(result, places)
+        if sizes is not None:
+            others = sorted({*range(len(sizes))} - {*left})
+            result = weigh_by_size(
+                result, rows.take(left), [sizes[row] for row in left], [sizes[row] for row in others], f, audit
+            )
         return _of_all(operator, result, left, rows.n, neutral, given)
     raise RowsError(NOTHING_USABLE)
+
+
+def _check_round_sizes(
+    sizes: Sequence[float], operator: Operator, f: int, expected: int, neutral: Neutral, extras: Mapping[str, Any]
+) -> None:
+    if len(sizes) != expected:
+        raise SpecError(
+            f"sizes needs one number for each row and each missing participant: {expected}, got {len(sizes)}"
+        )
+    if neutral != "zero":
+        raise SpecError(f"declared sizes need a server that aggregates updates or gradients, got neutral={neutral!r}")
+    if extras.get("sample_weights") is not None:
+        raise SpecError("declared sizes replace the claimed sample_weights: give only one of them")
+    check_sizes(dict(enumerate(sizes)), operator, f)
 
 
 def _reordered(result: Aggregation, places: Sequence[int]) -> Aggregation:
