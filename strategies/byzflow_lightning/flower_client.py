@@ -2,31 +2,34 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import Any, Literal
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from torch import Tensor
+from torch import Tensor, nn
 
 from byzflow.errors import SpecError
 from byzflow_flower.mods import MODS, ClientAppCallable, Mod, byzantine, send, wants_label_flip
 from byzflow_flower.replies import only_record
 from byzflow_lightning import batches, optimizer_memory
-from byzflow_lightning.packages import Callback
+from byzflow_lightning.client_callbacks import LoadArrays, LoadOptimizers, ProximalTerm, SampleCounter, TrainingMetrics
 from byzflow_lightning.quiet import QuietTrainers, random_state, silence
 
 Buffers = Literal["send", "received", "local"]
+Config = dict[str, Any]
 OPTIMIZER, BUFFERS = "byzflow-optimizer", "byzflow-buffers"  # records in the client's own state
 
 
 def client_app(
     *,
-    module: Callable[[Context], Any],
-    datamodule: Callable[[Context], Any],
-    trainer: Mapping[str, Any] | Callable[[Context], Mapping[str, Any]] | None = None,
+    module: Callable[..., Any],
+    datamodule: Callable[..., Any],
+    trainer: Mapping[str, Any] | Callable[..., Mapping[str, Any]] | None = None,
     keep_optimizer: bool = False,
+    proximal: bool = True,
     deltas: bool = False,
     buffers: Buffers = "send",
     attack: str | Mod | None = None,
@@ -45,19 +48,24 @@ def client_app(
         )
 
     Messages look as in Flower's examples: one record of arrays with the module's state dict, and one record of metrics.
-    The metrics are all numbers that the module logs, and `num-examples`. The Trainer writes no files and prints
-    nothing.
+    The metrics are `num-examples`, and the numbers that the module logs while it trains or, for `evaluate`, validates.
+    The Trainer writes and prints only what `trainer` asks for.
+
+    The functions `module`, `datamodule` and `trainer` take Flower's `Context`. If they require a second argument, they
+    also get the config that the server sent for this round, as a dict.
 
     Parameters
     ----------
     module : function that returns a new LightningModule. It is called for each message; then the received arrays are
         loaded.
     datamodule : function that returns the LightningDataModule of this node. It is called for each message.
-    trainer : arguments of the Trainer, or a function that returns them. Examples are max_epochs (default 1), max_steps,
-        accelerator (default cpu), precision and callbacks. Each message gets copies of the callbacks and plugins in a
-        mapping.
+    trainer : arguments of the Trainer, or a function that returns them. A round is one `Trainer(**trainer).fit`, with
+        its validation. Default: one epoch, unless an argument or `EarlyStopping` sets the length, on the CPU. Each
+        message gets copies of the callbacks and plugins.
     keep_optimizer : whether to keep moments and step counts between rounds, in this node's `context.state`. Learning
         rates and schedules start again in each round.
+    proximal : whether to add FedProx's term mu / 2 * |weights - received weights|^2 to the loss, if the server's config
+        has `proximal-mu`. Pass False if the module adds this term itself.
     deltas : whether to reply with changes instead of weights, for a server that adds them. `Robust` and Flower's own
         strategies need weights.
     buffers : handling of arrays that are no parameters, such as BatchNorm's statistics. "send" sends those of the
@@ -78,85 +86,111 @@ def client_app(
     """
     if buffers not in ("send", "received", "local"):
         raise SpecError(f"buffers must be 'send', 'received' or 'local', got {buffers!r}")
-    ready = None if callable(trainer) else _trainers(trainer or {})
-    lies = [] if attack is None else [byzantine(_mod(attack, poison), f)]
-    app = ClientApp(mods=[*mods, *([_as_deltas] if deltas else []), *lies])
+    make_module, make_datamodule = _with_config("module", module), _with_config("datamodule", datamodule)
+    make_options = _with_config("trainer", trainer) if callable(trainer) else None
+    fixed_trainers = None if callable(trainer) else _trainers({} if trainer is None else trainer)
+    attack_mods = [] if attack is None else [byzantine(_mod(attack, poison), f)]
+    app = ClientApp(mods=[*mods, *([_as_deltas] if deltas else []), *attack_mods])
 
-    def trainers(context: Context) -> tuple[QuietTrainers, QuietTrainers]:
-        return ready or _trainers(trainer(context) if callable(trainer) else {})
+    def trainers_for(context: Context, config: Config) -> QuietTrainers:
+        return fixed_trainers or _trainers(make_options(context, config) if make_options else {})
 
-    def prepare(message: Message, context: Context) -> tuple[Any, ArrayRecord]:
-        """Return the module with the received arrays (and this node's own buffers), and the received record."""
-        net, received = module(context), only_record(message, ArrayRecord)[1]
-        arrays = received.to_torch_state_dict()
+    def prepare(message: Message, context: Context, trainers: QuietTrainers) -> tuple[Any, Any, SampleCounter]:
+        """Return the module with the received arrays (and this node's own buffers), its Trainer, and their counter."""
+        net = make_module(context, _config(message))
+        local_trainer = trainers.for_module(net)
+        arrays = only_record(message, ArrayRecord)[1].to_torch_state_dict()
         if buffers == "local" and BUFFERS in context.state:
             arrays |= context.state.array_records[BUFFERS].to_torch_state_dict()
-        net.load_state_dict(arrays)
-        return net, received
+        if arrays.keys() - net.state_dict().keys():  # `setup` or `configure_model` may still add these layers
+            local_trainer.callbacks.insert(0, LoadArrays(arrays))
+        else:
+            net.load_state_dict(arrays)
+        counter = SampleCounter(count)
+        local_trainer.callbacks.append(counter)
+        return net, local_trainer, counter
 
     @app.train()
     def train(message: Message, context: Context) -> Message:
         if wants_label_flip(message) and poison is None:
             raise SpecError("label_flip needs client_app(poison=...), a function that flips a batch's labels")
-        with silence(), random_state(seed, *_draw(message, context)):
-            net, received = prepare(message, context)
-            watch = _Watch(count, context.state.array_records.get(OPTIMIZER) if keep_optimizer else None)
+        config, (record_name, record) = _config(message), only_record(message, ArrayRecord)
+        with silence(), random_state(seed, *_round_and_partition(config, context)):
+            trainers = trainers_for(context, config)
+            net, local_trainer, counter = prepare(message, context, trainers)
+            training_metrics = TrainingMetrics(keep_validation="limit_val_batches" in trainers.options)
+            local_trainer.callbacks.append(training_metrics)
+            if keep_optimizer and OPTIMIZER in context.state:
+                local_trainer.callbacks.append(LoadOptimizers(context.state.array_records[OPTIMIZER]))
+            if proximal and (mu := config.get("proximal-mu", config.get("proximal_mu", 0.0))):
+                local_trainer.callbacks.append(ProximalTerm(mu))
             if wants_label_flip(message):
                 _poison(net, poison)
-            fit = trainers(context)[0].for_module(net, watch)
-            fit.fit(net, datamodule=datamodule(context))
+            local_trainer.fit(net, datamodule=make_datamodule(context, config))
             if keep_optimizer:
-                context.state[OPTIMIZER] = optimizer_memory.save(fit.optimizers)
-        arrays = {name: each.detach().cpu() for name, each in net.state_dict().items()}
+                context.state[OPTIMIZER] = optimizer_memory.save(local_trainer.optimizers)
+        received = record.to_torch_state_dict()
+        # A precision such as "bf16-true" converts the module, but the server expects its own dtypes.
+        arrays = {name: t.detach().to("cpu", received.get(name, t).dtype) for name, t in net.state_dict().items()}
         if buffers != "send":
             names = arrays.keys() - dict(net.named_parameters(remove_duplicate=False)).keys()
             if buffers == "local":
                 context.state[BUFFERS] = ArrayRecord({name: arrays[name] for name in arrays if name in names})
-            arrays |= {name: each for name, each in received.to_torch_state_dict().items() if name in names}
-        name = only_record(message, ArrayRecord)[0]
-        return Message(RecordDict({name: ArrayRecord(arrays), "metrics": watch.metrics(fit)}), reply_to=message)
+            arrays |= {name: array for name, array in received.items() if name in names}
+        metrics = _metric_record(training_metrics.collect(local_trainer), counter.training_samples)
+        return Message(RecordDict({record_name: ArrayRecord(arrays), "metrics": metrics}), reply_to=message)
 
     @app.evaluate()
     def evaluate(message: Message, context: Context) -> Message:
-        with silence(), random_state(seed, *_draw(message, context)):
-            net, _ = prepare(message, context)
-            watch = _Watch(count)
-            test = trainers(context)[1].for_module(net, watch)
-            test.validate(net, datamodule=datamodule(context), verbose=False)
-        return Message(RecordDict({"metrics": watch.metrics(test)}), reply_to=message)
+        config = _config(message)
+        with silence(), random_state(seed, *_round_and_partition(config, context)):
+            net, local_trainer, counter = prepare(message, context, trainers_for(context, config))
+            local_trainer.validate(net, datamodule=make_datamodule(context, config), verbose=False)
+        metrics = _metric_record(local_trainer.callback_metrics, counter.validation_samples)
+        return Message(RecordDict({"metrics": metrics}), reply_to=message)
 
     return app
 
 
-class _Watch(Callback):
-    """Callback that counts the samples of one epoch and restores the state of the optimizers."""
-
-    def __init__(self, count: Callable[[Any], int], remembered: ArrayRecord | None = None) -> None:
-        self.count, self.remembered, self.examples = count, remembered, 0
-
-    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
-        if self.remembered is not None:
-            optimizer_memory.load(self.remembered, trainer.optimizers)
-
-    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        if trainer.current_epoch == 0:
-            self.examples += self.count(batch)
-
-    def on_validation_batch_start(
-        self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int, dataloader_idx: int = 0
-    ) -> None:
-        self.examples += self.count(batch)
-
-    def metrics(self, trainer: Any) -> MetricRecord:
-        """Return all numbers that the module logged, and the number of samples."""
-        logged = {name: float(each) for name, each in trainer.callback_metrics.items() if _is_number(each)}
-        return MetricRecord({**logged, "num-examples": self.examples})
+def _with_config(name: str, function: Callable[..., Any]) -> Callable[[Context, Config], Any]:
+    """Return the user's function as one of context and config. It gets the config if it requires two arguments."""
+    if not callable(function) or isinstance(function, nn.Module):
+        raise SpecError(f"{name} must be a function, got a {type(function).__name__}: pass lambda context: ...")
+    try:
+        inspect.signature(function).bind(None)
+    except TypeError:
+        try:
+            inspect.signature(function).bind(None, None)
+        except TypeError:
+            raise SpecError(
+                f"{name} must take (context) or (context, config), got {inspect.signature(function)}"
+            ) from None
+        return lambda context, config: function(context, dict(config))
+    except ValueError:  # a built-in function has no signature
+        pass
+    return lambda context, config: function(context)
 
 
-def _trainers(options: Mapping[str, Any]) -> tuple[QuietTrainers, QuietTrainers]:
-    """Return the Trainers for training and for evaluation."""
-    options = {"max_epochs": 1, "accelerator": "cpu", **options}
-    return QuietTrainers({"limit_val_batches": 0, **options}), QuietTrainers(options)
+def _trainers(options: Mapping[str, Any]) -> QuietTrainers:
+    """Return Trainers on the CPU that train for one epoch, unless the options say otherwise."""
+    trainers = QuietTrainers(options)
+    trainers.options.setdefault("accelerator", "cpu")
+    kinds = {kind.__name__ for callback in trainers.options["callbacks"] for kind in type(callback).__mro__}
+    has_length = (
+        options.get("max_steps", -1) != -1
+        or options.get("max_time") is not None
+        or options.get("min_steps")
+        or (options.get("min_epochs") or 0) > 1
+        or kinds & {"EarlyStopping"}
+    )
+    if not has_length:
+        trainers.options.setdefault("max_epochs", 1)
+    return trainers
+
+
+def _metric_record(logged: Mapping[str, Any], samples: int) -> MetricRecord:
+    numbers = {name: float(value) for name, value in logged.items() if _is_number(value)}
+    return MetricRecord({**numbers, "num-examples": samples})
 
 
 def _is_number(value: Any) -> bool:
@@ -196,9 +230,12 @@ def _as_deltas(message: Message, context: Context, call_next: ClientAppCallable)
     return reply
 
 
-def _draw(message: Message, context: Context) -> tuple[int, int]:
+def _config(message: Message) -> Config:
+    """Return the entries of the message's config records. Of equal keys, the first counts."""
+    records = [record for record in message.content.values() if isinstance(record, ConfigRecord)]
+    return {key: value for record in reversed(records) for key, value in record.items()}
+
+
+def _round_and_partition(config: Config, context: Context) -> tuple[int, int]:
     """Return the round and the partition, each 0 if the message or the node does not give it."""
-    rounds = [
-        r["server-round"] for r in message.content.values() if isinstance(r, ConfigRecord) and "server-round" in r
-    ]
-    return int(rounds[0]) if rounds else 0, int(context.node_config.get("partition-id", 0))  # type: ignore[arg-type]
+    return int(config.get("server-round", 0)), int(context.node_config.get("partition-id", 0))

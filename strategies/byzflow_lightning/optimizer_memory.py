@@ -28,7 +28,8 @@ def save(optimizers: Sequence[Optimizer]) -> ArrayRecord:
                         "carry tensors and numbers only, leave it out"
                     )
                 kind = "tensor" if isinstance(value, Tensor) else "number"
-                arrays[f"{k}/{parameter}/{kind}/{name}"] = torch.as_tensor(value).detach().cpu()
+                dtype = torch.float64 if isinstance(value, float) else None
+                arrays[f"{k}/{parameter}/{kind}/{name}"] = torch.as_tensor(value, dtype=dtype).detach().cpu()
     return ArrayRecord(arrays)
 
 

@@ -3,52 +3,93 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import logging
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from difflib import get_close_matches
 from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 import torch
 
+from byzflow.errors import ArgumentError, SpecError
 from byzflow.learning.randomness import random_numbers
 from byzflow.operators import seeded
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 TALKATIVE = ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
-SILENT: Mapping[str, Any] = {
-    "logger": False,
-    "enable_checkpointing": False,
-    "enable_progress_bar": False,
-    "enable_model_summary": False,
-    "num_sanity_val_steps": 0,
-}
+SILENT: Mapping[str, Any] = {"logger": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
 
 
 class QuietTrainers:
     """Trainers with the same arguments, one for each use.
 
-    They are copies, because a new Trainer searches all installed packages, which is slow.
+    They are copies, because a new Trainer searches all installed packages, which is slow. They write and print only
+    what their arguments ask for, such as a logger or a `ModelCheckpoint`.
+
+    Raises SpecError if `options` is no mapping of arguments of a Trainer.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
-        self.options = {**SILENT, **options}
-        self.made: dict[str, Any] = {}
+        from byzflow_lightning.packages import INSTALLED
 
-    def for_module(self, module: Any, callback: Any) -> Any:
-        """Return a Trainer from the package of the LightningModule, with copies of its callbacks and with `callback`.
+        if not isinstance(options, Mapping):
+            raise SpecError(
+                f"trainer must be the arguments of a Trainer, such as {{'max_steps': 20}}, got {type(options).__name__}"
+            )
+        arguments = inspect.signature(import_module(INSTALLED[0]).Trainer).parameters
+        for name in options.keys() - arguments.keys():
+            similar = get_close_matches(str(name), arguments, n=1)
+            advice = f"did you mean {similar[0]!r}?" if similar else "remove it"
+            raise SpecError(f"trainer has the key {name!r}, which is no argument of a Trainer: {advice}")
+        callbacks = options.get("callbacks") or []
+        self.options = {**options, "callbacks": list(callbacks) if isinstance(callbacks, Sequence) else [callbacks]}
+        self._templates: dict[str, Any] = {}
 
-        Raises TypeError if `module` is no LightningModule.
+    def for_module(self, module: Any) -> Any:
+        """Return a Trainer from the package of the LightningModule, with copies of the callbacks.
+
+        Raises ArgumentError if `module` is no LightningModule.
         """
-        for package in PACKAGES:
-            if any(kind.__module__.startswith(f"{package}.") for kind in type(module).__mro__):
-                if package not in self.made:
-                    self.made[package] = import_module(package).Trainer(**self.options)
-                trainer = copy.deepcopy(self.made[package])
-                trainer.callbacks.append(callback)
-                return trainer
-        raise TypeError(f"module must give a LightningModule, got {type(module).__name__}")
+        package = package_of(module)
+        if package is None:
+            raise ArgumentError(f"module must give a LightningModule, got {type(module).__name__}")
+        if package not in self._templates:
+            self._templates[package] = self._build(import_module(package))
+        try:
+            return copy.deepcopy(self._templates[package])
+        except TypeError:  # a callback or logger holds a lock or an open file, so all Trainers share it
+            return self._build(import_module(package))
+
+    def _build(self, lightning: ModuleType) -> Any:
+        options = {**SILENT, **self.options, "callbacks": list(self.options["callbacks"])}  # a Trainer extends the list
+        for switch, kind in (("enable_checkpointing", "Checkpoint"), ("enable_progress_bar", "ProgressBar")):
+            if switch not in self.options:
+                options[switch] = any(isinstance(c, getattr(lightning.callbacks, kind)) for c in options["callbacks"])
+        trainer = lightning.Trainer(**options)
+        if "logger" not in self.options and not trainer.barebones:
+            trainer.logger = _discarding_logger(lightning, trainer.default_root_dir)
+            trainer.enable_autolog_hparams = False
+        return trainer
+
+
+def package_of(module: Any) -> str | None:
+    """Return the name of the package whose LightningModule this is; None for any other object."""
+    homes = [kind.__module__ for kind in type(module).__mro__ if kind.__name__ == "LightningModule"]
+    return next((package for package in PACKAGES for home in homes if home.startswith(f"{package}.")), None)
+
+
+def _discarding_logger(lightning: ModuleType, folder: str) -> Any:
+    """Return a logger that writes nothing. `LearningRateMonitor` and modules that use `self.logger` need one."""
+    base = lightning.loggers.logger.DummyLogger
+
+    def copy_logger(logger: Any, memo: Any) -> Any:  # DummyLogger answers any unknown method with None
+        return type(logger)()
+
+    return type("DiscardingLogger", (base,), {"save_dir": folder, "log_dir": folder, "__deepcopy__": copy_logger})()
 
 
 @contextmanager

@@ -1,0 +1,227 @@
+"""A round of `client_app` beside its twin: the same module, data and arguments in a plain Trainer."""
+
+from __future__ import annotations
+
+import threading
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from lightning.pytorch import callbacks
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, TensorDataset
+
+from byzflow.errors import SpecError
+from tests.lightning.small import lightning_as_it_is, network, samples
+from tests.lightning.test_client_app import (
+    ArrayRecord,
+    ConfigRecord,
+    FedAvg,
+    LocalGrid,
+    Message,
+    RecordDict,
+    Robust,
+    client_app,
+    weights,
+)
+
+
+class Plain(pl.LightningModule):
+    def __init__(self, lr=0.3):
+        super().__init__()
+        self.net, self.lr = network(), lr
+
+    def loss(self, batch):
+        return functional.cross_entropy(self.net(batch[0]), batch[1])
+
+    def training_step(self, batch, batch_idx):
+        self.log("loss", loss := self.loss(batch))
+        return loss
+
+    def validation_step(self, batch, batch_idx):
+        self.log_dict({"val_loss": self.loss(batch), "loss": 99.0})
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=self.lr)
+
+
+class Plateau(Plain):
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, mode="max", patience=0)
+        return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "val_loss"}
+
+
+class OneCycle(Plain):
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.3, self.trainer.estimated_stepping_batches)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+class UsesLogger(Plain):
+    def on_train_epoch_end(self):
+        self.logger.log_metrics({"folder": len(self.trainer.log_dir)})
+
+
+class BuiltLate(Plain):
+    def __init__(self):
+        super().__init__()
+        del self.net
+
+    def configure_model(self):
+        self.net = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 3))
+
+
+class Manual(Plain):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, batch, batch_idx):
+        self.optimizers().zero_grad()
+        self.manual_backward(self.loss(batch))
+        self.optimizers().step()
+
+
+class HoldsLock(pl.Callback):
+    def __init__(self):
+        self.lock = threading.Lock()
+
+
+class Data(pl.LightningDataModule):
+    def __init__(self, count=20, **options):
+        super().__init__()
+        self.dataset, self.options = TensorDataset(*samples(count)), options
+
+    def train_dataloader(self):
+        return DataLoader(self.dataset, 8, **self.options)
+
+    val_dataloader = train_dataloader
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def ask(app, kind="train", **config):
+    content = RecordDict({"arrays": ArrayRecord(Plain().state_dict()), "config": ConfigRecord(config)})
+    return next(iter(LocalGrid({1: app}).send_and_receive([Message(content, 1, kind)])))
+
+
+def fit_twin(module, options):
+    with lightning_as_it_is():
+        logger = pl.loggers.CSVLogger("twin")
+        pl.Trainer(accelerator="cpu", logger=logger, enable_model_summary=False, **options).fit(module, Data())
+    return {name: array.float() for name, array in module.state_dict().items()}
+
+
+TWINS = {
+    "max_steps": (Plain, lambda: {"max_steps": 8}),
+    "max_steps_and_epochs": (Plain, lambda: {"max_steps": 8, "max_epochs": 2}),
+    "early_stopping": (Plain, lambda: {"callbacks": callbacks.EarlyStopping("val_loss", mode="max", patience=2)}),
+    "min_steps": (Plain, lambda: {"min_steps": 14, "callbacks": [callbacks.EarlyStopping("val_loss", 9, 1)]}),
+    "plateau": (Plateau, lambda: {"max_epochs": 4}),
+    "one_cycle": (OneCycle, lambda: {"max_steps": 7, "accumulate_grad_batches": 2}),
+    "logger": (UsesLogger, lambda: {"max_epochs": 1, "callbacks": [callbacks.LearningRateMonitor(), HoldsLock()]}),
+    "checkpoint_and_bar": (
+        Plain,
+        lambda: {
+            "max_epochs": 2,
+            "callbacks": [callbacks.ModelCheckpoint(monitor="val_loss"), callbacks.TQDMProgressBar()],
+        },
+    ),
+    "weight_averaging": (Plain, lambda: {"max_epochs": 4, "callbacks": [callbacks.StochasticWeightAveraging(0.1, 2)]}),
+    "bfloat16": (Plain, lambda: {"max_epochs": 1, "precision": "bf16-true"}),
+    "manual": (Manual, lambda: {"max_steps": 5}),
+}
+
+
+@pytest.mark.parametrize("name", TWINS)
+def test_a_round_equals_a_trainer(name):
+    kind, options = TWINS[name]
+    app = client_app(module=lambda context: kind(), datamodule=lambda context: Data(), trainer=options())
+    torch.testing.assert_close(weights(ask(app)), fit_twin(kind(), options()), rtol=0, atol=0)
+
+
+def test_layers_of_configure_model_get_the_received_arrays():
+    late, plain = (client_app(module=lambda _, k=k: k(), datamodule=lambda _: Data()) for k in (BuiltLate, Plain))
+    torch.testing.assert_close(weights(ask(late)), weights(ask(plain)), rtol=0, atol=0)
+    assert dict(ask(late, "evaluate").content["metrics"]) == dict(ask(plain, "evaluate").content["metrics"])
+
+
+def test_clients_with_equal_steps_send_equal_metric_names():
+    steps = []
+
+    class Counting(Plain):
+        def on_train_end(self):
+            steps.append(self.global_step)
+
+    app = client_app(
+        module=lambda context: Counting(),
+        datamodule=lambda context: Data((16, 32, 240)[context.node_config["partition-id"]]),
+        trainer={"max_steps": 20},
+    )
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), f=1)
+    result = strategy.start(LocalGrid(dict.fromkeys(range(3), app)), ArrayRecord(Plain().state_dict()), num_rounds=1)
+    assert steps == [20] * 3
+    assert "val_loss" not in result.train_metrics_clientapp[1]
+    assert result.train_metrics_clientapp[1]["loss"] < 2, "validation logs 99 under the same name"
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"), [(Plain, {"accumulate_grad_batches": 3, "gradient_clip_val": 0.3}), (Manual, {})]
+)
+def test_fedprox_equals_its_term_in_the_loss(kind, options):
+    start, options = list(Plain().parameters()), {"max_epochs": 3, **options}
+
+    class WithTerm(kind):
+        def loss(self, batch):
+            distance = sum((p - q.detach()).square().sum() for p, q in zip(self.parameters(), start, strict=True))
+            return super().loss(batch) + 0.8 / 2 * distance
+
+    def train(**settings):
+        app = client_app(module=lambda _: kind(), datamodule=lambda _: Data(), trainer=options, **settings)
+        return weights(ask(app, **{"proximal-mu": 0.8}))
+
+    torch.testing.assert_close(train(), fit_twin(WithTerm(), options))
+    torch.testing.assert_close(train(proximal=False), fit_twin(kind(), options))
+
+
+def test_the_config_of_the_round_reaches_functions_that_require_it():
+    app = client_app(
+        module=lambda context, config: Plain(config["lr"]),
+        datamodule=lambda context, count=20: Data(count),
+        trainer=lambda context, config: {"max_steps": config["steps"]},
+    )
+    torch.testing.assert_close(weights(ask(app, lr=0.01, steps=4)), fit_twin(Plain(0.01), {"max_steps": 4}))
+
+
+def test_batches_without_a_common_first_dimension_are_counted_by_their_loader():
+    def with_edges(rows):
+        return *torch.utils.data.default_collate(rows), torch.zeros(2, 5)
+
+    class Unsized(Data):
+        def train_dataloader(self):
+            return iter(super().train_dataloader())
+
+    app = client_app(module=lambda _: Plain(), datamodule=lambda _: Data(collate_fn=with_edges))
+    assert [ask(app, kind).content["metrics"]["num-examples"] for kind in ("train", "evaluate")] == [20, 20]
+    app = client_app(module=lambda _: Plain(), datamodule=lambda _: Unsized(collate_fn=with_edges))
+    assert "client_app(count=...)" in ask(app).error.reason
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"trainer": {"max_step": 3}}, "'max_step'.*'max_steps'"),
+        ({"trainer": 3}, "trainer must be the arguments.*int"),
+        ({"module": Plain()}, "module must be a function, got a Plain"),
+        ({"datamodule": lambda: None}, r"datamodule must take \(context\) or \(context, config\)"),
+    ],
+)
+def test_wrong_settings_are_refused_before_a_message(settings, message):
+    with pytest.raises(SpecError, match=message):
+        client_app(**{"module": lambda _: Plain(), "datamodule": lambda _: Data(), **settings})
