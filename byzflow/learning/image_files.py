@@ -139,13 +139,13 @@ def _read_pickle(path: Path) -> np.ndarray[tuple[int, ...], np.dtype[np.uint8]]:
     """Return the records of one of torchvision's files, as the binary version has them."""
     try:
         if path.stat().st_size > LARGEST:
-            raise ValueError(f"it has {path.stat().st_size} bytes")
+            raise DataError(f"it has {path.stat().st_size} bytes")
         with path.open("rb") as file:
             found = _Plain(file, encoding="bytes").load()
         labels, images = np.array(found[b"labels"]), found[b"data"]
         pixels = np.frombuffer(images.data, np.uint8).reshape(len(labels), RECORD - 1)
         if labels.min() < 0 or labels.max() > 9:
-            raise ValueError(f"it has labels from {labels.min()} to {labels.max()}, and not 0 to 9")
+            raise DataError(f"it has labels from {labels.min()} to {labels.max()}, and not 0 to 9")
         return np.concatenate([labels.astype(np.uint8)[:, None], pixels], axis=1)
     except Exception as error:  # a broken pickle raises almost any
         raise DataError(f"cifar10: {path} is not as torchvision saves it: {one_line(error)}") from None

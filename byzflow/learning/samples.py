@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+import numpy as np
 from numpy.typing import NDArray
 
 Kind = Literal["number", "word", "unused"]
@@ -32,6 +33,12 @@ class Words:
 
     codes: NDArray[Any]
     words: tuple[str, ...]
+
+    @classmethod
+    def of(cls, cells: Sequence[str]) -> Words:
+        """Return the column that has these words in its rows."""
+        codes = {word: code for code, word in enumerate(dict.fromkeys(cells))}
+        return cls(np.array([codes[word] for word in cells], np.int32), tuple(codes))
 
     def __len__(self) -> int:
         return len(self.codes)
@@ -86,6 +93,10 @@ class ReadOptions:
     """Columns whose kind is decided. The reader returns them as that kind, or raises DataError."""
     missing: tuple[tuple[str, tuple[str, ...]], ...] = ()
     """By column, further cells that are missing values, such as "unknown"."""
+    missing_everywhere: tuple[str, ...] = ()
+    """Further cells that are missing values in all columns."""
+    decimal: str = ""
+    """The mark before a fraction in text, "." or ",". Default: the reader finds out."""
     image_shape: tuple[int, int, int] | None = None
     """The (channels, height, width) to which all images are converted. Default: the reader chooses."""
     labelled: bool = True

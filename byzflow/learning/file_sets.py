@@ -1,0 +1,71 @@
+"""The files below a folder, and which of them their names assign to the training set and to the test set."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from byzflow.errors import DataError
+
+TRAIN = "train"
+TEST = ("test", "val", "dev")
+"""The sets on which a run can test. It takes the first one that has labels."""
+SET_NAMES = {
+    "train": "train", "training": "train", "test": "test", "testing": "test", "val": "val", "valid": "val",
+    "validation": "val", "dev": "dev", "eval": "dev", "evaluation": "dev", "holdout": "dev",
+}  # fmt: skip
+HIDDEN = re.compile(r"\..*|~\$.*|__MACOSX|__pycache__|@eaDir|\$RECYCLE\.BIN|Thumbs\.db|desktop\.ini", re.DOTALL)
+"""Files and folders that systems and editors put beside the user's."""
+
+
+def list_files(root: Path) -> list[Path]:
+    """Return the files below a folder in order, relative to it, and without hidden ones. It follows links."""
+
+    def refuse(error: OSError) -> None:
+        raise DataError(f"{error.filename} cannot be read: {error.strerror}")
+
+    files: list[Path] = []
+    for folder, folders, names in os.walk(root, onerror=refuse, followlinks=True):
+        relative = Path(folder).relative_to(root)
+        above = {(root / parent).resolve() for parent in (relative, *relative.parents)}
+        folders[:] = [
+            name for name in folders if not HIDDEN.fullmatch(name) and Path(folder, name).resolve() not in above
+        ]
+        files += [relative / name for name in names if not HIDDEN.fullmatch(name)]
+    return sorted(files)
+
+
+def set_of(name: str) -> tuple[str, tuple[str, ...]]:
+    """Return the set that a name such as "seg_train" or "TestSet" tells, or "", and its other words."""
+    words = re.findall(r"[^\W\d_]+|\d+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
+    stems = [re.sub(r"(?<=.)(set|data)$", "", word) for word in words]
+    sets = {SET_NAMES[stem] for stem in stems if stem in SET_NAMES}
+    others = tuple(word for word, stem in zip(words, stems, strict=True) if stem not in SET_NAMES)
+    return sets.pop() if len(sets) == 1 else "", others
+
+
+def split_sets(files: Sequence[Path], by_file_name: bool) -> dict[str, dict[Path, Path]]:
+    """Return the files of each set, each with its path without the set's folder. Without two sets, return nothing.
+
+    The folders of the sets may be at any level. Their other words must be equal: "freight_train" and "test_tube" are
+    classes.
+    """
+    for level in range(max(len(file.parts) for file in files) - 1):
+        folders = {name: set_of(name) for name in {file.parts[level] for file in files if len(file.parts) > level + 1}}
+        for words in sorted(
+            {words for name, words in folders.values() if name == TRAIN}, key=lambda words: (len(words), words)
+        ):
+            sets: dict[str, dict[Path, Path]] = {}
+            for file in files:
+                name, others = folders[file.parts[level]] if len(file.parts) > level + 1 else ("", ())
+                if name and others == words:
+                    sets.setdefault(name, {})[file] = Path(*file.parts[:level], *file.parts[level + 1 :])
+            if len(sets) > 1:
+                return sets
+    sets = {}
+    for file in files if by_file_name else ():
+        if name := set_of(file.name)[0]:
+            sets.setdefault(name, {})[file] = file
+    return sets if TRAIN in sets and len(sets) > 1 else {}
