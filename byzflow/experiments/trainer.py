@@ -20,13 +20,13 @@ from byzflow.actors.pool import ActorPool, ActorPoolConfig
 from byzflow.actors.schemes import resolve
 from byzflow.actors.subtask import Pool, SubTask, Tasks
 from byzflow.config import schemas
-from byzflow.config.build import rounds
 from byzflow.config.config import Config
 from byzflow.config.typed_file import typed
 from byzflow.errors import ActorError, SpecError, WorkerDied, one_line
 from byzflow.experiments import fleet
 from byzflow.experiments.identity import content, told
 from byzflow.experiments.plan import Planned
+from byzflow.experiments.recording import record_rounds
 from byzflow.experiments.store import Result, Store, Value
 from byzflow.federation.federation import Federation
 from byzflow.system import processors
@@ -180,17 +180,16 @@ def train_for_peer(configs: Sequence[Mapping[str, Any]], alone: bool = False) ->
 
 def _alone(config: Config) -> Told:
     """Train one run as a federation."""
-    began, metrics = time.process_time(), list[Value]()
+    began = time.process_time()
 
-    async def whole() -> None:
+    async def whole() -> list[Value]:
         federation = schemas.of(config)(config)
         assert isinstance(federation, Federation)
         async with federation:
-            async for report in rounds(federation, config):
-                metrics.extend((report.round + 1, name, value) for name, value in report.metrics.items())
+            return await record_rounds(federation, config)
 
     try:
-        asyncio.run(whole())
+        metrics = asyncio.run(whole())
     except Exception as error:  # of an attack, a model or a plugin: the other runs go on
         return [], time.process_time() - began, one_line(error)
     return metrics, time.process_time() - began, ""
