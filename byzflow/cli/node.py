@@ -18,6 +18,7 @@ from byzflow.cli.node_log import RoundLines, node_log
 from byzflow.earlier import node_command
 from byzflow.errors import CheckpointError, CutShort
 from byzflow.json_text import json_text
+from byzflow.metric_names import without_recalls
 
 if TYPE_CHECKING:
     from byzflow.federation.node_process import NodeProcess, Outcome
@@ -114,11 +115,12 @@ def _take_part(
 
         def open_file() -> None:  # not before the node listens: the file may be that of a process which does already
             if (path := process.file_of(found.metrics.file)) is not None:
-                process.sinks = (*process.sinks, until_end.enter_context(closing(RoundFile(path, done=process.done))))
+                rounds = RoundFile(path, done=process.done, extend=True)
+                process.sinks = (*process.sinks, until_end.enter_context(closing(rounds)))
             if found.metrics.monitors and process.keeps_figures:
                 settings = dict(config.flat(found.as_dict()))
                 watched = monitors.Monitors(found.metrics.monitors, settings, process.done)
-                process.sinks = (*process.sinks, until_end.enter_context(closing(watched)))
+                process.sinks = (*process.sinks, until_end.enter_context(watched))
 
         if found.metrics.file is not None:
             with at("metrics.file"):
@@ -140,5 +142,5 @@ def _take_part(
         told = {"end": True, "rounds": outcome.rounds, "digest": outcome.digest, "metrics": outcome.metrics}
         click.echo(json_text(told))
     else:
-        numbers = "".join(f", {name} {value:.4f}" for name, value in outcome.metrics.items())
+        numbers = "".join(f", {name} {value:.4f}" for name, value in without_recalls(outcome.metrics).items())
         log.info("done after %d rounds%s; model %s", outcome.rounds, numbers, outcome.digest[:12])

@@ -120,7 +120,12 @@ def build(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
         ),
         checkpoint=checkpoint(config),
         reports=Reports(
-            config.metrics.every, config.metrics.audit, config.metrics.digests, sinks=sinks, ledger=given.ledger
+            config.metrics.every,
+            config.metrics.audit,
+            config.metrics.digests,
+            sinks=sinks,
+            ledger=given.ledger,
+            sites=made.learners.site_names,
         ),
     )
 

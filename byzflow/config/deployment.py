@@ -14,9 +14,11 @@ from byzflow.federation.federation import graph_of
 from byzflow.federation.members import INLINE
 from byzflow.federation.messages import SERVER, NodeId
 from byzflow.federation.node_process import LONGEST, Address, Deployment
-from byzflow.federation.nodes import ServerModel
 from byzflow.federation.protocol import Contract, Term
 from byzflow.federation.rounds import SIMULATED, Run
+from byzflow.federation.server_model import ServerModel
+from byzflow.federation.site_metrics import SAMPLES
+from byzflow.learning.metrics import metric_names
 from byzflow.learning.model_vector import ModelVector
 from byzflow.learning.partitions import OWN
 from byzflow.topology.topology import Topology, content
@@ -47,7 +49,7 @@ def deploy(config: Config, graph: str) -> Deployment:
                 raise SpecError(f"data.name: {config.data.name} gives the server no samples, and {operator} needs some")
             step = resolved.server_step
             own = None if learner is None else learner()
-            return ServerModel(model(config, split), step, split, own, made.learners.aim)
+            return ServerModel(model(config, split), step, split, own, made.learners.aim, made.learners.task)
         if not len(split.train_y):
             raise SpecError(f"data.name: {config.data.name} gives node {id} no samples to train on")
         return made.learners.makers[int(id)]()
@@ -65,6 +67,7 @@ def deploy(config: Config, graph: str) -> Deployment:
         config.metrics.every,
         checkpoint(config),
         config.metrics.audit,
+        (SAMPLES, *metric_names(made.learners.task)) if star and made.learners.site_names else (),
     )
 
 
@@ -106,6 +109,8 @@ def _terms(made: Plan) -> dict[str, Term]:
         for key, value in settings[section].items()
         if key not in ("root", "file") and not isinstance(value, dict)
     }
+    if isinstance(config.training.class_weights, dict):
+        terms["training.class_weights"] = str(sorted(config.training.class_weights.items()))
     if own:  # no node knows the others' data
         terms |= {"data.partition": OWN, "data.shape": str(split.shape)}
         if split.names:

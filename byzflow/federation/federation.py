@@ -172,6 +172,9 @@ class Federation(earlier.Federation):
             reports.compare_digests and self.centre is not None,
             reports.audit,
         )
+        if unknown := [str(id) for id in reports.sites if id not in given]:
+            raise FederationError(f"Reports(sites=...) names nodes that are not there: {', '.join(unknown)}")
+        self.observer.site_names = dict(reports.sites)
         self._checkpoint, self._unsaved = checkpoint, False
         kind = Lockstep if rounds.lockstep else Lifecycle
         self._lifecycle = kind(self.state, self._context, self._program_of)

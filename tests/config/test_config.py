@@ -239,7 +239,7 @@ def test_validation_data_are_nobody_s_to_learn_from(tmp_path: Path) -> None:
     made = schemas.of(found)(found)
     learnt = sum(made[node].learner.batches.samples for node in made.members)
     assert (learnt, len(made[0].validation[1])) == (1078, 270)
-    assert made.train(1)[0].metrics.keys() == {"accuracy", "loss", "validation"}
+    assert made.train(1)[0].metrics.keys() >= {"accuracy", "loss", "validation"}
 
 
 def test_red_s_getting_started_file_runs(tmp_path: Path) -> None:

@@ -41,7 +41,7 @@ def test_each_node_trains_on_all_its_samples_and_a_server_needs_none() -> None:
     smaller = setup(given("small", data={"classes": 3}))
     assert smaller.node(1).samples() == 40
     centre = setup(given("server"))
-    assert set(centre.node(SERVER).evaluate()) == {"accuracy", "loss"}
+    assert set(centre.node(SERVER).evaluate()) >= {"accuracy", "loss", "auc"}
     for each in (made, smaller):
         assert centre.contract.registered(each.contract.registration(1)) == 1
     with pytest.raises(ByzflowError, match="server gives node 1 no samples to train on"):
