@@ -71,6 +71,7 @@ def plan(config: Config, graph: str) -> Plan:
         given.patience,
         learners.weights(resolved),
         lockstep=given.lockstep,
+        sizes=learners.sizes(resolved),
         **{name: getattr(given, name) for name in SIMULATED},
     )
     with at("federation.program"):

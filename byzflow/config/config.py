@@ -107,6 +107,13 @@ class NodesSection(Section, frozen=True):
         dict[int, AddressSection],
         Meta(description="by id: host, port, bind_host, name and keys of nodes that are processes"),
     ] = msgspec.field(default_factory=dict)
+    sizes: (
+        Annotated[
+            tuple[float, ...] | dict[int, float] | Literal["samples"],
+            Meta(description="Declared numbers of samples: a list, by id, or samples. Default: all nodes count alike."),
+        ]
+        | None
+    ) = None
 
     def __post_init__(self) -> None:
         if self.honest is not None:
@@ -264,7 +271,7 @@ PATHS = ("federation.checkpoint", "federation.ledger", "server.keys", "model.fil
 A path in a file is relative to the file, one on the command line to the working folder. This holds for files of graphs
 and data, too.
 """
-BY_ID = ("nodes.roles.", "nodes.addresses.", "attack.name.", "data.shards.", "training.class_weights.")
+BY_ID = ("nodes.roles.", "nodes.sizes.", "nodes.addresses.", "attack.name.", "data.shards.", "training.class_weights.")
 """Keys that hold a value for each node or class."""
 Note = Callable[[str], None]
 """Called with a message for each key that has no effect."""

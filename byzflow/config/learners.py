@@ -19,12 +19,13 @@ from byzflow.config.own_code import named
 from byzflow.config.resolved import Resolved
 from byzflow.config.tasks import has_site_metrics, make_task, site_names, site_test
 from byzflow.config.typed_file import at
+from byzflow.declared_sizes import check_sizes
 from byzflow.errors import SpecError, one_line
 from byzflow.federation.messages import NodeId
 from byzflow.federation.nodes import AttackNode, LearnerNode, PoisonedNode
 from byzflow.learning.datasets import Split
 from byzflow.learning.models import make_model
-from byzflow.learning.partitions import OPTIONS, by_groups, hold_out, partition
+from byzflow.learning.partitions import OPTIONS, OWN, by_groups, hold_out, partition
 from byzflow.learning.randomness import random_numbers
 from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.operators import Attack
@@ -133,6 +134,27 @@ class Learners:
             raise SpecError(f"aggregation.sample_weights: {told}")
         most = 2 * median(self.samples.values())
         return {node: float(min(size, most)) for node, size in self.samples.items()}
+
+    def sizes(self, resolved: Resolved) -> dict[NodeId, float] | None:
+        """Return the declared size of each node; None if there are none."""
+        config, sizes = resolved.config, resolved.config.nodes.sizes
+        if sizes is None:
+            return None
+        if not resolved.star:
+            raise SpecError("nodes.sizes: need a server: leave them out, or take the topology star")
+        if config.aggregation.sample_weights:
+            raise SpecError("aggregation.sample_weights: nodes.sizes already weigh the nodes: leave it out")
+        if isinstance(sizes, str) and config.data.partition == OWN:
+            raise SpecError("nodes.sizes: no node knows the others' data: list the numbers, such as [600, 100, 40]")
+        if isinstance(sizes, tuple) and len(sizes) != config.nodes.count:
+            raise SpecError(f"nodes.sizes: needs one number for each of {config.nodes.count} nodes, got {len(sizes)}")
+        by_node = (
+            self.samples if isinstance(sizes, str) else sizes if isinstance(sizes, dict) else dict(enumerate(sizes))
+        )
+        declared: dict[NodeId, float] = {node: float(size) for node, size in by_node.items()}
+        with at("nodes.sizes"):
+            check_sizes(declared, resolved.aggregator, resolved.aggregator.declared)
+        return declared
 
 
 @cache

@@ -83,6 +83,8 @@ class NodeAggregator:
         """The current nodes, if nodes join and leave: the memory then drops those that left long ago."""
         self.sample_weights: Mapping[NodeId, float] = {}
         """The weight of each node, such as its number of samples, for aggregators that use it; 1 by default."""
+        self.sizes: Mapping[NodeId, float] | None = None
+        """The declared size of each node, see `byzflow.declared_sizes`."""
 
     def aggregate(
         self, heard: Heard, own: Own = None, weights: Numbers = None, losses: Numbers = None, server: Any = None
@@ -133,8 +135,10 @@ class NodeAggregator:
         if self.sample_weights and "sample_weights" in self.operator.accepts:
             extras["sample_weights"] = [self.sample_weights.get(each, 1.0) for each in rows]
         options = {"f": self.f, "neutral": neutral, "audit": self.audit, "extras": extras}
-        missing = len(heard.missing) + len(rejected.keys() & heard.values.keys())
-        return _Case((self.operator, list(rows.values()), missing), options, list(rows), rejected, heard.failed)
+        absent = [*heard.missing, *(node for node in rejected if node in heard.values)]
+        if self.sizes is not None:
+            options["sizes"] = [self.sizes[node] for node in (*rows, *absent)]
+        return _Case((self.operator, list(rows.values()), len(absent)), options, list(rows), rejected, heard.failed)
 
     def _outcome(self, case: _Case, result: Aggregation) -> Outcome:
         record = self._record(case) if self.recorded else None
@@ -151,6 +155,7 @@ class NodeAggregator:
         names = [f"{place:05d} {sender}" for place, sender in enumerate(case.senders)]  # sorted, in the order of rows
         extras = with_votes(operator, case.options["extras"], range(len(rows)), len(rows))  # as arrays
         given = {"neutral": case.options["neutral"], "f": case.options["f"], "extras": extras}
+        given["sizes"] = case.options.get("sizes")
         return {"operator": operator, "inputs": dict(zip(names, rows, strict=True)), "missing": missing, **given}
 
     def _none(self, case: _Case, problem: Exception) -> Outcome:

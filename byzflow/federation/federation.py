@@ -29,7 +29,15 @@ from byzflow.federation.observer import Observer
 from byzflow.federation.round_report import History, Ledgers, Reports, RoundReport, check_recordable
 from byzflow.federation.rounds import Rounds, Run
 from byzflow.federation.supervision import Supervision
-from byzflow.federation.validation import believed, check_heard, check_names, check_nodes, check_numbers, check_server
+from byzflow.federation.validation import (
+    believed,
+    check_declared_sizes,
+    check_heard,
+    check_names,
+    check_nodes,
+    check_numbers,
+    check_server,
+)
 from byzflow.memory import load, save, understood
 from byzflow.operators import Operator
 from byzflow.participation import Neutral, aggregator_for
@@ -148,6 +156,8 @@ class Federation(earlier.Federation):
         run.server_trains = takes_server and can(server, STEPS[self.exchange][0])
         check_numbers(run)
         check_server(operator, server, run)
+        if protection := check_declared_sizes(operator, run, reports.sites):
+            log.warning("%s", protection)
         check_misconduct(adversary.misconduct, run)
         if self.grouping is None:
             check_heard(operator, run, [member.id for member in honest])
@@ -273,7 +283,7 @@ class Federation(earlier.Federation):
             neutral: Neutral = "zero" if self.centre else "own"
             aggregator = NodeAggregator(state.operator, state.run.f, neutral)
             aggregator.members, aggregator.sample_weights = state.members, self._weights
-            aggregator.recorded = self.ledgers is not None
+            aggregator.recorded, aggregator.sizes = self.ledgers is not None, rounds.sizes
             ledger = None if self.ledgers is None else self.ledgers.of_node(member.id)
         train, take = STEPS[self.exchange]
         receives = member.node is not None and (self._adversary.receives or not member.byzantine)
@@ -365,6 +375,8 @@ class Federation(earlier.Federation):
         async with self._round_lock:
             if self._lifecycle.ended:
                 raise FederationError("this federation was stopped; make another")
+            if (sizes := self.state.run.rounds.sizes) is not None and id not in sizes:
+                raise FederationError(f"node {id!r} has no declared size: make a federation with all nodes and sizes")
             await self._membership.add(Member.of(id, node, role, workers=self._workers), neighbours)
 
     async def remove(self, id: NodeId) -> None:

@@ -204,6 +204,7 @@ class NodeProcess:
     def _aggregator(self, neutral: Neutral) -> NodeAggregator:
         aggregator = NodeAggregator(self.deployment.operator, self.common.f, neutral)
         aggregator.sample_weights = self.common.rounds.weights
+        aggregator.sizes = self.common.rounds.sizes
         return aggregator
 
     @property

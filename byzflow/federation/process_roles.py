@@ -32,6 +32,7 @@ from byzflow.federation.rounds import RoundBarrier
 from byzflow.federation.server_model import ServerModel
 from byzflow.federation.site_metrics import IGNORED_HINT, SAMPLES, SiteInbox, WeightTracker, encode_metrics
 from byzflow.federation.tcp_network import Handler
+from byzflow.federation.validation import check_declared_sizes
 
 ANSWER = 1.0  # seconds to wait for the digests of the workers' models
 LAST_CALL = 6.0  # seconds to wait for workers if all rounds were done at the start
@@ -80,8 +81,11 @@ class Server(NodeProcess):
         self._followed: set[NodeId] = set()
         """The workers that have told a digest of their model."""
         self._over = False
-        self._sites, self._weights = SiteInbox(deployment.site_metrics), WeightTracker(self.common.rounds.weights)
+        shares = self.common.rounds.sizes or self.common.rounds.weights
+        self._sites, self._weights = SiteInbox(deployment.site_metrics), WeightTracker(shares)
         self._names = {node: name for name, node in deployment.names().items() if node != SERVER}
+        if protection := check_declared_sizes(deployment.operator, self.common, self._names):
+            self.warn(protection)
         self._saved, self._memory = self.next, self.aggregator.state
         """The round of the newest checkpoint, and the aggregator's memory at the next round."""
 

@@ -57,6 +57,8 @@ class Rounds:
     staleness : largest age, in rounds, of a model that still counts; 0 to wait for the models of each round. Above 0,
         gossip is asynchronous: a round takes one virtual second, and each node uses the newest models that it has. The
         mixing weight of a model is divided by 1 + age. It needs an unreliable network, see above.
+    sizes : the number of samples of each node that trains, as the owner of a star declares it. Larger nodes then count
+        more, also with the default aggregator; see `byzflow.declared_sizes`. None counts all nodes alike.
 
     Raises
     ------
@@ -77,8 +79,15 @@ class Rounds:
     bandwidth: float = 0.0
     stragglers: float = 0.0
     staleness: int = 0
+    sizes: Mapping[NodeId, float] | None = None
 
     def __post_init__(self) -> None:
+        if self.sizes is not None and not isinstance(self.sizes, Mapping):
+            raise FederationError(
+                f"sizes must map node ids to numbers, such as {{0: 600, 1: 40}}, got {self.sizes!r:.60}"
+            )
+        if self.sizes is not None and (self.weights or self.sample_cap is not None):
+            raise FederationError("sizes already weigh the nodes: leave out weights and sample_cap")
         if not 0 < self.fraction <= 1:
             raise FederationError(f"fraction must be > 0 and <= 1, got {self.fraction!r}")
         if self.quorum is not None and self.quorum < 1:

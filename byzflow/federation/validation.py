@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from logging import getLogger
 from typing import Any
 
+from byzflow.declared_sizes import check_sizes, describe_protection
 from byzflow.errors import FederationError, NotEnoughSenders, SpecError, did_you_mean
 from byzflow.federation.members import Member
 from byzflow.federation.messages import SUPERVISOR, NodeId
@@ -80,6 +81,26 @@ def check_numbers(run: Run) -> None:
         raise FederationError(f"bits must be 16, or None to send numbers as they are, got {run.bits!r}")
     if run.bits is not None and run.centre is None:
         raise FederationError(f"bits={run.bits} is for gradients and updates: leave it out without a server")
+
+
+def check_declared_sizes(operator: Operator, run: Run, names: Mapping[NodeId, str]) -> str:
+    """Return a line on the protection that is left with declared sizes; empty without them.
+
+    Raises FederationError without a server, or unless exactly the nodes that train have a size. Raises SpecError for
+    an invalid size, and for an aggregator that cannot honour sizes.
+    """
+    sizes = run.rounds.sizes
+    if sizes is None:
+        return ""
+    if run.centre is None:
+        raise FederationError("declared sizes need a server: leave them out, or take the topology star")
+    if missing := sorted(map(str, run.contributors - sizes.keys())):
+        raise FederationError(f"each node that trains needs a declared size: add one for {', '.join(missing[:5])}")
+    if unknown := sorted(map(str, sizes.keys() - {*run.at(0).neighbours(run.centre)})):
+        raise FederationError(f"sizes are declared for nodes that are not there: {', '.join(unknown[:5])}")
+    named = {names.get(node, node): size for node, size in sizes.items() if node in run.contributors}
+    check_sizes(named, operator, run.f)
+    return describe_protection(named, run.f, len(run.sampled(0)))
 
 
 def check_heard(rule: Operator, run: Run, nodes: Iterable[NodeId]) -> None:

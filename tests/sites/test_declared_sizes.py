@@ -1,0 +1,73 @@
+"""Declared sizes in a `Federation`, in `byzflow run` and in `byzflow node`."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from byzflow import ByzflowError, Federation
+from byzflow.config import schemas
+from byzflow.config.config import checked
+from byzflow.federation.aggregation import NodeAggregator
+from byzflow.federation.messages import Heard
+from byzflow.spec import parse_rule
+from tests.federation.remote_runs import nodes, star
+from tests.ports import free_port
+
+SIZES = [20000, 600, 100, 40]
+
+
+def federation(sizes: Any = SIZES, **sections: Any) -> Federation:
+    plain = {"nodes": {"count": 4, "sizes": sizes}, "data": {"name": "synthetic"}, "model": {"name": "softmax"}}
+    config = checked({name: plain.get(name, {}) | sections.get(name, {}) for name in plain | sections}, "the file")
+    return schemas.of(config)(config)
+
+
+def test_the_mean_weighs_nodes_by_their_sizes(tmp_path: Path) -> None:
+    report = federation(federation={"ledger": str(tmp_path)}).train(1)[0]
+    assert [*report.weights.values()] == pytest.approx([size / sum(SIZES) for size in SIZES])
+    assert '"sizes"' in (tmp_path / "server.jsonl").read_text()
+
+
+def test_a_simulation_takes_the_true_sizes() -> None:
+    run = federation("samples", data={"partition": "quantity_skew"})
+    samples = [run[node].samples() for node in range(4)]
+    assert [*run.train(1)[0].weights.values()] == pytest.approx([count / 2000 for count in samples])
+
+
+def test_sizes_follow_their_nodes_when_some_are_missing_or_rejected() -> None:
+    aggregator = NodeAggregator(parse_rule("mean"))
+    aggregator.sizes = {"late": 1000, "broken": 500, "a": 3, "b": 1}
+    heard = Heard({"broken": "text", "b": torch.zeros(2), "a": torch.ones(2)}, missing=("late",))
+    assert aggregator.aggregate(heard).value.tolist() == pytest.approx([0.75, 0.75])
+
+
+def test_the_protection_that_is_left_is_told(caplog: pytest.LogCaptureFixture) -> None:
+    federation(aggregation={"f": 1})
+    assert "site 0 has 96 % of the weight: you trust it" in caplog.text
+
+
+def test_a_server_among_processes_honours_them() -> None:
+    plain = nodes(free_port(), honest=4, nodes={"sizes": SIZES}, aggregation={"aggregator": "arc | caf"})
+    server, _ = asyncio.run(star(plain))
+    assert server.history[-1].weights[0] > 0.9
+
+
+@pytest.mark.parametrize(
+    ("sizes", "sections", "message"),
+    [
+        ([1, 2], {}, "nodes.sizes: needs one number for each of 4 nodes, got 2"),
+        ({"0": 1, "1": 2, "2": 3}, {}, "add one for 3"),
+        (dict.fromkeys("01237", 1), {}, "not there: 7"),
+        ([1, 2, 0, 4], {}, "nodes.sizes: .* site 2 must be a finite number > 0"),
+        (SIZES, {"federation": {"topology": "ring"}}, "nodes.sizes: need a server"),
+        (SIZES, {"aggregation": {"sample_weights": True}}, "aggregation.sample_weights"),
+    ],
+)
+def test_sizes_that_cannot_work_are_refused(sizes: Any, sections: dict[str, Any], message: str) -> None:
+    with pytest.raises(ByzflowError, match=message):
+        federation(sizes, **sections)
