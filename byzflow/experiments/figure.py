@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from byzflow.errors import ByzflowError
 from byzflow.experiments.page import LINES, panels_of
-from byzflow.experiments.report import METRIC, SUCCESS, Table, shade
+from byzflow.experiments.report import SUCCESS, Table, has_unit, label, shade, value_range
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 WIDE, TALL, LETTER, GAP, PAGE = 0.76, 0.27, 0.065, 0.25, 7.0
 BAR, PANEL = (0.1, 0.8), (1.9, 1.3)  # width and height of the smallest colour bar, and of a panel of curves
 SHADES = 50
-LABELS = {METRIC: "test accuracy", SUCCESS: "success of the attack"}
 
 
 def figure(made: Sequence[Table], kind: str, *, curves: bool = False) -> bytes:
@@ -44,11 +43,13 @@ def figure(made: Sequence[Table], kind: str, *, curves: bool = False) -> bytes:
 
 
 def _label(made: Sequence[Table]) -> str:
-    return ",\n".join(dict.fromkeys(LABELS.get(table.metric, table.metric) for table in made))
+    metrics = dict.fromkeys(table.metric for table in made)
+    names = [label(metric) if metric == SUCCESS else f"test {label(metric)}" for metric in metrics]
+    return ",\n".join(names) if len(names) < 3 else "test metrics"
 
 
 def _maps(drawn: Figure, made: Sequence[Table]) -> None:
-    """Draw the heat maps, with a colour bar at the end of their first line."""
+    """Draw the heat maps, with a colour bar at the end of their first line. Metrics with a unit have no colours."""
     wide, tall = WIDE * len(made[0].columns), TALL * len(made[0].rows)
     left = LETTER * max(len(str(row)) for row in made[0].rows)
     beside = max(1, int((PAGE - left - 2 * GAP) // (wide + GAP)))
@@ -56,6 +57,8 @@ def _maps(drawn: Figure, made: Sequence[Table]) -> None:
     for place, table in enumerate(made):
         line, column = divmod(place, beside)
         _map(drawn.add_axes((column * (wide + GAP), -line * below, wide, tall)), table, first=column == 0)
+    if all(has_unit(table.metric) for table in made):
+        return
     bar = drawn.add_axes((min(beside, len(made)) * (wide + GAP) - GAP / 2, 0, BAR[0], max(tall, BAR[1])))
     for step in range(SHADES):  # matplotlib's own colour bar would be a bitmap
         bar.axhspan(step / SHADES, 1, color=shade((step + 0.5) / SHADES)[0], linewidth=0)
@@ -69,7 +72,11 @@ def _curves(drawn: Figure, made: Sequence[Table]) -> None:
     """Draw the curves with their 95 % bands, and one legend above them."""
     panels, (wide, tall) = panels_of(made), PANEL
     if not any(len(cell.curve) > 1 for lines in panels.values() for cell in lines.values()):
-        raise ByzflowError("--curves needs two measured rounds: finish a sweep with metrics.every < federation.rounds")
+        raise ByzflowError(
+            "--curves needs two measured rounds: finish a sweep with metrics.every < federation.rounds; "
+            "AUC has a curve if it is metrics.score, and recalls and sites have none"
+        )
+    bottom, top = value_range(made) or (0, 1)
     beside = int(PAGE // (wide + GAP))
     for place, (title, lines) in enumerate(panels.items()):
         line, column = divmod(place, beside)
@@ -81,7 +88,7 @@ def _curves(drawn: Figure, made: Sequence[Table]) -> None:
             low, high = ([mean.value + sign * (mean.margin or 0) for mean in means] for sign in (-1, 1))
             axes.fill_between(rounds, low, high, color=LINES[colour], alpha=0.15, linewidth=0)
             axes.plot(rounds, [mean.value for mean in means], color=LINES[colour], linewidth=1.2, dashes=dashes)
-        axes.set(xlim=(0, None), ylim=(0, 1.01), xlabel="round", ylabel="" if column else _label(made))
+        axes.set(xlim=(0, None), ylim=(bottom, 1.01 * top), xlabel="round", ylabel="" if column else _label(made))
         axes.set_title(fill(title, int(wide / LETTER)), size=8)
         axes.locator_params("x", integer=True, nbins=4)
         axes.tick_params(labelleft=not column)
@@ -95,7 +102,9 @@ def _map(axes: Axes, table: Table, first: bool) -> None:
     """Draw a table; the first map of a line has the names of the rows."""
     for (y, row), (x, column) in ((r, c) for r in enumerate(table.rows) for c in enumerate(table.columns)):
         cell = table.cells[row, column]
-        ground, ink = ("#ffffff", "#1a1a1a") if cell.mean is None else shade(cell.mean.value)
+        ground, ink = (
+            ("#ffffff", "#1a1a1a") if cell.mean is None else shade(0 if cell.mean.has_unit else cell.mean.value)
+        )
         axes.fill_between((x, x + 1), y, y + 1, color=ground, edgecolor="#ffffff", linewidth=1)
         size = 8 if cell.done == cell.wanted else 6
         axes.text(x + 0.5, y + 0.5, str(cell).replace(" (", "\n("), size=size, color=ink, ha="center", va="center")

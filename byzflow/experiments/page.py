@@ -5,8 +5,9 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
+from math import isnan
 
-from byzflow.experiments.report import Cell, Table, shade
+from byzflow.experiments.report import Cell, Table, has_unit, label, shade
 
 LINES = ("#d55e00", "#0072b2", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#222222")
 """Okabe and Ito's colours, which colour-blind readers tell apart."""
@@ -23,6 +24,7 @@ td { padding: .45rem .7rem; text-align: center; font-variant-numeric: tabular-nu
 td small { display: block; font-size: .72rem; opacity: .85 } td.open { color: #777; border: 1px dashed #bbb }
 figure { margin: 0 } figcaption, .key { font-size: .85rem } .key span { margin-right: 1.2rem; white-space: nowrap }
 svg text { font: 10px system-ui, sans-serif; fill: #555 } .bad { color: #a33b00 }
+summary { cursor: pointer; padding: .2rem 0 } details .maps { margin: .4rem 0 1rem }
 @media print { body { margin: 0; max-width: none } }
 """
 
@@ -59,6 +61,15 @@ def page(
         f'{bad}<div class="maps">{"".join(_map(table, axis is None) for table in made)}</div>'
         f"{_curves(made, axis or (0, 1))}{more}</html>\n"
     )
+
+
+def folded_maps(text: str, made: Sequence[Table]) -> str:
+    """Return a section with the heat maps of further metrics, each of which opens by a click."""
+    sections = ""
+    for metric in dict.fromkeys(table.metric for table in made):
+        maps = "".join(_map(table, not has_unit(metric)) for table in made if table.metric == metric)
+        sections += f'<details><summary>{escape(label(metric))}</summary><div class="maps">{maps}</div></details>'
+    return f"<h2>More metrics</h2><p>{escape(text)}</p>{sections}" if sections else ""
 
 
 def _map(table: Table, coloured: bool) -> str:
@@ -130,9 +141,9 @@ def _panel(lines: Mapping[str, Cell], colours: Mapping[str, str], axis: tuple[fl
     for value in (low, (low + high) / 2, high):
         x, y = at(0, value).split(",")
         drawn += f'<path d="M{x} {y}H{WIDE}" stroke="#ddd"/>'
-        drawn += f'<text x="{LEFT - 4}" y="{y}" dy="3" text-anchor="end">{value:.2g}</text>'
+        drawn += f'<text x="{LEFT - 4}" y="{y}" dy="3" text-anchor="end">{value:.3g}</text>'
     for line, cell in lines.items():
-        bands = [(round, mean.value, mean.margin or 0.0) for round, mean in cell.curve.items()]
+        bands = [(round, mean.value, mean.margin or 0.0) for round, mean in cell.curve.items() if not isnan(mean.value)]
         upper = [at(round, value + margin) for round, value, margin in bands]
         lower = [at(round, value - margin) for round, value, margin in reversed(bands)]
         middle = " ".join(at(round, value) for round, value, _ in bands)

@@ -4,26 +4,36 @@ from __future__ import annotations
 
 import csv
 import io
+import math
 import re
 import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
-from math import sqrt
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
 
 from byzflow.errors import SpecError, did_you_mean
-from byzflow.experiments.plan import Plan
+from byzflow.experiments.plan import Plan, Planned
 from byzflow.experiments.store import Result
 from byzflow.json_text import json_text
+from byzflow.metric_names import RECALL, SITE, base_name, hides_rare_classes, is_higher_better, is_share, merit
 
 METRIC, SUCCESS = "accuracy", "attack_success"
+LABELS = {
+    "balanced_accuracy": "balanced accuracy", "auc": "AUC", "r2": "R²", "rmse": "RMSE", "mae": "MAE",
+    SUCCESS: "success of the attack",
+}  # fmt: skip
+EARLIER_RUNS = "runs of byzflow 0.1 have only accuracy and loss: `byzflow sweep --again` trains them anew"
+MAX_FURTHER = 10  # classes, and sites, that a page shows one by one
+MAX_WILDCARDS = 3
 T = (4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)
 """Student's t for 95 % with 2 to 9 degrees of freedom."""
 Point = tuple[Any, ...]
 """A value of each of some axes."""
+Series = dict[str, dict[int, float]]
+"""The values of one run, by metric and round."""
 
 
 @dataclass(frozen=True)
@@ -32,24 +42,32 @@ class Mean:
 
     value: float
     margin: float | None
+    has_unit: bool = False
+    """Whether it is shown with four digits instead of two decimals."""
 
     @classmethod
-    def of(cls, values: Sequence[float]) -> Mean:
+    def of(cls, values: Sequence[float], has_unit: bool = False) -> Mean:
         """Return it for these values."""
         free = len(values) - 1
-        if free < 2:
-            return cls(fmean(values), None)
+        if free < 2 or not math.isfinite(sum(values)):
+            return cls(_mean(values), None, has_unit)
         t = T[free - 2] if free < 10 else 1.96 + 2.37 / free + 2.8 / free**2
-        return cls(fmean(values), t * stdev(values) / sqrt(len(values)))
+        return cls(fmean(values), t * stdev(values) / math.sqrt(len(values)), has_unit)
 
     def __str__(self) -> str:
+        if self.has_unit:
+            return f"{self.value:.4g}" if self.margin is None else f"{self.value:.4g} ± {_two_digits(self.margin)}"
         value = f"{self.value:.2f}" if abs(self.value) < 1000 else f"{self.value:.3g}"
         return value if self.margin is None else f"{value} ± {self.margin:.2f}"
 
 
+def _two_digits(value: float) -> str:
+    return f"{float(f'{value:.2g}'):g}"
+
+
 @dataclass(frozen=True)
 class Cell:
-    """One setting: its accuracy in the worst case, with the values chosen on validation data."""
+    """One setting: its metric in the worst case, with the values chosen on validation data."""
 
     mean: Mean | None
     """None while a case that could be the worst, or the best, has no run."""
@@ -67,6 +85,10 @@ class Cell:
         """Return the worst case and the chosen values, in words."""
         parts = [", ".join(map(str, self.worst.values()))] if self.worst else []
         return "; ".join([*parts, *(f"{name(key)} {value}" for key, value in self.chosen.items())])
+
+
+EMPTY = Cell(None, {}, {}, 0, 0, {})
+"""The cell of a setting that the sweep does not train."""
 
 
 @dataclass(frozen=True)
@@ -88,14 +110,24 @@ def database(file: str, part: str = "") -> Path:
 
 
 def tables(
-    plan: Plan, results: Mapping[str, Result], rows: str = "", columns: str = "", *, best: bool = False
+    plan: Plan,
+    results: Mapping[str, Result],
+    rows: str = "",
+    columns: str = "",
+    *,
+    best: bool = False,
+    metrics: Sequence[str] = (),
+    imbalance: bool = True,
 ) -> list[Table]:
     """Return the tables of a sweep. The first key of [sweep.each] makes the rows and the second the columns.
 
-    The numbers are those of the last round, or with `best` of the best one. Tables without a finished run are omitted,
-    unless no table has one. If the attackers have an aim, such as a backdoor, tables of their success follow.
+    The numbers are those of the last round, or with `best` of the one with the best score. Tables without a finished
+    run are omitted, unless no table has one.
 
-    Raises SpecError for a key that is not in [sweep.each].
+    `metrics` are names, or patterns with `*`. By default the tables have the score. With `imbalance`, those of the
+    balanced accuracy follow if the accuracy hides rare classes. Those of an attack's success follow if it has an aim.
+
+    Raises SpecError for a key that is not in [sweep.each], and for a metric that no run has.
     """
     each = plan.axes["each"]
     for key in filter(None, (rows, columns)):
@@ -105,76 +137,156 @@ def tables(
     columns = columns or next((key for key in each if key != rows), "")
     others = [key for key in each if key not in (rows, columns)]
     down, across = each.get(rows, ("",)), each.get(columns, ("",))
-    aimed = any(kind == SUCCESS for result in results.values() for _, kind, _ in result.metrics)
-    made: dict[str, list[Table]] = {METRIC: [], **({SUCCESS: []} if aimed else {})}
-    for metric, found in ((metric, _cells(plan, results, best, metric)) for metric in made):
+    series = [_series(run, results) for run in plan.runs]
+    names = _matching(metrics, series) if metrics else _default_metrics(plan, series, imbalance)
+    made = []
+    for metric in names:
+        cells = _cells(plan, series, best, metric)
         for rest in product(*(each[key] for key in others)):
             fixed = dict(zip(others, rest, strict=True))
-            cells = {
-                (row, column): found.get(
-                    tuple((fixed | {rows: row, columns: column})[key] for key in each), Cell(None, {}, {}, 0, 0, {})
-                )
+            shown = {
+                (row, column): cells.get(tuple((fixed | {rows: row, columns: column})[key] for key in each), EMPTY)
                 for row in down
                 for column in across
             }
             named = [value if isinstance(value, str) else f"{name(key)} {value}" for key, value in fixed.items()]
-            title = ", ".join([*named, *["success of the attack"] * (metric == SUCCESS)])
-            made[metric].append(Table(title, down, across, (name(rows), name(columns)), cells, metric))
-    done = {
-        metric: [each for each in made[metric] if any(cell.done for cell in each.cells.values())] for metric in made
-    }
-    return [*(done[METRIC] or made[METRIC]), *done.get(SUCCESS, ())]
+            titled = metric == SUCCESS or metric != names[0] or (len(names) > 1 and bool(metrics))
+            title = ", ".join([*named, *[label(metric)] * titled])
+            made.append(Table(title, down, across, (name(rows), name(columns)), shown, metric))
+    done = [table for table in made if any(cell.done for cell in table.cells.values())]
+    return done or [table for table in made if table.metric == names[0]]
 
 
-def _cells(plan: Plan, results: Mapping[str, Result], best: bool, metric: str) -> dict[Point, Cell]:
+def _series(run: Planned, results: Mapping[str, Result]) -> Series:
+    """Return the values of a run by metric and round; nothing unless it is finished."""
+    series: Series = {}
+    result = run.found_in(results)
+    for round, metric, value in result.metrics if result is not None and not result.error else ():
+        series.setdefault(metric, {})[round] = math.nan if value is None else value  # SQLite stores NaN as NULL
+    return series if any(run.config.federation.rounds in values for values in series.values()) else {}
+
+
+def _score(run: Planned, series: Series) -> str:
+    """Return the name of the metric by which a finished run is judged."""
+    return next((name for name in (run.config.metrics.score, METRIC, "r2") if name in series), "loss")
+
+
+def _default_metrics(plan: Plan, series: Sequence[Series], imbalance: bool) -> list[str]:
+    """Return the metrics whose tables are shown if none is named; see `tables`."""
+    finished = [(run, values) for run, values in zip(plan.runs, series, strict=True) if values]
+    names = dict.fromkeys(_score(run, values) for run, values in finished) or {METRIC: None}
+    lasts = ({name: by_round[max(by_round)] for name, by_round in values.items()} for _, values in finished)
+    if imbalance and METRIC in names and any(map(hides_rare_classes, lasts)):
+        names["balanced_accuracy"] = None
+    return [*names, *[SUCCESS] * any(SUCCESS in values for values in series)]
+
+
+def _matching(patterns: Sequence[str], series: Sequence[Series]) -> list[str]:
+    """Return the stored metrics that fit these names or patterns. Raises SpecError for one that none fits."""
+    stored, names = sorted({name for values in series for name in values}), list[str]()
+    for pattern in patterns:
+        fits = re.compile(".*".join(map(re.escape, pattern.split("*", MAX_WILDCARDS)))).fullmatch
+        matches = [pattern] if pattern in stored else list(filter(fits, stored))
+        if not matches:
+            earlier = "" if {"balanced_accuracy", "rmse"} & {*stored} else f"; {EARLIER_RUNS}"
+            raise SpecError(f"--metric: no run has {pattern!r}; {did_you_mean(pattern, stored)}{earlier}")
+        names += matches
+    return list(dict.fromkeys(names))
+
+
+def further_metrics(plan: Plan, results: Mapping[str, Result], made: Sequence[Table]) -> list[str]:
+    """Return the metrics that a page shows after these tables: those of the test set, and each site's score."""
+    finished = (result for run in plan.runs if (result := run.found_in(results)) is not None)
+    stored = {name for result in finished for _, name, _ in result.metrics} - {table.metric for table in made}
+    recalls = sorted(name for name in stored if name.startswith(RECALL))
+    sites = sorted(name for name in stored if name.startswith(SITE) and base_name(name) == made[0].metric)
+    overall = [name for name in (METRIC, "balanced_accuracy", "auc", "r2", "rmse", "mae") if name in stored]
+    return [*overall, *(name for names in (recalls, sites) if len(names) <= MAX_FURTHER for name in names)]
+
+
+def _cells(plan: Plan, series: Sequence[Series], best: bool, metric: str) -> dict[Point, Cell]:
     """The cell of each point of [sweep.each]. Runs whose attack has no aim have no place among those of SUCCESS."""
     axes = plan.axes
-    runs: dict[Point, dict[tuple[Point, Point], list[Mapping[str, Mapping[int, float]]]]] = {}
+    runs: dict[Point, dict[tuple[Point, Point], list[Series]]] = {}
     wanted: dict[Point, int] = {}
-    for run in plan.runs:
+    scores: dict[Point, set[str]] = {}
+    for run, values in zip(plan.runs, series, strict=True):
         each, choose, worst = (tuple(run.point[key] for key in axes[role]) for role in ("each", "choose", "worst"))
-        wanted[each] = wanted.get(each, 0) + 1
-        series: dict[str, dict[int, float]] = {}
-        result = run.found_in(results)
-        for round, kind, value in result.metrics if result is not None and not result.error else ():
-            series.setdefault(kind, {})[round] = value
-        if series and metric not in series:
-            wanted[each] -= 1
+        aimless = metric == SUCCESS and bool(values) and metric not in values
+        wanted[each] = wanted.get(each, 0) + (not aimless)
+        if aimless:
             continue
         done = runs.setdefault(each, {}).setdefault((choose, worst), [])
-        if run.config.federation.rounds in series.get(METRIC, {}):
-            done.append(series)
-    return {each: _cell(plan, runs.get(each, {}), count, best, metric) for each, count in wanted.items()}
+        if metric in values:
+            done.append(values)
+            scores.setdefault(each, set()).add(_score(run, values))
+    if best and (mixed := next((names for names in scores.values() if len(names) > 1), None)):
+        raise SpecError(f"--best needs one score in a cell, got {' and '.join(sorted(mixed))}: leave it out")
+    return {
+        each: _cell(plan, runs.get(each, {}), count, metric, min(scores.get(each, {""})) if best else "")
+        for each, count in wanted.items()
+    }
 
 
-def _cell(plan: Plan, cases: Mapping[tuple[Point, Point], list[Any]], wanted: int, best_round: bool, told: str) -> Cell:
+def _cell(
+    plan: Plan, cases: Mapping[tuple[Point, Point], list[Series]], wanted: int, metric: str, best_by: str
+) -> Cell:
+    """Return the cell of a metric after the last round, or after the best one by the metric `best_by`."""
     done = sum(map(len, cases.values()))
     if not cases or not all(cases.values()):
         return Cell(None, {}, {}, done, wanted, {})
 
-    def means(metric: str, case: tuple[Point, Point]) -> dict[int, float]:
-        runs = [series[metric] for series in cases[case]]
-        return {round: fmean(values[round] for values in runs) for round in sorted(runs[0])}
+    def means(name: str, case: tuple[Point, Point]) -> dict[int, float]:
+        runs = [series[name] for series in cases[case]]
+        return {round: _mean([values[round] for values in runs]) for round in sorted(runs[0])}
 
-    def shown(values: Mapping[int, float]) -> int:
-        return max(values, key=lambda round: values[round]) if best_round else max(values)
+    def shown_round(name: str, case: tuple[Point, Point]) -> int:
+        if not best_by:
+            return max(cases[case][0][name])
+        values = means(name, case)
+        return max(values, key=lambda round: values[round] if name == SUCCESS else merit(name, values[round]))
 
-    def reached(metric: str, case: tuple[Point, Point]) -> float:
-        values = means(metric, case)
-        return values[shown(values)]
+    def reached(name: str, case: tuple[Point, Point]) -> float:
+        round = shown_round(name if name in ("validation", SUCCESS) else best_by or name, case)
+        if any(len(series[name]) < len(series.get(best_by, ())) for series in cases[case]):
+            step = 'leave out --best, or train with metrics.score = "auc"' if name == "auc" else "leave out --best"
+            raise SpecError(f"--best: sweeps store {name} of the last round alone: {step}")
+        return merit(name, _mean([series[name][round] for series in cases[case]]))
 
-    choices = dict.fromkeys(choose for choose, _ in cases)
-    metric = METRIC if len(choices) == 1 else "validation"
-    best = max(choices, key=lambda choose: min(reached(metric, case) for case in cases if case[0] == choose))
-    sign = -1 if told == SUCCESS else 1  # the worst case is the largest success
-    case = min((case for case in cases if case[0] == best), key=lambda case: sign * reached(told, case))
-    curves = [series[told] for series in cases[case]]
-    curve = {round: Mean.of([values[round] for values in curves]) for round in sorted(curves[0])}
-    worst, chosen = (
-        dict(zip(plan.axes["worst"], case[1], strict=True)),
-        dict(zip(plan.axes["choose"], best, strict=True)),
-    )
-    return Cell(curve[shown(means(METRIC, case))], worst, chosen, done, wanted, curve)
+    choices = list(dict.fromkeys(choose for choose, _ in cases))
+    if len(choices) > 1:
+        choices = [max(choices, key=lambda choose: min(reached("validation", c) for c in cases if c[0] == choose))]
+    case = min((case for case in cases if case[0] == choices[0]), key=lambda case: reached(metric, case))
+    curves = [series[metric] for series in cases[case]]
+    curve = {round: Mean.of([values[round] for values in curves], has_unit(metric)) for round in sorted(curves[0])}
+    worst = dict(zip(plan.axes["worst"], case[1], strict=True))
+    chosen = dict(zip(plan.axes["choose"], choices[0], strict=True))
+    return Cell(curve[shown_round(best_by or metric, case)], worst, chosen, done, wanted, curve)
+
+
+def _mean(values: Sequence[float]) -> float:
+    """Return the mean, also of runs that diverged."""
+    return fmean(values) if math.isfinite(sum(values)) else sum(values)
+
+
+def has_unit(metric: str) -> bool:
+    """Return whether a metric is no share and no R², so that it has no fixed range."""
+    return not is_share(metric) and base_name(metric) not in ("r2", "validation")
+
+
+def value_range(made: Sequence[Table]) -> tuple[float, float] | None:
+    """Return the axis for the curves of these tables; None if that is 0 to 1, and their cells can have colours."""
+    if not any(has_unit(table.metric) for table in made):
+        return None
+    values = (mean.value for table in made for cell in table.cells.values() for mean in cell.curve.values())
+    return 0.0, max(filter(math.isfinite, values), default=0.0) or 1.0
+
+
+def label(metric: str) -> str:
+    """Return a metric in words."""
+    if metric.startswith(RECALL):
+        return f"recall of class {metric.removeprefix(RECALL)}"
+    return LABELS.get(metric, metric)
 
 
 def name(key: str) -> str:
@@ -188,10 +300,17 @@ def reading(plan: Plan, made: Sequence[Table], *, best: bool = False) -> str:
     axes = plan.axes
     seeds = len(next(iter(axes["mean"].values()), ("",)))
     rounds = plan.runs[0].config.federation.rounds
-    said = f"Best test accuracy in {rounds} rounds" if best else f"Test accuracy after round {rounds}"
+    metrics = list(dict.fromkeys(table.metric for table in made if table.metric != SUCCESS)) or [METRIC]
+    what = " and ".join(map(label, metrics)) if len(metrics) < 3 else "metrics"
+    if not best:
+        said = f"Test {what} after round {rounds}"
+    elif metrics in ([plan.runs[0].config.metrics.score or METRIC], ["r2"]):
+        said = f"Best test {what} in {rounds} rounds"
+    else:
+        said = f"Test {what} at the best score in {rounds} rounds"
     if axes["worst"]:
         cases = " and ".join(", ".join(map(str, values)) for values in axes["worst"].values())
-        said += f", the least under {cases}"
+        said += f", the {'least' if all(map(is_higher_better, metrics)) else 'worst'} under {cases}"
     if axes["mean"]:
         said += f"; mean of {seeds} seeds" if seeds > 1 else "; one seed"
         said += " with its 95 % interval" if seeds > 2 else ""
@@ -208,7 +327,7 @@ def markdown(plan: Plan, made: Sequence[Table], *, best: bool = False) -> str:
     for table in made:
         head = [
             " \\ ".join(filter(None, table.heads)),
-            *(_markdown(str(each)) or table.metric for each in table.columns),
+            *(_markdown(str(each) or table.metric) for each in table.columns),
         ]
         lines = [[row, *(table.cells[row, column] for column in table.columns)] for row in table.rows]
         texts = [head, *([_markdown(str(each)) for each in line] for line in lines)]
@@ -238,7 +357,7 @@ def latex(plan: Plan, made: Sequence[Table], *, best: bool = False) -> str:
 TEX = str.maketrans({
     "\\": r"\textbackslash{}", "^": r"\textasciicircum{}", "~": r"\textasciitilde{}", "|": r"\textbar{}",
     "<": r"\textless{}", ">": r"\textgreater{}", **{each: rf"\{each}" for each in "_%&#${}"},
-    "±": r"$\pm$", "≤": r"$\le$", "≥": r"$\ge$", "≠": r"$\ne$", "λ": r"$\lambda$",
+    "²": r"$^2$", "±": r"$\pm$", "≤": r"$\le$", "≥": r"$\ge$", "≠": r"$\ne$", "λ": r"$\lambda$",
     **{each: f"$\\{unicodedata.name(each).split()[-1].lower()}$" for each in "αβγδεζηθικμνξπρστυφχψω"},
 })  # fmt: skip
 FOREIGN = re.compile(r"[^ -~À-ÏÑ-ÝßÀ-ïñ-ýÿ–—‘’“”…]+")
@@ -268,7 +387,7 @@ def _cell_text(value: Any) -> Any:
 
 
 def _tex_cell(cell: Cell) -> str:
-    if cell.mean is None:
+    if cell.mean is None or cell.mean.has_unit:
         return _tex(str(cell))
     ground, ink = shade(cell.mean.value)
     return f"\\cellcolor[HTML]{{{ground[1:].upper()}}}\\textcolor[HTML]{{{ink[1:].upper()}}}{{{_tex(str(cell))}}}"
@@ -291,7 +410,7 @@ def as_json(plan: Plan, made: Sequence[Table]) -> str:
 def _records(plan: Plan, made: Sequence[Table]) -> list[dict[str, Any]]:
     """Return the cells of all tables as plain data."""
     roles = [key for role in ("worst", "choose") for key in plan.axes[role]]
-    records, metrics = [], dict.fromkeys([METRIC, *(table.metric for table in made)])
+    records, metrics = [], dict.fromkeys(table.metric for table in made)
     for table in made:
         for (row, column), cell in table.cells.items():
             mean = (None, None) if cell.mean is None else (cell.mean.value, cell.mean.margin)

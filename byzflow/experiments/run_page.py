@@ -16,13 +16,15 @@ import msgspec
 from byzflow import formats
 from byzflow.errors import SpecError
 from byzflow.experiments.page import LINES, head
+from byzflow.experiments.report import has_unit, label, shade
 from byzflow.json_text import json_text
-from byzflow.metric_names import without_recalls
+from byzflow.metric_names import RECALL, is_share, without_recalls
 
 SIZE, ROUND, NODE = 460, 180, 13  # the picture, the circle of the nodes, and a node
 SERVER = "the model"  # the node that stands for the server's model
 MOST = 32  # nodes that the circle has room for
 WIDE, HIGH, LEFT = 460, 170, 52  # a curve
+MAX_RECALL_CURVES = 4
 MOVER, IGNORED = LINES[1], LINES[0]
 
 
@@ -32,6 +34,7 @@ def run_page(file: str | Path) -> str:
     malicious = {str(node) for each in rounds for node in each.get("byzantine", ())}
     return (
         f"{head(str(file))}<p>{escape(_told(rounds, len(malicious)))}</p>{_curves(rounds)}"
+        f"{_recalls(rounds)}{_sites(rounds)}"
         f"{_influence(rounds, malicious)}{_settings(rounds[0].get('settings') or {})}</html>\n"
     )
 
@@ -42,6 +45,8 @@ def _told(rounds: Sequence[Mapping[str, Any]], malicious: int) -> str:
     last: dict[str, Any] = next((each["metrics"] for each in reversed(rounds) if each.get("metrics")), {})
     who = f"{len(nodes)} nodes{f', {malicious} of them malicious' if malicious else ''}, {len(rounds)} rounds"
     figures = ", ".join(f"{name} {value:.4g}" for name, value in without_recalls(last).items() if value is not None)
+    if any(each.get("from_sites") for each in rounds):
+        figures += " (medians of the sites)" * bool(figures)
     return f"{who}. In the end: {figures}." if figures else f"{who}."
 
 
@@ -55,9 +60,63 @@ def _curves(rounds: Sequence[Mapping[str, Any]]) -> str:
     if apart := {each["round"] + 1: each["apart"] for each in rounds if each["apart"] is not None}:
         found["mean distance of the honest models from their mean"] = apart
     drawn = "".join(
-        f"<figure><figcaption>{escape(name)}</figcaption>{curve(values)}</figure>" for name, values in found.items()
+        f"<figure><figcaption>{escape(label(name))}</figcaption>"
+        f"{curve(values, 1.0 if is_share(name) else None)}</figure>"
+        for name, values in found.items()
     )
     return f'<h2>Round by round</h2><div class="curves">{drawn}</div>' if drawn else ""
+
+
+def _recalls(rounds: Sequence[Mapping[str, Any]]) -> str:
+    """Return the recall of each class: a curve for few classes, and a table of the last values for many."""
+    series: dict[str, dict[int, float]] = {}
+    for each in rounds:
+        for name, value in (each.get("metrics") or {}).items():
+            if name.startswith(RECALL) and value is not None:
+                series.setdefault(name.removeprefix(RECALL), {})[each["round"] + 1] = value
+    if not series:
+        return ""
+    last = {name: values[max(values)] for name, values in series.items()}
+    if len(series) > MAX_RECALL_CURVES:
+        shown = _table("class", {name: {"recall": value} for name, value in last.items()})
+    else:
+        figures = (
+            f"<figure><figcaption>class {escape(name)}: {last[name]:.4g}</figcaption>{curve(values, 1.0)}</figure>"
+            for name, values in series.items()
+        )
+        shown = f'<div class="curves">{"".join(figures)}</div>'
+    return f"<h2>Recall by class</h2><p>The share of a class's test samples that the model finds.</p>{shown}"
+
+
+def _sites(rounds: Sequence[Mapping[str, Any]]) -> str:
+    """Return a table with the last metrics of each site; nothing if the file has none."""
+    last = next((each for each in reversed(rounds) if each.get("sites")), None)
+    if last is None:
+        return ""
+    names = last.get("names", {})
+    sites = {names.get(node, f"node-{node}"): last["sites"].get(node, {}) for node in {**names, **last["sites"]}}
+    if len({name for metrics in sites.values() for name in metrics if name.startswith(RECALL)}) > MAX_RECALL_CURVES:
+        sites = {site: without_recalls(metrics) for site, metrics in sites.items()}
+    text = f"Metrics after round {last['round'] + 1} on each site's own test data, as the site reports them."
+    return f"<h2>Site by site</h2><p>{text}</p>{_table('site', sites)}"
+
+
+def _table(corner: str, rows: Mapping[str, Mapping[str, float | None]]) -> str:
+    """Return named rows of metrics as a table, in which shares have colours."""
+    columns = list(dict.fromkeys(name for metrics in rows.values() for name in metrics))
+    body = ""
+    for row, metrics in rows.items():
+        body += f"<tr><th>{escape(row)}</th>"
+        for name in columns:
+            if (value := metrics.get(name)) is None:
+                body += '<td class="open">none</td>'
+                continue
+            ground, ink = shade(0 if has_unit(name) else value)
+            shown = f"{value:,.0f}" if name == "samples" else f"{value:.4g}"
+            body += f'<td style="background:{ground};color:{ink}">{shown}</td>'
+        body += "</tr>"
+    heads = "".join(f"<th>{escape(name)}</th>" for name in (corner, *map(label, columns)))
+    return f'<div class="maps"><div><table><thead><tr>{heads}</tr></thead><tbody>{body}</tbody></table></div></div>'
 
 
 def _influence(rounds: Sequence[Mapping[str, Any]], malicious: Collection[str]) -> str:
@@ -71,16 +130,28 @@ def _influence(rounds: Sequence[Mapping[str, Any]], malicious: Collection[str]) 
         "<h2>Who moved the model</h2><p>An arrow is as wide as the weight of a node's model at its receiver, a mean "
         "over the rounds in which it arrived. Point at it to read the weight.</p>"
         f"<p>{squares}Orange nodes had less than half of an equal share. This is a hint: honest nodes can be orange, "
-        f"too.</p>{graph(moved, malicious)}"
+        f"too.</p>{graph(moved, malicious)}{_node_names(rounds[-1].get('names', {}))}"
     )
+
+
+def _node_names(names: Mapping[str, str]) -> str:
+    """Return the key from the ids in the picture to the names of the sites."""
+    named = (f"<span>{escape(node)}: {escape(name)}</span> " for node, name in names.items() if name != f"node-{node}")
+    return f'<p class="key">{key}</p>' if (key := "".join(named)) else ""
 
 
 def _settings(given: Mapping[str, Any]) -> str:
     """Return the settings of the run as a file that repeats it."""
-    lines = "\n".join(f"{key} = {json_text(value)}" for key, value in given.items())
+    lines = "\n".join(f"{_toml_key(key)} = {json_text(value)}" for key, value in given.items())
     return f"<h2>Repeat it</h2><p>Run this file with <code>byzflow run</code>:</p><pre>{escape(lines)}</pre>" * bool(
         lines
     )
+
+
+def _toml_key(key: str) -> str:
+    """Return a dotted key for TOML. The name of a class may be any text, so it is quoted."""
+    table, _, name = key.partition(".class_weights.")
+    return f"{table}.class_weights.{json_text(name)}" if name else key
 
 
 def graph(rounds: Sequence[Mapping[str, Mapping[str, float]]], malicious: Collection[str]) -> str:
@@ -123,11 +194,11 @@ def graph(rounds: Sequence[Mapping[str, Mapping[str, float]]], malicious: Collec
     return f'<svg width="{SIZE}" height="{SIZE}" viewBox="0 0 {SIZE} {SIZE}" role="img">{drawn}</svg>'
 
 
-def curve(values: Mapping[int, float]) -> str:
-    """Return positive values by round as SVG, from 0 to the largest."""
-    top, last = max(values.values(), default=0.0) or 1.0, max(values, default=1)
+def curve(values: Mapping[int, float], top: float | None = None) -> str:
+    """Return values by round as SVG, from 0 to `top`, by default the largest. Negative ones lie at 0."""
+    top, last = top or max([0.0, *values.values()]) or 1.0, max(values, default=1)
     points = " ".join(
-        f"{LEFT + (WIDE - LEFT - 8) * round / last:.1f},{HIGH - 20 - (HIGH - 32) * value / top:.1f}"
+        f"{LEFT + (WIDE - LEFT - 8) * round / last:.1f},{HIGH - 20 - (HIGH - 32) * max(0.0, value) / top:.1f}"
         for round, value in values.items()
     )
     return (
@@ -149,6 +220,8 @@ class _Round(TypedDict):
     metrics: NotRequired[dict[str, float | None]]
     connected: NotRequired[list[int | str]]
     byzantine: NotRequired[list[int | str]]
+    sites: NotRequired[dict[str, dict[str, float | None]]]
+    names: NotRequired[dict[str, str]]
     settings: NotRequired[dict[str, Any]]
 
 

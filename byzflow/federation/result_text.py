@@ -57,7 +57,7 @@ def recall_lines(metrics: Mapping[str, float]) -> list[str]:
     lines = [f"{title}: " + ", ".join(f'"{name[len(RECALL) :]}" {value:.4g}' for name, value in recalls.items())]
     if hides_rare_classes(metrics):
         worst = min(recalls, key=recalls.__getitem__)
-        found = f'the model finds only {recalls[worst]:.0%} of class "{worst[len(RECALL) :]}"'
+        found = f'the model finds {recalls[worst]:.0%} of class "{worst[len(RECALL) :]}"'
         lines.append(f"{found}, which accuracy hides: give it more weight by training.class_weights")
     return lines
 

@@ -75,7 +75,7 @@ def measure(
             metrics = _regression_metrics(_joined(targets), _joined(predictions), task.scale)
         elif has_labels:
             by_class = _joined(probabilities) if probabilities else None
-            metrics = _classification_metrics(_joined(targets), _joined(predictions), by_class, task)
+            metrics = _classification_metrics(_joined(targets), _joined(predictions), by_class, task, not brief)
         else:
             metrics = {}
     return {**dict(islice(metrics.items(), 1)), "loss": total / count, **metrics}  # the loss stands second
@@ -91,9 +91,12 @@ def metric_names(task: Task) -> tuple[str, ...]:
 
 
 def _classification_metrics(
-    y: NDArray[Any], predicted: NDArray[Any], probabilities: NDArray[np.float32] | None, task: Task
+    y: NDArray[Any], predicted: NDArray[Any], probabilities: NDArray[np.float32] | None, task: Task, with_recalls: bool
 ) -> dict[str, float]:
-    """Return the metrics of labels (n,) and probabilities (classes, n); without these, the two accuracies alone."""
+    """Return the metrics of labels (n,) and probabilities (classes, n); without these, the two accuracies alone.
+
+    `with_recalls` adds the recall of each class.
+    """
     correct = predicted == y
     if y.min() < 0:  # such as the ignore_index of cross entropy, which is no class
         labelled = y >= 0
@@ -101,7 +104,7 @@ def _classification_metrics(
         if not labelled.any():
             return accuracy
         probabilities = None if probabilities is None else probabilities[:, labelled]
-        return _classification_metrics(y[labelled], predicted[labelled], probabilities, task) | accuracy
+        return _classification_metrics(y[labelled], predicted[labelled], probabilities, task, with_recalls) | accuracy
     support, hits = np.bincount(y).tolist(), np.bincount(y, correct).tolist()
     recalls = {label: hits[label] / count for label, count in enumerate(support) if count}
     metrics = {"accuracy": sum(hits) / len(y), "balanced_accuracy": sum(recalls.values()) / len(recalls)}
@@ -109,7 +112,7 @@ def _classification_metrics(
         return metrics
     if len(recalls) > 1:
         metrics["auc"] = _roc_auc(y, probabilities, support)
-    if len(probabilities) > MAX_DETAILED_CLASSES:
+    if not with_recalls or len(probabilities) > MAX_DETAILED_CLASSES:
         return metrics
     return metrics | {RECALL + task.class_name(label): recall for label, recall in recalls.items()}
 

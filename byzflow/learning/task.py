@@ -49,7 +49,7 @@ class Task:
             ("regression", REGRESSION_SCORES) if self.regression else ("classification", CLASSIFICATION_SCORES)
         )
         if self.score not in (None, *scores):
-            raise SpecError(f"the score of a {kind} must be {' or '.join(scores)}, got {self.score!r}")
+            raise SpecError(f"the score of a {kind} must be one of {', '.join(scores)}, got {self.score!r}")
         if self.regression and (self.class_names or self.class_weights is not None):
             raise SpecError("a regression has no classes: leave out class_names and class_weights")
         if not self.regression and self.scale != 1:

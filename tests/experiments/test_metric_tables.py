@@ -1,0 +1,124 @@
+"""The metrics that sweeps store, and the tables of each."""
+
+from __future__ import annotations
+
+import json
+import math
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+
+from byzflow.cli import group
+from byzflow.errors import SpecError
+from byzflow.experiments import fleet, report
+from byzflow.experiments.identity import told
+from byzflow.experiments.plan import read
+from byzflow.experiments.store import Result, Store
+from byzflow.experiments.trainer import _alone
+
+X = np.random.default_rng(0).normal(size=(900, 3)).astype(np.float32)
+Y = (X[:, 0] + np.random.default_rng(1).normal(size=900) > 2.2).astype(int)
+SWEEP = f"""
+federation.rounds = 20
+metrics.every = 10
+nodes.count = 3
+model.name = "softmax"
+data.name = "{__name__}:rare_class"
+[sweep.each]
+"training.class_weights" = [{{"0" = 1.0}}, "balanced"]
+"""
+CASES = """
+federation.rounds = 2
+[sweep.each]
+"aggregation.aggregator" = ["mean"]
+[sweep.worst]
+"training.lr" = [0.1, 0.2]
+[sweep.mean]
+"federation.seed" = [0, 1, 2]
+"""
+
+
+def rare_class():
+    return X[:600], Y[:600], X[600:], Y[600:]
+
+
+def stored(tmp_path, text, metrics_of):
+    """Return a sweep's file, with a database of these metrics."""
+    (path := tmp_path / "sweep.toml").write_text(text)
+    with Store(report.database(str(path))) as store:
+        store.add([(run.id, told(run.config), Result(metrics_of(run), 1.0)) for run in read(str(path)).runs])
+    return path
+
+
+def reported(path, *words):
+    return CliRunner().invoke(group, ["report", str(path), *words])
+
+
+def test_fleets_store_the_same_as_single_runs_and_details_of_the_last_round_alone(tmp_path):
+    (tmp_path / "sweep.toml").write_text(SWEEP)
+    configs = [run.config for run in read(str(tmp_path / "sweep.toml")).runs]
+    assert fleet.kind(configs[0]) == fleet.kind(configs[1]) is not None
+    for config, together in zip(configs, fleet.train(configs), strict=True):
+        alone = {(round, name): value for round, name, value in _alone(config)[0]}
+        assert {(round, name): value for round, name, value in together} == pytest.approx(alone, abs=1e-4)
+        assert [name for round, name in alone if round == 10] == ["accuracy", "loss", "balanced_accuracy"]
+        assert (alone[20, "recall/1"] > 0.6) == (config.training.class_weights == "balanced")
+
+
+def test_settings_are_chosen_by_the_score(tmp_path):
+    (tmp_path / "sweep.toml").write_text("data.validation = 0.3\n" + SWEEP.replace("sweep.each", "sweep.choose"))
+
+    def chosen(*overrides):
+        plan = read(str(tmp_path / "sweep.toml"), overrides)
+        metrics = fleet.train([run.config for run in plan.runs])
+        made = report.tables(plan, {run.id: Result(each, 1.0) for run, each in zip(plan.runs, metrics, strict=True)})
+        return [table.metric for table in made], made[0].cells["", ""].chosen["training.class_weights"]
+
+    assert chosen() == (["accuracy", "balanced_accuracy"], {"0": 1.0})
+    assert chosen("metrics.score=balanced_accuracy") == (["balanced_accuracy"], "balanced")
+
+
+def test_reports_show_any_stored_metric(tmp_path):
+    def metrics_of(run):
+        lr = run.config.training.lr
+        last = {"accuracy": 0.9, "balanced_accuracy": 0.5, "recall/<a>": lr, "recall/b": 1.0, "loss": 1000 * lr}
+        last["auc"] = math.nan if lr == 0.2 and run.config.federation.seed == 1 else 0.8
+        return [(1, "accuracy", 0.95), (1, "loss", 7.0), *((2, name, value) for name, value in last.items())]
+
+    path = stored(tmp_path, CASES, metrics_of)
+    assert "**balanced accuracy**" in reported(path).stdout
+    assert [cell["accuracy"] for cell in json.loads(reported(path, "--format", "json").stdout)] == [pytest.approx(0.9)]
+    assert "| 200 ± 0 |" in reported(path, "--metric", "loss").stdout
+    assert "| 7 ± 0 |" in reported(path, "--metric", "loss", "--best").stdout
+    assert "| nan |" in reported(path, "--metric", "auc").stdout
+    cells = json.loads(reported(path, "--metric", "recall/*", "--format", "json").stdout)
+    assert [(cell["recall/<a>"], cell["recall/b"]) for cell in cells] == [(pytest.approx(0.1), None), (None, 1)]
+    page = reported(path, "--format", "html").stdout
+    assert "<summary>recall of class &lt;a&gt;</summary>" in page
+    assert "<a>" not in page
+    for kind in ("html", "tex", "csv"):
+        assert reported(path, "--metric", "auc", "--metric", "loss", "--format", kind).exit_code == 0
+    with Store(report.database(str(path))) as store:
+        for metrics, best, message in ((["auk"], False, "'auk'.*auc"), (["auc"], True, "last round alone")):
+            with pytest.raises(SpecError, match=message):
+                report.tables(read(str(path)), store.results(), best=best, metrics=metrics)
+
+
+def test_runs_stored_without_a_metric_leave_its_worst_case_open(tmp_path):
+    def metrics_of(run):
+        names = ["accuracy", "loss", *["balanced_accuracy", "auc"] * (run.config.training.lr == 0.1)]
+        return [(2, name, 0.5) for name in names]
+
+    path = stored(tmp_path, CASES, metrics_of)
+    assert "| 0.50 ± 0.00 |" in reported(path).stdout
+    result = reported(path, "--metric", "auc")
+    assert "| 3 of 6 runs |" in result.stdout
+    assert "3 runs lack auc" in result.stderr
+
+
+def test_a_regression_is_reported_by_r2(tmp_path):
+    path = stored(tmp_path, CASES, lambda run: [(2, "r2", 1 - run.config.training.lr), (2, "rmse", 52_000.0)])
+    assert "| 0.80 ± 0.00 |" in reported(path).stdout
+    assert "Test R² after round 2" in reported(path).stdout
+    assert "<summary>RMSE</summary>" in reported(path, "--format", "html").stdout

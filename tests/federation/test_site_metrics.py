@@ -1,0 +1,177 @@
+"""Metrics by site: as claims at a server, in one process, and in the files of a run."""
+
+from __future__ import annotations
+
+import asyncio
+import csv
+import json
+import math
+import random
+from contextlib import closing
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+
+from byzflow.cli import group
+from byzflow.experiments.run_page import run_page
+from byzflow.federation.messages import SERVER
+from byzflow.federation.process_roles import Server, Worker
+from byzflow.federation.round_report import RoundFile, RoundReport
+from byzflow.federation.site_metrics import SiteInbox, WeightTracker, encode_metrics, is_improvement, median_over_sites
+from tests.federation.remote_runs import free_port, nodes, setup
+
+NAMES = ("samples", "accuracy", "loss", "r2")
+X = np.random.default_rng(0).normal(size=(400, 4)).astype(np.float32)
+Y = (X[:, 0] > 0).astype(int)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        "text", {"accuracy": 1.0}, [], [1.0] * 5, [9, 1.01, 0, 0], [9, -0.1, 0, 0], [9, math.nan, 0, 0], [9, True, 0, 0],
+        [9, 1, math.inf, 0], [9, 1, 0, 1.5], [10**400, 1, 0, 0], [9, "1", 0, 0], [9, [1], 0, 0],
+    ],
+)  # fmt: skip
+def test_invalid_claims_are_refused(values):
+    assert SiteInbox(NAMES).check(values)
+
+
+def test_an_honest_site_sends_only_valid_claims():
+    values = encode_metrics({"samples": 9, "loss": math.nan, "r2": -3.0, "other": 1.0}, NAMES)
+    assert (values, SiteInbox(NAMES).check(values)) == ([9, None, None, -3], None)
+
+
+def test_a_silent_site_is_awaited_once_and_a_claim_counts_for_its_round_alone():
+    inbox = SiteInbox(["accuracy"])
+    inbox.put(0, 1, [0.5])
+    inbox.put(0, 1, [0.9])
+    inbox.put(2, 0, None)
+    assert inbox.awaited(1, [0, 1, 2]) == {1}
+    assert inbox.take(1, [0, 1, 2]) == {0: {"accuracy": 0.5}}
+    assert inbox.awaited(2, [0, 1, 2]) == {0}
+    inbox.put(1, 1, [0.7])
+    assert inbox.awaited(2, [0, 1, 2]) == {0, 1}
+    assert inbox.take(2, [0, 1, 2]) == {}
+
+
+def test_f_sites_decide_neither_the_median_nor_the_best_round():
+    draw = random.Random(0)
+    for _ in range(500):
+        f = draw.randint(0, 3)
+        honest = {node: draw.random() for node in range(draw.randint(f + 1, 7))}
+        sign = draw.choice([-1, 1])
+        best = {node: {"auc": value} for node, value in honest.items()}
+        now = {node: {"auc": value + sign * draw.uniform(1e-4, 0.01)} for node, value in honest.items()}
+        for node in range(10, 10 + f):
+            best[node], now[node] = {"auc": float(sign > 0)}, {"auc": float(sign < 0)}
+        assert min(honest.values()) <= median_over_sites(best, f)["auc"] <= max(honest.values())
+        assert is_improvement(now, best, "auc", f) == (sign > 0)
+    two = {0: {"loss": 1.0}, 1: {"loss": 0.0}}
+    assert (median_over_sites(two, 1), is_improvement(two, {}, "loss", 1)) == ({}, False)
+    assert is_improvement(two, {}, "loss", 0)
+    assert is_improvement({0: {"loss": 0.5}}, two, "loss", 0)
+
+
+def test_a_weight_near_0_is_told_once_unless_it_is_the_declared_one():
+    plain, declared, selecting = WeightTracker(), WeightTracker({0: 1000, 1: 1000, 2: 10}), WeightTracker()
+    weights = {0: 0.5, 1: 0.495, 2: 0.005}
+    assert [(round, new) for round in range(1, 40) if (new := plain.add(weights))] == [(10, [2])]
+    assert not any(declared.add(weights) for _ in range(40))
+    assert not any(selecting.add({node: float(node == round % 12) for node in range(12)}) for round in range(70))
+    plain.add({0: 0.0, 1: 0.0, 2: 1.0})
+    plain.add({0: 0.0, 1: 0.0, 2: 1.0})
+    assert not plain.ignored
+
+
+def honest_site():
+    return X[:300], Y[:300], X[300:], Y[300:]
+
+
+def site_with_swapped_labels():
+    return X[:300], 1 - Y[:300], X[360:], 1 - Y[360:]
+
+
+def no_samples():
+    return X[:0], Y[:0], X[:0], Y[:0]
+
+
+def test_a_server_without_test_data_has_the_metrics_of_its_sites():
+    port, names = free_port(), ["north", "south", "east", "swapped", "private"]
+
+    def deployment(function, **more):
+        data = {"name": f"{__name__}:{function.__name__}", "partition": "own", "classes": 2}
+        addresses = {"addresses": {node: {"name": name} for node, name in enumerate(names)}}
+        federation = {"rounds": 12, "quorum": 5, "deadline": 60.0, "exchange": "updates"}
+        plain = nodes(port, 5, data=data, nodes=addresses, federation=federation, metrics={"every": 5, **more})
+        return setup(plain | {"aggregation": {"f": 1}})
+
+    lines, warnings = [], []
+    server = Server(deployment(no_samples), SERVER, say=lines.append, warn=warnings.append)
+    sites = [*[deployment(honest_site)] * 3, deployment(site_with_swapped_labels), deployment(honest_site, sites=False)]
+
+    async def run():
+        async with asyncio.timeout(300):
+            return await asyncio.gather(server.run(), *(Worker(site, node).run() for node, site in enumerate(sites)))
+
+    outcome, north, *_, swapped, _ = asyncio.run(run())
+    assert [report.round + 1 for report in server.history if report.sites] == [5, 10, 12]
+    assert max(report.seconds for report in server.history) < 60
+    last = server.history[-1]
+    assert last.sites == {
+        **dict.fromkeys(range(3), {"samples": 100, **north.metrics}),
+        3: {"samples": 40, **swapped.metrics},
+    }
+    assert outcome.metrics == last.metrics == north.metrics
+    assert swapped.metrics["accuracy"] < 0.1 < 0.9 < north.metrics["accuracy"]
+    assert "medians of 4 sites" in last.line()
+    assert any(line.startswith("site swapped reports: samples 40, accuracy 0") for line in lines)
+    assert "site private reports no metrics" in lines
+    assert [line.partition(":")[0] for line in warnings if "weight" in line] == ["the model hardly learns from swapped"]
+
+
+def test_a_run_shows_each_site_by_name_in_its_summary_and_page(tmp_path):
+    (tmp_path / "run.toml").write_text(
+        "federation.rounds = 2\nnodes.count = 3\nnodes.addresses.1.name = '<b>south'\ndata.own_test = 0.25\n"
+        f"data.name = '{__name__}:honest_site'\nmetrics.file = '{tmp_path / 'rounds.jsonl'}'"
+    )
+    sites = json.loads(CliRunner().invoke(group, ["run", str(tmp_path / "run.toml"), "--json"]).stdout)["sites"]
+    assert list(sites) == ["node-0", "<b>south", "node-2"]
+    assert (sites["<b>south"]["samples"], sites["<b>south"]["weight"]) == (25, pytest.approx(1 / 3))
+    assert "\n<b>south  25 " in CliRunner().invoke(group, ["run", str(tmp_path / "run.toml")]).stdout
+    page = run_page(tmp_path / "rounds.jsonl")
+    assert "<th>&lt;b&gt;south</th>" in page
+    assert "<b>south" not in page
+
+
+def test_check_names_the_attacks_of_byzantine_nodes_alone(tmp_path):
+    (tmp_path / "run.toml").write_text("nodes.count = 5\nattack.name = {0 = 'ipm', 1 = 'ipm', 4 = 'alie'}")
+
+    def checked(byzantine):
+        words = ["run", str(tmp_path / "run.toml"), "--check", "--set", f"nodes.byzantine={byzantine}"]
+        return CliRunner().invoke(group, words).stdout
+
+    assert "5 nodes, 2 Byzantine (node 3: sign_flip, node 4: alie);" in checked(2)
+    assert "5 nodes, 0 Byzantine;" in checked(0)
+
+
+def test_new_columns_follow_the_old_ones_and_a_resumed_table_keeps_its_own(tmp_path):
+    path, empty = tmp_path / "rounds.csv", RoundReport(0, 1.0, (0,), time="noon")
+    measured = replace(empty, round=1, metrics={"loss": 2.0, 'recall/a,"b': 0.5}, sites={0: {"auc": 1}}, names={0: "n"})
+
+    def write(done, *reports):
+        with closing(RoundFile(path, done=done, extend=True)) as file:
+            for report in reports:
+                file(report)
+        return list(csv.reader(path.read_text().splitlines()))
+
+    write(0, empty)
+    rows = write(1, measured)
+    assert [row[6:] for row in rows] == [
+        ["accuracy", "loss", "time", 'recall/a,"b', "site/n/auc"],
+        ["", "", "noon", "", ""],
+        ["", "2.0", "noon", "0.5", "1"],
+    ]
+    assert write(2, replace(measured, round=2, metrics={"loss": 1.0, "new": 1.0}))[:3] == rows
+    assert [file.name for file in tmp_path.iterdir()] == ["rounds.csv"]
