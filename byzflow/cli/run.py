@@ -87,7 +87,8 @@ def _summary(federation: Federation) -> Summary:
     from byzflow.cli.run_summary import summary
 
     byzantine = [member.id for member in federation.members.values() if member.byzantine]
-    return summary(federation.history, byzantine, federation.state.run.rounds.weights)
+    rounds = federation.state.run.rounds
+    return summary(federation.history, byzantine, rounds.sizes or rounds.weights)
 
 
 async def _rounds(

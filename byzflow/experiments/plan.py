@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import tomllib
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -186,11 +185,19 @@ def _is_tolerated(run: Planned) -> bool:
 
 
 def _distinct(values: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return each value once."""
-    found: dict[Any, Any] = {}
-    for value in values:
-        found.setdefault(json.dumps(value) if isinstance(value, list | dict) else value, value)
-    return tuple(found.values())
+    """Return each value once, lists and tables in a form that can be a key of a report's cells."""
+    kinds: dict[type, type] = {list: _HashableList, dict: _HashableTable}
+    return tuple(dict.fromkeys(kinds[type(value)](value) if type(value) in kinds else value for value in values))
+
+
+class _HashableList(list[Any]):
+    def __hash__(self) -> int:  # type: ignore[override]
+        return len(self)
+
+
+class _HashableTable(dict[Any, Any]):
+    def __hash__(self) -> int:  # type: ignore[override]
+        return hash(frozenset(self))
 
 
 def _axes(given: Any, path: Path) -> dict[str, dict[str, tuple[Any, ...]]]:

@@ -14,7 +14,6 @@ from torch import Tensor
 from byzflow.earlier import arguments
 from byzflow.errors import FederationError, ModelError, SpecError
 from byzflow.federation.model_file import arrays_of
-from byzflow.federation.server_model import ServerModel as ServerModel
 from byzflow.federation.site_metrics import SAMPLES
 from byzflow.learning.batches import TensorBatches
 from byzflow.learning.learner import Learner

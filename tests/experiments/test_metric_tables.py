@@ -117,6 +117,16 @@ def test_runs_stored_without_a_metric_leave_its_worst_case_open(tmp_path):
     assert "3 runs lack auc" in result.stderr
 
 
+def test_lists_and_tables_can_be_values_of_an_axis(tmp_path):
+    text = SWEEP + '"training.milestones" = [[1], [1, 2], [1]]'
+    path = stored(tmp_path, text, lambda run: [(20, "accuracy", len(run.config.training.milestones) / 4)])
+    cells = json.loads(reported(path, "--format", "json").stdout)
+    assert [(cell["row"], cell["column"], cell["accuracy"]) for cell in cells[:2]] == [
+        ({"0": 1.0}, [1], 0.25),
+        ({"0": 1.0}, [1, 2], 0.5),
+    ]
+
+
 def test_a_regression_is_reported_by_r2(tmp_path):
     path = stored(tmp_path, CASES, lambda run: [(2, "r2", 1 - run.config.training.lr), (2, "rmse", 52_000.0)])
     assert "| 0.80 ± 0.00 |" in reported(path).stdout

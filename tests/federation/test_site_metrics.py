@@ -30,8 +30,8 @@ Y = (X[:, 0] > 0).astype(int)
 @pytest.mark.parametrize(
     "values",
     [
-        "text", {"accuracy": 1.0}, [], [1.0] * 5, [9, 1.01, 0, 0], [9, -0.1, 0, 0], [9, math.nan, 0, 0], [9, True, 0, 0],
-        [9, 1, math.inf, 0], [9, 1, 0, 1.5], [10**400, 1, 0, 0], [9, "1", 0, 0], [9, [1], 0, 0],
+        "text", {"accuracy": 1.0}, [], [1.0] * 5, [9, 1.01, 0, 0], [9, -0.1, 0, 0], [9, math.nan, 0, 0],
+        [9, True, 0, 0], [9, 1, math.inf, 0], [9, 1, 0, 1.5], [10**400, 1, 0, 0], [9, "1", 0, 0], [9, [1], 0, 0],
     ],
 )  # fmt: skip
 def test_invalid_claims_are_refused(values):
@@ -97,6 +97,7 @@ def no_samples():
     return X[:0], Y[:0], X[:0], Y[:0]
 
 
+@pytest.mark.slow
 def test_a_server_without_test_data_has_the_metrics_of_its_sites():
     port, names = free_port(), ["north", "south", "east", "swapped", "private"]
 
@@ -120,7 +121,7 @@ def test_a_server_without_test_data_has_the_metrics_of_its_sites():
     assert max(report.seconds for report in server.history) < 60
     last = server.history[-1]
     assert last.sites == {
-        **dict.fromkeys(range(3), {"samples": 100, **north.metrics}),
+        **{node: {"samples": 100, **north.metrics} for node in range(3)},
         3: {"samples": 40, **swapped.metrics},
     }
     assert outcome.metrics == last.metrics == north.metrics

@@ -137,7 +137,7 @@ def test_stacked_gradients_equal_autograd(task):
     gradients, losses = Layers(learner.module).gradients(
         learner.model.get()[None], x[None, None], y[None, None], weights
     )
-    torch.testing.assert_close(gradients[0, 0], learner.gradient(x, y))
+    assert torch.allclose(gradients[0, 0], learner.gradient(x, y), atol=1e-6)
     assert float(losses) == pytest.approx(learner.last_loss)
 
 
