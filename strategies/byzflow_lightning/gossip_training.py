@@ -2,20 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
+from logging import getLogger
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
-from byzflow.errors import SpecError
+from byzflow.errors import FederationError, ModelError, SpecError
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.federation import Federation
 from byzflow.federation.members import VirtualNode
+from byzflow.federation.node_context import ask
 from byzflow.federation.nodes import ByzantineNode, LearnerNode
-from byzflow.learning.training import is_lightning
+from byzflow.federation.round_report import History, RoundReport
+from byzflow.learning.randomness import random_numbers
+from byzflow.learning.trainer_needs import trainer_needs
+from byzflow.learning.training import is_lightning, make_optimizer
+from byzflow.memory import exists, load
 from byzflow.operators import Operator
 from byzflow.topology.topology import Source
+from byzflow_lightning.paused_fit import is_datamodule
+from byzflow_lightning.quiet import QuietTrainers, package_of
+from byzflow_lightning.trainer_peer import FIT_FAILED, FitPlan, TrainerPeer, has_several_loaders
+
+log = getLogger("byzflow")
 
 
 class GossipTraining(Federation):
@@ -25,15 +37,19 @@ class GossipTraining(Federation):
         training.train(rounds=100)
         trained = training[0].learner.module
 
-    Each peer starts with a copy of the module, and has its own loader. In a round it trains for `steps` batches by
-    `training_step` and the optimizer of `configure_optimizers`, which starts anew each time.
+    Each peer starts with a copy of the module, and has its own loader. It trains as in one call of `Trainer.fit`,
+    which pauses after every `steps` steps. Hooks, counters, optimizers and schedulers go on from round to round.
+    Peers skip the Trainer only if that is known to change nothing: for plain SGD on a module without hooks.
 
     Parameters
     ----------
     module : the LightningModule.
-    loaders : a DataLoader for each peer.
+    loaders : a DataLoader or a LightningDataModule for each peer.
     topology, aggregator, f : as in `Federation`.
-    steps : batches of a round.
+    steps : optimizer steps of a round; with manual optimization, batches.
+    trainer : arguments of each peer's Trainer, such as callbacks, precision or gradient_clip_val. Default: the CPU, no
+        logs and no checkpoints. Without max_steps or max_epochs, `train(rounds)` sets the length. Only the first
+        peer writes logs and checkpoints.
     test : a loader of (x, y) pairs, on which `forward` is evaluated.
     attackers : Byzantine nodes besides the peers, such as `AttackNode("dissensus")`.
     settings : further arguments of `Federation`. With `supervision=Supervision(backend="process:")`, each peer lives in
@@ -41,7 +57,7 @@ class GossipTraining(Federation):
 
     Raises
     ------
-    SpecError : for a module that is no LightningModule, and as `Federation`.
+    SpecError : for a module that is no LightningModule, for wrong arguments of the Trainer, and as `Federation`.
     """
 
     def __init__(
@@ -53,6 +69,7 @@ class GossipTraining(Federation):
         f: int | None = None,
         *,
         steps: int = 1,
+        trainer: Mapping[str, Any] | None = None,
         test: Any = None,
         attackers: Sequence[ByzantineNode] = (),
         **settings: Any,
@@ -72,20 +89,110 @@ class GossipTraining(Federation):
             raise SpecError(f"{type(module).__name__} has no forward(x), with which test data are evaluated: define it")
         if topology == "star":
             raise SpecError("a star has a server, and gossip has none: take another topology, or a Federation")
+        self._plan: FitPlan | None = None
+        if trainer is not None and package_of(module) is None:
+            raise SpecError(f"trainer needs a LightningModule, got a {type(module).__name__}: remove trainer")
+        if trainer is not None or _needs_trainer(module, loaders):
+            self._plan = FitPlan(QuietTrainers({} if trainer is None else trainer), steps)
+            self._plan.trainers.options = {"accelerator": "cpu", "devices": 1} | self._plan.trainers.options
+            settings.setdefault("begin", "copy")  # layers that `setup` builds get other random numbers on each peer
+        kind, plan = (Peer, steps) if self._plan is None else (TrainerPeer, self._plan)
         peers: list[Any] = [
-            VirtualNode(Peer, k, "train-eval", args=(module, loader, steps, test, k))
-            for k, loader in enumerate(loaders)
+            VirtualNode(kind, k, "train-eval", args=(module, loader, plan, test, k)) for k, loader in enumerate(loaders)
         ]
         super().__init__(dict(enumerate([*peers, *attackers])), topology, aggregator, f, **settings)
+        self._stopped_peers: set[Any] = set()
+        if self._plan is not None:
+            supervision = self.state.policy
+            restarts = supervision.backend is not None and supervision.keep_every > 0
+            self._plan.saves_state = self._checkpoint.folder is not None or restarts
+        if "losses" in self.state.operator.accepts and not getattr(module, "automatic_optimization", True):
+            raise SpecError(
+                f"{self.aggregator} calls training_step for the loss of other models, and manual optimization would "
+                "train there: choose another aggregator"
+            )
+
+    def train(self, rounds: int) -> History:
+        """Start, run this many rounds and stop. Call it once, outside of an event loop; inside, use `run`."""
+        if self._plan is not None:
+            file = self._checkpoint.file
+            resumes = self._checkpoint.resume and file is not None and exists(file)
+            self._plan.rounds = rounds + (int(load(file).get("rounds", 0)) if file and resumes else 0)
+        return super().train(rounds)
+
+    async def round(self) -> RoundReport:
+        """Run one round, and return its report. Raises FederationError once the Trainers of all peers have failed."""
+        report = await super().round()
+        errors = {peer: error for peer, error in report.errors.items() if FIT_FAILED in error}
+        if errors and errors.keys() >= {member.id for member in self.state.training() if not member.byzantine}:
+            raise FederationError(f"no peer can train in round {report.round + 1}: {next(iter(errors.values()))}")
+        for peer in errors.keys() - self._stopped_peers:
+            log.warning("round %d: peer %s only mixes from now on: %s", report.round + 1, peer, errors[peer])
+        self._stopped_peers |= errors.keys()
+        return report
+
+    async def stop(self) -> None:
+        """End the fit of each peer with its last hooks, and then stop as a `Federation`. May be called twice."""
+        is_idle = self.running and not self._round_lock.locked()
+        peers = [m for m in self.members.values() if m.virtual is not None and m.virtual.template is TrainerPeer]
+        try:
+            for peer in peers:
+                is_reachable = is_idle and peer.here and self.state.supervisor.done(peer, len(self.history))
+                if is_reachable or isinstance(peer.node, TrainerPeer):
+                    await ask(peer.node, "finish", limit=self.state.policy.call_timeout)
+            if peers and is_idle and self.history:
+                await self.save_model()  # the last hooks may have changed it, as weight averaging does
+        finally:
+            await super().stop()
+
+
+def _needs_trainer(module: nn.Module, loaders: Sequence[Any]) -> bool:
+    """Return False only if a `Peer` is known to take the steps that a Trainer would."""
+    if package_of(module) is None:
+        return False
+    validates = any("val_dataloader" in vars(kind) for kind in type(module).__mro__[: _base_index(module)])
+    if validates or trainer_needs(module) or not all(layer.training for layer in module.modules()):
+        return True
+    for loader in loaders:
+        samplers = getattr(loader, "sampler", None), getattr(getattr(loader, "batch_sampler", None), "sampler", None)
+        if loader is None or is_datamodule(loader) or has_several_loaders(loader):
+            return True
+        if any(hasattr(sampler, "set_epoch") for sampler in samplers):
+            return True
+    try:
+        with random_numbers(0):
+            optimizer = make_optimizer(deepcopy(module))
+    except Exception:  # a scheduler, several optimizers, or an error that the Trainer will raise again
+        return True
+    groups = optimizer.param_groups
+    return type(optimizer) is not torch.optim.SGD or any(group["momentum"] or group["weight_decay"] for group in groups)
+
+
+def _base_index(module: nn.Module) -> int:
+    return [kind.__name__ for kind in type(module).__mro__].index("LightningModule")
+
+
+class _NoTrainer:
+    """The Trainer of a `Peer`'s module while it trains. Without it, `global_step` would silently stay 0."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        raise ModelError(f"the module reads trainer.{name} by a hidden reference: pass GossipTraining(trainer={{}})")
 
 
 class Peer(LearnerNode):
-    """A node that trains a copy of a LightningModule by the module's own optimizer."""
+    """A node that trains a copy of a LightningModule by plain SGD, without a Trainer."""
 
     def __init__(self, module: nn.Module, loader: Any, steps: int, test: Any, seed: int) -> None:
         super().__init__(deepcopy(module), loader, local_steps=steps, test=test, seed=seed)
 
     def half_step(self) -> Tensor:
         """Return the model (d,) after the local steps; the model itself stays."""
-        found: Tensor = self.learner.model.get() + self.local_update()
-        return found
+        attributes = vars(self.learner.module)
+        attributes["_trainer"] = _NoTrainer()
+        try:
+            model: Tensor = self.learner.model.get() + self.local_update()
+        finally:
+            attributes["_trainer"] = None
+        return model

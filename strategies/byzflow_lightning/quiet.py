@@ -76,6 +76,18 @@ class QuietTrainers:
         return trainer
 
 
+def discard_output(trainer: Any, module: Any) -> None:
+    """Let a Trainer write no logs and checkpoints, because another Trainer with the same arguments writes them."""
+    if trainer.loggers:
+        trainer.logger = _discarding_logger(import_module(str(package_of(module))), trainer.default_root_dir)
+    trainer.strategy.save_checkpoint = trainer.strategy.remove_checkpoint = lambda *arguments, **keywords: None
+    for callback in trainer.checkpoint_callbacks:
+        if getattr(callback, "save_last", None) == "link":
+            callback.save_last = True
+    if trainer.progress_bar_callback is not None:
+        trainer.progress_bar_callback.disable()
+
+
 def package_of(module: Any) -> str | None:
     """Return the name of the package whose LightningModule this is; None for any other object."""
     homes = [kind.__module__ for kind in type(module).__mro__ if kind.__name__ == "LightningModule"]

@@ -1,0 +1,67 @@
+"""A Lightning checkpoint as mappings with text keys, which a federation's checkpoint holds without pickle."""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, deque
+from collections.abc import Mapping
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from byzflow.errors import CheckpointError
+
+SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, deque)}
+MAPPINGS = {kind.__name__: kind for kind in (Counter, OrderedDict, dict)}
+
+
+def to_tree(value: Any, path: str = "checkpoint") -> Any:
+    """Return a copy of the value as tensors, numbers and texts in mappings. Raises CheckpointError for other types."""
+    match value:
+        case Enum():
+            return to_tree(value.value, path)
+        case np.generic():
+            return value.item()
+        case None | bool() | int() | float() | str():
+            return value
+        case Tensor() if value.is_sparse:
+            return {"type": "sparse", "value": value.detach().to_dense().cpu()}
+        case Tensor():
+            return value.detach().to("cpu", copy=True)
+        case np.ndarray():
+            return value.copy()
+        case Path():
+            return {"type": "path", "value": str(value)}
+        case Mapping():
+            kind = next((name for name, base in MAPPINGS.items() if isinstance(value, base)), "dict")
+            items = {str(i): to_tree(item, f"{path}[{key!r}]") for i, (key, item) in enumerate(value.items())}
+            tree = {"type": kind, "keys": to_tree(list(value), path), "items": items}
+            if hasattr(value, "_metadata"):  # the versions of the layers in a state dict
+                tree["metadata"] = to_tree(value._metadata, path)
+            return tree
+        case list() | tuple() | set() | deque():
+            kind = next(name for name, base in SEQUENCES.items() if isinstance(value, base))
+            items = {str(i): to_tree(item, f"{path}[{i}]") for i, item in enumerate(value)}
+            return {"type": kind, "items": items, "maxlen": getattr(value, "maxlen", None)}
+    raise CheckpointError(
+        f"{path} is a {type(value).__name__}, which cannot be saved without pickle: store tensors, numbers and texts "
+        "there, in lists and dicts"
+    )
+
+
+def from_tree(tree: Any) -> Any:
+    """Return a copy of the value that `to_tree` got."""
+    if not isinstance(tree, Mapping):
+        return tree.clone() if isinstance(tree, Tensor) else tree.copy() if isinstance(tree, np.ndarray) else tree
+    kind = tree["type"]
+    if kind in ("path", "sparse"):
+        return Path(tree["value"]) if kind == "path" else tree["value"].to_sparse(1)
+    items = [from_tree(tree["items"][str(i)]) for i in range(len(tree["items"]))]
+    if kind in SEQUENCES:
+        return deque(items, tree["maxlen"]) if kind == "deque" else SEQUENCES[kind](items)
+    mapping = MAPPINGS[kind](dict(zip(from_tree(tree["keys"]), items, strict=True)))
+    if "metadata" in tree:
+        mapping._metadata = from_tree(tree["metadata"])
+    return mapping

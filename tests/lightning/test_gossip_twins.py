@@ -1,0 +1,318 @@
+"""A peer of `GossipTraining` beside its twin, a plain Trainer; and runs that resume beside runs that never stopped."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter, OrderedDict, deque
+from functools import partial
+from pathlib import Path
+
+import lightning.pytorch as pl
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, DistributedSampler
+
+from byzflow import AttackNode
+from byzflow.errors import CheckpointError, FederationError, SpecError
+from byzflow.federation import Checkpoint, Supervision
+from byzflow.learning.randomness import random_numbers
+from byzflow.learning.trainer_needs import trainer_needs
+from byzflow_lightning import GossipTraining
+from byzflow_lightning.gossip_training import Peer
+from byzflow_lightning.state_tree import from_tree, to_tree
+from tests.lightning.model import CLASSES, FEATURES, blobs
+from tests.lightning.small import PACKAGES, lightning_as_it_is, loader, make_module
+from tests.lightning.twins import modules
+from tests.lightning.twins.programs import PROGRAMS, STEP_LR, Program
+
+assert_equal = partial(torch.testing.assert_close, rtol=0, atol=0, equal_nan=True)
+
+
+async def train_alone(node):
+    """A program without mixing, so that each peer is its own twin."""
+    while (t := await node.turn()) is not None:
+        if node.contributes:
+            await node.adopt(await node.train(t), t)
+
+
+def peers_of(module, data=(None, None), **settings):
+    """Return a training in which only peer 0 trains."""
+    return GossipTraining(module, list(data), f=0, program=train_alone, roles={1: "eval"}, **settings)
+
+
+def train(training, rounds):
+    with lightning_as_it_is():
+        history = training.train(rounds)
+    assert [report.errors for report in history if report.errors] == []
+    return training[0].learner.module
+
+
+def fit_twin(module, data=None, **arguments):
+    with lightning_as_it_is(), random_numbers(0):
+        trainer = pl.Trainer(**{**Program().trainer_arguments(Path()), "max_epochs": None, **arguments})
+        trainer.fit(module, data)
+    return trainer
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_peer_equals_a_trainer(name, tmp_path):
+    program = PROGRAMS[name]
+    twin = program.module()
+    trainer = fit_twin(twin, **program.trainer_arguments(tmp_path / "twin"))
+    module = train(peers_of(program.module(), steps=4, trainer=program.trainer_arguments(tmp_path / "peer")), 16)
+    assert_equal(module.state_dict(), twin.state_dict())
+    assert_equal(module.seen, twin.seen)
+    assert_equal(dict(module.trainer.callback_metrics), dict(trainer.callback_metrics))
+    assert (module.global_step, module.current_epoch) == (twin.global_step, twin.current_epoch)
+    files = [sorted(path.name for path in (tmp_path / folder).rglob("*")) for folder in ("peer", "twin")]
+    assert files[0] == files[1]
+
+
+class Plain(pl.LightningModule):
+    def __init__(self, **options):
+        super().__init__()
+        with random_numbers(1):
+            self.net, self.options = nn.Linear(FEATURES, CLASSES), options
+
+    def forward(self, x):
+        return self.net(x)
+
+    def training_step(self, batch, index):
+        loss = self.loss(batch)
+        self.log("loss", loss)
+        return loss
+
+    def loss(self, batch):
+        return cross_entropy(self(batch[0].to(self.device)), batch[1])
+
+    def validation_step(self, batch, index):
+        self.log("val_loss", self.loss(batch) + 0 * self.global_step)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1, **self.options)
+
+
+class WarmsUp(Plain):
+    def loss(self, batch):
+        return cross_entropy(self(batch[0]), batch[1]) * min(1.0, self.global_step / 3)
+
+
+class ReadsLength(Plain):
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), lr=0.1)
+        schedulers = torch.optim.lr_scheduler
+        cycle = schedulers.OneCycleLR(optimizer, 0.3, self.trainer.estimated_stepping_batches)
+        cosine = schedulers.CosineAnnealingLR(optimizer, self.trainer.max_epochs)
+        return [optimizer], [{"scheduler": cycle, "interval": "step"}, cosine]
+
+
+class BuiltInSetup(Plain):
+    def setup(self, stage):
+        self.net = nn.Linear(FEATURES, CLASSES)
+
+
+class Data(pl.LightningDataModule):
+    def train_dataloader(self):
+        return DataLoader(blobs(40), 8, shuffle=True)
+
+    def val_dataloader(self):
+        return DataLoader(blobs(16), 8)
+
+    def on_after_batch_transfer(self, batch, index):
+        return batch[0] + torch.randn_like(batch[0]), batch[1]
+
+
+def batches(**options):
+    return DataLoader(blobs(40), 8, **options)
+
+
+@pytest.mark.parametrize(
+    ("make_module", "make_data", "quick"),
+    [
+        (Plain, batches, True),
+        (partial(Plain, momentum=0.9), batches, False),
+        (WarmsUp, batches, False),
+        (ReadsLength, batches, False),
+        (BuiltInSetup, batches, False),
+        (Plain, Data, False),
+        (Plain, lambda: batches(sampler=DistributedSampler(blobs(40), 1, 0)), False),
+    ],
+)
+def test_rounds_are_the_steps_of_one_fit(make_module, make_data, quick):
+    threads = set(threading.enumerate())
+    training = peers_of(make_module(), [make_data(), make_data()], steps=3)
+    module, twin = train(training, 4), make_module()
+    fit_twin(twin, make_data(), max_steps=12, max_epochs=3)
+    assert isinstance(training[0], Peer) == quick
+    torch.testing.assert_close(module.state_dict(), twin.state_dict())
+    assert not [thread for thread in set(threading.enumerate()) - threads if thread.name == "byzflow-peer"]
+
+
+@pytest.mark.parametrize("steps", [5, 7])
+def test_every_hook_runs_as_in_a_trainer(steps):
+    def recorder(name):
+        return lambda self, trainer, module, *arguments, **keywords: module.calls.append((name, trainer.global_step))
+
+    hooks = [name for name in vars(pl.Callback) if name.startswith("on_") or name in ("setup", "teardown")]
+    callback = type("Recorder", (pl.Callback,), {name: recorder(name) for name in hooks})
+    module, twin = Plain(), Plain()
+    module.calls, twin.calls = [], []
+    module = train(peers_of(module, [Data(), Data()], trainer={"callbacks": [callback()]}), steps)
+    fit_twin(twin, Data(), max_steps=steps, callbacks=[callback()])
+    assert module.calls == twin.calls
+
+
+def test_only_the_first_peer_writes_files(tmp_path):
+    arguments = {"logger": pl.loggers.CSVLogger(tmp_path), "callbacks": [pl.callbacks.ModelCheckpoint(tmp_path)]}
+    train(GossipTraining(Plain(), [Data(), Data()], f=0, steps=5, trainer=arguments), 2)
+    files = sorted(path.name for path in tmp_path.rglob("*") if path.is_file())
+    assert files == ["epoch=1-step=10.ckpt", "hparams.yaml", "metrics.csv"]
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_a_warm_up_learns_beside_an_attacker(package):
+    def step(module, batch, index):
+        return cross_entropy(module.net(batch[0]), batch[1]) * min(1.0, module.global_step / 5)
+
+    module, test = make_module(package, step=step), loader()
+    type(module).forward = lambda self, x: self.net(x)
+    attackers = [AttackNode("dissensus")]
+    training = GossipTraining(module, [loader()] * 3, aggregator="ubar", f=1, steps=8, test=test, attackers=attackers)
+    assert training.train(5)[-1].metrics["accuracy"] > 0.8
+
+
+class Noisy(modules.SavesExtraState):
+    def __init__(self):
+        super().__init__(partial(nn.Dropout, 0.3), partial(torch.optim.Adam, lr=0.03), STEP_LR)
+
+    def train_dataloader(self):
+        return batches(shuffle=True)
+
+
+def own_generator():
+    return batches(shuffle=True, generator=torch.Generator().manual_seed(4))
+
+
+RESUMED = [
+    *((Program(Noisy), lambda: None, stop) for stop in (2, 5, 7)),
+    *((Program(partial(Plain, momentum=0.5)), own_generator, stop) for stop in (2, 5, 7)),
+    (Program(Plain), lambda: batches(sampler=DistributedSampler(blobs(40), 1, 0)), 7),
+    *(
+        (PROGRAMS[name], lambda: None, 4)
+        for name in (
+            *("plateau scheduler", "scheduler by step", "accumulation scheduler", "manual accumulation"),
+            *("16-mixed overflows", "batch norm", "iterable dataset", "combined loaders", "validation within epochs"),
+        )
+    ),
+    (PROGRAMS["should_stop"], lambda: None, 7),
+    (PROGRAMS["max steps"], lambda: None, 7),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("program", "make_data", "stop"), RESUMED)
+def test_a_resumed_run_equals_one_that_never_stopped(program, make_data, stop, tmp_path):
+    def run(rounds, **settings):
+        arguments = program.trainer_arguments(tmp_path) | {"max_epochs": None}
+        training = GossipTraining(program.module(), [make_data(), make_data()], f=0, trainer=arguments, **settings)
+        return train(training, rounds)
+
+    run(stop, checkpoint=Checkpoint(tmp_path, every=stop))
+    resumed, whole = run(20 - stop, checkpoint=Checkpoint(tmp_path, every=99, resume=True)), run(20)
+    assert_equal(resumed.state_dict(), whole.state_dict())
+    assert (resumed.global_step, resumed.current_epoch) == (whole.global_step, whole.current_epoch)
+
+
+@pytest.mark.parametrize("stop", [5, 7])
+def test_a_checkpoint_of_peers_without_trainers_opens_with_its_counters(stop, tmp_path):
+    """Release 085cdee wrote these states for all modules."""
+    data = [batches(), batches()]
+    train(GossipTraining(Plain(), data, f=0, checkpoint=Checkpoint(tmp_path, every=stop)), stop)
+    resumed = train(GossipTraining(WarmsUp(), data, f=0, checkpoint=Checkpoint(tmp_path, resume=True)), 12 - stop)
+    torch.testing.assert_close(resumed.state_dict(), train(GossipTraining(Plain(), data, f=0), 12).state_dict())
+    assert (resumed.global_step, resumed.trainer.max_steps, resumed.current_epoch) == (12, 12, 3)
+
+
+@pytest.mark.slow
+def test_peers_in_a_process_train_as_here(tmp_path):
+    supervision = Supervision(backend="process:", workers=1, period=0, start_timeout=300)
+    checkpoint = Checkpoint(model=tmp_path / "model.safetensors")
+    history = GossipTraining(WarmsUp(), [batches()] * 2, f=0, supervision=supervision, checkpoint=checkpoint).train(7)
+    assert not any(report.errors or report.events for report in history)
+    from safetensors.torch import load_file
+
+    here = train(GossipTraining(WarmsUp(), [batches()] * 2, f=0), 7)
+    assert_equal(load_file(checkpoint.model), dict(here.state_dict()))
+
+
+def test_bad_batches_cost_their_step_alone():
+    class Fails(Plain):
+        def training_step(self, batch, index):
+            if self.trainer.fit_loop.total_batch_idx == 3:
+                raise KeyError("label")
+            return self.loss(batch) * (torch.nan if index == 1 else 1.0)
+
+    training = peers_of(Fails(momentum=0.9), [batches(), batches()])
+    history = training.train(8)
+    assert [report.round for report in history if report.errors] == [3]
+    state = training[0].learner.module.trainer.optimizers[0].state
+    assert training[0].learner.skipped == 2
+    assert all(values["momentum_buffer"].isfinite().all() for values in state.values())
+
+
+def test_what_cannot_be_kept_is_refused(tmp_path):
+    class SavesObject(Plain):
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["vocabulary"] = object()
+
+    class FailsAfterEpoch(Plain):
+        def on_train_epoch_end(self):
+            raise KeyError("val_loss")
+
+    class Hides(nn.Linear):
+        def forward(self, x):
+            return super().forward(x) * self.owner[0].global_step
+
+    async def start(training):
+        await training.start()
+
+    data, hidden = [batches(), batches()], Plain()
+    hidden.net = Hides(FEATURES, CLASSES)
+    hidden.net.owner = [hidden]
+    with pytest.raises(SpecError, match=r"trainer.estimated_stepping_batches.*'max_steps'"):
+        asyncio.run(start(GossipTraining(ReadsLength(), data, f=0)))
+    with pytest.raises(CheckpointError, match=r"checkpoint\['vocabulary'\] is a object"):
+        GossipTraining(SavesObject(), data, f=0, checkpoint=Checkpoint(tmp_path)).train(1)
+    with pytest.raises(SpecError, match="one device, got DDPStrategy"):
+        GossipTraining(Plain(), data, f=0, trainer={"devices": 2}).train(1)
+    with pytest.raises(SpecError, match=r"ubar.*manual optimization"):
+        GossipTraining(modules.Manual(), [None] * 4, aggregator="ubar", f=1)
+    with pytest.raises(FederationError, match=r"no peer can train in round 5.*val_loss"):
+        GossipTraining(FailsAfterEpoch(), data, f=0).train(9)
+    with pytest.raises(FederationError, match=r"trainer.global_step.*trainer=\{\}"):
+        GossipTraining(hidden, data, f=0).train(1)
+
+
+def test_the_needs_of_a_module_are_read_from_its_code():
+    class Escapes(Plain):
+        def loss(self, batch):
+            return getattr(self, "global_" + "step")
+
+    assert trainer_needs(Plain()) == trainer_needs(nn.Linear(1, 1)) == []
+    assert trainer_needs(WarmsUp()) == ["global_step"]
+    assert trainer_needs(BuiltInSetup()) == ["setup"]
+    assert trainer_needs(Escapes()) == ["loss"]
+    assert "automatic_optimization" in trainer_needs(modules.Manual())
+
+
+def test_a_state_keeps_its_types():
+    state = {3: Counter({2: 1}), "a": OrderedDict(b=(1.5, [None, {"x"}])), (1, 2): deque([Path("p")], 4)}
+    again = from_tree(to_tree(state))
+    assert again == state
+    assert list(map(type, again.values())) == [Counter, OrderedDict, deque]
+    assert from_tree(to_tree([np.arange(3)]))[0].tolist() == [0, 1, 2]
