@@ -9,18 +9,22 @@ from byzflow.errors import SpecError
 
 MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 """The bytes with which some programs begin a file, and its encoding."""
+BLOCK_BYTES = 1 << 20
 
 
 def data(path: str | Path, most: int) -> bytes:
     """Return the bytes of a file. Raises SpecError if it cannot be read, or has more than `most` bytes."""
+    blocks, size = [], 0
     try:
         with Path(path).open("rb") as file:
-            found = file.read(most + 1)
+            while size <= most and (block := file.read(BLOCK_BYTES)):  # `read(most)` would reserve so many bytes
+                blocks.append(block)
+                size += len(block)
     except OSError as error:
         raise SpecError(f"{path} cannot be read: {error.strerror}") from None
-    if len(found) > most:
+    if size > most:
         raise SpecError(f"{path} has more than {most} bytes, which is the limit for this kind of file")
-    return found
+    return b"".join(blocks)
 
 
 def text(path: str | Path, most: int) -> str:

@@ -20,6 +20,11 @@ T = TypeVar("T")
 LARGEST = 1 << 20  # bytes: a larger file is no configuration written by hand
 DEEPEST = 50  # levels of nested values
 TWICE = "stands twice: put its values in one place"
+LONG_KEY = re.compile(
+    rf"""(?:^|[\[{{,])[ \t]*+(?:(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+){{{DEEPEST}}}""",
+    re.MULTILINE,
+)
+"""A key of TOML with too many dots. The parser's time and memory grow with the square of their number."""
 Key = str | int
 
 
@@ -39,6 +44,11 @@ def read(path: str | Path) -> dict[str, Any]:
         data = reader(text_files.text(path, LARGEST), path)
     except RecursionError:
         raise SpecError(f"{path}: nested too deep") from None
+    except ValueError as error:
+        if isinstance(error, SpecError):
+            raise
+        raise SpecError(f"{path} has an invalid value: {str(error).partition(';')[0]}") from None  # 5,000 digits
+    _check_depth(data, path)
     if not isinstance(data, dict):
         raise SpecError(f"{path} must hold keys and values at its top, got {type(data).__name__}")
     return data
@@ -84,7 +94,22 @@ def fields_of(kind: Any) -> dict[str, msgspec.structs.FieldInfo]:
     return {} if found is None else {field.encode_name: field for field in msgspec.structs.fields(found)}
 
 
+def _check_depth(data: Any, path: Path) -> None:
+    """Raise SpecError for values that are nested too deep for code that visits them by recursion."""
+    level = [data]
+    for _ in range(DEEPEST + 1):
+        groups = (
+            value.values() if isinstance(value, dict) else value for value in level if isinstance(value, dict | list)
+        )
+        level = [value for group in groups for value in group]
+    if level:
+        raise SpecError(f"{path}: nested deeper than {DEEPEST} levels")
+
+
 def _toml(text: str, path: Path) -> Any:
+    if key := LONG_KEY.search(text):
+        line = text.count("\n", 0, key.start()) + 1
+        raise SpecError(f"{path}, line {line}: a key is nested deeper than {DEEPEST} levels: write fewer dots")
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:

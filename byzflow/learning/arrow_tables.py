@@ -17,6 +17,7 @@ from byzflow.learning.columns import Layout, Table, as_input, check_same_names, 
 from byzflow.learning.image_folders import decode_with_notes
 from byzflow.learning.samples import MAX_WORDS, Column, Numbers, ReadOptions, Words
 from byzflow.learning.text_columns import FLOAT64_CELLS, NumberBuilder, fits_float32, merge_words
+from byzflow.learning.text_rows import check_not_pointer
 
 PARQUET_ENDINGS = (".parquet", ".pq")
 ARROW_ENDINGS = (".arrow", ".feather")
@@ -63,8 +64,7 @@ def _open(path: Path, stack: ExitStack) -> tuple[Any, Callable[[int], Any]]:
     from pyarrow import parquet
 
     with path.open("rb") as file:
-        if file.read(24) == b"version https://git-lfs.":
-            raise DataError(f"{path} is only a pointer to a file of Git LFS: run `git lfs pull`")
+        check_not_pointer(path, file.read(64))
     if path.suffix.lower() in PARQUET_ENDINGS:
         source = stack.enter_context(parquet.ParquetFile(path, pre_buffer=False))
         schema = source.schema_arrow

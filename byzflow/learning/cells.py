@@ -12,7 +12,7 @@ MISSING = frozenset({
 })  # fmt: skip
 """Cells without a value, as spreadsheets and programs write them."""
 MISSING_NUMBERS = frozenset(
-    {cell.casefold() for cell in MISSING} | {".", "..", "...", "--", "–", "—", "n.a.", "missing"}
+    {cell.casefold() for cell in MISSING} | {".", "..", "...", "--", "–", "—", "*", "**", "***", "n.a.", "missing"}
 )
 """Cells without a value among numbers, in lower case. Among words, some of them have a meaning."""
 BOOLEANS = {"true": 1.0, "false": 0.0}
@@ -22,7 +22,7 @@ _NUMBER = re.compile(
     rf"""(?P<limit>(?:[<>]=?|[≤≥])\ ?)? (?P<open>\()? (?P<sign>[-+])?
     (?:(?P<currency>[{CURRENCIES}])\ ?(?P<late_sign>-)?)?
     (?P<digits>[.,]?[0-9](?:[0-9.,' ]*[0-9])?\.?) (?P<exponent>[eE][-+]?[0-9]+)?
-    (?:\ ?(?P<unit>[%{CURRENCIES}]|°?[^\W\d_]+(?:/\w+)?))? (?(open)\))""",
+    (?:\ ?(?P<unit>[%{CURRENCIES}]|°?[^\W\d_]+(?:/\w+)?))? (?(open)\)|(?P<last_sign>-)?)""",
     re.VERBOSE,
 )
 _GROUPED = re.compile(r"[1-9]\d{0,2}([.,' ])(?:\d{3}\1|\d{2}\1)*\d{3}")  # India has groups of two
@@ -89,6 +89,6 @@ def parse_number(cell: str) -> Number | None:
     if match["exponent"] and ambiguous:
         decimal, ambiguous = ambiguous, ""
     value, unit = float(digits + (match["exponent"] or "")), match["unit"] or match["currency"] or ""
-    negative = match["open"] or match["late_sign"] or match["sign"] == "-"
+    negative = match["open"] or match["late_sign"] or match["last_sign"] or match["sign"] == "-"
     value = (-value if negative else value) / (100 if unit == "%" else 1)
     return Number(value, decimal, ambiguous, unit, bool(match["limit"]))

@@ -117,7 +117,11 @@ def _opened(file: Any, source: str, place: int) -> Iterator[Any]:
             if isinstance(file, Image.Image):
                 yield file
             else:
-                with Image.open(BytesIO(file) if isinstance(file, bytes) else file) as image:
+                # With a path, Pillow maps a TIFF file into memory, and scrambles one that EXIF turns.
+                with (
+                    BytesIO(file) if isinstance(file, bytes) else open(file, "rb") as stream,
+                    Image.open(stream) as image,
+                ):
                     yield image
     except (DataError, MemoryError):
         raise

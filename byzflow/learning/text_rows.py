@@ -36,6 +36,7 @@ _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF32_LE: "utf-32", codecs.BOM_UTF32_BE: "utf-32", codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }  # fmt: skip
+_YEAR = re.compile(r"(19|20)\d\d$")
 _END = "\x1f\x1eend"  # a last line, which an open quote would swallow
 Row = tuple[int, list[str]]
 """The number of a line, from 1, and its cells."""
@@ -49,7 +50,7 @@ class TextTable:
     """
 
     def __init__(self, path: Path, header: bool | None, known_names: Collection[str]) -> None:
-        self.path = path
+        self.path, self._known_names = path, known_names
         self.notes: dict[str, None] = {}
         """What was skipped or guessed, each once and in order."""
         self.excel = path.suffix.lower() in EXCEL_ENDINGS
@@ -131,6 +132,7 @@ class TextTable:
         """Return the encoding: one of Unicode, or Windows-1252 for text in which accented letters stand alone."""
         with _open_bytes(self.path) as file:
             block, decoder, line, ascii_only = file.read(1 << 18), codecs.getincrementaldecoder("utf-8")(), 1, True
+            check_not_pointer(self.path, block)
             for mark, encoding in _BYTE_ORDER_MARKS.items():
                 if block.startswith(mark):
                     return encoding
@@ -139,7 +141,8 @@ class TextTable:
                     return encoding
             while block:
                 if b"\0" in block:
-                    raise DataError(f"{self.path} is not a text file: {SAVE_AS_UTF8}")
+                    line += block.count(b"\n", 0, block.index(0))
+                    raise DataError(f"{self.path}, line {line}: a zero byte is no text: {SAVE_AS_UTF8}")
                 try:
                     ascii_only &= decoder.decode(block).isascii()
                 except UnicodeDecodeError as error:
@@ -149,44 +152,66 @@ class TextTable:
                     if not ascii_only or sum(map(len, runs)) > 1.5 * len(runs):
                         raise DataError(f"{self.path}, line {line}: is not UTF-8: {SAVE_AS_UTF8}") from None
                     word = re.findall(rb"\w{0,20}[\x80-\xff]+\w{0,20}", block)[:1] or [b""]
-                    self.notes[f"read as Windows-1252, as in {word[0].decode('cp1252')!r}"] = None
-                    return "cp1252"
+                    mac = b"\r" in block and b"\n" not in block  # so ends Excel's "CSV (Macintosh)" its lines
+                    encoding, name = ("mac-roman", "Mac Roman") if mac else ("cp1252", "Windows-1252")
+                    self.notes[f"read as {name}, as in {word[0].decode(encoding)!r}"] = None
+                    return encoding
                 line += block.count(b"\n")
                 block = file.read(1 << 18)
         return "utf-8"
 
     def _sheet_rows(self) -> Generator[Row, None, None]:
-        """Yield the rows of the first visible sheet that has any."""
+        """Yield the rows of one visible sheet: the first that has a known name, or else several columns."""
         try:
             import openpyxl  # type: ignore[import-untyped, unused-ignore]
         except ImportError:
             raise DataError(
                 f'{self.path} needs openpyxl: pip install openpyxl, or save it in Excel as "CSV UTF-8"'
             ) from None
+
+        def rank(sheet: Any) -> tuple[bool, int]:
+            rows = [row for _, row in islice(_cells_of_sheet(sheet), SAMPLE_ROWS)]
+            names = {normalize(cell).casefold() for row in rows[:MIN_SAMPLE_ROWS] for cell in row if cell}
+            return not names.isdisjoint(self._known_names), min(2, max(map(len, rows), default=0))
+
         try:
             with self.path.open("rb") as file:
                 with warnings.catch_warnings(action="ignore"):  # about styles and extensions
                     book = openpyxl.load_workbook(file, read_only=True, data_only=True)
                 sheets = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
-                for sheet in sheets:
-                    sheet.reset_dimensions()  # some programs write a wrong size
-                    width = 0
-                    for line, values in enumerate(sheet.iter_rows(values_only=True), 1):
-                        row = ["" if value is None else str(value) for value in values]
-                        while row and not row[-1]:
-                            row.pop()
-                        width = max(width, len(row))
-                        if row and len(sheets) > 1:
-                            self.notes[f"of {len(sheets)} sheets, only {sheet.title!r} is read"] = None
-                        yield line, row + [""] * (width - len(row))
-                    if width:
-                        return
+                sheet = max(sheets, key=rank)
+                if len(sheets) > 1:
+                    self.notes[f"of {len(sheets)} sheets, only {sheet.title!r} is read"] = None
+                yield from _cells_of_sheet(sheet)
         except MemoryError:
             raise
         except Exception as error:  # a broken workbook raises almost any
             raise DataError(
                 f'{self.path} cannot be read as a workbook ({one_line(error)}): save it in Excel as "CSV UTF-8"'
             ) from None
+
+
+def check_not_pointer(path: Path, start: bytes) -> None:
+    """Raise DataError if a file that begins with these bytes only stands for one that Git LFS has not fetched."""
+    if start.startswith(b"version https://git-lfs."):
+        raise DataError(f"{path} is only a pointer to a file of Git LFS: run `git lfs pull`")
+
+
+def _cells_of_sheet(sheet: Any) -> Iterator[Row]:
+    """Yield the rows of a sheet as text, each as wide as the widest one so far."""
+    sheet.reset_dimensions()  # some programs write a wrong size
+    rows, width = enumerate(sheet.iter_rows(values_only=True), 1), 0
+    while True:
+        with warnings.catch_warnings(action="ignore"):  # about extensions, such as lists to choose from
+            block = list(islice(rows, SAMPLE_ROWS))
+        if not block:
+            return
+        for line, values in block:
+            row = ["" if value is None else str(value) for value in values]
+            while row and not row[-1]:
+                row.pop()
+            width = max(width, len(row))
+            yield line, row + [""] * (width - len(row))
 
 
 @contextmanager
@@ -307,5 +332,8 @@ def _holds_names(row: Sequence[str], body: Sequence[Sequence[str]], known_names:
             return True
     if not values:
         return 2 * repeated < len(words)
+    years = [place for place, cell in enumerate(cells) if _YEAR.fullmatch(cell)]
+    if body and len(years) == len(values) and not any(_YEAR.match(line[at]) for line in body for at in years):
+        return len(words) > repeated
     counts = any(values == [str(place) for place in range(start, start + len(values))] for start in (0, 1))
     return counts and len(values) > 2 and len(words) > repeated

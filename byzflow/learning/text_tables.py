@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -37,7 +37,8 @@ class _TextReader:
         check_same_names(paths, self.names)
         self.path = paths[0] if len(paths) == 1 else paths[0].parent
         self.options, self.layout = options, Layout(self.path, self.names[0], options, self.files[0].named)
-        self.notes: list[str] = []
+        self.guesses: dict[str, dict[str, str]] = {}
+        """For each kind of guess, the columns in which it is made, each with an example."""
         self.rows, self.unlabelled = 0, Counter[str]()
         self.numbers: dict[str, NumberBuilder] = {}
         self.words: dict[str, WordBuilder] = {}
@@ -69,7 +70,12 @@ class _TextReader:
             self.words |= words
         columns = {name: self._column(name, name in numeric) for name in layout.used}
         notes = [note for file in self.files for note in file.notes]
-        return Table(layout, columns, self.rows, self.unlabelled, [*dict.fromkeys(notes), *self.notes])
+        return Table(layout, columns, self.rows, self.unlabelled, [*dict.fromkeys(notes), *self._cell_notes()])
+
+    def _cell_notes(self) -> Iterator[str]:
+        for examples in self.guesses.values():
+            name, example = next(iter(examples.items()))
+            yield f"in column {name}" + f" and {len(examples) - 1:,} more" * (len(examples) > 1) + f", {example}"
 
     def _scan(self, numbers: dict[str, NumberBuilder], words: dict[str, WordBuilder], first: bool) -> None:
         """Feed the builders. In the first scan, a column whose first rows hold words gets a builder of words."""
@@ -87,7 +93,7 @@ class _TextReader:
                     }
                     if absent:
                         self.unlabelled.update(row[place].strip() for _, row in chunk if row[place] in absent)
-                        chunk = [(line, row) for line, row in chunk if row[place] not in absent]
+                        chunk[:] = [(line, row) for line, row in chunk if row[place] not in absent]
                 if not chunk:
                     continue
                 lines, rows = zip(*chunk, strict=True)
@@ -102,6 +108,8 @@ class _TextReader:
                     if name in words:
                         words[name].add(cells)
                 self.rows += len(rows)
+                del rows
+                chunk.clear()  # before the next one is read
 
     def _holds_numbers(self, name: str) -> bool:
         """Return whether a column is one of numbers. Raises DataError for numbers with a few words among them."""
@@ -116,7 +124,7 @@ class _TextReader:
                 return True
             return distinct > (10 if "unit" in forms or name == self.layout.label else 4)  # else they name ranges
         share = 1 - max(builder.words, sum(stray.count for stray in strays)) / (builder.count + builder.words)
-        codes = len(strays) > MAX_WORDS // 2 or name in (self.layout.label, self.layout.group)
+        codes = share <= 0 or len(strays) > MAX_WORDS // 2 or name in (self.layout.label, self.layout.group)
         if kind == "number" or (
             not codes and ((distinct >= 5 and share >= 0.8) or (distinct > 10 and len(strays) <= 5))
         ):
@@ -153,7 +161,7 @@ class _TextReader:
                 )
             if thousands:
                 marks += mark
-                self.notes.append(f"in column {name}, {example.cell} is {example.cell.replace(mark, '')}")
+                self.guesses.setdefault(mark, {})[name] = f"{example.cell} is read as {example.cell.replace(mark, '')}"
         return marks
 
     def _column(self, name: str, numeric: bool) -> Column | str:
@@ -174,9 +182,7 @@ class _TextReader:
         if numeric:
             assert numbers is not None
             if limit := numbers.forms.get(("limit", "")):
-                self.notes.append(
-                    f"in column {name}, {limit.count:,} cells such as {limit.cell!r} count as their limit"
-                )
+                self.guesses.setdefault("limit", {})[name] = f"a cell such as {limit.cell!r} counts as its limit"
             return Numbers(numbers.values)
         assert words is not None
         if words.overflowed:

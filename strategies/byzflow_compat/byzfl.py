@@ -123,8 +123,6 @@ def translated(data: Mapping[str, Any], source: str, note: Callable[[str], None]
         each[key] = parameters
     if "tolerated_f" in given:
         each["aggregation.f"] = _list(given["tolerated_f"])
-        if min(each["aggregation.f"]) < max(each["nodes.byzantine"]):
-            note(f"{source}: tolerated_f: pairs with more attackers are trained, too; ByzFL leaves them out")
     each["aggregation.aggregator"] = list(_chains(chains, source))
     choose = {
         "training.lr": model.get("learning_rate", 0.1),
@@ -142,6 +140,10 @@ def translated(data: Mapping[str, Any], source: str, note: Callable[[str], None]
         "choose": {key: value for key, value in choose.items() if isinstance(value, list)},
         "mean": {"federation.seed": list(range(first, first + _one(given, "nb_training_seeds", 1, source)))},
     }
+    if "tolerated_f" in given:
+        if max(each["aggregation.f"]) < min(each["nodes.byzantine"]):
+            raise SpecError(f"{source}: tolerated_f: must be at least {min(each['nodes.byzantine'])}, the smallest f")
+        found["sweep"]["only_tolerated"] = True
     if _one(given, "nb_data_distribution_seeds", 1, source) > 1:
         note(f"{source}: nb_data_distribution_seeds changes nothing: each seed draws data and batches")
     return found

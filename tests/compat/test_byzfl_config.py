@@ -11,6 +11,7 @@ import pytest
 from byzflow.config import config
 from byzflow.errors import SpecError
 from byzflow.experiments.plan import read
+from byzflow.experiments.report import tables
 
 DEFAULT: dict[str, Any] = {
     "benchmark_config": {
@@ -103,3 +104,14 @@ def test_one_run_is_asked_for_by_another_command(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="start them by `byzflow sweep"):
         config.load(path, note=notes.append)
     assert notes == [f"{path}: without effect here: device"]
+
+
+def test_only_pairs_with_f_at_most_tolerated_f_are_trained(tmp_path: Path) -> None:
+    changes = {"benchmark_config__f": [1, 2, 3], "aggregator": ["TrMean", "Average"], "pre_aggregators": []}
+    plan = read(written(tmp_path, benchmark_config__tolerated_f=[1, 2], **changes))
+    pairs = {(run.point["nodes.byzantine"], run.point["aggregation.f"]) for run in plan.runs}
+    assert pairs == {(1, 1), (1, 2), (2, 2)}
+    cells = tables(plan, {}, "nodes.byzantine", "aggregation.f")[0].cells
+    assert {pair for pair, cell in cells.items() if str(cell)} == pairs
+    with pytest.raises(SpecError, match="tolerated_f: must be at least 1"):
+        read(written(tmp_path, benchmark_config__tolerated_f=0, **changes))

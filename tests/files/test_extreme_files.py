@@ -1,0 +1,41 @@
+"""Files that are extreme in depth or size get one line, quickly."""
+
+import tracemalloc
+
+import pytest
+
+from byzflow import text_files
+from byzflow.config import typed_file
+from byzflow.errors import SpecError
+
+DOTS = "a." * 20_000 + "a"
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "message"),
+    [
+        ("key.toml", f"x = 1\n{DOTS} = 1", "line 2: a key is nested deeper than 50"),
+        ("table.toml", f"[{DOTS}]", "line 1: a key is nested"),
+        ("inline.toml", f"x = {{y = 1, {DOTS} = 1}}", "line 1: a key is nested"),
+        ("quoted.toml", "\"a\" . 'b'." * 10_000 + "c = 1", "line 1: a key is nested"),
+        ("parts.toml", "x = " + ("{" + "a." * 40 + "a = ") * 40 + "1" + "}" * 40, "nested deeper than 50"),
+        ("deep.json", '{"a":' * 400 + "1" + "}" * 400, "nested deeper than 50"),
+        ("digits.toml", "x = " + "1" * 5000, "invalid value"),
+        ("digits.json", '{"x": ' + "1" * 5000 + "}", "invalid value"),
+    ],
+    ids=lambda value: value[:12],
+)
+def test_an_extreme_configuration(tmp_path, name, text, message):
+    (tmp_path / name).write_text(text)
+    with pytest.raises(SpecError, match=message):
+        typed_file.read(tmp_path / name)
+
+
+def test_a_small_file_takes_no_memory_for_the_size_that_is_allowed(tmp_path):
+    (tmp_path / "small").write_bytes(b"abc")
+    tracemalloc.start()
+    try:
+        assert text_files.data(tmp_path / "small", 2**31) == b"abc"
+        assert tracemalloc.get_traced_memory()[1] < 2**23
+    finally:
+        tracemalloc.stop()
