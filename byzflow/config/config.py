@@ -188,11 +188,15 @@ class TrainingSection(Section, frozen=True):
     server_momentum: Annotated[float, Meta(ge=0, lt=1, description="of the same step")] = 0.0
     class_weights: (
         Annotated[
-            Literal["balanced"] | dict[str, Annotated[float, Meta(gt=0, le=1e6)]],
-            Meta(description="Weights of the classes in the loss: balanced, or a table by class. Default: all are 1."),
+            Literal["none", "balanced"] | dict[str, Annotated[float, Meta(gt=0, le=1e6)]],
+            Meta(description="Weights of the classes in the loss: none, balanced, or a table. Default: none."),
         ]
         | None
     ) = None
+
+    def __post_init__(self) -> None:
+        if self.class_weights == "none":  # a sweep needs a word for the default
+            msgspec.structs.force_setattr(self, "class_weights", None)
 
 
 class AggregationSection(Section, frozen=True):

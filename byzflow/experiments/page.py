@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from html import escape
 from math import isnan
 
@@ -67,7 +68,11 @@ def folded_maps(text: str, made: Sequence[Table]) -> str:
     """Return a section with the heat maps of further metrics, each of which opens by a click."""
     sections = ""
     for metric in dict.fromkeys(table.metric for table in made):
-        maps = "".join(_map(table, not has_unit(metric)) for table in made if table.metric == metric)
+        maps = "".join(
+            _map(replace(table, title=table.title.removesuffix(label(metric)).rstrip(", ")), not has_unit(metric))
+            for table in made
+            if table.metric == metric
+        )
         sections += f'<details><summary>{escape(label(metric))}</summary><div class="maps">{maps}</div></details>'
     return f"<h2>More metrics</h2><p>{escape(text)}</p>{sections}" if sections else ""
 

@@ -150,7 +150,7 @@ def tables(
                 for column in across
             }
             named = [value if isinstance(value, str) else f"{name(key)} {value}" for key, value in fixed.items()]
-            titled = metric == SUCCESS or metric != names[0] or (len(names) > 1 and bool(metrics))
+            titled = metric == SUCCESS or len({*names} - {SUCCESS}) > 1
             title = ", ".join([*named, *[label(metric)] * titled])
             made.append(Table(title, down, across, (name(rows), name(columns)), shown, metric))
     done = [table for table in made if any(cell.done for cell in table.cells.values())]

@@ -26,7 +26,7 @@ nodes.count = 3
 model.name = "softmax"
 data.name = "{__name__}:rare_class"
 [sweep.each]
-"training.class_weights" = [{{"0" = 1.0}}, "balanced"]
+"training.class_weights" = ["none", "balanced"]
 """
 CASES = """
 federation.rounds = 2
@@ -75,7 +75,7 @@ def test_settings_are_chosen_by_the_score(tmp_path):
         made = report.tables(plan, {run.id: Result(each, 1.0) for run, each in zip(plan.runs, metrics, strict=True)})
         return [table.metric for table in made], made[0].cells["", ""].chosen["training.class_weights"]
 
-    assert chosen() == (["accuracy", "balanced_accuracy"], {"0": 1.0})
+    assert chosen() == (["accuracy", "balanced_accuracy"], "none")
     assert chosen("metrics.score=balanced_accuracy") == (["balanced_accuracy"], "balanced")
 
 
@@ -118,7 +118,7 @@ def test_runs_stored_without_a_metric_leave_its_worst_case_open(tmp_path):
 
 
 def test_lists_and_tables_can_be_values_of_an_axis(tmp_path):
-    text = SWEEP + '"training.milestones" = [[1], [1, 2], [1]]'
+    text = SWEEP.replace('"none"', '{"0" = 1.0}') + '"training.milestones" = [[1], [1, 2], [1]]'
     path = stored(tmp_path, text, lambda run: [(20, "accuracy", len(run.config.training.milestones) / 4)])
     cells = json.loads(reported(path, "--format", "json").stdout)
     assert [(cell["row"], cell["column"], cell["accuracy"]) for cell in cells[:2]] == [
