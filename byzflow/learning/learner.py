@@ -18,6 +18,7 @@ from byzflow.learning.model_vector import Buffers, ModelVector, is_finite
 from byzflow.learning.optimizer import OptimizerStep, running_mean
 from byzflow.learning.randomness import random_numbers, seed_of
 from byzflow.learning.task import CLASSIFICATION, Task
+from byzflow.learning.trainer_needs import check_trains_without_trainer
 from byzflow.learning.training import Loss, batch_loss, draws_random_numbers, is_lightning, make_optimizer
 
 
@@ -105,6 +106,8 @@ class Learner:
         if task.class_weights is not None and (loss is not None or is_lightning(module)):
             raise SpecError("class_weights have no effect on a loss of your own: apply them there, and leave them out")
         self.model = ModelVector(module, buffers=buffers)
+        if loss is None:
+            check_trains_without_trainer(module)
         if not bool(self.model.trainable.any()):
             raise ModelError(f"all parameters of {type(module).__name__} are frozen: there is nothing to learn")
         self.module, self.criterion, self.task, self.seed = module, loss, task, seed
