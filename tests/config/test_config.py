@@ -48,7 +48,6 @@ def test_an_empty_file_is_a_star_of_ten(tmp_path: Path) -> None:
 
 
 def test_toml_yaml_and_json_say_the_same(tmp_path: Path) -> None:
-    pytest.importorskip("yaml")
     toml = written(tmp_path, "[nodes]\ncount = 4\nroles = {0 = 'eval'}\nbyzantine = [3]\n")
     yaml = written(tmp_path, "nodes:\n  count: 4\n  roles: {0: eval}\n  byzantine: [3]\n", "run.yaml")
     plain = {"nodes": {"count": 4, "roles": {"0": "eval"}, "byzantine": [3]}}
@@ -243,7 +242,6 @@ def test_validation_data_are_nobody_s_to_learn_from(tmp_path: Path) -> None:
 
 
 def test_red_s_getting_started_file_runs(tmp_path: Path) -> None:
-    pytest.importorskip("yaml")
     path, notes = written(tmp_path, RED, "config.yaml"), list[str]()
     found = config.load(path, ["data.root=" + str(tmp_path), "federation.rounds=1"], note=notes.append)
     assert (found.federation.schema, found.nodes.count, found.training.lr) == ("StarFederatedLearning", 4, 0.001)
@@ -339,7 +337,6 @@ BOMB = "a: &a [1, 2, 3, 4, 5, 6, 7, 8, 9]\n" + "".join(
 )
 def test_a_hostile_yaml_file_is_told_in_one_line(text: str, words: str, tmp_path: Path) -> None:
     """Aliases made a small file endless, and deep ones ended in a traceback."""
-    pytest.importorskip("yaml")
     with pytest.raises(SpecError, match=words):
         read(written(tmp_path, text, "run.yaml"))
 

@@ -47,7 +47,8 @@ def test_operators_take_lists_of_arrays_too() -> None:
 
 
 def test_flower_s_records() -> None:
-    app = pytest.importorskip("flwr.app")
+    from flwr import app
+
     arrays = [app.ArrayRecord([np.full(3, float(k))]) for k in (1, 2, 3, 1e9)]
     found = byzflow.aggregate("median", arrays)
     assert isinstance(found, app.ArrayRecord)

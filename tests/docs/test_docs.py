@@ -13,10 +13,11 @@ from tests.docs.pages import PAGES, ROOT, blocks, commands, run_python, run_shel
 
 DOCS = [page for page in PAGES if page.parent.name == "docs"]
 ALONE = [page for page in DOCS if page.name != "federation_remote.md"]  # test_sites.py runs that on several hosts
+WITH_PYTHON = [page for page in ALONE if blocks(page.read_text(), "python", "pycon")]
 COMMANDS = {command for page in DOCS for command in commands(page)} - set(commands(ROOT / "README.md"))
 
 
-@pytest.mark.parametrize("page", ALONE, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", WITH_PYTHON, ids=lambda page: page.name)
 def test_examples(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)  # an example may write files
     run_python(page)

@@ -386,7 +386,6 @@ def test_a_report_without_runs_names_the_command_that_makes_them(file: Path) -> 
 
 
 def test_the_figure_of_a_paper_embeds_its_fonts_as_truetype(file: Path) -> None:
-    pytest.importorskip("matplotlib")
     Store(file.with_suffix(".db")).add([(read(str(file)).runs[0].id, {}, Result([], 1.0))])
     drawn = byzflow("report", file, "--format", "pdf").stdout_bytes
     assert drawn.startswith(b"%PDF")
@@ -502,7 +501,6 @@ def test_attacks_that_no_star_knows_by_a_spec_can_be_swept(attack: str, topology
 
 
 def test_figures_name_their_numbers_and_show_curves(file: Path) -> None:
-    pytest.importorskip("matplotlib")
     sweep(file)
     assert ">test accuracy<" in byzflow("report", file, "--format", "svg").stdout
     curves = byzflow("report", file, "--format", "svg", "--curves").stdout

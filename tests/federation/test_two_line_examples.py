@@ -20,7 +20,6 @@ ROOT = Path(__file__).parents[2]
     ],
 )
 def test_the_defence_learns_where_the_mean_does_not(example: str, options: list[str]) -> None:
-    pytest.importorskip("sklearn")
     run = subprocess.run(
         [sys.executable, str(ROOT / "examples" / example), *options],
         capture_output=True,

@@ -56,7 +56,6 @@ def test_the_table(recorded: Path) -> None:
 
 @pytest.mark.parametrize("name", ["picture.png", "picture.svg"])
 def test_the_picture(recorded: Path, tmp_path: Path, name: str) -> None:
-    pytest.importorskip("matplotlib")
     shown = run(recorded, "--plot", tmp_path / name).output
     assert "picture: " in shown
     assert (tmp_path / name).stat().st_size > 5_000
@@ -67,7 +66,6 @@ def test_the_picture(recorded: Path, tmp_path: Path, name: str) -> None:
 
 
 def test_many_nodes_and_rounds_that_tell_little(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib")
     path = tmp_path / "audit.jsonl"
     for number in range(1, 80):
         weights = {2**63 + node: 1 / 300 for node in range(300)}

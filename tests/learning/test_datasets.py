@@ -80,7 +80,6 @@ def test_mnist_in_every_layout(tmp_path: Path, where: str, packed: bool, end: st
 
 
 def test_one_dimensional_digits_are_the_published_ones_and_leave_random_numbers_alone() -> None:
-    pytest.importorskip("mnist1d")
     np.random.seed(7)
     expected = np.random.rand(2)[1]
     np.random.seed(7)

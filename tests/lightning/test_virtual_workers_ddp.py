@@ -63,7 +63,6 @@ def test_the_checkpoint_holds_every_ranks_own_state(told: Told, folder: Path) ->
 
 
 def test_the_aggregate_of_each_rank_goes_into_the_rule_of_robust_ddp(told: Told) -> None:
-    pytest.importorskip("byzflow_lightning.robust_ddp")
     for each in told:
         assert each["RobustDDP"]["from ddp"] < 1e-6
         assert each["RobustDDP"]["apart"] == 0

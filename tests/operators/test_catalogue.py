@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 import byzflow
 from byzflow.cli import group
-from byzflow.operators import Mixing, PreAggregator, RowsOperator
+from byzflow.operators import Mixing, Operator, PreAggregator, RowsOperator
 from byzflow.registry import canonical
 from tests.operators.test_contract import instance
 
@@ -93,6 +93,18 @@ def test_every_parameter_is_explained(one: dict[str, Any]) -> None:
     assert len(names) == len(set(names))
 
 
+def read_bound(text: str, operator: Operator, f: int) -> int:
+    """The number of rows that a text such as "2f + 1" names. A text of an unknown form fails the test."""
+    if formula := re.match(r"(\d*)f \+ (\d+)\b", text):
+        return int(formula[1] or 1) * f + int(formula[2])
+    if formula := re.match(r"(reference_index|ddof) \+ 1\b", text):
+        return getattr(operator, formula[1]) + 1
+    if number := re.match(r"(\d+)($|[,;])", text):
+        return int(number[1])
+    assert text in ("the minimum of its rule", "the largest minimum of its attacks")
+    return max(inner.min_senders for inner in vars(operator).values() if isinstance(inner, Operator))
+
+
 @listed
 def test_the_validity_is_the_bound_that_is_checked(one: dict[str, Any]) -> None:
     entry = byzflow.installed().find(one["name"])
@@ -102,11 +114,9 @@ def test_the_validity_is_the_bound_that_is_checked(one: dict[str, Any]) -> None:
         return
     rows = "h" if one["kind"] == "attack" else "n"
     assert one["needs"].startswith(f"{rows} >= ")
-    formula = re.match(r"[nh] >= (\d*)f \+ (\d+)\b", one["needs"])
-    if formula:  # a bound in words is not read here
-        needed = [int(formula[1] or 1) * f + int(formula[2]) for f in range(1, 8)]
-        assert all(bound >= need for bound, need in zip(bounds, needed, strict=True))
-        assert bounds[-1] == needed[-1]
+    needed = [read_bound(one["needs"].partition(" >= ")[2], instance(entry, f), f) for f in range(1, 8)]
+    assert all(bound >= need for bound, need in zip(bounds, needed, strict=True))
+    assert bounds[-1] == needed[-1] or "or more" in one["needs"]
 
 
 @listed

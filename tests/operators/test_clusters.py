@@ -24,7 +24,8 @@ def distances(x: Tensor) -> Tensor:
 
 @pytest.mark.parametrize("n", [2, 3, 9, 40])
 def test_average_linkage_is_scipys(n: int) -> None:
-    hierarchy = pytest.importorskip("scipy.cluster.hierarchy")
+    from scipy.cluster import hierarchy
+
     for seed in range(10):
         d = distances(points(seed, n))
         tree = hierarchy.linkage(d[tuple(torch.triu_indices(n, n, 1))].numpy(), "average")
@@ -43,7 +44,8 @@ def test_average_linkage_merges_the_first_of_equal_pairs() -> None:
 
 @pytest.mark.parametrize("n", [5, 10, 41])
 def test_smallest_component_is_hdbscans_single_majority_cluster(n: int) -> None:
-    cluster = pytest.importorskip("sklearn.cluster")
+    from sklearn import cluster
+
     sizes = set()
     for seed in range(10):
         d = distances(points(seed, n))
@@ -67,7 +69,8 @@ def test_smallest_component_takes_all_that_are_equally_near() -> None:
 
 @pytest.mark.parametrize("n", [4, 12, 50])
 def test_mean_shift_is_sklearns(n: int) -> None:
-    cluster = pytest.importorskip("sklearn.cluster")
+    from sklearn import cluster
+
     several = 0
     for seed in range(10):
         x = points(seed, n)

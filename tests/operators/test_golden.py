@@ -9,12 +9,7 @@ import torch
 
 import byzflow
 from byzflow.errors import UnknownOperator
-from byzflow.registry import canonical
 from tests import golden
-
-
-def known(case: dict[str, Any]) -> bool:
-    return all(canonical(name) in byzflow.installed().names for name in case["op"].split("|"))
 
 
 def call(case: dict[str, Any]) -> torch.Tensor:
@@ -24,9 +19,7 @@ def call(case: dict[str, Any]) -> torch.Tensor:
     return byzflow.aggregate(case["spec"], x, f=case["f"], **extras)
 
 
-@pytest.mark.parametrize(
-    "case", [c for c in golden.cases() if c["kind"] != "attack-search" and known(c)], ids=lambda c: c["id"]
-)
+@pytest.mark.parametrize("case", [c for c in golden.cases() if c["kind"] != "attack-search"], ids=lambda c: c["id"])
 def test_golden(case: dict[str, Any]) -> None:
     if case["expected"] == "error":
         with pytest.raises(byzflow.ByzflowError) as caught:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import combinations
 from typing import Any
@@ -34,9 +35,9 @@ aggregators = pytest.mark.parametrize("entry", AGGREGATORS, ids=lambda e: e.oper
 places = pytest.mark.parametrize("where", [0, -1], ids=["first", "last"])
 
 
-def has(*names: str) -> list[str]:
-    """Those of the names that are installed."""
-    return [name for name in names if name in byzflow.installed().names]
+def over_entries(entries: Iterable[Entry]) -> pytest.MarkDecorator:
+    """Run a test for each of these operators. Without one, the collection fails."""
+    return pytest.mark.parametrize("entry", list(entries), ids=lambda entry: entry.operator.name)
 
 
 def normal(*shape: int, seed: int = 0, dtype: torch.dtype = torch.float64) -> Tensor:
@@ -386,20 +387,21 @@ def test_d15_impossible_claims_are_refused(entry: Entry, claim: float) -> None:
         instance(entry, 1)(normal(7, 3), sample_weights=[claim, *[1.0] * 6])
 
 
-@weighed
+@over_entries(entry for entry in WEIGHED if instance(entry, 1).declared)  # the mean is no defence
 @pytest.mark.parametrize("claim", [8.5, 1e3, 1e9, 1e300])
 def test_d15_no_claim_takes_over(entry: Entry, claim: float) -> None:
     """It is capped or refused where f rows could claim as much as all others: the weighted form of 2f < n."""
     rows = normal(9, 30)
     operator = instance(entry, 1)
-    if not operator.declared:
-        return  # the mean is no defence
     try:
         result = operator.explain(rows, sample_weights=[claim, *[1.0] * 8])
-    except ExtraError:
+    except ExtraError as error:
+        refusal = str(error)
+    else:
+        assert result.weights is not None
+        assert float(result.weights[0]) < 0.5
         return
-    assert result.weights is not None
-    assert float(result.weights[0]) < 0.5
+    assert "sample_weights" in refusal
 
 
 @weighed
@@ -433,7 +435,7 @@ def test_d16_the_power_of_krum_matters_and_is_2() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", has("clipping", "arc", "normalize", "momentum", "sign_guard", "nnm", "clipped_clustering")
+    "name", ["clipping", "arc", "normalize", "momentum", "sign_guard", "nnm", "clipped_clustering"]
 )
 def test_d17_the_rows_are_not_written_to(name: str) -> None:
     entry = byzflow.installed().find(name)
@@ -504,12 +506,18 @@ def test_d18_rows_of_integers_or_of_several_dtypes_or_devices_are_refused(entry:
 # D19
 
 
-@pytest.mark.parametrize("f", [1.5, 1.0, True, -1, "two", math.nan, None])
-@every
+WRONG_F = [
+    pytest.param(entry, f, id=f"{entry.operator.name}-{f}")
+    for entry in ENTRIES
+    for f in (1.5, 1.0, True, -1, "two", math.nan, None)
+    if any(parameter.name == "f" for parameter in parameters(entry.operator))
+    and (f is not None or getattr(entry.operator, "f", 0) is not None)  # None is valid where it is the default
+]
+
+
+@pytest.mark.parametrize(("entry", "f"), WRONG_F)
 def test_d19_a_wrong_f_is_refused_at_once(entry: Entry, f: Any) -> None:
     names = [parameter.name for parameter in parameters(entry.operator)]
-    if "f" not in names or (f is None and getattr(entry.operator, "f", 0) is None):
-        return
     others = {name: getattr(instance(entry, 1), name) for name in names if name != "f"}
     with pytest.raises(SpecError, match="f must be an int >= 0"):
         entry.operator(f=f, **others)
@@ -531,11 +539,13 @@ def test_d19_a_threshold_that_is_not_finite_is_refused_at_once(spec: str, value:
         byzflow.parse(spec.format(value))
 
 
-@pytest.mark.parametrize("entry", [e for e in ENTRIES if e.kind != "attack"], ids=lambda e: e.operator.name)
+@over_entries(
+    entry
+    for entry in ENTRIES
+    if entry.kind != "attack" and instance(entry, 3).declared and not entry.operator.needs_server_update
+)
 def test_d19_half_of_the_rows_byzantine_is_refused(entry: Entry) -> None:
     operator = instance(entry, 3)
-    if operator.made_for is None or entry.operator.name in ("fltrust", "zeno_pp"):  # these trust the server instead
-        return
     rows = normal(6, 4)
     with pytest.raises(NotEnoughSenders, match=rf"needs at least {operator.min_senders} senders, got 6"):
         operator(rows, **sample_extras(operator, rows))
@@ -576,11 +586,10 @@ def test_d20_nothing_stays_behind_after_an_exception(entry: Entry) -> None:
     rows = normal(operator.min_senders + 2, 10)
     extras = sample_extras(operator, rows)
     wanted = operator(rows, **extras)
-    if getattr(operator, "knowledge", "omniscient") != "omniscient":
-        return  # it does not look at these rows
+    reads_own = getattr(operator, "knowledge", "omniscient") != "omniscient"
     for wrong in (torch.full_like(rows, torch.nan), torch.empty(0, 10), rows.long()):
-        with pytest.raises(RowsError):
-            operator(wrong, **extras)
+        with pytest.raises((RowsError, ExtraError) if reads_own else RowsError):
+            operator(rows, **extras | {"own": wrong}) if reads_own else operator(wrong, **extras)
     assert vars(operator) == before
     torch.testing.assert_close(operator(rows, **extras), wanted, rtol=0, atol=0, equal_nan=True)
 
@@ -636,7 +645,7 @@ def test_d22_centered_clipping_takes_the_callers_state_and_keeps_none() -> None:
     assert torch.equal(center, torch.full((5,), 3.0, dtype=torch.float64))
 
 
-@pytest.mark.parametrize("name", has("opt_ipm", "opt_alie"))
+@pytest.mark.parametrize("name", ["opt_ipm", "opt_alie"])
 def test_d22_an_optimised_attack_leaves_the_state_of_the_defence_alone(name: str) -> None:
     honest = normal(9, 20)
     state = byzflow.parse("centered_clipping(tau=1)").explain(honest).state
@@ -662,7 +671,7 @@ def damage(defence: str, honest: Tensor, row: Tensor, f: int) -> float:
     return float((byzflow.aggregate(defence, rows, f=f) - honest.mean(0)).norm())
 
 
-@pytest.mark.parametrize("name", has("opt_ipm", "opt_alie"))
+@pytest.mark.parametrize("name", ["opt_ipm", "opt_alie"])
 @pytest.mark.parametrize("defence", ["nnm | geometric_median", "trimmed_mean", "krum"])
 def test_d23_the_search_finds_nearly_the_best_factor(name: str, defence: str) -> None:
     for seed in range(2):
@@ -751,7 +760,7 @@ def test_d26_gradients_on_flipped_labels_leave_the_model_alone_and_point_elsewhe
 
 
 @pytest.mark.parametrize("direction", ["std", "unit", "sign"])
-@pytest.mark.parametrize("name", has("min_max"))
+@pytest.mark.parametrize("name", ["min_max"])
 def test_d28_min_max_keeps_to_its_constraint_and_touches_it(name: str, direction: str) -> None:
     for seed in range(8):
         honest = 0.5 + normal(9, 20, seed=seed)
@@ -761,7 +770,7 @@ def test_d28_min_max_keeps_to_its_constraint_and_touches_it(name: str, direction
 
 
 @pytest.mark.parametrize("bound", ["min", "max"])
-@pytest.mark.parametrize("name", has("min_sum"))
+@pytest.mark.parametrize("name", ["min_sum"])
 def test_d28_min_sum_keeps_to_its_constraint_and_touches_it(name: str, bound: str) -> None:
     for seed in range(8):
         honest = 0.5 + normal(9, 20, seed=seed)
@@ -771,7 +780,7 @@ def test_d28_min_sum_keeps_to_its_constraint_and_touches_it(name: str, bound: st
         assert float((honest - sent).square().sum()) == pytest.approx(allowed, rel=1e-9)
 
 
-@pytest.mark.parametrize("name", has("dnc"))
+@pytest.mark.parametrize("name", ["dnc"])
 def test_d28_dnc_raises_when_no_row_survives_every_round(name: str) -> None:
     """Each iteration looks at one coordinate and drops 2 of 5 rows; over many of them none is left."""
     rows = 10 * torch.eye(5, dtype=torch.float64)
@@ -779,7 +788,7 @@ def test_d28_dnc_raises_when_no_row_survives_every_round(name: str) -> None:
         byzflow.aggregate(f"{name}(r=1, iters=50)", rows, f=2)
 
 
-@pytest.mark.parametrize("name", has("sign_guard"))
+@pytest.mark.parametrize("name", ["sign_guard"])
 def test_d28_the_upper_norm_test_of_sign_guard_drops_a_long_row(name: str) -> None:
     honest = 1 + 0.1 * normal(9, 200)
     long = 50 * honest[:1]  # of the same signs, so that only its norm tells
@@ -788,7 +797,7 @@ def test_d28_the_upper_norm_test_of_sign_guard_drops_a_long_row(name: str) -> No
     assert int((found[:-1] > 0).sum()) == 9
 
 
-@pytest.mark.parametrize("name", has("partial_drop"))
+@pytest.mark.parametrize("name", ["partial_drop"])
 def test_d28_partial_drop_changes_its_row(name: str) -> None:
     honest = 1 + normal(5, 100)
     sent = byzflow.attack(name, honest, f=1)
