@@ -14,11 +14,11 @@ export RAY_USAGE_STATS_ENABLED := 0
 export MPLBACKEND := Agg
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-paths test-released lint docs build constraints clean
+.PHONY: help demo test test-slow test-all test-paths test-released test-oldest release-record lint docs build constraints clean
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | while IFS="$$(printf '\t')" read -r name text; \
-		do printf '  make %-12s %s\n' "$$name" "$$text"; done
+		do printf '  make %-15s %s\n' "$$name" "$$text"; done
 
 demo: $(VENV)/ready  ## train on real digits while clients lie; print and draw what survives (DEMO="--f 2 ...")
 	$(BIN)/byzflow demo $(DEMO)
@@ -26,9 +26,16 @@ demo: $(VENV)/ready  ## train on real digits while clients lie; print and draw w
 # Two files at a time: much of the suite waits for processes and clocks. A file's tests stay together, in their order.
 # One thread for each process: threads of torch that wait for each other on few cores made small models 20 times slower.
 # A process that dies ends the run with the name of its test: after a new start, pytest-xdist waits for ever.
-test: export OMP_NUM_THREADS := 1
-test: $(VENV)/ready-dev  ## run the whole test suite (TEST="-m 'not slow' tests/core ...")
-	$(BIN)/python -m pytest -n 2 --max-worker-restart 0 --dist loadfile --no-loadscope-reorder $(TEST)
+PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 2 --max-worker-restart 0 --dist loadfile --no-loadscope-reorder
+
+test: $(VENV)/ready-dev  ## run the quick tests, in about five minutes (TEST="tests/core -x" runs some)
+	$(PYTEST) -m "smoke or not slow" $(TEST)
+
+test-slow: $(VENV)/ready-dev  ## run the other tests, which start processes or take long
+	$(PYTEST) -m "slow and not smoke" $(TEST)
+
+test-all: $(VENV)/ready-dev  ## run the tests of both tiers
+	$(PYTEST) $(TEST)
 
 # What every path must agree on: the definitions, their properties, and the passes themselves.
 CORE := $(patsubst %,tests/core/test_%.py,numerics paths rows shards shifted streamed)
@@ -46,6 +53,9 @@ test-released: $(VENV)/ready-dev  ## run the programs that earlier releases show
 	$(BIN)/python -m pytest -q tests/released
 	$(BIN)/python -m tests.released.programs
 
+release-record: $(VENV)/ready-dev  ## write this version's interface, pages and stored files into tests/data/released/
+	OMP_NUM_THREADS=1 $(BIN)/python -m tests.released.record
+
 # uv takes the lowest version of each direct requirement, but gives up on Lightning's: so that is named. Triton needs
 # setuptools. Old torch for Linux brings 5 GB of CUDA; UV_TORCH_BACKEND=cpu takes the small build of PyTorch's own index.
 OLDEST := build/oldest
@@ -62,6 +72,7 @@ test-oldest: $(VENV)/ready  ## run the main tests on the oldest versions of torc
 
 lint: $(VENV)/ready-dev  ## check style and types
 	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
 docs: $(VENV)/ready-dev  ## build the documentation into docs/_build/html; a warning is an error

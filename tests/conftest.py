@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import signal
 from functools import partialmethod
 from inspect import signature
 
 import pytest
 from click.testing import CliRunner
 
+pytest_plugins = ["tests.tiers"]
+
 if "mix_stderr" in signature(CliRunner).parameters:  # click 8.1 joins both streams
     CliRunner.__init__ = partialmethod(CliRunner.__init__, mix_stderr=False)  # type: ignore[method-assign]
+
+
+def pytest_configure() -> None:
+    """Restore the signals that tests send. `make test &` ignores SIGINT, and child processes inherit that."""
+    for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGTERM, signal.SIG_DFL)):
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, handler)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -2,27 +2,24 @@
 
     python -m tests.released.programs [RELEASE ...]
 
-README, docs and examples come from git's history. Each Python block of a page runs after those before it, and each
-example runs as its users start it. What does not run is named with its error. The exit code is 1 if that is more than
-`ACCEPTED` has.
+README, docs and examples come from the release's record. Each Python block of a page runs after those before it,
+and each example runs as its users start it. A program that fails is named with its error. The exit code is 1 if
+`ACCEPTED` does not have it.
 """
 
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 import tarfile
 import tempfile
 import warnings
 from collections.abc import Iterator
-from io import BytesIO
 from pathlib import Path
 
 from byzflow.errors import one_line
 from tests.docs.pages import ROOT, opened, run_blocks, run_shell
-
-RELEASES = ("843d8bb", "7c9663f")
+from tests.released.releases import FOLDER, PAGES, RELEASES
 
 ACCEPTED = {
     "843d8bb": {
@@ -56,10 +53,8 @@ EXAMPLES = {
 
 
 def unpack(release: str, folder: Path) -> None:
-    """Write README, docs and examples of a release into a folder. Raises CalledProcessError without its history."""
-    command = ["git", "archive", release, "README.md", "docs", "examples"]
-    archive = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, check=True).stdout
-    with tarfile.open(fileobj=BytesIO(archive)) as file:
+    """Write README, docs and examples of a release into a folder."""
+    with tarfile.open(FOLDER / release / PAGES) as file:
         file.extractall(folder, filter="data")
 
 

@@ -6,8 +6,10 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 
-FOLDER = Path(__file__).parents[1] / "data" / "released"
-RELEASES = sorted(file.parent.name for file in FOLDER.glob("*/interface.json"))
+ROOT = Path(__file__).parents[2]
+FOLDER = ROOT / "tests" / "data" / "released"
+PAGES, DIGESTS = "pages.tar.gz", "SHA256SUMS"
+RELEASES = sorted(path.name for path in FOLDER.iterdir() if path.is_dir() and path.name != "__pycache__")
 
 
 def program(file: Path) -> ModuleType:

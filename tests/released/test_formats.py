@@ -52,7 +52,8 @@ def test_a_run_goes_on_from_its_checkpoint_ledger_and_rounds(stored: Path) -> No
     last = json.loads(found.stdout.splitlines()[-1])
     assert last["rounds"] == 6
     # 843d8bb itself comes to the same model
-    assert last["metrics"] == {"accuracy": pytest.approx(0.794), "loss": pytest.approx(1.54203200340271, rel=1e-4)}
+    assert last["metrics"]["accuracy"] == pytest.approx(0.794)
+    assert last["metrics"]["loss"] == pytest.approx(1.54203200340271, rel=1e-4)
     assert [json.loads(line)["round"] for line in (stored / "rounds.jsonl").read_text().splitlines()] == [*range(6)]
     assert "1 ledgers, 6 rounds: every output is" in run("ledger", "check", "ledger").stdout
     page = run("report", "rounds.jsonl", "--format", "html").stdout

@@ -1,20 +1,95 @@
-"""Each file that users stored with a released state opens, and gives the same values."""
+"""Each file that users stored with a released state is unchanged, opens, and gives the same values."""
 
 from __future__ import annotations
 
+import contextlib
+import json
+import logging
+import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
-from tests.released.releases import FOLDER
+from byzflow.cli import group
+from byzflow.experiments.identity import code_of
+from tests.released.record import list_digests, write_record
+from tests.released.releases import DIGESTS, FOLDER, PAGES, RELEASES, program
 
-OPENERS = sorted(FOLDER.glob("*/open_all.py"))
+WITH_OPENER = [release for release in RELEASES if release != "843d8bb"]  # test_formats.py opens the files of that one
+IN_ONE_PROCESS = ("sweep", "run", "flower")
+WITH_PROCESSES = ("node", "config", "lightning")
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_no_file_of_a_release_has_changed(release: str) -> None:
+    assert list_digests(FOLDER / release).splitlines() == (FOLDER / release / DIGESTS).read_text().splitlines()
+
+
+def run_in_this_process(folder: Path, *words: str) -> str:
+    with contextlib.chdir(folder):
+        result = CliRunner().invoke(group, words, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+def forget_modules_of_users() -> None:
+    code_of.cache_clear()
+    for name in ("app", "own_model"):
+        sys.modules.pop(name, None)
+
+
+@pytest.fixture
+def restored_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Undo what an opener changes: each release has modules with these names."""
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    level = logging.getLogger("flwr").level
+    forget_modules_of_users()
+    yield
+    forget_modules_of_users()
+    logging.getLogger("flwr").setLevel(level)
+
+
+@pytest.mark.usefixtures("restored_process")
+@pytest.mark.parametrize("part", IN_ONE_PROCESS)
+@pytest.mark.parametrize("release", WITH_OPENER)
+def test_files_give_the_same_values(release: str, part: str, tmp_path: Path) -> None:
+    opener = program(FOLDER / release / "open_all.py")
+    assert {*opener.PARTS} == {*IN_ONE_PROCESS, *WITH_PROCESSES}
+    opener.byzflow = run_in_this_process
+    folder = shutil.copytree(FOLDER / release / part, tmp_path / part)
+    sys.path.append(str(folder))  # as the command does with its working folder
+    values = opener.PARTS[part](folder)
+    expected = json.loads((FOLDER / release / "expected.json").read_text(encoding="utf-8"))[part]
+    assert opener.differences(expected, values, part) == []
+
+
+def open_in_processes(record: Path, *parts: str) -> None:
+    command = [sys.executable, "-B", record / "open_all.py", *parts]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=550)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("opener", OPENERS, ids=lambda file: file.parent.name)
-def test_all_files_open(opener) -> None:
-    done = subprocess.run([sys.executable, opener], capture_output=True, text=True, timeout=900)
-    problems = [line for line in done.stdout.splitlines() if line.startswith(("sweep", "run", "node", "flower"))]
-    assert done.returncode == 0, "\n".join(problems) or done.stderr
+@pytest.mark.parametrize("release", WITH_OPENER)
+def test_files_of_nodes_and_ranks_give_the_same_values(release: str) -> None:
+    open_in_processes(FOLDER / release, *WITH_PROCESSES)
+
+
+@pytest.mark.slow
+def test_a_new_record_is_complete_and_is_written_once(tmp_path: Path) -> None:
+    record = tmp_path / "9.9.9"
+    write_record(record)
+    assert json.loads((record / "expected.json").read_text()).keys() == {*IN_ONE_PROCESS, *WITH_PROCESSES}
+    assert "byzflow.aggregate(f)" in json.loads((record / "interface.json").read_text())["interface"]
+    digests = (record / DIGESTS).read_text()
+    assert digests == list_digests(record)
+    for name in (PAGES, "sweep/small.db", "run/ledger/server.jsonl", "flower/audit.jsonl", "lightning/ddp.ckpt"):
+        assert f"  {name}\n" in digests
+    open_in_processes(record, "run")
+    with pytest.raises(SystemExit, match="raise the version first"):
+        write_record(record)

@@ -1,0 +1,52 @@
+"""The suite's own guards: the quick tier starts no process, and a background job gets its signals."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+TESTS = """
+import multiprocessing, os, signal, subprocess, sys, pytest
+from tests.forked import templates_started
+
+@pytest.mark.slow
+def test_marked():
+    templates_started()
+
+def test_template_that_runs_already():
+    templates_started()
+
+def test_subprocess():
+    subprocess.run([sys.executable, "-c", ""])
+
+def test_spawn():
+    process = multiprocessing.get_context("spawn").Process(target=os.getpid)
+    process.start()
+    process.join()
+
+def test_interrupt():
+    with pytest.raises(KeyboardInterrupt):
+        signal.raise_signal(signal.SIGINT)
+"""
+
+
+@pytest.mark.slow
+def test_only_marked_tests_may_start_processes_and_a_background_job_hears_ctrl_c(tmp_path: Path) -> None:
+    (tmp_path / "test_inner.py").write_text(TESTS)
+    command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "-rf", "--tb=line", "-q", "-W", "ignore"]
+    result = subprocess.run(
+        [*command, "--rootdir", tmp_path, tmp_path],
+        cwd=Path(__file__).parents[2],
+        capture_output=True,
+        text=True,
+        timeout=500,
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_IGN),  # as a shell starts `make test &`
+    )
+    failed = {line.split("::")[1].split()[0] for line in result.stdout.splitlines() if line.startswith("FAILED")}
+    assert failed == {"test_template_that_runs_already", "test_subprocess", "test_spawn"}, result.stdout
+    assert "3 failed, 2 passed" in result.stdout
+    assert "mark it with @pytest.mark.slow" in result.stdout

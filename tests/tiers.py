@@ -1,0 +1,58 @@
+"""A pytest plugin that keeps the quick tier quick: a test fails if it starts a process without a mark."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Generator
+from functools import wraps
+from multiprocessing.process import BaseProcess
+from typing import Any
+
+import pytest
+
+from byzflow.actors.template import Forked
+
+QUERIES = {"fc-list", "file", "git", "ldconfig", "lscpu", "sysctl", "uname"}
+"""Programs by which libraries ask about the machine, once and in milliseconds."""
+_started: list[str] = []
+
+
+def _record_event(event: str, arguments: tuple[Any, ...]) -> None:
+    if event in ("subprocess.Popen", "os.posix_spawn"):
+        name = os.path.basename(os.fsdecode(arguments[0]))
+        if name not in QUERIES:
+            _started.append(name)
+    elif event in ("os.fork", "os.forkpty", "os.system"):
+        _started.append(event)
+
+
+def _record_calls(function: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        _started.append(function.__qualname__)
+        return function(*args, **kwargs)
+
+    return call
+
+
+def pytest_configure() -> None:
+    """Watch all ways to start a process. The last two raise no audit event."""
+    sys.addaudithook(_record_event)
+    BaseProcess.start = _record_calls(BaseProcess.start)
+    Forked.__init__ = _record_calls(Forked.__init__)
+
+
+def pytest_runtest_logstart() -> None:
+    _started.clear()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    marked = item.get_closest_marker("slow") or item.get_closest_marker("smoke")
+    if _started and report.passed and not marked:
+        report.outcome = "failed"
+        report.longrepr = f"this test starts a process ({_started[0]}): mark it with @pytest.mark.slow"
+    _started.clear()
+    return report
