@@ -11,7 +11,7 @@ from tests.released.releases import RELEASES
 
 
 @pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::byzflow.errors.LoweredF")
 def test_pages_run(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     unpack(release, tmp_path)
     pages = ["README.md", "docs/flower.md", "docs/python.md"]
