@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from functools import partialmethod
 from inspect import signature
@@ -10,6 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 pytest_plugins = ["tests.tiers"]
+
+os.environ.setdefault("RAY_worker_niceness", "0")
 
 if "mix_stderr" in signature(CliRunner).parameters:  # click 8.1 joins both streams
     CliRunner.__init__ = partialmethod(CliRunner.__init__, mix_stderr=False)  # type: ignore[method-assign]

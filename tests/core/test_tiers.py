@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.preloaded import preloaded_python
+
 TESTS = """
 import multiprocessing, os, signal, subprocess, sys, pytest
 from tests.forked import templates_started
@@ -50,3 +52,22 @@ def test_only_marked_tests_may_start_processes_and_a_background_job_hears_ctrl_c
     assert failed == {"test_template_that_runs_already", "test_subprocess", "test_spawn"}, result.stdout
     assert "3 failed, 2 passed" in result.stdout
     assert "mark it with @pytest.mark.slow" in result.stdout
+
+
+@pytest.mark.slow
+def test_the_preloaded_python_behaves_as_a_new_one(tmp_path: Path) -> None:
+    program = "import os, sys; print(sys.argv, os.getcwd(), os.environ['WORD'], input()); sys.exit('failed')"
+    options = {"cwd": tmp_path, "env": {"WORD": "one"}, "input": "two", "capture_output": True, "text": True}
+    new, forked = (
+        subprocess.run([python, "-c", program, "-x"], timeout=500, **options)
+        for python in (sys.executable, preloaded_python())
+    )
+    assert (forked.returncode, forked.stdout, forked.stderr) == (new.returncode, new.stdout, new.stderr)
+    assert (forked.returncode, forked.stderr) == (1, "failed\n")
+    waiting = [preloaded_python(), "-c", "import signal; print(flush=True); signal.pause()"]
+    for number in (signal.SIGTERM, signal.SIGKILL):
+        with subprocess.Popen(waiting, stdout=subprocess.PIPE) as process:
+            process.stdout.readline()
+            process.send_signal(number)
+            process.communicate(timeout=500)  # the output ends only when the fork does
+        assert process.returncode == -number

@@ -25,6 +25,7 @@ from typing import Any
 from unittest import mock
 
 from byzflow.registry import GROUP, Registry, load
+from tests.preloaded import preloaded_python
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -129,9 +130,10 @@ def commands(page: Path) -> list[str]:
     return [line for line in lines if line.strip() and not line.startswith(("#", *SETS_UP))]
 
 
-def run_shell(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
+def run_shell(command: str, folder: Path, preloaded: bool = False) -> subprocess.CompletedProcess[str]:
     """Run one command in a folder of its own, this environment's programs first."""
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    programs = (preloaded_python(), sys.executable) if preloaded else (sys.executable,)
+    path = os.pathsep.join([*(str(Path(program).parent) for program in programs), os.environ["PATH"]])
     environment = os.environ | {"PATH": path, "MPLBACKEND": "Agg", "FLWR_TELEMETRY_ENABLED": "0"}
     return subprocess.run(
         ["bash", "-euc", command], capture_output=True, text=True, timeout=900, cwd=folder, env=environment

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.pages import PAGES, ROOT, blocks, commands, run_python, run_shell
+from tests.preloaded import LIGHTNING, preloaded_python
 
 DOCS = [page for page in PAGES if page.parent.name == "docs"]
 ALONE = [page for page in DOCS if page.name != "federation_remote.md"]  # test_sites.py runs that on several hosts
@@ -25,7 +26,7 @@ def test_examples(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize("command", sorted(COMMANDS))
 def test_commands(command: str, tmp_path: Path) -> None:
-    done = run_shell(command, tmp_path)
+    done = run_shell(command, tmp_path, preloaded=True)
     assert done.returncode == 0, done.stderr
 
 
@@ -65,7 +66,7 @@ def test_build(tmp_path: Path) -> None:
 def test_the_program_of_the_lightning_tutorial_withstands_its_malicious_rank(tmp_path: Path) -> None:
     (program,) = blocks((ROOT / "docs" / "tutorial_lightning.md").read_text(), "python")
     (tmp_path / "train.py").write_text(program.text)
-    command = [sys.executable, "-W", "ignore", "train.py"]
+    command = [preloaded_python(LIGHTNING), "-W", "ignore", "train.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr
     accuracy = re.search(r"accuracy (\d+)%", done.stdout)

@@ -42,7 +42,7 @@ def list_digests(record: Path) -> str:
     return "".join(f"{hashlib.sha256((record / name).read_bytes()).hexdigest()}  {name}\n" for name in names)
 
 
-def write_record(record: Path) -> None:
+def write_record(record: Path, python: str = sys.executable) -> None:
     """Write interface, pages and one stored file of each kind into a new folder. A failure leaves no folder."""
     if record.exists():
         raise SystemExit(f"{record} exists, and a release's record never changes: raise the version first")
@@ -52,7 +52,7 @@ def write_record(record: Path) -> None:
         draft = Path(shutil.copytree(TEMPLATE, Path(folder, "record"), ignore=shutil.ignore_patterns("__pycache__")))
         interface = [str(FOLDER / "interface.py"), "write", "interface.json", str(ROOT)]
         for command in (["make.py"], ["open_all.py", "--write"], interface):
-            subprocess.run([sys.executable, "-B", *command], cwd=draft, check=True, timeout=900)
+            subprocess.run([python, "-B", *command], cwd=draft, check=True, timeout=900)
         write_pages(ROOT, names.splitlines(), draft)
         (draft / DIGESTS).write_text(list_digests(draft))
         shutil.move(draft, record)

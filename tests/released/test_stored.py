@@ -16,6 +16,7 @@ from click.testing import CliRunner
 
 from byzflow.cli import group
 from byzflow.experiments.identity import code_of
+from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.record import list_digests, write_record
 from tests.released.releases import DIGESTS, FOLDER, PAGES, RELEASES, program
 
@@ -69,7 +70,7 @@ def test_files_give_the_same_values(release: str, part: str, tmp_path: Path) -> 
 
 
 def open_in_processes(record: Path, *parts: str) -> None:
-    command = [sys.executable, "-B", record / "open_all.py", *parts]
+    command = [preloaded_python(LIGHTNING), "-B", record / "open_all.py", *parts]
     result = subprocess.run(command, capture_output=True, text=True, timeout=550)
     assert result.returncode == 0, result.stdout + result.stderr
 
@@ -83,7 +84,7 @@ def test_files_of_nodes_and_ranks_give_the_same_values(release: str) -> None:
 @pytest.mark.slow
 def test_a_new_record_is_complete_and_is_written_once(tmp_path: Path) -> None:
     record = tmp_path / "9.9.9"
-    write_record(record)
+    write_record(record, preloaded_python(LIGHTNING))
     assert json.loads((record / "expected.json").read_text()).keys() == {*IN_ONE_PROCESS, *WITH_PROCESSES}
     assert "byzflow.aggregate(f)" in json.loads((record / "interface.json").read_text())["interface"]
     digests = (record / DIGESTS).read_text()
