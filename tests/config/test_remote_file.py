@@ -14,6 +14,7 @@ from byzflow.config import config, schemas
 from byzflow.config.deployment import deploy
 from byzflow.errors import ByzflowError, SpecError
 from tests.federation.remote_runs import ENVIRONMENT, ROOT, network, nodes, setup, write
+from tests.preloaded import preloaded_python
 
 EXAMPLE = ROOT / "examples" / "remote_tcp" / "nodes_example.yaml"
 
@@ -118,7 +119,7 @@ def test_json_needs_no_yaml_and_yaml_names_the_package(tmp_path: Path, monkeypat
 )
 def test_mistakes_on_the_command_line_are_one_line_and_exit_code_2(arguments: list[str], reason: str) -> None:
     done = subprocess.run(
-        [sys.executable, str(EXAMPLE.with_name("ps_node.py")), "--config", str(EXAMPLE), *arguments],
+        [preloaded_python(), str(EXAMPLE.with_name("ps_node.py")), "--config", str(EXAMPLE), *arguments],
         env=ENVIRONMENT,
         capture_output=True,
         text=True,

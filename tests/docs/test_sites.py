@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
-import sys
 from contextlib import ExitStack
 from glob import glob
 from pathlib import Path
@@ -17,6 +17,7 @@ from click.testing import CliRunner
 from byzflow.cli import group
 from tests.docs.pages import ROOT, blocks
 from tests.federation.remote_runs import ENVIRONMENT, free_port
+from tests.preloaded import preloaded_python
 
 SITES = {"site-0": (300, (0.6, 0.3, 0.1)), "site-1": (90, (0.1, 0.4, 0.5)), "site-2": (200, (0.2, 0.2, 0.6))}
 """Samples of each site, and its mixture of classes. The last site is malicious."""
@@ -60,6 +61,7 @@ def test_three_sites_train_a_model_that_plain_pytorch_loads(tmp_path: Path, monk
     trusts, starts = ({host: command for host, command in said if word in command} for word in (" trust ", " node "))
     for host in hosts:
         done(host, trusts[host if host == "server" else "site-0"])
+    path = f"{Path(preloaded_python()).parent}{os.pathsep}{ENVIRONMENT['PATH']}"
     with ExitStack() as stack:
         running = {}
         for host in hosts:
@@ -67,7 +69,8 @@ def test_three_sites_train_a_model_that_plain_pytorch_loads(tmp_path: Path, monk
             running[host] = stack.enter_context(
                 subprocess.Popen(
                     ["bash", "-c", f"exec {command}" + f" {lie[1]}" * (host == "site-2")],
-                    cwd=hosts[host], env=ENVIRONMENT, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                    cwd=hosts[host], env=ENVIRONMENT | {"PATH": path}, text=True,
+                    stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                 )
             )  # fmt: skip
             stack.callback(running[host].kill)
@@ -75,6 +78,6 @@ def test_three_sites_train_a_model_that_plain_pytorch_loads(tmp_path: Path, monk
     assert {host: each.returncode for host, each in running.items()} == dict.fromkeys(hosts, 0), told
     assert "load_state_dict" in told["server"]
     found = subprocess.run(
-        [sys.executable, "-c", script], cwd=hosts["server"], capture_output=True, text=True, timeout=300, check=True
+        [preloaded_python(), "-c", script], cwd=hosts["server"], capture_output=True, text=True, timeout=300, check=True
     )
     assert float(found.stdout.split()[-1]) > 0.9

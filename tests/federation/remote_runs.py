@@ -22,6 +22,7 @@ from byzflow.federation.process_roles import Server, Worker
 from byzflow.federation.round_report import RoundReport, Sink
 from byzflow.transport.keys import Keys
 from tests.ports import free_port
+from tests.preloaded import preloaded_python
 
 ROOT = Path(__file__).parents[2]
 NODE = [sys.executable, "-c", "from byzflow.cli import main; main()", "node"]
@@ -114,7 +115,7 @@ def write(plain: dict[str, Any], path: Path) -> Path:
 @contextmanager
 def process(*arguments: Any, output: int = subprocess.PIPE) -> Iterator[subprocess.Popen[str]]:
     """A node in a process of its own, killed in the end. It stops once a pipe is full that nobody reads."""
-    command = [*NODE, *map(str, arguments)]
+    command = [preloaded_python(), *NODE[1:], *map(str, arguments)]
     with subprocess.Popen(command, env=ENVIRONMENT, stdout=output, stderr=subprocess.STDOUT, text=True) as running:
         try:
             yield running

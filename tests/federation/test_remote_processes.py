@@ -38,13 +38,14 @@ from tests.federation.remote_runs import (
     write,
 )
 from tests.namespaces import hosts, unavailable
+from tests.preloaded import preloaded_python
 
 
 @pytest.mark.slow
 def test_the_local_script_runs_over_tls_and_exits_with_0() -> None:
     done = subprocess.run(
         ["bash", str(ROOT / "examples" / "remote_tcp" / "test_local.sh")],
-        env=ENVIRONMENT | {"ROUNDS": "15", "PORT": str(free_port())},
+        env=ENVIRONMENT | {"PYTHON": preloaded_python(), "ROUNDS": "15", "PORT": str(free_port())},
         capture_output=True,
         text=True,
         timeout=900,

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+
+from tests.preloaded import preloaded_python
 
 ROOT = Path(__file__).parents[2]
 
@@ -21,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 )
 def test_the_defence_learns_where_the_mean_does_not(example: str, options: list[str]) -> None:
     run = subprocess.run(
-        [sys.executable, str(ROOT / "examples" / example), *options],
+        [preloaded_python(), str(ROOT / "examples" / example), *options],
         capture_output=True,
         text=True,
         timeout=900,
@@ -34,7 +35,7 @@ def test_the_defence_learns_where_the_mean_does_not(example: str, options: list[
 
 
 def test_the_actor_demo() -> None:
-    example = [sys.executable, str(ROOT / "examples" / "actor_demo.py")]
+    example = [preloaded_python(), str(ROOT / "examples" / "actor_demo.py")]
     run = subprocess.run([*example, "--demo", "all"], capture_output=True, text=True, timeout=900, check=False)
     assert run.returncode == 0, run.stderr
     for line in (
