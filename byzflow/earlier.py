@@ -20,7 +20,7 @@ from os import PathLike
 from types import ModuleType
 from typing import Any, TypeVar, cast
 
-from byzflow.errors import MessageTimeout, SpecError
+from byzflow.errors import ArgumentError, MessageTimeout, SpecError
 
 Kind = TypeVar("Kind", bound=Callable[..., Any])
 
@@ -182,7 +182,7 @@ def arguments(**successors: str) -> Callable[[Kind], Kind]:
             if old in given:
                 value = given.pop(old)
                 if new in given:
-                    raise TypeError(f"{name}() got {old} and {new}, which are the same: leave {old} out")
+                    raise ArgumentError(f"{name}() got {old} and {new}, which are the same: leave {old} out")
                 warn(f"{old}= of {name}", new and f"{new}=")
                 if new:
                     given[new] = value
