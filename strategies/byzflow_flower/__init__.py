@@ -10,11 +10,15 @@
 
 `robust` has the strategy. These files do its parts:
 
-- `rule`: the aggregator of each round, and whether enough clients take part. `run_config` reads the options.
+- `rule`: the aggregator of each round, and whether enough clients take part. `options` checks the other settings, and
+  `run_config` reads them. `sizes` has the declared sizes of nodes.
 - `replies`: the replies that count. `sent_model` and `npy` read them safely, compared with the model that was sent.
-- `step`: the robust update. `partial` selects the arrays that clients send back, and `buffers` those that are no
-  weights.
-- `inside`: the wrapped strategy, with the result in place of its average.
+- `step`: the robust update. `server_model` makes the next model of it, with `partial` for the arrays that clients send
+  back, `buffers` for those that are no weights, and `ties` for those with several names.
+- `wrapped`: the calls of the wrapped strategy. `handover` makes its replies, with the protected values of `claims`.
+  `metric_functions` get the exact ones. `inside` puts the robust result in place of Flower's average.
+- `privacy`: Flower's wrappers for differential privacy.
+- `checkpoint`: resumed runs. `strategy_state` has the attributes of the wrapped strategy for them.
 - `round_audit`: the weight of each client in a round. `reputation` has that of all rounds.
 - `audit_trail`: output to the log, a file (`audit_file`) and TensorBoard. `byzflow audit` shows the file.
 - `compat`: all private parts of Flower that byzflow needs.

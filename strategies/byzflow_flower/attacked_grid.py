@@ -57,7 +57,7 @@ class AttackedGrid(Grid):
     ------
     SpecError : `attack` is no valid attack, or it needs `against` and none is given. In the first training round: f
         attackers leave no honest node.
-    ValueError : both or none of f and nodes are given.
+    SpecError : both or none of f and nodes are given.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class AttackedGrid(Grid):
     ) -> None:
         parsed = parse_attack(attack)
         if (f is None) == (nodes is None):
-            raise ValueError("give either f, the number of attackers, or nodes, which ones they are")
+            raise SpecError("give either f, the number of attackers, or nodes, which ones they are")
         if "against" in parsed.accepts and against is None:
             raise SpecError(f"{attack} is fitted to a defence: pass against=, a spec or the strategy that is attacked")
         if parsed.poisons and callable(nodes):
@@ -190,7 +190,7 @@ def first_partitions(f: int) -> Callable[[Message], bool]:
         record = reply.content.get(PARTITION_RECORD)
         if not isinstance(record, ConfigRecord) or "partition-id" not in record:
             node = reply.metadata.src_node_id
-            raise ValueError(f"node {node} does not say which partition it holds: give its app mods=[reveal_partition]")
+            raise SpecError(f"node {node} does not say which partition it holds: give its app mods=[reveal_partition]")
         return int(record["partition-id"]) < f  # type: ignore[arg-type]
 
     return holds_one

@@ -35,3 +35,15 @@ def median_buffers(sent: SentModel, replies: Sequence[HasArrays]) -> dict[str, N
         elif values:
             new[name] = np.sort(np.stack(values), axis=0)[(len(values) - 1) // 2]
     return new
+
+
+def mean_buffers(sent: SentModel, replies: Sequence[HasArrays], weights: Sequence[float]) -> dict[str, NDArray[Any]]:
+    """Return the weighted mean of each floating-point buffer, as Flower does, and the median of all others."""
+    new = median_buffers(sent, replies)
+    for name, median in new.items():
+        senders = [place for place, reply in enumerate(replies) if name in reply.arrays]
+        if senders and median.dtype.kind == "f":
+            shares = np.array([weights[place] for place in senders]) / max(weights[place] for place in senders)
+            terms = (share * replies[i].arrays[name] for share, i in zip(shares / shares.sum(), senders, strict=True))
+            new[name] = np.asarray(sum(terms), median.dtype)
+    return new

@@ -13,19 +13,19 @@ from logging import getLogger
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from byzflow import memory
-from byzflow.errors import CheckpointError, FederationError
+from byzflow.errors import CheckpointError, FederationError, NewerFormat
+from byzflow_flower.inside import layers_of
 from byzflow_flower.npy import encode
+from byzflow_flower.privacy import ServerNoise
+from byzflow_flower.strategy_state import StrategyState
 
 logger = getLogger("flwr")  # Flower's own
 FILE = "flower.safetensors"
-REFILLED = "current_arrays"
-"""An attribute that Flower's strategies take from the model that they send."""
 Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
 TRAINED, EVALUATED, BY_SERVER = "train", "evaluate", "server"  # metrics in the history
 
@@ -53,6 +53,7 @@ class ResumableRun(Strategy):
     file : the checkpoint. If it exists, the run goes on after its rounds.
     rounds : number of rounds of the whole run.
     kept, restore : return the rest of the strategy's memory, and take it back.
+    noise : the wrapper whose accountant is saved too. Then no round may be lost, because its epsilon would be.
 
     Raises
     ------
@@ -67,20 +68,23 @@ class ResumableRun(Strategy):
         rounds: int,
         kept: Callable[[], Mapping[str, Any]],
         restore: Callable[[Mapping[str, Any]], None],
+        noise: ServerNoise | None = None,
     ) -> None:
         self.steps, self.file, self.rounds, self.kept = steps, file, rounds, kept
         self.done = 0
         self.model = ArrayRecord()
         self._metrics: dict[str, dict[int, dict[str, Any]]] = {TRAINED: {}, EVALUATED: {}, BY_SERVER: {}}
-        self._inner = _wrapped_in(steps)
-        self._before = [{name: (value, _digest(value)) for name, value in vars(each).items()} for each in self._inner]
+        self._noise = noise
+        self._states = [
+            StrategyState(layer, ("accountant",) if noise and layer is noise.wrapper else ())
+            for layer in layers_of(steps)[1:]
+        ]
         self._attributes: Mapping[str, Mapping[str, Any]] = {}  # of the strategies, as the checkpoint has them
-        self._warned: set[str] = set()
         self._full, self._compared, self._disabled = False, False, logger.disabled
         if not memory.exists(file):
             logger.info("Each round is saved to %s", file)
             return
-        saved = memory.load(file)
+        saved = memory.load(file) if noise is None else _read_latest(file)
         with memory.understood(file):
             self.done = int(saved["rounds"])
             self.model = ArrayRecord({name: encode(values) for name, values in saved["model"].items()})
@@ -89,6 +93,8 @@ class ResumableRun(Strategy):
             self._attributes = saved["strategy"]
             self._give_back()
             restore(saved["kept"])
+            if noise is not None:
+                noise.restore(saved.get("accountant"), file)
         if self.done > rounds:
             raise FederationError(f"{file} holds {self.done} rounds, this run has {rounds}: take another folder")
 
@@ -169,17 +175,23 @@ class ResumableRun(Strategy):
         return None if found is None else MetricRecord(dict(found))
 
     def _save(self, server_round: int) -> None:
-        """Write the checkpoint. If that fails, a warning tells it, and the training goes on."""
+        """Write the checkpoint. If that fails, a warning tells it; with an accountant, the run ends."""
         state = {
             "rounds": server_round,
             "model": {name: array.numpy() for name, array in self.model.items()},
             "metrics": json.dumps(self._metrics),
-            "strategy": {str(place): self._changed(place) for place in range(len(self._inner))},
+            "strategy": {str(place): state.changes() for place, state in enumerate(self._states)},
             "kept": self.kept(),
+            "accountant": None if self._noise is None else self._noise.state(),
         }
         try:
             memory.save(self.file, state)
         except CheckpointError as error:
+            if self._noise is not None:
+                raise CheckpointError(
+                    f"round {server_round} is not saved, so its model is not sent: a resumed run would not count its "
+                    f"epsilon. Start the run again when this is mended: {error}"
+                ) from None
             if not self._full:
                 logger.warning("round %d is not saved: %s; the training goes on", server_round, error)
             self._full = True
@@ -189,78 +201,20 @@ class ResumableRun(Strategy):
     def _give_back(self) -> None:
         """Set the attributes of the strategies as they were after the last finished round."""
         for place, attributes in self._attributes.items():
-            vars(self._inner[int(place)]).update({name: _unpacked(each) for name, each in attributes.items()})
-
-    def _changed(self, place: int) -> dict[str, Any]:
-        """Return the attributes of a strategy that have changed since the start."""
-        strategy, before, found = self._inner[place], self._before[place], dict[str, Any]()
-        for name, value in vars(strategy).items():
-            first, digest = before.get(name, (None, ""))
-            if name == REFILLED or (name in before and first is value and digest == _digest(value)):
-                continue
-            try:
-                found[name] = _packed(value)
-            except TypeError as error:
-                what = f"{type(strategy).__name__}.{name}"
-                if what not in self._warned:
-                    logger.warning(
-                        "%s is %s: no checkpoint holds that, so a resumed run begins without it", what, error
-                    )
-                self._warned.add(what)
-        return found
+            self._states[int(place)].restore(attributes)
 
 
-def _wrapped_in(strategy: Strategy) -> list[Strategy]:
-    """Return the strategy inside this one, the one inside that, and so on."""
-    found: list[Strategy] = []
-    while isinstance(strategy := vars(strategy).get("strategy"), Strategy):  # type: ignore[assignment]
-        found.append(strategy)
-    return found
+def _read_latest(file: Path) -> dict[str, Any]:
+    """Return the checkpoint itself, and never the one before it, which lacks the epsilon of a round."""
+    try:
+        return memory.read(file)
+    except NewerFormat:
+        raise
+    except CheckpointError as error:
+        raise CheckpointError(f"{error}; an earlier one would count too little epsilon: restore this file") from None
 
 
 def _difference(given: ArrayRecord, saved: ArrayRecord) -> str:
     """Return the name of an array that only one model has, or that has another shape or dtype; "" if none does."""
     forms = [{name: (tuple(each.shape), each.dtype) for name, each in model.items()} for model in (given, saved)]
     return next((name for name in {**forms[0], **forms[1]} if forms[0].get(name) != forms[1].get(name)), "")
-
-
-def _digest(value: Any) -> str:
-    """Return a digest of a value that can change in place, such as a list; "" for others."""
-    if not isinstance(value, list | dict | np.ndarray | ArrayRecord | MetricRecord):
-        return ""
-    try:
-        return memory.fingerprint(_packed(value))
-    except TypeError:
-        return ""
-
-
-def _packed(value: Any) -> dict[str, Any]:
-    """Return an attribute with its kind, as `memory.save` takes it. Raises TypeError with the type that it does not."""
-    match value:
-        case ArrayRecord():
-            return {"arrays": {name: array.numpy() for name, array in value.items()}}
-        case MetricRecord():
-            return {"metrics": json.dumps(dict(value))}
-        case list() | tuple():
-            return {"list": memory.ByNode({place: _packed(each) for place, each in enumerate(value)})}
-        case dict() if all(isinstance(key, str | int) for key in value):
-            return {"dict": memory.ByNode({key: _packed(each) for key, each in value.items()})}
-        case None | bool() | int() | float() | str() | np.number() | np.bool_():
-            return {"value": value}
-        case np.ndarray() if value.dtype.kind in "fiub":
-            return {"value": value}
-    raise TypeError(f"of type {type(value).__name__}")
-
-
-def _unpacked(packed: Mapping[str, Any]) -> Any:
-    ((kind, value),) = packed.items()
-    match kind:
-        case "arrays":
-            return ArrayRecord({name: encode(each) for name, each in value.items()})
-        case "metrics":
-            return MetricRecord(json.loads(value))
-        case "list":
-            return [_unpacked(each) for each in value.values()]
-        case "dict":
-            return {key: _unpacked(each) for key, each in value.items()}
-    return value

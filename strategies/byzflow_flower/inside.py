@@ -12,14 +12,51 @@ from functools import cache
 from typing import Any
 
 from flwr.app import ArrayRecord, Message, MetricRecord
-from flwr.serverapp.strategy import FedAvg, QFedAvg, Strategy
+from flwr.serverapp.strategy import FedAvg, Strategy
 
-from byzflow_flower.replies import reported
+from byzflow_flower.metric_functions import is_flowers
+
+TRAIN_STEPS = ("aggregate_train", "aggregate_fit", "_check_and_log_replies")
+EVALUATE_STEPS = ("aggregate_evaluate", "_check_and_log_replies")
+AVERAGES = frozenset({
+    "FedAvg", "FedAvgM", "FedProx", "FedOpt", "FedAdam", "FedYogi", "FedAdagrad", "FaultTolerantFedAvg",
+    "FedAvgAndroid", "DifferentialPrivacyClientSideFixedClipping",
+})  # fmt: skip
+"""Flower's classes, of both APIs, whose step needs only the average of the clients' models."""
 
 
-def averages(strategy: Strategy) -> bool:
-    """Return whether it uses clients' metrics in metric functions only. QFedAvg also weighs by their losses."""
-    return isinstance(strategy, FedAvg) and not isinstance(strategy, QFedAvg)
+def is_strategy(value: object) -> bool:
+    """Return whether a value is a strategy of either of Flower's APIs."""
+    return any(kind.__name__ == "Strategy" and is_flowers(kind) for kind in type(value).__mro__)
+
+
+def layers_of(strategy: Any) -> list[Any]:
+    """Return a strategy and all strategies in its attributes, at any depth. The chain of `.strategy` comes first."""
+    layers: list[Any] = []
+    pending = [strategy]
+    while pending:
+        layer = pending.pop()
+        if not any(vars(layer) is vars(known) for known in layers):
+            layers.append(layer)
+            attributes = sorted(vars(layer).items(), key=lambda item: item[0] == "strategy")
+            pending += [value for _, value in attributes if is_strategy(value)]
+    return layers
+
+
+def find_own_step(strategy: Any, steps: Iterable[str]) -> str:
+    """Return the name of a method among `steps` that may do something for each client, or "".
+
+    Only methods of Flower that byzflow knows do not. A subclass of FedAvg proves nothing.
+    """
+    for layer in layers_of(strategy):
+        for step in steps:
+            method = vars(layer).get(step) or getattr(type(layer), step, None)
+            owner = getattr(method, "__qualname__", "").partition(".")[0]
+            if method is None or str(getattr(method, "__module__", "")).startswith("byzflow_flower."):
+                continue
+            if not is_flowers(method) or (step in TRAIN_STEPS and owner not in AVERAGES):
+                return f"{type(layer).__name__}.{step}"
+    return ""
 
 
 def with_robust_average(strategy: Strategy, finished: Callable[[ArrayRecord], ArrayRecord]) -> Strategy:
@@ -28,21 +65,21 @@ def with_robust_average(strategy: Strategy, finished: Callable[[ArrayRecord], Ar
     A strategy that is no FedAvg is returned unchanged. `finished` turns the result of Flower's own class into the model
     that is sent out next.
     """
-    if not averages(strategy):
+    if not isinstance(strategy, FedAvg):
         return strategy
-    seen: Any = _seen_as(_robust(type(strategy)), strategy)
-    seen.finished = finished
-    return seen  # type: ignore[no-any-return]
+    view: Any = _view_as(_robust(type(strategy)), strategy)
+    view.finished = finished
+    return view  # type: ignore[no-any-return]
 
 
-def in_its_own_loop(inner: Strategy, outer: Strategy) -> Strategy:
+def with_outer_steps(inner: Strategy, outer: Strategy) -> Strategy:
     """Return an object with the `start` of `inner`'s class and the steps of `outer`.
 
     The subclass's loop must see itself as `self`, with its own state, and still call the outer steps.
     """
-    seen: Any = _seen_as(_looping(type(inner)), inner)
-    seen.outer = outer
-    return seen  # type: ignore[no-any-return]
+    view: Any = _view_as(_looping(type(inner)), inner)
+    view.outer = outer
+    return view  # type: ignore[no-any-return]
 
 
 class _OneModel(FedAvg):
@@ -51,17 +88,19 @@ class _OneModel(FedAvg):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Return that model. If a subclass has changed some replies, return their average."""
+        """Return that model. If the replies differ, return their average."""
         replies = list(replies)
         models = [next(iter(reply.content.array_records.values())) for reply in replies]
         if not models or any(list(map(id, model.values())) != list(map(id, models[0].values())) for model in models):
             return super().aggregate_train(server_round, replies)
         contents = [reply.content for reply in replies]
-        return models[0].copy(), reported(self.train_metrics_aggr_fn, contents, self.weighted_by_key)
+        return models[0].copy(), self.train_metrics_aggr_fn(contents, self.weighted_by_key)
 
-    def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
-        """Return the metrics."""
-        return reported(self.evaluate_metrics_aggr_fn, [reply.content for reply in replies], self.weighted_by_key)
+    def _check_and_log_replies(
+        self, replies: Iterable[Message], is_train: bool, validate: bool = True
+    ) -> tuple[list[Message], list[Message]]:
+        """Return all replies: `Robust` has checked them, and Flower would end the run for metrics that differ."""
+        return list(replies), []
 
 
 class _Finished:
@@ -106,7 +145,7 @@ def _robust(kind: type[Strategy]) -> type[Strategy]:
 
     The new class has no code of its own. It is made here, because a user's class is known no earlier.
     """
-    flowers = next(each for each in kind.__mro__ if each.__module__.startswith("flwr."))
+    flowers = next(base for base in kind.__mro__ if is_flowers(base))
     bases = (_Finished, _OneModel) if flowers is FedAvg else (_Finished, flowers, _OneModel)
     finishing = type(flowers.__name__, bases, {})
     return finishing if kind is flowers else type(kind.__name__, (kind, finishing), {})
@@ -118,8 +157,8 @@ def _looping(kind: type[Strategy]) -> type[Strategy]:
     return type(f"Robust{kind.__name__}", (_OuterSteps, kind), {})
 
 
-def _seen_as(kind: type[Strategy], strategy: Strategy) -> Strategy:
+def _view_as(kind: type[Strategy], strategy: Strategy) -> Strategy:
     """Return an object of another class with the strategy's own state."""
-    seen: Strategy = object.__new__(kind)
-    seen.__dict__ = strategy.__dict__
-    return seen
+    view: Strategy = object.__new__(kind)
+    view.__dict__ = strategy.__dict__
+    return view

@@ -7,10 +7,13 @@ and clients into nodes. `byzflow_flower.Robust` itself then judges and aggregate
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
+import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MessageType, MetricRecord, RecordDict
 from flwr.common import (
     Code,
@@ -32,13 +35,17 @@ from flwr.serverapp.strategy import Strategy
 
 import byzflow
 from byzflow.earlier import arguments
-from byzflow.errors import FederationError
+from byzflow.errors import ArgumentError, FederationError
 from byzflow_flower import compat, robust
+from byzflow_flower.claims import layout_of, median_metrics
+from byzflow_flower.inside import layers_of
+from byzflow_flower.metric_functions import MetricFunction, call_with_claims, replace_functions
 from byzflow_flower.round_audit import RoundAudit
 
 Failures = list[tuple[ClientProxy, Any] | BaseException]
 Instructions = TypeVar("Instructions", FitIns, EvaluateIns)
-EXAMPLES, LOSS = "num-examples", "loss"
+EXAMPLES, LOSS, REPORTED = "num-examples", "loss", "reported"
+OK = Status(Code.OK, "")
 
 
 class Robust(LegacyStrategy):
@@ -49,9 +56,9 @@ class Robust(LegacyStrategy):
     Options, guarantees and errors are those of `byzflow_flower.Robust`, with these differences:
 
     - Each client is a node with the client's id (`cid`). If the id is no number, the node gets the next number from 1.
-    - Arrays have no names in this API. They are matched by position and named "0", "1", and so on. Buffers can be
-      recognized by their dtype only.
-    - Of a client's metrics, numbers are kept, as medians. Text and bytes cannot be compared and are dropped.
+      `sizes` has these ids as its keys.
+    - Arrays have no names in this API. They are matched by position and named "0", "1", and so on. Buffers are
+      recognized by their dtype, and BatchNorm's statistics by their order.
     - `accept_failures=False` of the wrapped strategy has no effect: a failure ends no run.
 
     Attributes
@@ -62,7 +69,7 @@ class Robust(LegacyStrategy):
 
     Raises
     ------
-    TypeError : the wrapped strategy is none of the older API, or one of FedXgb*, which send trees and not vectors.
+    ArgumentError : the wrapped strategy is none of the older API, or one of FedXgb*, which send trees and not vectors.
     """
 
     @arguments(spec="aggregator")
@@ -72,12 +79,16 @@ class Robust(LegacyStrategy):
         if not isinstance(strategy, LegacyStrategy) or isinstance(strategy, Robust):
             got = f"the class {strategy.__name__}" if isinstance(strategy, type) else type(strategy).__name__
             new = " of the newer API: take byzflow_flower.Robust" if isinstance(strategy, Strategy) else ""
-            raise TypeError(f"legacy.Robust wraps a strategy of flwr.server.strategy, such as FedAvg(), got {got}{new}")
+            raise ArgumentError(
+                f"legacy.Robust wraps a strategy of flwr.server.strategy, such as FedAvg(), got {got}{new}"
+            )
         if isinstance(strategy, FedXgbBagging | FedXgbCyclic | FedXgbNnAvg):
-            raise TypeError(f"{type(strategy).__name__} sends trees, not vectors: it cannot be made robust")
+            raise ArgumentError(f"{type(strategy).__name__} sends trees, not vectors: it cannot be made robust")
         self.strategy = strategy
         self.clients: dict[int, str] = {}
         self._inner = _Translated(strategy)
+        if isinstance(sizes := options.get("sizes"), Mapping):
+            options["sizes"] = {self._node(str(cid)): size for cid, size in sizes.items()}
         self.robust = robust.Robust(self._inner, aggregator, **options)
 
     @property
@@ -101,7 +112,7 @@ class Robust(LegacyStrategy):
         connected = [self._node(cid) for cid in client_manager.all()]
         self._inner.messages = self._messages(asked, MessageType.TRAIN)
         grid: Any = _Connected(connected)
-        messages = self.robust.configure_train(server_round, ArrayRecord(), ConfigRecord(), grid)
+        messages = self.robust.configure_train(server_round, _claimed(parameters), ConfigRecord(), grid)
         return self._those_of(messages, asked)
 
     def aggregate_fit(
@@ -158,11 +169,13 @@ class Robust(LegacyStrategy):
     def _replies(self, results: Sequence[tuple[ClientProxy, Any]]) -> list[Message]:
         """Return each result as a reply to its client's message. Results that were not requested are ignored."""
         asked = {message.metadata.dst_node_id: message for message in self._inner.messages}
-        return [
-            Message(_content(result), reply_to=asked[node])
-            for client, result in results
-            if (node := self._node(client.cid)) in asked
-        ]
+        self._inner.results = {}
+        replies = []
+        for client, result in results:
+            if (node := self._node(client.cid)) in asked:
+                replies.append(Message(_content(result), reply_to=asked[node]))
+                self._inner.results.setdefault(node, (result, replies[-1].content[REPORTED]))
+        return replies
 
     def _node(self, cid: str) -> int:
         if cid.isdecimal() and len(cid) <= 20:
@@ -178,7 +191,8 @@ class _Translated(Strategy):
     """Adapter from a strategy of the older API to today's, as far as `byzflow_flower.Robust` needs it."""
 
     def __init__(self, strategy: LegacyStrategy) -> None:
-        self.legacy = strategy
+        self.strategy = strategy
+        self.results: dict[int, tuple[Any, object]] = {}  # by node: what it sent, and its metrics as a record
         self.messages: list[Message] = []
         self.proxies: dict[int, ClientProxy] = {}
         self.loss: float | None = None
@@ -202,26 +216,52 @@ class _Translated(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Aggregate the replies with the wrapped strategy."""
-        results = []
+        results: list[Any] = []
         for reply in replies:
-            metrics = _scalars(reply.content.metric_records["metrics"])
-            examples = int(metrics.pop(EXAMPLES))
+            node, examples = reply.metadata.src_node_id, reply.content.metric_records["metrics"][EXAMPLES]
             arrays = _parameters(reply.content.array_records["arrays"])
-            client = self.proxies[reply.metadata.src_node_id]
-            results.append((client, FitRes(Status(Code.OK, ""), arrays, examples, metrics)))
-        parameters, self.reported = self.legacy.aggregate_fit(server_round, results, [])
+            results.append((node, FitRes(OK, arrays, _whole(examples), self._metrics(reply))))
+        parameters, self.reported = self._call("fit", server_round, results)
         return None if parameters is None else _record(parameters), None
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Aggregate the replies with the wrapped strategy."""
-        results = []
-        for reply in replies:
-            metrics = _scalars(reply.content.metric_records["metrics"])
-            examples, loss = int(metrics.pop(EXAMPLES)), float(metrics.pop(LOSS))
-            client = self.proxies[reply.metadata.src_node_id]
-            results.append((client, EvaluateRes(Status(Code.OK, ""), loss, examples, metrics)))
-        self.loss, self.reported = self.legacy.aggregate_evaluate(server_round, results, [])
+        replies = list(replies)
+        nodes = [reply.metadata.src_node_id for reply in replies]
+        median = median_metrics([{LOSS: float(self.results[node][0].loss)} for node in nodes], 0)[LOSS]
+        results: list[Any] = []
+        for node, reply in zip(nodes, replies, strict=True):
+            numbers: Any = reply.content.metric_records["metrics"]
+            results.append(
+                (node, EvaluateRes(OK, numbers.get(LOSS, median), _whole(numbers[EXAMPLES]), self._metrics(reply)))
+            )
+        self.loss, self.reported = self._call("evaluate", server_round, results)
         return None
+
+    def _metrics(self, reply: Message) -> dict[str, Any]:
+        """Return the metrics for the strategy. If `Robust` has left the record as it was, they are the client's own."""
+        result, record = self.results[reply.metadata.src_node_id]
+        return dict(result.metrics if reply.content.get(REPORTED) is record else reply.content.get(REPORTED, {}))
+
+    def _call(self, step: str, server_round: int, results: Sequence[tuple[int, Any]]) -> Any:
+        """Return the result of the strategy's step, while its metric function gets what each client sent."""
+        handed = [(node, result.metrics) for node, result in results]  # while they exist, their ids are unique
+        sent = {id(metrics): self.results[node][0] for node, metrics in handed}
+
+        def report(function: MetricFunction, metrics: list[tuple[int, Any]]) -> Any:
+            if not all(id(values) in sent for _, values in metrics):  # the strategy has made metrics of its own
+                return function(metrics)
+            claimed = [(sent[id(values)].num_examples, sent[id(values)].metrics) for _, values in metrics]
+            reported = call_with_claims(function, claimed, metrics, lambda item: layout_of(item[1]))
+            return {} if reported is None else reported
+
+        name = f"{step}_metrics_aggregation_fn"
+        try:
+            with replace_functions(layers_of(self.strategy), name, lambda function: partial(report, function)):
+                aggregate = getattr(self.strategy, f"aggregate_{step}")
+                return aggregate(server_round, [(self.proxies[node], result) for node, result in results], [])
+        finally:
+            self.results = {}
 
 
 @dataclass(frozen=True)
@@ -257,19 +297,20 @@ def _parameters(record: ArrayRecord) -> Parameters:
 
 
 def _content(result: FitRes | EvaluateRes) -> RecordDict:
-    """Return a result as the records of a reply.
-
-    Metrics that are no numbers are ignored, and so are those with names that byzflow uses itself.
-    """
-    metrics = MetricRecord()
+    """Return a result as the records of a reply. Metrics that Flower cannot send reach only the app's function."""
+    reported = ConfigRecord()
     for name, value in result.metrics.items():
-        if isinstance(value, int | float) and not isinstance(value, bool):
-            metrics[name] = value
-    metrics[EXAMPLES] = result.num_examples
+        with suppress(TypeError):
+            reported[name] = value.item() if isinstance(value, np.generic) else value
+    numbers = MetricRecord({EXAMPLES: np.asarray(result.num_examples).item()})
     if isinstance(result, EvaluateRes):
-        metrics[LOSS] = result.loss
-        return RecordDict({"metrics": metrics})
-    return RecordDict({"arrays": _claimed(result.parameters), "metrics": metrics})
+        numbers[LOSS] = float(result.loss)
+        return RecordDict({"metrics": numbers, REPORTED: reported})
+    return RecordDict({"arrays": _claimed(result.parameters), "metrics": numbers, REPORTED: reported})
+
+
+def _whole(examples: Any) -> int:
+    return max(1, round(examples))
 
 
 def _scalars(metrics: MetricRecord | None) -> dict[str, Scalar]:

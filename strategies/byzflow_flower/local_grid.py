@@ -12,6 +12,7 @@ from flwr.app import ArrayRecord, Context, Error, Message, RecordDict, UserConfi
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 
+from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower import compat
 
 CLIENT_APP_RAISED_EXCEPTION = 2  # Flower's own code for this error
@@ -36,7 +37,7 @@ class LocalGrid(Grid):
 
     Raises
     ------
-    ValueError : a message is for a node that is not in `apps`.
+    SpecError : a message is for a node that is not in `apps`.
     """
 
     def __init__(
@@ -90,7 +91,7 @@ class LocalGrid(Grid):
         for message in messages:
             node = message.metadata.dst_node_id
             if node not in self._apps:
-                raise ValueError(f"no node {node} in this grid; it has {sorted(self._apps)}")
+                raise SpecError(f"no node {node} in this grid; it has {sorted(self._apps)}")
             message_id = next(self._message_ids)
             compat.address(message, message_id)
             started = time.monotonic()
@@ -114,7 +115,7 @@ class LocalGrid(Grid):
         try:
             reply = self._apps[node](_delivered(message), context)
             if not isinstance(reply, Message):
-                raise TypeError(f"a ClientApp must return a Message, not {type(reply).__name__}")
+                raise ArgumentError(f"a ClientApp must return a Message, not {type(reply).__name__}")
         except Exception as problem:  # every error in a client is the client's, as in Flower
             reason = f"{type(problem).__name__}: {problem}"
             return Message(Error(CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)

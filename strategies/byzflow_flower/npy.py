@@ -54,6 +54,14 @@ def read(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -> NDArray[
         return values if header.dtype == dtype.newbyteorder("=") else values.astype(dtype)
 
 
+def read_any(array: Array) -> NDArray[Any]:
+    """Return an array of numbers with the shape and dtype that its header names. Raises BadArray as `read` does."""
+    _, header = _header(array.data)
+    if header.dtype.kind not in "fiu" or header.dtype.itemsize > 8 or len(header.shape) > 32 or 0 in header.shape:
+        raise BadArray("holds no real numbers")
+    return read(array, header.shape, header.dtype)
+
+
 def _is_float(dtype: np.dtype[Any]) -> bool:
     return dtype.kind == "f" and dtype.itemsize <= 8
 

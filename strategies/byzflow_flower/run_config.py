@@ -32,8 +32,17 @@ KEYS: Mapping[str, tuple[tuple[type, ...], str]] = {
     "audit-file": ((str,), "audit_file"),
     "tensorboard-dir": ((str,), "tensorboard_dir"),
     "robust-checkpoint": ((str,), "checkpoint"),
+    "robust-sizes": ((str,), "sizes"),
 }
-UNSET_IF_EMPTY = ("aggregator", "examples-cap", "exclude-after", "audit-file", "tensorboard-dir", "robust-checkpoint")
+UNSET_IF_EMPTY = (
+    "aggregator",
+    "examples-cap",
+    "exclude-after",
+    "audit-file",
+    "tensorboard-dir",
+    "robust-checkpoint",
+    "robust-sizes",
+)
 WORDS = {str: "a string", int: "an integer", float: "a number", bool: "true or false"}
 MODEL_SUFFIXES = (
     ".bin", ".ckpt", ".gguf", ".h5", ".hdf5", ".joblib", ".json", ".keras", ".msgpack", ".npy", ".npz", ".onnx",
@@ -58,11 +67,25 @@ def options_in(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
             raise SpecError(f"run-config: {key} must be {words}, got {value!r}")
         if not (key in UNSET_IF_EMPTY and not value):
             options[name] = value
+    if "sizes" in options:
+        options["sizes"] = _parse_sizes(options["sizes"])
     if folder := _read_bare_checkpoint(run_config):
         options["checkpoint"] = folder
     if options.get("f", "auto") != "auto":
         options.pop("fraction", None)  # an app has a default fraction, and a run may override it by f
     return options
+
+
+def _parse_sizes(text: str) -> dict[int, float]:
+    """Return the sizes of a text such as "4711:20000, 815:600". Raises SpecError."""
+    pairs = [pair.partition(":") for pair in text.split(",")]
+    try:
+        sizes = {int(node): float(size) for node, _, size in pairs}
+    except ValueError:
+        raise SpecError(f'run-config: robust-sizes must be "NODE_ID:SIZE, NODE_ID:SIZE", got {text!r:.80}') from None
+    if len(sizes) < len(pairs):
+        raise SpecError(f"run-config: robust-sizes names a node twice, got {text!r:.80}")
+    return sizes
 
 
 def _check_spelling(run_config: Mapping[str, Scalar]) -> None:

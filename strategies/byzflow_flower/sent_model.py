@@ -19,6 +19,7 @@ from flwr.app import Array, ArrayRecord
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.errors import ModelError
 from byzflow.model_arrays import STATISTICS, statistics_without_names
 from byzflow.rows import Rows, Shifted, shared
 from byzflow_flower.npy import BadArray, encode, read
@@ -54,13 +55,13 @@ class SentModel:
 
         `buffer_names` are shell patterns of floating-point arrays that are buffers. None stands for BatchNorm's
         statistics, which are found by name, or by form in a list of arrays. `constants` are names. None stands for the
-        arrays with Inf: in a model that was not trained yet, they are attention masks or the like. Raises ValueError if
+        arrays with Inf: in a model that was not trained yet, they are attention masks or the like. Raises ModelError if
         an array is neither floating-point, integer nor boolean, or if none is a weight.
         """
         arrays = {name: read(array, tuple(array.shape), np.dtype(array.dtype)) for name, array in record.items()}
         for name, values in arrays.items():
             if values.dtype.kind not in "fiub" or (values.dtype.kind == "f" and values.dtype.itemsize > 8):
-                raise ValueError(
+                raise ModelError(
                     f"array {name!r} is {values.dtype}: a model is floats up to float64, integers and bools"
                 )
         if buffer_names is None:
@@ -74,7 +75,7 @@ class SentModel:
             if values.dtype.kind == "f" and not any(fnmatchcase(name, pattern) for pattern in buffer_names)
         )
         if not weights:
-            raise ValueError(f"none of the arrays sent ({', '.join(arrays) or 'no arrays'}) is a floating weight")
+            raise ModelError(f"none of the arrays sent ({', '.join(arrays) or 'no arrays'}) is a floating weight")
         return cls(record, arrays, weights, tuple(name for name in arrays if name not in weights), frozenset(untrained))
 
     @property
@@ -129,9 +130,9 @@ class SentModel:
         return Shifted(Rows(tuple(_Tensors([arrays[name] for name in names]) for arrays in replies), sent.layout), sent)
 
     def update(self, arrays: Arrays) -> dict[str, NDArray[Any]]:
-        """Return the update of one reply: its weights minus those sent, in their dtype."""
+        """Return the update of one reply: its weights minus those sent, in their dtype. A missing one gives zeros."""
         with np.errstate(over="ignore", invalid="ignore"):  # a peer's values are checked elsewhere, without warnings
-            return {name: np.asarray(arrays[name] - self.arrays[name]) for name in self.weights}
+            return {name: np.asarray(arrays.get(name, self.arrays[name]) - self.arrays[name]) for name in self.weights}
 
     def changed_by(self, update: Arrays, buffers: Arrays) -> ArrayRecord:
         """Return the model after an update, with these buffers, and with the keys, order and dtypes sent."""

@@ -7,13 +7,15 @@ for no change.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from random import SystemRandom
 from typing import Any
 
 import numpy as np
 import torch
+from flwr.app import ArrayRecord
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -21,13 +23,17 @@ import byzflow
 from byzflow.engine.extras import with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.engine.row_audit import distances
-from byzflow.errors import RowsError
+from byzflow.errors import FederationError, RowsError
 from byzflow.layout import Span
+from byzflow.memory import ByNode
 from byzflow.participation import aggregate_round
 from byzflow.rows import Rows, Shifted
+from byzflow_flower.npy import BadArray
 from byzflow_flower.replies import Reply
 from byzflow_flower.sent_model import SentModel
 
+SERVER = "server"
+"""The argument of aggregators for the server's own update."""
 PLACES, WIDE = 64, 1 << 11  # where distances are looked at in a large model, and how many coordinates there
 
 
@@ -39,25 +45,82 @@ def robust_step(
     missing: int,
     extras: Mapping[str, Any],
     audit: bool = True,
+    sizes: Sequence[float] | None = None,
 ) -> Aggregation:
     """Aggregate the updates of a round's replies; `missing` clients sent none that can be used.
 
     Its value has the arrays that somebody sent. With `audit` its distances are always there. Raises RowsError if no
-    reply can be used, and NotEnoughSenders if the round was too small for the aggregator.
+    reply can be used, and NotEnoughSenders if the round was too small for the aggregator. `sizes` are declared:
+    one for each reply, and then one for each missing client.
     """
     if not replies:
         raise RowsError("no reply can be used")
     parts = _parts(sent, replies)
-    found: dict[tuple[int, ...], Aggregation] = {}
+    results: dict[tuple[int, ...], Aggregation] = {}
+    failures: list[RowsError] = []
     for places, names in parts.items():
         rows = sent.updates([replies[place].arrays for place in places], names)
         own = with_votes(operator, extras, places, len(replies))
+        if SERVER in own:
+            own[SERVER] = {name: own[SERVER][name] for name in names}
         absent = missing + len(replies) - len(places)
-        result = aggregate_round(operator, rows, absent, f=f, audit=audit, extras=own)
+        order = [*places, *sorted(set(range(len(replies) + missing)) - set(places))]
+        declared = {} if sizes is None else {"sizes": [sizes[place] for place in order]}
+        try:
+            result = aggregate_round(operator, rows, absent, f=f, audit=audit, extras=own, **declared)
+        except RowsError as error:  # this part stays as it is: a client that sends it alone must not stop the others
+            failures.append(error)
+            continue
         if audit and result.distances is None:
             result = replace(result, distances=_distances(rows, result.value))
-        found[places] = result
-    return result if len(places) == len(replies) and len(found) == 1 else _joined(found, len(replies))
+        results[places] = result
+    if not results:
+        raise failures[0]
+    if len(parts) == 1 and len(places) == len(replies):
+        return result
+    faulty = {place for place, reply in enumerate(replies) if failures and sent.fault(reply.arrays)}
+    return _joined(results, len(replies), faulty)
+
+
+def server_update_of(
+    train: Callable[[ArrayRecord], ArrayRecord], model: ArrayRecord, sent: SentModel
+) -> dict[str, NDArray[Any]]:
+    """Return the update of the server itself, which may train a part of the model. Raises FederationError."""
+    returned = train(model.copy())
+    try:
+        if not isinstance(returned, ArrayRecord):
+            raise BadArray(f"got {type(returned).__name__}, not an ArrayRecord")
+        arrays = sent.read(ArrayRecord({k: v for k, v in returned.items() if k not in sent.untrained}), part=True)
+    except BadArray as error:
+        raise FederationError(f"server_update must return the model that it got, after training: {error}") from None
+    if fault := sent.fault(arrays):
+        raise FederationError(f"server_update returned a model that cannot be used: {fault}")
+    return sent.update(arrays)
+
+
+def check_memory(state: Mapping[str, Any], sent: SentModel) -> None:
+    """Raise FederationError if vectors that were loaded belong to another model. Each round would then be lost."""
+    shapes = {name: sent.arrays[name].shape for name in sent.weights}
+    for name, value in state.items():
+        for entry in value.values() if isinstance(value, ByNode) else [value]:
+            arrays = entry.items() if isinstance(entry, Mapping) else ()
+            if wrong := next((key for key, array in arrays if tuple(array.shape) != shapes.get(key)), ""):
+                what = f"the {name} that load_state read is of another model, see array {wrong!r}"
+                raise FederationError(f"{what}: start with the model that it was saved with, or load no state")
+
+
+def by_node(replies: Sequence[Reply], values: Tensor | None, rejected: Collection[int]) -> dict[int, float]:
+    """Return the weights or distances of a step by node. A node that was asked twice gets the sum."""
+    totals: dict[int, float] = {}
+    for place, reply in enumerate(replies):
+        if values is not None and place not in rejected:
+            totals[reply.node_id] = totals.get(reply.node_id, 0.0) + float(values[place])
+    return totals
+
+
+def norm_of(update: Mapping[str, NDArray[Any]]) -> float:
+    """Return the Euclidean norm of all arrays together."""
+    return math.sqrt(sum(float(np.vdot(values, values)) for values in update.values()))
 
 
 def _distances(rows: Shifted, value: Any) -> Tensor:
@@ -87,14 +150,14 @@ def _parts(sent: SentModel, replies: Sequence[Reply]) -> dict[tuple[int, ...], l
     return parts
 
 
-def _joined(found: Mapping[tuple[int, ...], Aggregation], n: int) -> Aggregation:
+def _joined(found: Mapping[tuple[int, ...], Aggregation], n: int, faulty: Collection[int]) -> Aggregation:
     """Return one step made of several parts.
 
     Weights are means over all coordinates. Distances are scaled as if each client had sent all parts.
     """
     update: dict[str, NDArray[Any]] = {}
     weights, squares, sizes = (torch.zeros(n, dtype=torch.float64) for _ in range(3))
-    rejected: set[int] = set()
+    rejected = set(faulty)
     for places, result in found.items():
         size = sum(values.size for values in result.value.values())
         update |= result.value

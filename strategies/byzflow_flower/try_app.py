@@ -13,7 +13,8 @@ import sys
 import tempfile
 import time
 import tomllib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, replace
 from functools import partial, wraps
@@ -29,9 +30,10 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import Result, Strategy
 
-from byzflow.errors import ByzflowError, SpecError, did_you_mean, one_line
+from byzflow.errors import ByzflowError, NoPrivacy, SpecError, did_you_mean, one_line
 from byzflow.participation import aggregator_for, participants_needed
 from byzflow.spec import parse_attack
+from byzflow_flower import privacy
 from byzflow_flower.attacked_grid import AttackedGrid
 from byzflow_flower.demo_grid import Cell, Outcome, Plan, Watcher, one_thread, quiet_flower
 from byzflow_flower.local_grid import LocalGrid
@@ -165,7 +167,7 @@ def _run(app: App, plan: Plan, attack: str, aggregator: str, watcher: Watcher) -
         strategy = own.strategy if isinstance(own, Robust) else own
         _average_metrics(strategy)
         if aggregator != PLAIN:
-            strategy = Robust(strategy, aggregator, f=plan.f)
+            strategy = _TrialRobust(strategy, aggregator, f=plan.f)
             if isinstance(grid, AttackedGrid):
                 grid.against = strategy
         given = signature(strategy.start).bind(*args, **kwargs)
@@ -227,6 +229,19 @@ def _count_rounds(strategy: Any, finished: Callable[[int], None]) -> None:
         return configure(*args, **kwargs)
 
     strategy.configure_train = configure_train
+
+
+class _TrialRobust(Robust):
+    """`Robust` for a trial, which publishes no model: a false privacy guarantee is a warning and no error."""
+
+    def _find_server_noise(self, strategy: Strategy, conflicts: Sequence[str]) -> privacy.ServerNoise | None:
+        noise = None
+        with suppress(SpecError):
+            noise = super()._find_server_noise(strategy, conflicts)
+        for wrapper in privacy.wrappers_in(strategy):
+            if wrapper.noise_multiplier and (noise is None or wrapper is not noise.wrapper):  # Flower's log is off
+                warnings.warn(privacy.describe_false_guarantee(wrapper, self.operator), NoPrivacy, stacklevel=1)
+        return noise
 
 
 class _Watched(ClientApp):

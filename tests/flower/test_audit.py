@@ -168,9 +168,9 @@ def test_more_malformed_replies_than_f_exclude_nobody() -> None:
 
 
 def test_others_cannot_have_an_honest_node_excluded() -> None:
-    """Colluders who agree on a metric's name are most of the replies that arrive: honest ones look odd beside them."""
-    colluding = dict.fromkeys(range(3), client(odd_metric))
-    robust = Robust(FedAvg(), "trimmed_mean", f=3, exclude_after=1)
+    """Colluders who send one part of the model are most of the replies that arrive: honest ones look odd."""
+    colluding = dict.fromkeys(range(3), client(lambda m, a, s: reply(m, {"layer.bias": a["layer.bias"]}, s)))
+    robust = Robust(FedAvg(), "momentum | trimmed_mean", f=3, exclude_after=1)
     train(robust, Losing(grid(hostile=colluding), lost={105, 106}), 3)
     assert {each.node_id for each in robust.audit[0].rejected if each.malformed} == {103, 104}
     assert not any(each.excluded for each in robust.audit)

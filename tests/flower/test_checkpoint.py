@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import errno
 import os
+import random
+import threading
+from collections import Counter, deque
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from flwr.app import ArrayRecord, MetricRecord
 from flwr.serverapp.strategy import (
     DifferentialPrivacyServerSideFixedClipping,
@@ -122,6 +126,56 @@ def test_a_strategy_with_a_loop_and_a_memory_of_its_own_goes_on(
     assert second.strategy.told == [{"round": number} for number in range(1, 6)]
     assert second.strategy.best["metrics"] == whole.strategy.best["metrics"]
     assert list(second.strategy.best["model"]) == list(initial())
+
+
+class Tracker:
+    def __init__(self) -> None:
+        self.cost = 0.0
+
+
+class InPlace(FedAvg):
+    """No attribute is ever assigned anew."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer = torch.nn.Linear(2, 1, bias=False).requires_grad_(False)
+        self.layer.weight.fill_(1)
+        self.optimizer = torch.optim.SGD([self.layer.weight], lr=0.1, momentum=0.9)
+        self.tensor, self.seen, self.counts, self.latest = torch.zeros(2), set(), Counter(), deque(maxlen=2)
+        self.rng, self.random, self.tracker = np.random.default_rng(0), random.Random(0), Tracker()
+        self.locked, self.unchanged = Tracker(), Tracker()
+        self.locked.lock = self.unchanged.lock = threading.Lock()
+
+    def aggregate_train(self, server_round: int, replies: Any) -> Any:
+        self.layer.weight.grad = torch.ones(1, 2)
+        self.optimizer.step()
+        self.tensor.add_(server_round)
+        self.seen.add(server_round)
+        self.counts[server_round % 3] += 1
+        self.latest.append(self.rng.random() + self.random.random())
+        self.tracker.cost += server_round
+        self.locked.cost += 1
+        return super().aggregate_train(server_round, replies)
+
+    def values(self) -> list[Any]:
+        return [
+            self.layer.weight.tolist(),
+            self.tensor.tolist(),
+            self.seen,
+            self.counts,
+            self.latest,
+            self.tracker.cost,
+        ]
+
+
+def test_objects_that_change_in_place_are_restored_or_warned_of(tmp_path: Path, caplog: Any) -> None:
+    whole, resumed = InPlace(), InPlace()
+    train(Robust(whole, f=1), grid(), rounds=5)
+    stopped(Robust(InPlace(), f=1, checkpoint=tmp_path), at=3)
+    lost = [message.split()[0] for message in caplog.messages if "no checkpoint holds that" in message]
+    assert lost == ["InPlace.locked"]
+    train(Robust(resumed, f=1, checkpoint=tmp_path), grid(), rounds=5)
+    assert resumed.values() == whole.values()
 
 
 def test_the_clipping_of_a_wrapper_inside_goes_on(tmp_path: Path) -> None:

@@ -131,22 +131,20 @@ CASES = {
     "too many digits": Case(metrics(num_examples=10**400), "is inf, must be", "nothing"),
     "list of examples": Case(metrics(num_examples=[10]), "is a list, must be", "ends"),
     "no examples": Case(lambda m, a, s: reply(m, a, {"loss": 1.0}), "metric 'num-examples' is missing", "ends"),
-    "extra metric": Case(metrics(more=1.0), "its metrics differ from most replies' in 'more'", "ends"),
-    "missing metric": Case(
-        lambda m, a, s: reply(m, a, {"num-examples": 10}), "differ from most replies' in 'loss'", "ends"
-    ),
-    "metric list": Case(metrics(loss=[0.5, 0.5]), "differ from most replies' in 'loss'", "ends"),
+    "extra metric": Case(metrics(more=1.0), "", "ends"),
+    "missing metric": Case(lambda m, a, s: reply(m, a, {"num-examples": 10}), "", "ends"),
+    "metric list": Case(metrics(loss=[0.5, 0.5]), "", "ends"),
     "no metrics": Case(content(lambda c: c.pop("metrics")), "it holds 0 MetricRecords, must be 1", "ends"),
-    "more metrics": Case(content(lambda c: c.update(more=MetricRecord())), "it holds 2 MetricRecords", "ends"),
+    "more metrics": Case(content(lambda c: c.update(more=MetricRecord())), "", "ends"),
     "more arrays": Case(content(lambda c: c.update(more=record({}))), "it holds 2 ArrayRecords, must be 1", "ends"),
     "only config": Case(content(lambda c: [c.clear(), c.update(c=ConfigRecord())]), "it holds 0", "ends"),
     "other names": Case(
         content(lambda c: c.update(weights=c.pop("arrays"))),
-        "records are named 'weights' and 'metrics', most replies' 'arrays'",
+        "",
         "ends",
     ),
     "exception": Case(raises, "error 2: RuntimeError: no memory?[2J left second line!!!", "nothing"),
-    "not a message": Case(lambda m, a, s: {"arrays": a}, "TypeError: a ClientApp must return a Message", "nothing"),  # type: ignore[arg-type,return-value]
+    "not a message": Case(lambda m, a, s: {"arrays": a}, "Error: a ClientApp must return a Message", "nothing"),  # type: ignore[arg-type,return-value]
 }
 
 
@@ -185,7 +183,10 @@ def test_plain_flower_and_robust_side_by_side(name: str, caplog: pytest.LogCaptu
             assert NODE not in round_audit.weights
         else:
             assert not round_audit.rejected
-            if name not in ("float64", "missing key"):  # which honest clients send too
+            assert NODE in round_audit.weights
+            if (
+                name not in ("float64", "missing key", "other names") and "metric" not in name
+            ):  # which honest clients send too
                 assert max(round_audit.suspicion, key=round_audit.suspicion.__getitem__) == NODE
         assert sum(round_audit.weights.values()) == pytest.approx(1)
     metrics = result.train_metrics_clientapp[2]
@@ -235,8 +236,8 @@ def test_metrics_of_training_are_medians() -> None:
 EVALUATE = {
     "NaN": ({"num-examples": np.nan}, "is nan"),
     "negative": ({"num-examples": -60}, "is -60"),
-    "missing": ({"accuracy": None}, "differ from most replies' in 'accuracy'"),
-    "extra": ({"more": 1}, "differ from most replies' in 'more'"),
+    "missing": ({"accuracy": None}, ""),
+    "extra": ({"more": 1}, ""),
     "lies": ({"accuracy": 1e9, "num-examples": 10**12}, ""),
     "not finite": ({"accuracy": np.inf}, ""),
     "not a number": ({"accuracy": np.nan}, ""),

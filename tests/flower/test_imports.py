@@ -22,7 +22,7 @@ def test_every_name_that_is_offered_exists() -> None:
 def test_only_compat_imports_what_flower_keeps_private() -> None:
     from pathlib import Path
 
-    public = ("flwr.app", "flwr.serverapp", "flwr.serverapp.strategy", "flwr.clientapp")
+    public = ("flwr.app", "flwr.serverapp", "flwr.serverapp.exception", "flwr.serverapp.strategy", "flwr.clientapp")
     home = Path(byzflow_flower.__file__).parent
     lines = {
         f"{path.name}: {line.strip()}"

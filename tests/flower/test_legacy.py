@@ -99,12 +99,12 @@ def test_with_mean_and_no_attack_it_equals_the_wrapped_strategy(name: str) -> No
         assert ours.dtype == np.float32
 
 
-def test_integers_keep_their_dtype_and_metrics_are_medians() -> None:
+def test_integers_keep_their_dtype_and_the_function_gets_each_clients_metrics() -> None:
     strategy = legacy.Robust(fedavg(), "nnm | trimmed_mean", f=2)
     arrays, reported = train(strategy, rounds=2)
     assert (arrays[2].dtype, arrays[2].tolist()) == (np.int64, [7])
-    assert (reported["n"], reported["accuracy"]) == (CLIENTS, pytest.approx(0.53))
-    assert "note" not in reported  # text has no median
+    assert (reported["n"], reported["accuracy"]) == (CLIENTS, 0.5)  # of the first client
+    assert reported["note"] == "text"
     assert 0 <= reported["robust-lowest-weight"] <= 1 / CLIENTS <= reported["robust-highest-weight"] <= 1
 
 
@@ -153,7 +153,6 @@ LIES: dict[str, tuple[Lie, str]] = {
     "type": (lambda r: FitRes(OK, Parameters(r.parameters.tensors, "pickle"), 10, r.metrics), "serialised as 'pickle'"),
     "no examples": (claims(0), "it has no examples"),
     "negative": (claims(-5), "metric 'num-examples' is -5"),
-    "metrics": (lambda r: FitRes(OK, r.parameters, 10, {}), "its metrics differ from most replies' in 'accuracy'"),
 }
 
 
@@ -206,7 +205,7 @@ def test_silence_and_strangers_do_not_end_the_round() -> None:
 
 
 def test_evaluation_reports_medians_and_names_the_malformed() -> None:
-    strategy = legacy.Robust(fedavg(evaluate_metrics_aggregation_fn=lambda all_: dict(all_[0][1])), "trimmed_mean", f=1)
+    strategy = legacy.Robust(fedavg(evaluate_metrics_aggregation_fn=lambda all_: {"n": len(all_)}), "trimmed_mean", f=1)
     asked = strategy.configure_evaluate(1, ndarrays_to_parameters(START), manager())
     results = [
         (client, EvaluateRes(OK, float(place), 10, {"accuracy": place / 10, "loss": -1.0}))
@@ -216,7 +215,7 @@ def test_evaluation_reports_medians_and_names_the_malformed() -> None:
     results[5][1].num_examples = -1
     loss, metrics = strategy.aggregate_evaluate(1, results, [])
     assert loss == pytest.approx(2.5)
-    assert metrics["accuracy"] == pytest.approx(0.25)
+    assert metrics == {"n": 6}
     assert [each.node_id for each in strategy.robust.evaluate_audit[0].rejected] == [int(asked[5][0].cid)]
 
 

@@ -68,6 +68,65 @@ def test_all_names_of_a_tied_array_get_its_new_values(trained: Any) -> None:
     assert found["frozen"].tolist() == [0, 0]  # equal to the new bias, but zeros prove nothing
 
 
+def test_a_guessed_tie_is_warned_of_and_an_argument_decides(caplog: pytest.LogCaptureFixture) -> None:
+    started(robust("median"), plus_one)
+    assert caplog.text.count("pass tied={'head': 'embedding', 'twin': 'embedding'}") == 1
+    caplog.clear()
+    for tied in ({}, {"head": "embedding"}):
+        model = started(robust("median", tied=tied), plus_one)
+        assert model["head"] == pytest.approx(START["head"] + 2 * bool(tied))
+        assert model["twin"] == pytest.approx(START["twin"])
+    assert "tied=" not in caplog.text
+    with pytest.raises(SpecError, match=r"'haed'.*did you mean head"):
+        started(robust("median", tied={"haed": "embedding"}), plus_one)
+    with pytest.raises(SpecError, match="one shape and dtype"):
+        started(robust("median", tied={"bias": "embedding"}), plus_one)
+
+
+@pytest.mark.parametrize(
+    ("frozen", "trained", "is_tie"),
+    [
+        ("classifier.original_module.weight", "classifier.modules_to_save.default.weight", False),
+        ("transformer.wte.weight", "lm_head.modules_to_save.default.weight", False),
+        ("teacher.fc.weight", "student.fc.weight", False),
+        ("q_net_target.0.weight", "q_net.0.weight", False),
+        ("ref_model.fc.weight", "model.fc.weight", False),
+        ("ema_model.fc.weight", "online_model.fc.weight", False),
+        ("lm_head.weight", "transformer.wte.weight", True),
+        ("target_embedding.weight", "source_embedding.weight", True),
+    ],
+)
+def test_the_guess_knows_the_names_of_copies(frozen: str, trained: str, is_tie: bool) -> None:
+    start = record(dict.fromkeys((frozen, trained), START["head"]))
+    result = robust("median").start(grid(lambda sent, place: {trained: sent[trained] + 1}), start, num_rounds=1)
+    assert result.arrays[frozen].numpy() == pytest.approx(START["head"] + is_tie)
+
+
+@pytest.mark.parametrize("server_names", [tuple(START), ("embedding", "bias")])
+@pytest.mark.parametrize("parts", ["same", "different"])
+def test_fltrust_with_clients_that_return_a_part(parts: str, server_names: tuple[str, ...]) -> None:
+    def update(sent: dict[str, np.ndarray], place: int) -> dict[str, np.ndarray]:
+        names = ("embedding", "bias") if parts == "same" else ("embedding",) if place % 2 else ("bias",)
+        return {name: sent[name] + (-50 if place == 4 else 2) for name in names}
+
+    def train(arrays: ArrayRecord) -> ArrayRecord:
+        return record({name: arrays[name].numpy() + 1 for name in server_names})
+
+    model = started(robust("fltrust", server_update=train, tied={}), update)
+    assert model["embedding"] == pytest.approx(START["embedding"] + 2)
+    assert model["bias"] == pytest.approx([2, 2])
+    assert model["frozen"].tolist() == [0, 0]
+
+
+def test_nan_in_an_array_that_one_client_sends_alone_loses_no_round() -> None:
+    def update(sent: dict[str, np.ndarray], place: int) -> dict[str, np.ndarray]:
+        return plus_one(sent, place) | ({"frozen": sent["frozen"] * np.nan} if place == 4 else {})
+
+    strategy = robust("median")
+    assert started(strategy, update)["bias"].tolist() == [2, 2]
+    assert [rejection.reason for rejection in strategy.audit[0].rejected] == ["array 'frozen' holds 2 NaN or Inf"]
+
+
 def test_a_malicious_client_does_not_untie_an_array() -> None:
     def update(sent: dict[str, np.ndarray], place: int) -> dict[str, np.ndarray]:
         return {"head": sent["head"], **plus_one(sent, place)} if place == 4 else plus_one(sent, place)

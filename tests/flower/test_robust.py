@@ -18,7 +18,7 @@ from flwr.serverapp.strategy import (
 )
 
 import byzflow
-from byzflow.errors import FederationError, SpecError
+from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow_flower import Rejection, Robust, RoundAudit
 from tests.flower.federation import BATCH_NORM, CLIENTS, client, distance, grid, initial, numpy, record, reply, train
 
@@ -78,9 +78,14 @@ def test_too_few_clients_for_the_rule_are_an_error_at_the_start() -> None:
         ("nnm", {"f": 1}, SpecError, "is (an attack|no aggregator)"),
         ("alie", {"f": 1}, SpecError, "is (an attack|no aggregator)"),
         ("krum(f=1)", {"examples_cap": 5}, SpecError, "takes no sample weights"),
-        ("mean", {"examples_cap": -1}, ValueError, "examples_cap must be a finite number > 0, got -1"),
-        ("mean", {"examples_cap": float("nan")}, ValueError, "examples_cap must be a finite"),
-        ("mean", {"buffers": "mean"}, ValueError, "must be 'median' or 'server', got 'mean'"),
+        ("mean", {"examples_cap": -1}, SpecError, "examples_cap must be a finite number > 0, got -1"),
+        ("mean", {"examples_cap": float("nan")}, SpecError, "examples_cap must be a finite"),
+        ("mean", {"buffers": "mean"}, SpecError, "must be 'median' or 'server', got 'mean'"),
+        ("mean", {"examples_cap": "5"}, ArgumentError, "examples_cap must be a number"),
+        ("mean", {"trained": [0]}, ArgumentError, "trained must be patterns"),
+        ("mean", {"tied": ["a", "b"]}, ArgumentError, "tied must map names"),
+        ("mean", {"tied": {"a": "b", "b": "c"}}, SpecError, "'b' on both sides"),
+        ("fltrust", {"f": 1, "server_update": 3}, ArgumentError, "server_update must be a function"),
     ],
 )
 def test_wrong_options_are_an_error_when_it_is_made(spec, options, error, words) -> None:

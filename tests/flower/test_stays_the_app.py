@@ -131,7 +131,10 @@ def _statistics() -> list[np.ndarray]:
         (torch_layers(np.random.default_rng(0)), ("4", "5", "6")),
         (torch_layers(np.random.default_rng(0))[:-1], ("4", "5")),  # Keras: no count
         ([np.ones((2, 4)), np.zeros(4), np.ones(4), np.zeros(4), np.ones((4, 2)), np.zeros(2)], ()),  # LayerNorm
-        ([*_statistics()[::-1], *_statistics(), *_statistics()[::-1], *_statistics()], ("2", "3", "6", "7")),
+        (
+            [*_statistics()[::-1], *_statistics(), *_statistics()[::-1], *_statistics(), np.ones((4, 2))],
+            ("2", "3", "6", "7"),
+        ),
         ([np.ones((4, 2)), np.zeros(2)], ()),
     ],
 )

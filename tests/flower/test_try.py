@@ -16,11 +16,13 @@ from click.testing import CliRunner, Result
 from flwr.serverapp.strategy import Strategy
 
 from byzflow.cli import group
+from byzflow.errors import NoPrivacy
 from byzflow_flower.demo_grid import Cell, Outcome, Plan
 from byzflow_flower.demo_page import draw
 from byzflow_flower.demo_table import figure, verdict
 from byzflow_flower.new_app import write
 from byzflow_flower.try_app import PLAIN, _changes
+from tests.flower.test_server_noise import needs_accountant
 
 
 @pytest.fixture
@@ -59,6 +61,19 @@ CONFIG = "num-server-rounds=3 learning-rate=0.2"
 
 def tried(*arguments: str) -> Result:
     return CliRunner().invoke(group, ["try", *arguments])
+
+
+@needs_accountant
+def test_a_false_privacy_guarantee_is_a_warning_in_a_trial(app: Path) -> None:
+    server = app / "tried_app" / "server_app.py"
+    text = server.read_text().replace("strategy = Looping(", "strategy = private(n=7, inner=FedAvg(")
+    text = text.replace('config["fraction-evaluate"])', 'config["fraction-evaluate"]))')
+    server.write_text(f"from tests.flower.test_server_noise import private\n{text}")
+    client = app / "tried_app" / "client_app.py"  # an accountant needs equal weights
+    client.write_text(client.read_text().replace('"num-examples": ', '"num-examples": 1 + 0 * '))
+    with pytest.warns(NoPrivacy, match="privacy guarantee does not hold with arc"):
+        done = tried(str(app), "--json", "--attack", "none", "--clients", "7", "--run-config", "num-server-rounds=1")
+    assert done.exit_code == 0, done.output
 
 
 def test_an_app_is_attacked_unprotected_and_protected(app: Path, tmp_path: Path) -> None:

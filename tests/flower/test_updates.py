@@ -111,6 +111,7 @@ print(peak(lambda: run(given))[2])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the peak can be measured on Linux alone")
 @pytest.mark.parametrize(("rule", "arrays"), [("trimmed_mean", 600), ("krum", 1000), ("nnm | median", 1000)])
 def test_a_round_needs_about_one_and_a_half_models_besides_replies_and_result(rule: str, arrays: int) -> None:

@@ -6,6 +6,7 @@ import time
 
 from flwr.app import Context, Message
 
+from byzflow.errors import SpecError
 from byzflow_flower.mods.who import ClientAppCallable, Mod, trained
 
 BEYOND = 3660.0  # seconds; a minute more than Flower waits for replies by default
@@ -17,7 +18,7 @@ def slow(seconds: float) -> Mod:
     A reply after the strategy's timeout does not count.
     """
     if not 0 <= seconds < float("inf"):
-        raise ValueError(f"seconds must be a number >= 0, got {seconds}")
+        raise SpecError(f"seconds must be a number >= 0, got {seconds}")
 
     def waiting(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         reply = call_next(message, context)

@@ -83,6 +83,7 @@ MALFORMED: Mapping[str, Mod] = {
     "objects": _bytes(_objects),
     "no_metrics": _breaking(lambda reply: reply.content.pop(only_record(reply, MetricRecord)[0])),
     "extra_arrays": _breaking(lambda reply: reply.content.update({"extra": ArrayRecord({})})),
+    # `Robust` ignores this metric, and keeps the update.
     "extra_metric": _breaking(lambda reply: only_record(reply, MetricRecord)[1].update({"extra": 1.0})),
     "negative_examples": _examples(-1),
     "nan_examples": _examples(float("nan")),

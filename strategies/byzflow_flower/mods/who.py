@@ -8,6 +8,8 @@ from logging import getLogger
 
 from flwr.app import ConfigRecord, Context, Message
 
+from byzflow.errors import ArgumentError, SpecError
+
 PARTITION_RECORD = "byzflow"  # the record in which the mod `reveal_partition` sends the partition
 # as in flwr.clientapp.typing, which flwr 1.28 does not have
 ClientAppCallable = Callable[[Message, Context], Message]
@@ -33,13 +35,13 @@ def byzantine(mod: Mod, f: int | str) -> Mod:
 
     In each round, these clients log their node id, by which the audit names them.
 
-    `f` may be the name of a key in the run-config. Raises ValueError (an error reply) in a client whose node-config has
+    `f` may be the name of a key in the run-config. Raises SpecError (an error reply) in a client whose node-config has
     no `partition-id`, and TypeError for other arguments.
     """
     if not callable(mod):
-        raise TypeError(f"byzantine takes a mod, such as byzflow_flower.mods.nan or send('ipm'), got {mod!r}")
+        raise ArgumentError(f"byzantine takes a mod, such as byzflow_flower.mods.nan or send('ipm'), got {mod!r}")
     if not isinstance(f, int | str) or isinstance(f, bool):
-        raise TypeError(f"f is a number of clients, or the name of a key in the run-config, got {f!r}")
+        raise ArgumentError(f"f is a number of clients, or the name of a key in the run-config, got {f!r}")
 
     def limited(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         bound = f if isinstance(f, int) else int(context.run_config[f])
@@ -64,9 +66,9 @@ def reveal_partition(message: Message, context: Context, call_next: ClientAppCal
 
 
 def partition(context: Context) -> int:
-    """Return the client's `partition-id`. Raises ValueError if its node-config has none."""
+    """Return the client's `partition-id`. Raises SpecError if its node-config has none."""
     if "partition-id" not in context.node_config:
-        raise ValueError("this node's config has no partition-id: start it with --node-config 'partition-id=0'")
+        raise SpecError("this node's config has no partition-id: start it with --node-config 'partition-id=0'")
     return int(context.node_config["partition-id"])
 
 

@@ -1,0 +1,84 @@
+"""Sizes that the server's owner declares, by node id."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from flwr.server import strategy as older
+from flwr.serverapp.strategy import FedAvg
+
+from byzflow.errors import ArgumentError, FederationError, SpecError
+from byzflow_flower import Robust
+from tests.flower import twins
+from tests.flower.federation import client, distance, grid, reply, train
+from tests.flower.test_robust import Losing, far
+from tests.flower.test_twins import PerStep
+
+SIZES = {100: 20_000, 101: 600, 102: 100, 103: 40}
+
+
+@pytest.mark.parametrize("strategy", [FedAvg, PerStep, older.FedAvg])
+def test_with_the_mean_declared_sizes_weigh_as_true_claims_do(strategy):
+    def lying(arrays, config, client):
+        trained, _, metrics = twins.fit(arrays, config, client)
+        return trained, 10**9 // (client + 1), metrics
+
+    alone = twins.run(twins.App(strategy), 2)
+    declared = twins.run(twins.App(strategy, lying), 2, "mean", sizes=dict(enumerate(twins.SIZES, 1)))
+    assert twins.compare(alone[-1]["model"], declared[-1]["model"]) == []
+
+
+def test_the_large_site_keeps_its_weight_and_a_small_one_cannot_take_over(caplog):
+    lying = client(lambda message, arrays, metrics: far(message, arrays, metrics | {"num-examples": 10**9}))
+    robust = Robust(FedAvg(), f=1, sizes=SIZES)
+    assert distance(train(robust, grid(4, hostile={3: lying})).arrays) < 0.7
+    assert all(audit.weights[100] > 0.9 for audit in robust.audit)
+    assert caplog.text.count("site 100 has 96 % of the weight: you trust it") == 1
+
+
+@pytest.mark.parametrize("absence", ["silent", "gone", "partial"])
+def test_the_weight_of_a_missing_large_site_does_not_go_to_a_malicious_one(absence):
+    class Leaving(Losing):
+        def get_node_ids(self):
+            return [node for node in self.inside.get_node_ids() if absence != "gone" or node not in self.lost]
+
+    robust = Robust(FedAvg(fraction_evaluate=0.0), f=1, sizes=SIZES)
+    start = train(robust, grid(4), 1).arrays
+    bias_alone = client(lambda m, a, s: reply(m, {"layer.bias": a["layer.bias"]}, s))
+    clients = Leaving(grid(4, hostile={0: bias_alone, 1: client(far)}), lost=set() if absence == "partial" else {100})
+    assert distance(train(robust, clients, 2, start).arrays) < distance(start) + 0.1
+
+
+def test_a_node_without_a_size_is_an_error_at_the_start_and_the_smallest_later(caplog):
+    with pytest.raises(FederationError, match="sizes lacks the connected nodes 104"):
+        train(Robust(FedAvg(), f=1, sizes=SIZES), grid(5))
+    robust = Robust(FedAvg(), "mean", sizes=SIZES)
+    train(robust, grid(4), 1)
+    train(robust, grid(5), 2)
+    assert robust.audit[-1].weights[104] == pytest.approx(40 / 20_780)
+    assert caplog.text.count("sizes lacks the new nodes 104") == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "words"),
+    [
+        ({"sizes": [5, 6]}, ArgumentError, "node ids"),
+        ({"sizes": {"bern": 5}}, ArgumentError, "flwr supernode list"),
+        ({"sizes": {}}, SpecError, "empty"),
+        ({"sizes": {1: np.nan}}, SpecError, "nan"),
+        ({"sizes": SIZES, "examples_cap": 5}, SpecError, "not both"),
+        ({"sizes": SIZES, "aggregator": "clipping | median"}, SpecError, "clipping"),
+    ],
+)
+def test_wrong_sizes_are_an_error_when_it_is_made(options, error, words):
+    with pytest.raises(error, match=words):
+        Robust(FedAvg(), f=1, **options)
+
+
+def test_sizes_in_the_run_config():
+    robust = Robust.from_run_config(FedAvg(), {"f": 0, "robust-sizes": "100: 30, 101:10"})
+    train(robust, grid(2), 1)
+    assert robust.audit[0].weights == pytest.approx({100: 0.75, 101: 0.25})
+    for text in ("100", "bern:5", "1:2, 1:3"):
+        with pytest.raises(SpecError, match="robust-sizes"):
+            Robust.from_run_config(FedAvg(), {"f": 0, "robust-sizes": text})
