@@ -10,7 +10,7 @@ from statistics import fmean
 from typing import Any
 
 from byzflow.federation.messages import NodeId
-from byzflow.federation.result_text import mean_weights, recall_lines, site_results, site_table
+from byzflow.federation.result_text import mean_weights, recall_lines, regression_hints, site_results, site_table
 from byzflow.federation.round_report import NAMES, History, in_order
 from byzflow.federation.site_metrics import WeightTracker
 from byzflow.metric_names import merit, without_recalls
@@ -58,6 +58,7 @@ class Summary:
             or "nobody evaluated"
         )
         lines = [f"{self.rounds} rounds, {self.seconds_per_round:.3g} s each: {final}", *recall_lines(self.metrics)]
+        lines += regression_hints(self.metrics)
         if self.honest_weight is not None and self.byzantine_weight is not None:
             heaviest = (
                 "" if self.heaviest is None else f"; heaviest: node {self.heaviest[0]} with {self.heaviest[1]:.3f}"

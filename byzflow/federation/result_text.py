@@ -62,6 +62,13 @@ def recall_lines(metrics: Mapping[str, float]) -> list[str]:
     return lines
 
 
+def regression_hints(metrics: Mapping[str, float]) -> list[str]:
+    """Return a hint if a regression is worse than a constant, or diverged."""
+    if "r2" not in metrics or metrics["r2"] >= 0:
+        return []
+    return ["the model is worse than the mean of the targets (r2 < 0): try a smaller training.lr, such as a tenth"]
+
+
 def site_table(sites: Mapping[str, Mapping[str, float]]) -> list[str]:
     """Return the result of `site_results` as aligned lines. Recalls are there for up to three classes."""
     names = list(dict.fromkeys(name for metrics in sites.values() for name in metrics))

@@ -351,7 +351,8 @@ class RoundFile:
             line = msgspec.json.encode({"format": formats.ROUNDS, **report.as_dict(), **more}).decode()
         else:
             if self._extend:
-                self._add_columns([name for name in report.all_metrics() if name not in self._columns])
+                columns = set(self._columns)
+                self._add_columns([name for name in report.all_metrics() if name not in columns])
             row = StringIO(newline="")
             writer = csv.DictWriter(row, self._columns, extrasaction="ignore", lineterminator="")
             writer.writerow(metrics_of(report) | {"time": report.time})

@@ -125,7 +125,8 @@ class WeightTracker:
 
     def __init__(self, sizes: Mapping[NodeId, float] | None = None) -> None:
         self._sizes = sizes or {}
-        self._shares: dict[NodeId, deque[tuple[float, float]]] = {}
+        self._sums: dict[NodeId, deque[tuple[float, float]]] = {}
+        """By node: the running sums of its shares and of its expected ones."""
         self.ignored: dict[NodeId, str] = {}
         """The nodes whose weight is near 0 now, each with a sentence about it."""
 
@@ -137,12 +138,13 @@ class WeightTracker:
         before, window = set(self.ignored), max(MIN_WEIGHT_ROUNDS, 5 * len(weights))
         selects = 2 * sum(weight > 0 for weight in weights.values()) <= len(weights)
         for node, weight in weights.items():
-            shares = self._shares.setdefault(node, deque(maxlen=window))
-            shares.append((weight / total, self._sizes.get(node, 1.0) / total_size))
-            share, expected = (fmean(column) for column in zip(*shares, strict=True))
-            enough = len(shares) == shares.maxlen or (not selects and len(shares) >= MIN_WEIGHT_ROUNDS)
+            sums = self._sums.setdefault(node, deque([(0.0, 0.0)], maxlen=window + 1))
+            sums.append((sums[-1][0] + weight / total, sums[-1][1] + self._sizes.get(node, 1.0) / total_size))
+            rounds = len(sums) - 1
+            share, expected = ((last - first) / rounds for first, last in zip(sums[0], sums[-1], strict=True))
+            enough = len(sums) == sums.maxlen or (not selects and rounds >= MIN_WEIGHT_ROUNDS)
             if enough and share < NEAR_ZERO * expected:
-                self.ignored[node] = f"weight {share:.2g} in its last {len(shares)} rounds, instead of {expected:.2g}"
+                self.ignored[node] = f"weight {share:.2g} in its last {rounds} rounds, instead of {expected:.2g}"
             elif share > 2 * NEAR_ZERO * expected:  # a node at the limit is not told again and again
                 self.ignored.pop(node, None)
         return [node for node in self.ignored if node not in before]

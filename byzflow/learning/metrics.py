@@ -25,7 +25,7 @@ from byzflow.metric_names import RECALL
 BATCH_SIZE = 1024
 MAX_DETAILED_CLASSES = 100
 """With more classes there is no recall by class. AUC keeps all outputs in memory, so it then has to be the score."""
-NO_CLASS = -1
+NO_CLASS = np.iinfo(np.int64).min
 
 
 @torch.no_grad()
@@ -50,10 +50,10 @@ def measure(
     """Return the metrics of pairs (outputs of a model, targets). "loss" is always there, without class weights.
 
     Labels give "accuracy", "balanced_accuracy", "auc" and "recall/CLASS". A regression gives "r2", "rmse" and "mae".
-    A metric is missing if the targets do not define it. Without samples, the loss and the task's score are NaN.
+    A metric is missing if the targets do not define it. Without samples, "loss" and "accuracy" or "r2" are NaN.
     `brief` saves the time of AUC and recalls, unless AUC is the task's score.
     """
-    total, count, has_labels = 0.0, 0, not task.regression
+    total, count, classes, has_labels = 0.0, 0, 0, not task.regression
     targets, predictions, probabilities = (list[NDArray[Any]]() for _ in range(3))
     with np.errstate(all="ignore"):  # a model that diverged has the metrics NaN or Inf
         for outputs, y in batches:
@@ -65,17 +65,21 @@ def measure(
                 predictions.append(_array(outputs).ravel())
             elif has_labels:
                 scores = _array(outputs)
-                targets.append(_array(y))
+                classes = scores.shape[1]
+                targets.append(_array(y.long()))
                 predictions.append(_predicted_labels(scores))
-                if task.score == "auc" or not (brief or scores.shape[1] > MAX_DETAILED_CLASSES):
+                if task.score == "auc" or not (brief or classes > MAX_DETAILED_CLASSES):
                     probabilities.append(_softmax(scores))
         if not count:
-            return dict.fromkeys((task.score_name, "loss"), math.nan)
+            return dict.fromkeys(metric_names(task)[:2], math.nan)
         if task.regression:
             metrics = _regression_metrics(_joined(targets), _joined(predictions), task.scale)
         elif has_labels:
+            labels, predicted = _joined(targets), _joined(predictions)
             by_class = _joined(probabilities) if probabilities else None
-            metrics = _classification_metrics(_joined(targets), _joined(predictions), by_class, task, not brief)
+            metrics = {"accuracy": int(np.count_nonzero(predicted == labels)) / count}
+            if labels.max() < classes:  # else a loss of the user's gives the outputs another meaning
+                metrics |= _metrics_by_class(labels, predicted, by_class, task, not brief)
         else:
             metrics = {}
     return {**dict(islice(metrics.items(), 1)), "loss": total / count, **metrics}  # the loss stands second
@@ -90,25 +94,20 @@ def metric_names(task: Task) -> tuple[str, ...]:
     return ("accuracy", "loss", "balanced_accuracy", "auc", *(RECALL + task.class_name(label) for label in labels))
 
 
-def _classification_metrics(
+def _metrics_by_class(
     y: NDArray[Any], predicted: NDArray[Any], probabilities: NDArray[np.float32] | None, task: Task, with_recalls: bool
 ) -> dict[str, float]:
-    """Return the metrics of labels (n,) and probabilities (classes, n); without these, the two accuracies alone.
-
-    `with_recalls` adds the recall of each class.
-    """
-    correct = predicted == y
+    """Return the balanced accuracy of labels (n,); with probabilities (classes, n), also AUC and recalls."""
     if y.min() < 0:  # such as the ignore_index of cross entropy, which is no class
         labelled = y >= 0
-        accuracy = {"accuracy": float((correct & labelled).mean())}
         if not labelled.any():
-            return accuracy
+            return {}
+        y, predicted = y[labelled], predicted[labelled]
         probabilities = None if probabilities is None else probabilities[:, labelled]
-        return _classification_metrics(y[labelled], predicted[labelled], probabilities, task, with_recalls) | accuracy
-    support, hits = np.bincount(y).tolist(), np.bincount(y, correct).tolist()
+    support, hits = np.bincount(y).tolist(), np.bincount(y, predicted == y).tolist()
     recalls = {label: hits[label] / count for label, count in enumerate(support) if count}
-    metrics = {"accuracy": sum(hits) / len(y), "balanced_accuracy": sum(recalls.values()) / len(recalls)}
-    if probabilities is None or len(support) > len(probabilities):
+    metrics = {"balanced_accuracy": sum(recalls.values()) / len(recalls)}
+    if probabilities is None:
         return metrics
     if len(recalls) > 1:
         metrics["auc"] = _roc_auc(y, probabilities, support)

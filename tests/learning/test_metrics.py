@@ -76,6 +76,14 @@ def test_an_ignored_label_is_no_class():
     assert (metrics["accuracy"], metrics["balanced_accuracy"], metrics["auc"]) == (2 / 3, 1, 1)
 
 
+def test_targets_of_a_loss_of_the_user_need_not_be_classes():
+    def loss(outputs, y):
+        return outputs.sum()
+
+    assert measure([(torch.ones(2, 1), torch.tensor([0, 10**15]))], Task(), loss) == {"accuracy": 0.5, "loss": 2}
+    assert measure([(torch.eye(2), torch.tensor([False, True]))], Task(), loss)["auc"] == 1
+
+
 def test_brief_metrics_and_many_classes_have_auc_only_as_their_score():
     few, many = (torch.eye(3), torch.arange(3)), (torch.eye(MAX_DETAILED_CLASSES + 1)[:3], torch.arange(3))
     assert tuple(measure([few], Task(), brief=True)) == tuple(measure([many], Task())) == metric_names(Task())[:3]
