@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from abc import ABC, abstractmethod
@@ -153,6 +154,7 @@ class _MLflow(Monitor):
     def __init__(self, place: str, settings: Mapping[str, Any], done: int) -> None:
         import mlflow
 
+        os.environ.setdefault("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true")  # it would stand among lines of JSON
         if place:
             mlflow.set_tracking_uri(place)
         _check_reachable(mlflow.get_tracking_uri())

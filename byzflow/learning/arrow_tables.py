@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 
 from byzflow.errors import DataError, one_line
-from byzflow.learning.cells import normalize, parse_number
+from byzflow.learning.cells import normalize
 from byzflow.learning.columns import Layout, Table, as_input, check_same_names, rename_duplicates
 from byzflow.learning.image_folders import decode_with_notes
 from byzflow.learning.samples import MAX_WORDS, Column, Numbers, ReadOptions, Words
-from byzflow.learning.text_columns import FLOAT64_CELLS, NumberBuilder, fits_float32, merge_words
+from byzflow.learning.text_columns import FLOAT64_CELLS, NumberBuilder, fits_float32, merge_words, missing_numbers
 from byzflow.learning.text_rows import check_not_pointer
 
 PARQUET_ENDINGS = (".parquet", ".pq")
@@ -110,7 +110,7 @@ def _convert(column: Any, layout: Layout, name: str, class_label: bool) -> Colum
         return Words(column.cast(pa.int8()).fill_null(-1).to_numpy(), ("False", "True"))
     if any(test(dtype) for test in (types.is_boolean, types.is_integer, types.is_floating, types.is_decimal)):
         values = np.array(column.cast(pa.float64(), safe=False).to_numpy())
-        codes = [number.value for cell in layout.missing(name) if (number := parse_number(cell))]
+        codes = list(missing_numbers(layout.missing(name)))
         if types.is_float32(dtype):
             codes = [float(np.float32(code)) for code in codes]
         values[np.isin(values, codes + [-1] * (class_label and classes))] = np.nan  # the hub's -1 is "no label"

@@ -56,7 +56,7 @@ class Layout:
         return self._missing.get(name.casefold(), self._everywhere)
 
     def _find(self, name: str) -> str | None:
-        name = normalize(name)
+        name = _one_line(normalize(name))
         matches = (
             [name] if name in self.names else [other for other in self.names if other.casefold() == name.casefold()]
         )
@@ -93,12 +93,17 @@ def rename_duplicates(names: Sequence[str]) -> list[str]:
     distinct: dict[str, None] = {}
     repeats = Counter[str]()
     for place, name in enumerate(names):
-        unique = name = name or f"Unnamed: {place}"
+        unique = name = _one_line(name) or f"Unnamed: {place}"
         while unique in distinct:
             repeats[name] += 1
             unique = f"{name}.{repeats[name]}"
         distinct[unique] = None
     return list(distinct)
+
+
+def _one_line(name: str) -> str:
+    """Return a name without the line breaks that fit it into a cell of Excel."""
+    return " ".join(part.strip() for part in name.splitlines())
 
 
 def check_same_names(paths: Sequence[Path], names: Sequence[Sequence[str]]) -> None:
@@ -198,7 +203,7 @@ def select_rows(column: Column, rows: NDArray[np.bool_]) -> Column:
 def _as_array(column: Column) -> NDArray[Any]:
     """Return the value of each row. Numbers that are whole become integers."""
     if isinstance(column, Words):
-        return np.array([*column.words, "None"], object)[column.codes]
+        return np.take(np.array([*column.words, "None"], object), column.codes)
     return column.values.astype(np.int64) if _are_whole(column.values) else column.values
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from byzflow.errors import DataError, SpecError
+from byzflow.errors import DataError, SpecError, plain_line
 from byzflow.learning import image_folders
 from byzflow.learning.array_files import read_archive, read_leaf
 from byzflow.learning.arrow_tables import ARROW_ENDINGS, PARQUET_ENDINGS, read_arrow_tables
@@ -42,8 +42,8 @@ def read_samples(path: Path, options: ReadOptions) -> tuple[Samples, Samples | N
             train, test = read_archive(path, options)
             return train, _labelled_part(test, train) if test is not None and options.labelled else test
         return _read_files(path.parent, {Path(path.name): Path(path.name)}, _format_of_file(path), options), None
-    except SpecError as error:
-        raise DataError(str(error)) from None
+    except (DataError, SpecError) as error:
+        raise DataError(plain_line(str(error))) from None  # it may quote a file
     except MemoryError:
         raise DataError(f"{path} does not fit into memory: take fewer samples or columns, or allow more") from None
 

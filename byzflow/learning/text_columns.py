@@ -6,6 +6,7 @@ import re
 from array import array
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from math import nan
 from typing import Any
 
@@ -19,7 +20,6 @@ FLOAT64_CELLS = 1 << 18  # a table with more cells holds float32 wherever this l
 MAX_FORMS = 64  # of cells that are counted for one column
 AMBIGUOUS = {mark: re.compile(rf"\n[-+]?[1-9]\d?\d?[{mark}]\d\d\d(?![\deE])") for mark in ".,"}
 """Finds cells such as 22,161 in cells that each follow a line break."""
-_MISSING_AS_NAN = dict.fromkeys(MISSING, "nan")
 
 
 @dataclass(slots=True)
@@ -40,6 +40,17 @@ def fits_float32(values: NDArray[Any]) -> bool:
     return size < 2**24 and np.array_equal(values.astype(np.float32), values, equal_nan=True)
 
 
+@lru_cache(maxsize=64)
+def _missing_as_nan(missing: frozenset[str]) -> dict[str, str]:
+    return dict.fromkeys([*MISSING, *(cell for cell in missing if "." not in cell and "," not in cell)], "nan")
+
+
+@lru_cache(maxsize=64)
+def missing_numbers(missing: frozenset[str]) -> tuple[float, ...]:
+    """Return the numbers among cells that are missing values: -999 also stands for -999.0."""
+    return tuple(number.value for number in map(parse_number, missing) if number and not (number.unit or number.limit))
+
+
 class NumberBuilder:
     """Reads cells as numbers, and counts the forms that it meets. Cells that are no numbers become NaN.
 
@@ -48,7 +59,7 @@ class NumberBuilder:
 
     __slots__ = ("_values", "ambiguous", "count", "decimals", "forms", "missing", "plain", "thousands", "words")
 
-    def __init__(self, missing: Collection[str], thousands: str = "") -> None:
+    def __init__(self, missing: frozenset[str], thousands: str = "") -> None:
         self.missing, self.thousands = missing, thousands
         self._values = array("d")
         self.count = self.words = 0
@@ -66,6 +77,8 @@ class NumberBuilder:
         values = self._parse_plain(cells, lines)
         if values is None:
             values = self._parse_each(cells, lines)
+        for code in missing_numbers(self.missing):
+            values[values == code] = nan
         if narrow and self._values.typecode == "d" and len(self._values) <= FLOAT64_CELLS and fits_float32(self.values):
             self._values = array("f", self.values.astype(np.float32).tobytes())
         if self._values.typecode == "f" and not fits_float32(values):
@@ -81,13 +94,15 @@ class NumberBuilder:
         """Return the numbers if all cells are plain or missing, and else None. It is ten times as fast."""
         text = "\n" + "\n".join(cells)
         mark = "," if "," in text else "."
-        if self.missing or mark in self.thousands or "_" in text or " " in text or not text.isascii():
+        if mark in self.thousands or "_" in text or " " in text or not text.isascii():
             return None
         texts = cells if mark == "." else text[1:].replace(",", ".").split("\n")
         if len(texts) != len(cells) or (mark == "," and "." in text):
             return None
         try:
-            values = np.fromiter(map(float, map(_MISSING_AS_NAN.get, texts, texts)), np.float64, len(cells))
+            values = np.fromiter(
+                map(float, map(_missing_as_nan(self.missing).get, texts, texts)), np.float64, len(cells)
+            )
         except ValueError:
             return None
         count = int(np.count_nonzero(values == values))

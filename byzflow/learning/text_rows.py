@@ -301,7 +301,7 @@ def _find_header(
     first = next(full, 0)
     if first + 1 < len(rows) and rows[first][0].startswith("#") and rows[first + 1][0].startswith("#"):
         first = next((place for place in range(first, len(rows)) if not rows[place][0].startswith("#")), first)
-    cells, body = rows[first], [row for row in rows[first + 1 :] if len(row) == width]
+    cells, body = rows[first], [row for row in rows[first + 1 :] if len(row) == len(rows[first])]
     if header is False:
         return first, [], False
     named = _holds_names(cells, body, known_names)

@@ -204,7 +204,9 @@ def _missing_classes(classes: set[str]) -> set[str]:
 
 
 def _are_codes(cells: set[str]) -> bool:
-    """Return whether different labels would be one number, as 01 and 1 or 2.1 and 2.10 would. 1.0 is 1."""
+    """Return whether labels are codes such as 007, or would be one number, as 2.1 and 2.10 would. 1.0 is 1."""
+    if len(set(map(len, cells))) == 1 and any(re.fullmatch(r"0\d+", cell) for cell in cells):
+        return True
     spellings = {re.sub(r"^\+|\.0*$", "", cell) for cell in cells}
     try:
         return len({float(cell) for cell in spellings}) < len(spellings)

@@ -139,6 +139,17 @@ def test_words_among_numbers_are_an_error_whose_steps_work(read):
     assert read(text, kinds=(("x", "word"),)).columns["x"].words[:2] == ("not measured", "1")
 
 
+def test_a_number_may_mark_missing_values(read, tmp_path):
+    parquet.write_table(pa.table({"x": [-999, -999, 2.5], "label": [0, 1, 0]}), tmp_path / "t.parquet")
+    for content, name in (
+        (with_column([-999, -999.0, 2.5]), "t.tsv"),
+        ((tmp_path / "t.parquet").read_bytes(), "t.parquet"),
+    ):
+        assert cells(read(content, name, missing_everywhere=("-999",)).columns["x"]) == pytest.approx(
+            [nan, nan, 2.5], nan_ok=True
+        )
+
+
 def test_the_result_does_not_depend_on_where_a_chunk_ends(read, monkeypatch):
     late = {"word": ["1", "2"] * 20 + ["many"], "thousands": ["1.000"] * 40 + ["2,5"], "empty": [""] * 40 + ["u"]}
     text = "\n".join(";".join(row) for row in [[*late, "label"], *zip(*late.values(), "ab" * 21, strict=False)])
@@ -159,6 +170,7 @@ def test_the_result_does_not_depend_on_where_a_chunk_ends(read, monkeypatch):
         (["0", "1", "NA", "-", "None", "1.0"], [0, 1, 1]),
         (["-1", "+1"], [-1, 1]),
         (["2.1", "2.10"], ["2.1", "2.10"]),
+        (["007", "250"], ["007", "250"]),
         (["01", "1"], ["01", "1"]),
         (["9007199254740992", "9007199254740993"], ["9007199254740992", "9007199254740993"]),
         (["<=50", ">50"], ["<=50", ">50"]),
@@ -210,6 +222,7 @@ def test_ids_dates_and_texts_are_left_out_with_the_reason(read, name, values, re
         ("7,9,5\n1.5,2,0\n", {"label": "5", "header": True}, ["7", "9"], 1),
         ("0,1,2,3\n1.5,2,3,0\n", {"label": "4"}, ["1", "2", "3"], 1),
         ("a,a,label\n1,2,u\n", {}, ["a", "a.1"], 1),
+        ('"blood \npressure",label\n1,u\n', {}, ["blood pressure"], 1),
         ("a,b,label\n", {}, ["a", "b"], 0),
         ("blood pressure\n120\n95\n", {"labelled": False}, ["blood pressure"], 2),
     ],
