@@ -60,7 +60,7 @@ def mistakes() -> Iterator[None]:
 GROUPS = {
     "Start": ("demo", "new", "try", "list", "show", "doctor"),
     "Compare and choose": ("sweep", "report", "theory", "advise"),
-    "Train": ("run", "node", "audit", "ledger", "keys", "actor-server"),
+    "Train": ("describe", "run", "node", "predict", "audit", "ledger", "keys", "actor-server"),
 }
 """The commands as `byzflow --help` groups them, in the order of use."""
 

@@ -6,10 +6,10 @@ import asyncio
 import logging
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -21,7 +21,9 @@ from byzflow.json_text import json_text
 from byzflow.metric_names import without_recalls
 
 if TYPE_CHECKING:
-    from byzflow.federation.node_process import NodeProcess, Outcome
+    from byzflow.federation.node_process import NodeProcess
+
+Result = TypeVar("Result")
 
 
 class NodeCommand(click.Command):
@@ -56,9 +58,9 @@ def command(
     take_part(file, id, (*overrides, *(["federation.resume=true"] if resume else [])), keys, plain, as_json)
 
 
-async def _until_stopped(process: NodeProcess) -> Outcome:
-    """Run a node. SIGTERM ends it: a server after the running round, other nodes at once. It then raises CutShort."""
-    running, loop = asyncio.ensure_future(process.run()), asyncio.get_running_loop()
+async def _until_stopped(process: NodeProcess, work: Coroutine[Any, Any, Result]) -> Result:
+    """Run the work of a node. SIGTERM ends it with CutShort: a server after the running round, other nodes at once."""
+    running, loop = asyncio.ensure_future(work), asyncio.get_running_loop()
     with suppress(RuntimeError):  # on Windows, and in a thread
         loop.add_signal_handler(signal.SIGTERM, lambda: loop.call_later(process.leave(), running.cancel))
     try:
@@ -90,6 +92,7 @@ def _take_part(
     from byzflow.config.deployment import deploy
     from byzflow.config.typed_file import at
     from byzflow.federation import monitors
+    from byzflow.federation.agreement import Agreement
     from byzflow.federation.process_roles import process_of
     from byzflow.federation.round_report import RoundFile
 
@@ -131,7 +134,9 @@ def _take_part(
         tells: dict[str, Any] = {"say": log.info, "warn": log.warning, "sinks": [show], "on_open": open_file}
         process = process_of(deployment, node, keys=keys, plain=plain, **tells)
         try:
-            outcome = asyncio.run(_until_stopped(process))
+            if isinstance(process, Agreement):
+                process = asyncio.run(_until_stopped(process, process.successor()))
+            outcome = asyncio.run(_until_stopped(process, process.run()))
         except KeyboardInterrupt:
             log.info("stopped by the keyboard")
             sys.exit(STOPPED)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from byzflow import earlier
 from byzflow.config.config import Config, NodesSection
-from byzflow.config.learners import Learners
+from byzflow.config.data import describe_split, reads_files, written_description
+from byzflow.config.learners import Learners, model
 from byzflow.config.own_code import named
 from byzflow.config.resolved import Resolved, lr
 from byzflow.config.typed_file import at
@@ -25,8 +26,10 @@ from byzflow.federation.nodes import LearnerNode
 from byzflow.federation.round_report import Reports, RoundReport, Sink, check_recordable
 from byzflow.federation.rounds import SIMULATED, Rounds
 from byzflow.federation.supervision import Supervision
+from byzflow.learning.description import Description
 from byzflow.learning.partitions import OWN
 from byzflow.learning.together import SMALL, Together
+from byzflow.learning.trained_model import DESCRIPTION, make_metadata
 
 
 @dataclass(frozen=True)
@@ -37,19 +40,20 @@ class Plan:
     learners: Learners
     rounds: Rounds
     program: Program | None
+    checkpoint: Checkpoint
 
 
-def plan(config: Config, graph: str) -> Plan:
-    """Return the parts of a configured run over this graph, see `Resolved`.
+def resolve(config: Config, graph: str, description: Description | None = None) -> Resolved:
+    """Return the meaning of a configuration over this graph, after all checks that need no data.
 
-    Raises SpecError, with the key, for settings that cannot work together, before anything runs.
+    Raises SpecError, with the key, for settings that cannot work together.
     """
-    given, resolved = config.federation, Resolved(config, graph)
+    given, resolved = config.federation, Resolved(config, graph, description or _stored_description(config))
     resolved.check_aggregator()
     changed = not given.exchange and resolved.exchange == "updates" and not resolved.protects_or_steps
     if changed and checkpoint(config).exchange() == "gradients":
         given = msgspec.structs.replace(given, exchange="gradients")
-        resolved = Resolved(msgspec.structs.replace(config, federation=given), graph)
+        resolved = replace(resolved, config=msgspec.structs.replace(config, federation=given))
     most = {"quorum": resolved.heard - (not resolved.star), "min_nodes": len(resolved.trainers)}
     for key, bound in most.items():
         if (value := getattr(given, key)) is not None and value > bound:
@@ -62,8 +66,31 @@ def plan(config: Config, graph: str) -> Plan:
             check_recordable(resolved.aggregator)
     if config.training.lr_decay is not None and not config.training.milestones:
         raise SpecError("training.lr_decay: means nothing without rounds: set training.milestones")
+    if config.model.keep is not None and config.model.file is None:
+        raise SpecError("model.keep: means nothing without a file: set model.file")
     resolved.exchange  # noqa: B018 (it checks the settings of the steps)
-    learners = Learners.of(resolved)
+    return resolved
+
+
+def _stored_description(config: Config) -> Description | None:
+    """Return the description of the run that resumes, if its data are files."""
+    if not reads_files(config) or (text := (checkpoint(config).stored_metadata() or {}).get(DESCRIPTION)) is None:
+        return None
+    with at("federation.checkpoint"):
+        stored = Description.from_json(text)
+        stored.check()
+    if (written := written_description(config)) is not None and written.digest() != stored.digest():
+        raise SpecError(
+            f"data.description: the checkpoint was made with another description than {config.data.description}: "
+            "restore that file, leave the key out to take the stored one, or do not resume"
+        )
+    return stored
+
+
+def plan(config: Config, graph: str, description: Description | None = None) -> Plan:
+    """Return the parts of a configured run over this graph. See `resolve` for the errors."""
+    resolved = resolve(config, graph, description)
+    given, learners = resolved.config.federation, Learners.of(resolved)
     rounds = Rounds(
         given.fraction,
         given.quorum,
@@ -76,7 +103,13 @@ def plan(config: Config, graph: str) -> Plan:
     )
     with at("federation.program"):
         program = None if given.program is None else named(given.program)
-    return Plan(resolved, learners, rounds, program)
+    saving = checkpoint(config)
+    if saving.folder is not None or saving.model is not None:
+        described = describe_split(config, learners.split)
+        metadata = {} if described is None else make_metadata(model(config, learners.split), described)
+        best = learners.task.score_name if config.model.keep == "best" else None
+        saving = replace(saving, best=best, metadata=metadata)
+    return Plan(resolved, learners, rounds, program, saving)
 
 
 def build(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
@@ -119,7 +152,7 @@ def build(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
             backend=None if inline else config.nodes.backend,
             workers=config.nodes.workers,
         ),
-        checkpoint=checkpoint(config),
+        checkpoint=made.checkpoint,
         reports=Reports(
             config.metrics.every,
             config.metrics.audit,

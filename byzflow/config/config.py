@@ -127,7 +127,27 @@ class DataSection(Section, frozen=True):
     name: Annotated[str, Meta(description=f"{', '.join(DATA_SETS)}, module:attr, or a file or folder of your own")] = (
         "digits"
     )
-    label: Annotated[str, Meta(description="of a table: the column with the classes")] | None = None
+    label: (
+        Annotated[str | int, Meta(description="The column of a table to predict. Default: one named like label or y.")]
+        | None
+    ) = None
+    task: (
+        Annotated[
+            Literal["classification", "regression"],
+            Meta(description="Whether the label is a class or a number to predict. Default: a class."),
+        ]
+        | None
+    ) = None
+    header: Annotated[bool, Meta(description="Whether a table's first row has names. Default: guessed.")] | None = None
+    exclude: Annotated[tuple[str | int, ...], Meta(description="Columns to leave out. Default: none.")] | None = None
+    missing: (
+        Annotated[tuple[str | int | float, ...], Meta(description="More cells that mean no value. Default: none.")]
+        | None
+    ) = None
+    decimal: Annotated[Literal[".", ","], Meta(description="A table's decimal mark. Default: guessed.")] | None = None
+    description: (
+        Annotated[str, Meta(description="A file that `byzflow describe` wrote. Default: found from the data.")] | None
+    ) = None
     root: Annotated[str, Meta(description="the folder of mnist, fashion_mnist and cifar10")] = "./data"
     partition: Annotated[
         str, Meta(description="iid, gamma, dirichlet, label_skew, quantity_skew, own, or column:NAME of a file")
@@ -143,7 +163,7 @@ class DataSection(Section, frozen=True):
     server_share: Annotated[float, Meta(gt=0, lt=1, description="share of the server, as for fltrust")] | None = None
     own_test: Annotated[float, Meta(gt=0, lt=1, description="share of a node's samples that test it")] | None = None
     test_share: (
-        Annotated[float, Meta(gt=0, lt=1, description="of digits, files: test set; 0.25 unless said")] | None
+        Annotated[float, Meta(ge=0, le=1, description="Share of digits or of a file that tests. Default: 0.25.")] | None
     ) = None
     train: Annotated[int, Meta(ge=1, description="of synthetic: samples to learn from; 2000 unless said")] | None = None
     test: Annotated[int, Meta(ge=1, description="of synthetic: samples to test on; 500 unless said")] | None = None
@@ -153,6 +173,8 @@ class DataSection(Section, frozen=True):
 
     def __post_init__(self) -> None:
         _plainly(self, "partition", ("own",))
+        if isinstance(self.label, int):  # a table without names has the columns 1, 2 and so on
+            msgspec.structs.force_setattr(self, "label", str(self.label))
 
 
 class ModelSection(Section, frozen=True):
@@ -161,6 +183,13 @@ class ModelSection(Section, frozen=True):
     name: Annotated[str, Meta(description="softmax, mlp, cnn, or module:attr, called without arguments")] = "mlp"
     file: (
         Annotated[str, Meta(description="a .safetensors file for the trained model, relative to this file")] | None
+    ) = None
+    keep: (
+        Annotated[
+            Literal["last", "best"],
+            Meta(description="The round that the file keeps: the last, or the best by metrics.score. Default: last."),
+        ]
+        | None
     ) = None
 
     def __post_init__(self) -> None:
@@ -269,7 +298,7 @@ class Config(Section, frozen=True):
         return plain
 
 
-PATHS = ("federation.checkpoint", "federation.ledger", "server.keys", "model.file")
+PATHS = ("federation.checkpoint", "federation.ledger", "server.keys", "model.file", "data.description")
 """Keys that are folders or files.
 
 A path in a file is relative to the file, one on the command line to the working folder. This holds for files of graphs
@@ -277,6 +306,7 @@ and data, too.
 """
 BY_ID = ("nodes.roles.", "nodes.sizes.", "nodes.addresses.", "attack.name.", "data.shards.", "training.class_weights.")
 """Keys that hold a value for each node or class."""
+MAX_KEY_LENGTH = 200
 Note = Callable[[str], None]
 """Called with a message for each key that has no effect."""
 
@@ -332,6 +362,8 @@ def plain(path: str | Path, overrides: Iterable[str] = (), note: Note = warnings
 def put(data: dict[str, Any], key: str, value: Any, source: str) -> None:
     """Set a dotted key in place. Raises SpecError with a suggestion for an unknown key."""
     known = _known()
+    if len(key) > MAX_KEY_LENGTH:
+        raise SpecError(f"{source} {key[:40]}...: a key has at most {MAX_KEY_LENGTH} characters, got {len(key)}")
     if key not in known and not key.startswith(BY_ID):
         near = [each for each in known if get_close_matches(key, [each.partition(".")[2]], cutoff=0.7)]
         meant = f"did you mean {' or '.join(near)}?" if near else did_you_mean(key, known)
@@ -385,7 +417,7 @@ def names_data(name: str) -> bool:
 
 WRITTEN = (
     "federation.checkpoint", "federation.checkpoint_every", "federation.ledger", "federation.resume",
-    "metrics.file", "metrics.monitors", "model.file", "nodes.honest",
+    "metrics.file", "metrics.monitors", "model.file", "model.keep", "nodes.honest",
 )  # fmt: skip
 """Where a run writes, and a number that nodes.count repeats."""
 

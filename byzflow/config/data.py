@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,22 +11,29 @@ import torch
 from torch import Tensor
 
 from byzflow.config.config import Config, names_data
+from byzflow.config.description_file import load_description
 from byzflow.config.own_code import named
 from byzflow.config.typed_file import at
 from byzflow.errors import DataError, SpecError, one_line
 from byzflow.learning import data_files, datasets
+from byzflow.learning.claims import merge_claims
+from byzflow.learning.describing import describe_site, keep_choices, list_codes
+from byzflow.learning.description import Array, Description, Label
 from byzflow.learning.partitions import COLUMN, OWN
+from byzflow.learning.samples import Kind, ReadOptions
 from byzflow.operators import seeded
 
 Pair = tuple[Tensor, Tensor]
-
-
 VALIDATION, SERVER = "validation", "server"
+FILE_KEYS = ("label", "header", "exclude", "missing", "decimal", "description")
+"""The keys of `[data]` that only files have."""
+BY_CLASS = ("gamma", "dirichlet", "label_skew")
+"""The partitions that need classes."""
 
 
-def held_out(config: Config) -> tuple[datasets.Split, dict[str, Pair]]:
+def held_out(config: Config, description: Description | None = None) -> tuple[datasets.Split, dict[str, Pair]]:
     """Return the data of all nodes, and apart from them the training data that validate, and those of the server."""
-    split, apart, data = loaded(config), dict[str, Pair](), config.data
+    split, apart, data = loaded(config, description), dict[str, Pair](), config.data
     for name, share in ((VALIDATION, data.validation), (SERVER, data.server_share)):
         if share is None:
             continue
@@ -41,34 +49,139 @@ def held_out(config: Config) -> tuple[datasets.Split, dict[str, Pair]]:
     return split, apart
 
 
-def loaded(config: Config) -> datasets.Split:
-    """Return the data of all nodes."""
-    data, seed = config.data, config.federation.seed
+def loaded(config: Config, description: Description | None = None) -> datasets.Split:
+    """Return the data of all nodes. A file is encoded by `description`, by that of the configuration, or by its own."""
+    data = config.data
     keys = datasets.OPTIONS.keys() - {"root", "seed"}
     options = {name: value for name in sorted(keys) if (value := getattr(data, name)) is not None}
-    column = data.partition.removeprefix(COLUMN) if data.partition.startswith(COLUMN) else ""
-    if names_data(data.name):
-        if unused := next((key for key in options if key != "test_share"), ""):
-            raise SpecError(f"data.{unused}: has no effect on {data.name}: leave it out")
-        with at("data.name"):
-            return data_files.read(data.name, label=data.label or "", column=column, seed=seed, **options)
+    if data.test_share in (0, 1) and data.partition != OWN:
+        raise SpecError(f"data.test_share: must be > 0 and < 1 unless data.partition is own, got {data.test_share:g}")
+    if names_data(data.name) or (reads_files(config) and (description or data.description)):
+        split = _from_file(config, description or written_description(config), options)
+    else:
+        split = _by_name(config, options)
+    if split.target_scale is not None and data.partition.replace("-", "_").lower() in BY_CLASS:
+        raise SpecError(f"data.partition: {data.partition} needs classes: take iid or quantity_skew for a regression")
+    _check_learnable(config, split)
+    return split
+
+
+def reads_files(config: Config) -> bool:
+    """Return whether the data are files. Where each node has its own, this one may have none."""
+    data = config.data
+    if names_data(data.name) or data.partition != OWN or ":" in data.name:
+        return names_data(data.name)
+    if data.name == type(data)().name:  # only the sites name their files, by --set
+        return any(getattr(data, key) is not None for key in FILE_KEYS)
+    return data.name.replace("-", "").lower() not in datasets.DATASETS
+
+
+def written_description(config: Config) -> Description | None:
+    """Return the description in the file that the configuration names, if it names one."""
+    data = config.data
+    if data.description is None:
+        return None
+    with at("data.description"):
+        description = load_description(data.description)
+    if data.task is not None and (data.task == "regression") != (description.target_scale is not None):
+        raise SpecError(f"data.task: {data.description} is not of a {data.task}: describe the data again")
+    used = {column.name.casefold() for column in description.columns if column.kind != "unused"}
+    if name := next((name for name in data.exclude or () if str(name).casefold() in used), None):
+        raise SpecError(f'data.exclude: {data.description} uses the column {name}: set its kind to "unused" there')
+    return description
+
+
+def make_claim(config: Config, name: str, edited: Description | None = None, codes: bool = False) -> Description:
+    """Return what a site with this file tells about its data.
+
+    An `edited` description decides kinds and missing values. With `codes`, columns of few numbers list them.
+    """
+    path, options = Path(name), _read_options(config)
     with at("data.name"):
-        if ":" not in data.name and Path(data.name).suffix:
-            raise SpecError(f"there is no file {data.name}")
-    for key, given in (("label", data.label), ("partition", column)):
-        if given:
-            raise SpecError(f"data.{key}: {given} is a column of a file, and {data.name} is no file: leave it out")
+        if not names_data(name):
+            raise SpecError(f"there is no file {name}")
+        samples, test = data_files.read_raw(path, options if edited is None else edited.read_options(options))
+        if edited is None:
+            data_files.check_excluded(path, samples, options)
+        with data_files.naming(path):
+            claim = describe_site(samples, test, config.data.task, edited, options.missing_everywhere)
+            return list_codes(claim, samples) if codes else claim
+
+
+def describe_data(config: Config, names: Sequence[str], edited: Description | None = None) -> Description:
+    """Return the description of these files, as if each were that of an honest site. It keeps what was `edited`."""
+    claims = [make_claim(config, name, edited, codes=True) for name in names]
+    return keep_choices(merge_claims(claims, 0), claims, edited)
+
+
+def describe_split(config: Config, split: datasets.Split) -> Description | None:
+    """Return the description for a model's file. None if this node has too few samples to know the form of the data."""
+    if split.description is not None:
+        return split.description
+    if not split.shape or split.classes < (1 if split.target_scale else 2):
+        return None
+    if split.target_scale is not None:
+        label = Label(centre=split.target_scale[0], scale=split.target_scale[1])
+    else:
+        label = Label(classes=(*split.names, *map(str, range(len(split.names), split.classes))))
+    images = ":" not in config.data.name and len(split.shape) == 3  # MNIST and CIFAR-10
+    return Description(
+        label=label, array=Array(shape=split.shape, low=0.0, high=255.0 if images else 1.0, images=images)
+    )
+
+
+def _read_options(config: Config) -> ReadOptions:
+    data = config.data
+    group = data.partition.removeprefix(COLUMN) if data.partition.startswith(COLUMN) else ""
+    label, excluded = "" if data.label is None else str(data.label), tuple(map(str, data.exclude or ()))
+    kinds: list[tuple[str, Kind]] = [(name, "unused") for name in excluded]
+    if label and data.task == "regression":
+        kinds.append((label, "number"))
+    missing = tuple(map(str, data.missing or ()))
+    return ReadOptions(label, group, data.header, tuple(kinds), missing_everywhere=missing, decimal=data.decimal or "")
+
+
+def _from_file(config: Config, description: Description | None, options: dict[str, Any]) -> datasets.Split:
+    data = config.data
+    if unused := next((key for key in options if key != "test_share"), ""):
+        raise SpecError(f"data.{unused}: has no effect on {data.name}: leave it out")
+    if description is not None and not names_data(data.name):
+        return data_files.empty_split(description)
+    with at("data.name"):
+        return data_files.read(
+            data.name,
+            seed=config.federation.seed,
+            options=_read_options(config),
+            task=data.task,
+            description=description,
+            **options,
+        )
+
+
+def _by_name(config: Config, options: dict[str, Any]) -> datasets.Split:
+    """Return the data of a built-in name, or of a function."""
+    data = config.data
+    if ":" not in data.name and Path(data.name).suffix:
+        raise SpecError(f"data.name: there is no file {data.name}")
+    for key, column in (("label", data.label), ("partition", _read_options(config).group)):
+        if column:
+            raise SpecError(f"data.{key}: {column} is a column of a file, and {data.name} is no file: leave it out")
+    if key := next((key for key in FILE_KEYS if getattr(data, key) not in (None, "")), ""):
+        raise SpecError(f"data.{key}: is for files, and {data.name} is no file: leave it out")
+    regression = data.task == "regression"
+    if regression and ":" not in data.name:
+        raise SpecError(f"data.task: {data.name} has classes: leave it out")
     if data.name.lower() in ("digits", "synthetic"):
-        options["seed"] = seed
+        options["seed"] = config.federation.seed
     with at("data.name"):
         if ":" in data.name:
-            return _own_data(data.name, options, data.partition == OWN)
+            return _own_data(data.name, options, data.partition == OWN, regression)
         return datasets.load(data.name, data.root, **options)
 
 
-def _own_data(name: str, options: dict[str, Any], partial: bool) -> datasets.Split:
+def _own_data(name: str, options: dict[str, Any], partial: bool, regression: bool) -> datasets.Split:
     """Return the data that the user's function `module:attr` returns. With `partial` a set may be empty."""
-    classes = options.pop("classes", None)
+    classes = None if regression else options.pop("classes", None)
     if options:
         raise SpecError(f"data.{next(iter(options))} has no effect on {name}: leave it out")
     makes = named(name)
@@ -76,9 +189,21 @@ def _own_data(name: str, options: dict[str, Any], partial: bool) -> datasets.Spl
         found = makes()
         if len(found) == 2 and all(isinstance(each, tuple) and len(each) == 2 for each in found):
             found = (*found[0], *found[1])  # as Keras returns its data
-        return datasets.Split.of(*found, classes=classes, partial=partial)
+        return datasets.Split.of(*found, classes=classes, partial=partial, regression=regression)
     except DataError as error:
         raise SpecError(f"{name}: {error}") from error
     except Exception as error:
         what = "train_x, train_y, test_x and test_y"
         raise SpecError(f"{name} must return {what}: {one_line(error)}") from error
+
+
+def _check_learnable(config: Config, split: datasets.Split) -> None:
+    """Raise SpecError if all samples to learn from have one label, or the same inputs. One site of many may."""
+    x, y, own = split.train_x, split.train_y, config.data.partition == OWN
+    if len(y) < 2:
+        return
+    if not own and y.min() == y.max():
+        label = f"the class {split.names[int(y[0])]}" if split.names else "the same label"
+        raise SpecError(f"data.name: all samples of {config.data.name} to learn from have {label}: check the labels")
+    if x[0].equal(x[-1]) and x.amin(0).equal(x.amax(0)):
+        raise SpecError(f"data.name: all samples of {config.data.name} have the same inputs: check columns or images")

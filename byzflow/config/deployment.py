@@ -2,73 +2,167 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from dataclasses import replace
+from functools import partial
+from itertools import combinations
 from typing import Any
 
-from byzflow.config.build import Plan, checkpoint, plan
-from byzflow.config.config import AddressSection, Config
+from byzflow.config.build import Plan, checkpoint, plan, resolve
+from byzflow.config.config import AddressSection, Config, names_data
+from byzflow.config.data import loaded, make_claim, reads_files, written_description
 from byzflow.config.learners import model
-from byzflow.errors import SpecError
+from byzflow.config.resolved import Resolved
+from byzflow.errors import FederationError, SpecError
+from byzflow.federation.description_frames import TERM, make_pending_contract
 from byzflow.federation.federation import graph_of
 from byzflow.federation.members import INLINE
 from byzflow.federation.messages import SERVER, NodeId
-from byzflow.federation.node_process import LONGEST, Address, Deployment
+from byzflow.federation.node_process import LONGEST, Address, Deployment, Pending
 from byzflow.federation.protocol import Contract, Term
-from byzflow.federation.rounds import SIMULATED, Run
+from byzflow.federation.rounds import SIMULATED, Rounds, Run
 from byzflow.federation.server_model import ServerModel
 from byzflow.federation.site_metrics import SAMPLES
+from byzflow.learning.datasets import Split
+from byzflow.learning.description import Description
 from byzflow.learning.metrics import metric_names
 from byzflow.learning.model_vector import ModelVector
 from byzflow.learning.partitions import OWN
 from byzflow.topology.topology import Topology, content
+from byzflow.topology.varying import Varying
+
+log = logging.getLogger("byzflow.data")
 
 
-def deploy(config: Config, graph: str) -> Deployment:
+def deploy(config: Config, graph: str, description: Description | None = None) -> Deployment:
     """Return the deployment of a configuration in which each node is a process. See `plan` for errors.
+
+    Where each node has files of its own, it is pending until the nodes have agreed on a `description`.
 
     Raises SpecError also for settings that only work in a single process.
     """
     _check(config, graph)
-    made, ids = plan(config, graph), tuple(range(config.nodes.count))
+    if description is None and config.data.partition == OWN and reads_files(config):
+        resolved = resolve(config, graph)
+        description = resolved.description or written_description(config) or _describe_older_run(config)
+        if description is None:
+            return _deploy_pending(resolved)
+    made = plan(config, graph, description)
     given, resolved, split = config.federation, made.resolved, made.learners.split
-    operator, exchange, star = resolved.aggregator, resolved.exchange, resolved.star
-    joined = Topology((SERVER, *ids), tuple((SERVER, id) for id in ids)) if star else graph_of(graph, ids, given.seed)
-    rounds = replace(made.rounds, deadline=made.rounds.deadline or LONGEST)
-    trainers, f, centre = frozenset(resolved.trainers), operator.declared, SERVER if star else None
-    run = Run(
-        lambda: joined, trainers, f, centre, rounds, given.seed, str(operator), exchange=exchange, bits=given.bits
-    )
-    run.server_trains = resolved.trains_server
+    operator, has_samples = resolved.aggregator, bool(len(split.train_y))
+    run = _make_run(resolved, _make_graph(resolved), made.rounds)
+    run.server_trains = resolved.trains_server and (has_samples or operator.needs_server_update)
     vector = ModelVector(model(config, split))
 
     def node(id: NodeId) -> Any:
         if id == SERVER:
-            learner = made.learners.server
-            if learner is not None and not len(split.train_y):
-                raise SpecError(f"data.name: {config.data.name} gives the server no samples, and {operator} needs some")
-            step = resolved.server_step
-            own = None if learner is None else learner()
-            return ServerModel(model(config, split), step, split, own, made.learners.aim, made.learners.task)
-        if not len(split.train_y):
+            return _make_server(made, run.server_trains)
+        if not has_samples:
+            _check_file(config)
             raise SpecError(f"data.name: {config.data.name} gives node {id} no samples to train on")
         return made.learners.makers[int(id)]()
 
+    terms = _terms(resolved) | _data_terms(config, split)
     return Deployment(
         run,
         operator,
-        Contract(given.name, vector.schema_hash(), len(vector), vector.get().dtype, _terms(made), bits=given.bits),
+        Contract(given.name, vector.schema_hash(), len(vector), vector.get().dtype, terms, bits=given.bits),
         node,
         given.rounds,
-        exchange,
+        resolved.exchange,
         frozenset(resolved.byzantine),
         made.program,
-        {SERVER: _address(config.server, 9000)} | {id: _address(each) for id, each in config.nodes.addresses.items()},
+        _addresses(config),
         config.metrics.every,
-        checkpoint(config),
+        made.checkpoint,
         config.metrics.audit,
-        (SAMPLES, *metric_names(made.learners.task)) if star and made.learners.site_names else (),
+        (SAMPLES, *metric_names(made.learners.task)) if resolved.star and made.learners.site_names else (),
+        split.description,
     )
+
+
+def _deploy_pending(resolved: Resolved) -> Deployment:
+    """Return the deployment of nodes that first agree on a description. They talk over every link of the run."""
+    config, given, graph = resolved.config, resolved.config.federation, _make_graph(resolved)
+    pairs = combinations(graph.nodes, 2) if not isinstance(graph, Topology) else graph.edges
+    links = Topology(graph.nodes, tuple({frozenset(pair): pair for pair in pairs}.values()))
+
+    def claim(id: NodeId) -> Description | None:
+        if id == SERVER and not names_data(config.data.name):
+            return None
+        own = make_claim(config, config.data.name)
+        if id != SERVER and not own.label.classes and own.label.centre is None:
+            raise SpecError(f"data.name: {config.data.name} gives node {id} no samples to train on")
+        return own
+
+    def node(id: NodeId) -> Any:
+        raise FederationError(f"node {id} must first agree on the description of the data: start it by process_of")
+
+    return Deployment(
+        _make_run(resolved, links, Rounds(quorum=given.quorum, patience=given.patience)),
+        resolved.aggregator,
+        make_pending_contract(given.name, _terms(resolved) | _task_term(config)),
+        node,
+        given.rounds,
+        addresses=_addresses(config),
+        checkpoint=checkpoint(config),
+        pending=Pending(claim, partial(deploy, config, resolved.graph)),
+    )
+
+
+def _describe_older_run(config: Config) -> Description | None:
+    """Return the description of a run whose checkpoint has none: the server's own file gave the model its meaning."""
+    if checkpoint(config).stored_metadata() is None:
+        return None
+    if not names_data(config.data.name):
+        raise SpecError(f"data.name: the checkpoint has no description, so it needs the file {config.data.name}")
+    return loaded(config).description
+
+
+def _make_graph(resolved: Resolved) -> Topology | Varying:
+    ids = tuple(range(resolved.config.nodes.count))
+    if resolved.star:
+        return Topology((SERVER, *ids), tuple((SERVER, id) for id in ids))
+    return graph_of(resolved.graph, ids, resolved.config.federation.seed)
+
+
+def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> Run:
+    given, operator = resolved.config.federation, resolved.aggregator
+    return Run(
+        lambda: graph,
+        frozenset(resolved.trainers),
+        operator.declared,
+        SERVER if resolved.star else None,
+        replace(rounds, deadline=rounds.deadline or LONGEST),
+        given.seed,
+        str(operator),
+        exchange=resolved.exchange,
+        bits=given.bits,
+    )
+
+
+def _make_server(made: Plan, trains: bool) -> ServerModel:
+    resolved, learners, config = made.resolved, made.learners, made.resolved.config
+    split, data = learners.split, config.data
+    if trains and not len(split.train_y):
+        raise SpecError(f"data.name: {data.name} gives the server no samples, and {resolved.aggregator} needs some")
+    if made.checkpoint.best is not None and not len(split.test_y) and not learners.site_names:
+        raise SpecError("model.keep: the best round needs test samples at the server, or metrics.sites = true")
+    if data.partition == OWN and reads_files(config):
+        if not names_data(data.name):
+            missing = "" if data.name == type(data)().name else f"there is no file {data.name}, so "
+            log.info("%sthe server has no samples, and the sites test the model", missing)
+        elif len(split.train_y) and not trains and data.test_share is None:
+            unused = f"the server tests on {len(split.test_y):,} samples, and leaves out {len(split.train_y):,}"
+            log.info("%s; with data.test_share = 1 it tests on a whole file", unused)
+    own = learners.server() if trains and learners.server is not None else None
+    return ServerModel(model(config, split), resolved.server_step, split, own, learners.aim, learners.task)
+
+
+def _check_file(config: Config) -> None:
+    if reads_files(config) and not names_data(config.data.name):
+        raise SpecError(f"data.name: there is no file {config.data.name}")
 
 
 def _check(config: Config, graph: str) -> None:
@@ -98,31 +192,48 @@ def _check(config: Config, graph: str) -> None:
             raise SpecError(f"nodes.addresses: {count} nodes have {host}:{port}: give each its own port")
 
 
-def _terms(made: Plan) -> dict[str, Term]:
+def _terms(resolved: Resolved) -> dict[str, Term]:
     """Return the settings that must be equal in all processes, lists as text."""
-    config, split = made.resolved.config, made.learners.split
+    config = resolved.config
     own = config.data.partition == OWN
     settings = config.as_dict()
     terms: dict[str, Term] = {
         f"{section}.{key}": value if isinstance(value, Term) else str(value)
         for section in ("training", "model", *([] if own else ["data"]))
         for key, value in settings[section].items()
-        if key not in ("root", "file") and not isinstance(value, dict)
+        if key not in ("root", "file", "keep", "description") and not isinstance(value, dict)
     }
     if isinstance(config.training.class_weights, dict):
         terms["training.class_weights"] = str(sorted(config.training.class_weights.items()))
-    if own:  # no node knows the others' data
-        terms |= {"data.partition": OWN, "data.shape": str(split.shape)}
+    if own:
+        terms["data.partition"] = OWN
+    terms |= {"federation.seed": config.federation.seed, "nodes.count": config.nodes.count}
+    if config.federation.bits is not None:
+        terms["federation.bits"] = config.federation.bits
+    return terms | {"federation.topology": content(resolved.graph), "federation.exchange": resolved.exchange}
+
+
+def _data_terms(config: Config, split: Split) -> dict[str, Term]:
+    """Return what must be equal in the data of all processes."""
+    terms: dict[str, Term] = {} if split.description is None else {TERM: split.description.digest()}
+    if config.data.partition != OWN:
+        return terms | {"data.samples": len(split.train_y)}
+    if split.description is None:  # of a function, which encodes its data itself
+        terms |= {"data.shape": str(split.shape)} | _task_term(config)
         if split.names:
             terms["data.classes"] = ", ".join(split.names)
         elif ":" not in config.model.name:  # a model of the user's own has its classes
             terms["data.classes"] = split.classes
-    else:
-        terms["data.samples"] = len(split.train_y)
-    terms |= {"federation.seed": config.federation.seed, "nodes.count": config.nodes.count}
-    if config.federation.bits is not None:
-        terms["federation.bits"] = config.federation.bits
-    return terms | {"federation.topology": content(made.resolved.graph), "federation.exchange": made.resolved.exchange}
+    return terms
+
+
+def _task_term(config: Config) -> dict[str, Term]:
+    return {"data.task": config.data.task} if config.data.task == "regression" else {}
+
+
+def _addresses(config: Config) -> dict[NodeId, Address]:
+    nodes = config.nodes.addresses
+    return {SERVER: _address(config.server, 9000), **{id: _address(address) for id, address in nodes.items()}}
 
 
 def _address(given: AddressSection, port: int | None = None) -> Address:

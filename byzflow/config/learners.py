@@ -60,7 +60,7 @@ class Learners:
     def of(cls, resolved: Resolved) -> Learners:
         """Load and divide the data, and check the settings of the nodes."""
         config, attacks = resolved.config, _attacks(resolved)
-        split, apart = held_out(config)
+        split, apart = held_out(config, resolved.description)
         own = config.attack.knowledge == "own"
         nodes = range(config.nodes.count)
         poisons = {node: found for node, attack in attacks.items() if (found := poison(attack)) is not None}
@@ -70,9 +70,11 @@ class Learners:
         ]
         parts = _parts(config, split, learning)
         if split.told:  # first, because a model that does not fit needs these sizes
-            _say(split.told)
+            for line in split.told.splitlines():
+                _say(line)
             least = min(len(part) for part, _ in parts.values())
-            _say(f"the smallest of {len(parts)} nodes with data has {least:,} samples")
+            if config.data.partition != OWN:
+                _say(f"the smallest of {len(parts)} nodes with data has {least:,} samples")
         with at("model.name"):
             module = model(config, split)
         task, by_site = make_task(config, split), has_site_metrics(config, split)
@@ -234,13 +236,18 @@ def model(config: Config, split: Split) -> nn.Module:
         with random_numbers(seed):
             made = maker()
             sample = split.train_x[:2] if len(split.train_y) else split.test_x[:2]
+            if not len(sample) and split.description is not None:  # lazy layers need a sample
+                sample = torch.zeros(2, *split.shape)
             with torch.no_grad():
                 made.eval()
-                if len(sample):
-                    made(sample)
+                scores = made(sample) if len(sample) else None
                 made.train()
     except Exception as error:
         raise SpecError(f"{name} gives no model for samples of shape {split.shape}: {one_line(error)}") from error
     if not isinstance(made, nn.Module):
         raise SpecError(f"{name} must give an nn.Module, got {type(made).__name__}")
+    if split.description is not None and isinstance(scores, torch.Tensor) and scores[0].numel() < split.classes:
+        raise SpecError(
+            f"{name} has {scores[0].numel()} outputs, and the data {split.classes} classes: give it as many"
+        )
     return made

@@ -13,6 +13,7 @@ from byzflow.federation.aggregation import tell_if_layers_are_missing
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.messages import SERVER, NodeId
 from byzflow.federation.validation import check_names, check_on_graph
+from byzflow.learning.description import Description
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.partitions import OWN
 from byzflow.operators import Operator
@@ -32,6 +33,8 @@ class Resolved:
 
     config: Config
     graph: str
+    description: Description | None = None
+    """The description of the data on which the nodes have agreed, or which a checkpoint keeps."""
 
     @property
     def star(self) -> bool:

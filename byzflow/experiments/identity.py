@@ -32,7 +32,7 @@ SAME_FIGURES = {
     "federation": ("name", "patience", "checkpoint", "checkpoint_every", "resume", "ledger"),
     "nodes": ("honest", "backend", "workers", "max_restarts", "addresses"),  # `count` says how many are honest
     "data": ("root",),
-    "model": ("file",),
+    "model": ("file", "keep"),
     "metrics": ("file", "monitors", "audit", "digests", "sites"),
     "server": None,
 }
@@ -131,6 +131,8 @@ def _over(config: Config, graph: str, told: str) -> dict[str, Any]:
     found = {section: table for section, table in found.items() if table}
     if names_data(config.data.name):
         found["data"]["name"] = data_content(config.data.name)
+    if config.data.description is not None:
+        found["data"]["description"] = _description_content(config.data.description)
     for key, name in (("code", config.model.name), ("data code", config.data.name)):
         if ":" in name:
             found[key] = code_of(name.partition(":")[0])
@@ -159,7 +161,14 @@ def asked(config: Config) -> str:
     """
     own = [code_of(name.partition(":")[0]) for name in (config.model.name, config.data.name) if ":" in name]
     own += [data_content(config.data.name)] if names_data(config.data.name) else []
+    own += [] if config.data.description is None else [_description_content(config.data.description)]
     return digest({"settings": content(config), "files": [graph_content(config.federation.topology), *own, _readers()]})
+
+
+def _description_content(name: str) -> str:
+    if not Path(name).is_file():
+        raise SpecError(f"data.description: there is no file {name}: write it with `byzflow describe`")
+    return data_content(name)
 
 
 @cache

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from logging import getLogger
 from pathlib import Path
 from typing import Any
@@ -39,22 +39,31 @@ class Checkpoint:
     model : the file "model.safetensors" for the trained model, written after the last round and at each checkpoint.
         `module.load_state_dict(safetensors.torch.load_file(file))` loads it. Without a server, each node has a model of
         its own, and the file holds that of the first honest node.
+    best : a metric, such as "accuracy". The model's file then keeps the round in which it was best, and not the last.
+        Where the nodes measure "validation", that decides.
+    metadata : texts by name, which the checkpoint and the model's file keep. A configuration puts the description of
+        its data there.
 
     Raises
     ------
-    FederationError : for `every` below 1, for `resume` without a folder, and for a `model` that cannot be written.
+    FederationError : for `every` below 1, for `resume` without a folder, for `best` without a model, and for a `model`
+        that cannot be written.
     """
 
     folder: str | Path | None = None
     every: int = 1
     resume: bool = False
     model: str | Path | None = None
+    best: str | None = field(default=None, repr=False)
+    metadata: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)
 
     def __post_init__(self) -> None:
         if self.every < 1:
             raise FederationError(f"every must be >= 1 round, got {self.every}")
         if self.resume and self.folder is None:
             raise FederationError("resume=True needs the folder: Checkpoint(folder, resume=True)")
+        if self.best is not None and self.model is None:
+            raise FederationError(f'best={self.best!r} needs the file: Checkpoint(model="model.safetensors", best=...)')
         if self.model is not None:
             check_path(self.model)
 
@@ -90,6 +99,13 @@ class Checkpoint:
             return ""
         with understood(self.file):
             return str(as_today(load(self.file)).get("exchange", "gradients"))
+
+    def stored_metadata(self) -> dict[str, str] | None:
+        """Return the metadata of the run that resumes; None without one. Earlier releases stored none."""
+        if not self.resume or self.file is None or not exists(self.file):
+            return None
+        with understood(self.file):
+            return {name: str(text) for name, text in load(self.file).get("metadata", {}).items()}
 
     def due(self, done: int) -> Path | None:
         """Return the file to write after this many rounds; None if no checkpoint is due."""

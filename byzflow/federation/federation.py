@@ -22,7 +22,7 @@ from byzflow.federation.lockstep import Lockstep, SteppedContext, check_lockstep
 from byzflow.federation.members import Member, VirtualNode, Workers, numbered
 from byzflow.federation.membership import Membership, begin_alike
 from byzflow.federation.messages import SERVER, NodeId
-from byzflow.federation.model_file import how_to_load, save_model
+from byzflow.federation.model_writer import ModelWriter
 from byzflow.federation.network import AHEAD, LocalNetwork
 from byzflow.federation.node_context import STEPS, NodeContext, Participant, can
 from byzflow.federation.observer import Observer
@@ -186,6 +186,7 @@ class Federation(earlier.Federation):
             raise FederationError(f"Reports(sites=...) names nodes that are not there: {', '.join(unknown)}")
         self.observer.site_names = dict(reports.sites)
         self._checkpoint, self._unsaved = checkpoint, False
+        self._writer = None if checkpoint.model is None else ModelWriter(checkpoint.model, checkpoint, f)
         kind = Lockstep if rounds.lockstep else Lifecycle
         self._lifecycle = kind(self.state, self._context, self._program_of)
         self._membership = Membership(self.state, self._lifecycle, self.observer)
@@ -252,7 +253,9 @@ class Federation(earlier.Federation):
                 self.ledgers.rewind(len(self.history))  # rounds after the checkpoint run again
             if not self.history and self._begin != "own":
                 await begin_alike(self.state, self._begin)
-            if self._checkpoint.model is not None:
+            if self._writer is not None:
+                if self.history:
+                    self._writer.resume()
                 await self._trained()  # a model that cannot be saved ends the run before its first round
             await self._believe(self.members.values())
         except BaseException:
@@ -344,6 +347,7 @@ class Federation(earlier.Federation):
             self.observer.insist(report)
             self.observer.warn(report)
             self._regroup(number)
+            await self._keep_best(report)
             if self._checkpoint.due(number + 1) is not None:
                 await self._save_or_warn()
         for sink in self.sinks:
@@ -397,6 +401,13 @@ class Federation(earlier.Federation):
             await self.save_model()
         return self.history
 
+    async def _keep_best(self, report: RoundReport) -> None:
+        if self._writer is not None and self._writer.is_best(report):
+            try:
+                await asyncio.to_thread(self._writer.write, (await self._trained())[1], len(self.history), report)
+            except NotWritten as error:
+                log.warning("%s; the training goes on", error)
+
     async def _save_or_warn(self) -> None:
         """Save the run. If the disk does not take it, a warning tells it once, and the training goes on."""
         try:
@@ -415,7 +426,7 @@ class Federation(earlier.Federation):
         """
         if self._checkpoint.file is not None:
             whole = await collect(self.state, self._lifecycle.memory())
-            await asyncio.to_thread(save, self._checkpoint.file, whole)
+            await asyncio.to_thread(save, self._checkpoint.file, whole | {"metadata": self._checkpoint.metadata})
         await self.save_model()
 
     async def save_model(self) -> str:
@@ -423,11 +434,12 @@ class Federation(earlier.Federation):
 
         Returns a line that tells how to load it; empty without a file.
         """
-        if (file := self._checkpoint.model) is None:
+        if self._writer is None:
             return ""
         node, arrays = await self._trained()
-        await asyncio.to_thread(save_model, file, arrays, len(self.history))
-        return how_to_load(file, None if self.centre else node)
+        if not self._writer.has_best:
+            await asyncio.to_thread(self._writer.write, arrays, len(self.history))
+        return self._writer.summarize(None if self.centre else node)
 
     async def _trained(self) -> tuple[NodeId, dict[str, Tensor]]:
         """Return the first honest node and its model's arrays. Raises FederationError if no node gives them."""

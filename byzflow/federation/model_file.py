@@ -45,15 +45,18 @@ def _array(name: str, each: Any) -> Tensor:
     return each.detach().cpu().contiguous()
 
 
-def save_model(path: str | Path, arrays: Mapping[str, Tensor], rounds: int) -> None:
+def save_model(
+    path: str | Path, arrays: Mapping[str, Tensor], rounds: int, metadata: Mapping[str, str] | None = None
+) -> None:
     """Write the arrays of a model after this many rounds, or raise NotWritten and keep the file before it."""
     try:
-        write(Path(path), dict(arrays), {"format": "pt", "rounds": str(rounds)})
+        write(Path(path), dict(arrays), {**(metadata or {}), "format": "pt", "rounds": str(rounds)})
     except Exception as error:
         raise NotWritten(f"no model was written to {path}: {error}") from None
 
 
-def how_to_load(path: str | Path, node: NodeId | None = None) -> str:
+def how_to_load(path: str | Path, node: NodeId | None = None, described: bool = False) -> str:
     """Return a line that tells where the model is, and how PyTorch loads it. `node` has it, if each has its own."""
     whose = "the model" if node is None else f"the model of node {node}"
-    return f"{whose} is in {path}: module.load_state_dict(safetensors.torch.load_file({str(path)!r}))"
+    use = " (`byzflow predict` applies it to new data)" if described else ""
+    return f"{whose} is in {path}{use}: module.load_state_dict(safetensors.torch.load_file({str(path)!r}))"

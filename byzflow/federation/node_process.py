@@ -16,19 +16,20 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.actors.ref import ActorRef
-from byzflow.errors import FederationError, QuorumLost, Stopped
+from byzflow.errors import FederationError, NotWritten, QuorumLost, Stopped
 from byzflow.federation import protocol
 from byzflow.federation.aggregation import NodeAggregator, without_own
 from byzflow.federation.checkpoint import Checkpoint
 from byzflow.federation.lifecycle import Program
 from byzflow.federation.messages import SERVER, Heard, NodeId
-from byzflow.federation.model_file import how_to_load, save_model
+from byzflow.federation.model_writer import ModelWriter
 from byzflow.federation.node_context import STEPS, NodeContext, NodeEvent, Participant, ask, can
 from byzflow.federation.protocol import Check, Contract
 from byzflow.federation.round_report import TRAFFIC, History, RoundReport, Sink
 from byzflow.federation.rounds import RoundBarrier, Run
 from byzflow.federation.site_metrics import median_over_sites
 from byzflow.federation.tcp_network import Handler, TcpNetwork
+from byzflow.learning.description import Description
 from byzflow.operators import Operator
 from byzflow.participation import Neutral, Repeats
 from byzflow.transport.address import is_here
@@ -56,6 +57,16 @@ class Address:
 
 
 @dataclass(frozen=True, eq=False)
+class Pending:
+    """What a deployment needs while its nodes have not agreed on the description of their data."""
+
+    make_claim: Callable[[NodeId], Description | None]
+    """Describes the data of this process. The server may have none."""
+    deploy: Callable[[Description], Deployment]
+    """Returns the deployment that trains with the agreed description."""
+
+
+@dataclass(frozen=True, eq=False)
 class Deployment:
     """The settings of one run, the same for all its processes.
 
@@ -75,6 +86,8 @@ class Deployment:
     checkpoint : where the server saves the run, always before it sends the saved step to a worker.
     audit : whether each aggregation finds how much each node moved the model.
     site_metrics : the names of the metrics that workers report of their own test data. Without any, they report none.
+    description : the description of the data, for nodes that join later.
+    pending : set while the nodes must first agree on that description, see `byzflow.federation.agreement`.
     """
 
     run: Run
@@ -90,6 +103,8 @@ class Deployment:
     checkpoint: Checkpoint = Checkpoint()
     audit: bool = True
     site_metrics: tuple[str, ...] = ()
+    description: Description | None = None
+    pending: Pending | None = None
 
     def url(self, node: NodeId) -> str:
         """Return the URL at which others reach a node. Raises FederationError if host or port is not given."""
@@ -181,8 +196,11 @@ class NodeProcess:
             on_end=self._left,
             on_trouble=self._trouble,
             give_up=self.common.centre is not None,
-            resend=self.common.centre is None,
+            resend=self.common.centre is None and deployment.pending is None,
         )
+        self.network.description = None if deployment.description is None else deployment.description.to_json()
+        file = self.file_of(deployment.checkpoint.model)
+        self._writer = None if file is None else ModelWriter(file, deployment.checkpoint, self.common.f)
 
     async def run(self) -> Outcome:
         """Take part in the run until it ends. Raises QuorumLost if too few nodes connect or send."""
@@ -224,11 +242,20 @@ class NodeProcess:
 
     async def _save_model(self, holder: Any, rounds: int) -> None:
         """Write the holder's model to this node's file, if both exist. Raises CheckpointError if that fails."""
-        file = self.file_of(self.deployment.checkpoint.model)
-        if file is not None and can(holder, "trained"):  # a malicious node has no model to keep
-            await asyncio.to_thread(save_model, file, await ask(holder, "trained"), rounds)
+        if self._writer is not None and can(holder, "trained"):  # a malicious node has no model to keep
+            if not self._writer.has_best:
+                await asyncio.to_thread(self._writer.write, await ask(holder, "trained"), rounds)
             if rounds == self.deployment.total:
-                self.say(how_to_load(file, None if self.common.centre else self.id))
+                self.say(self._writer.summarize(None if self.common.centre else self.id))
+
+    async def _keep_best(self, holder: Any) -> None:
+        """Write the holder's model, if the round of the last report is the best one so far."""
+        report = self.history[-1]
+        if self._writer is not None and self._writer.is_best(report) and can(holder, "trained"):
+            try:
+                await asyncio.to_thread(self._writer.write, await ask(holder, "trained"), report.round + 1, report)
+            except NotWritten as error:
+                self.warn(str(error))
 
     # ------------------------------------------------------------------ links
 
@@ -440,6 +467,7 @@ class Follower(NodeProcess):
 
     async def _finished(self, number: int, seconds: float) -> None:
         await self._report(number, seconds)
+        await self._keep_best(self.node)
 
     async def _cancelled(self, *tasks: asyncio.Task[Any] | None) -> None:
         """Cancel these tasks and the session, and wait for their end."""

@@ -20,6 +20,7 @@ from byzflow.actors.mailbox import Message
 from byzflow.actors.ref import spawn
 from byzflow.errors import CheckpointError, CutShort, FederationError
 from byzflow.federation import checkpoint, programs, protocol
+from byzflow.federation.agreement import PeerAgreement, ServerAgreement, WorkerAgreement
 from byzflow.federation.messages import SERVER, NodeId
 from byzflow.federation.network import AHEAD
 from byzflow.federation.node_context import NodeContext, NodeEvent, Participant
@@ -49,6 +50,9 @@ def process_of(deployment: Deployment, id: NodeId, **options: Any) -> NodeProces
             f"no node {id!r} in this run; there are {', '.join(map(str, deployment.run.at(0).nodes))}"
         )
     centre = deployment.run.centre
+    if deployment.pending is not None:
+        agreement = PeerAgreement if centre is None else ServerAgreement if id == centre else WorkerAgreement
+        return agreement(deployment, id, process_of, **options)
     role = Peer if centre is None else Server if id == centre else Worker
     return role(deployment, id, **options)
 
@@ -174,6 +178,7 @@ class Server(NodeProcess):
                 self.warn(str(error))
         sites = await self._site_metrics()
         await self._report(number, time.perf_counter() - began, digests=digests, sites=sites, names=self._names)
+        await self._keep_best(self.model)
         for node in self._weights.add(self.history[-1].weights):
             self.warn(
                 f"the model hardly learns from {self._names[node]}: {self._weights.ignored[node]}; {IGNORED_HINT}"
@@ -313,7 +318,7 @@ class Server(NodeProcess):
         """Write a checkpoint after this many rounds."""
         about = checkpoint.about(self.common, self.deployment.operator, done)
         whole = about | {"schema": self.deployment.contract.schema, "server": state, "memory": remembered}
-        await asyncio.to_thread(memory.save, file, whole)
+        await asyncio.to_thread(memory.save, file, whole | {"metadata": self.deployment.checkpoint.metadata})
         self._saved = done
 
     def leave(self) -> float:
@@ -335,6 +340,8 @@ class Server(NodeProcess):
             self.model.load_state(saved["server"])
             self.aggregator.state = dict(saved["memory"])
             done = int(saved["rounds"])
+        if self._writer is not None:
+            self._writer.resume()
         self.say(f"resumed from {file}: {done} rounds are done")
         return done
 

@@ -73,6 +73,8 @@ class Contract:
             mine, theirs = self.terms.get(name), terms.get(name)
             if mine != theirs:
                 need = "set it in the file of all nodes" if name in GIVEN else "all nodes need the same file and data"
+                if name == "data.description":
+                    need = "all nodes need this version of byzflow and the same description: start them again together"
                 if name == "federation.exchange" and "gradients" in (mine, theirs):  # its default has changed
                     need = 'set federation.exchange = "gradients" in the file of all nodes, or "updates"'
                 raise ActorError(f"{name!s:.60} is {theirs!r:.40} there, {mine!r:.40} here: {need}")

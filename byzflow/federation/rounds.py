@@ -79,7 +79,7 @@ class Rounds:
     bandwidth: float = 0.0
     stragglers: float = 0.0
     staleness: int = 0
-    sizes: Mapping[NodeId, float] | None = None
+    sizes: Mapping[NodeId, float] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         if self.sizes is not None and not isinstance(self.sizes, Mapping):

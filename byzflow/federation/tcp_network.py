@@ -15,6 +15,7 @@ from torch import Tensor
 
 from byzflow.actors.mailbox import Message, nbytes
 from byzflow.errors import ActorError, FederationError, LinkClosed, MailboxFull, Stopped, WireError, legible
+from byzflow.federation.description_frames import DESCRIBE, find_other_stage, read_description, send_description
 from byzflow.federation.messages import NodeId
 from byzflow.federation.network import LocalNetwork, NodeMailbox, Traffic
 from byzflow.federation.protocol import BUSY, REGISTERED, Check, Contract
@@ -117,6 +118,10 @@ class TcpNetwork:
         self.traffic = Traffic()
         self.rounds: dict[NodeId, int] = {}
         """The latest round from which each neighbour has sent a message."""
+        self.description: bytes | None = None
+        """The description of the data, for the nodes that wait for it."""
+        self.on_description: Callable[[NodeId, bytes], None] | None = None
+        """Where this node waits for the description: called with that of each node that has one."""
         self.lines: dict[NodeId, _Line] = {}
         self._conversing: list[_Line] = []
         self._carried = (0, 0)  # by connections that have ended
@@ -244,13 +249,18 @@ class TcpNetwork:
     async def _serve(self, link: SocketLink) -> None:
         """Register the node of an incoming connection, and receive its messages. The hub counts errors."""
         async with asyncio.timeout(HANDSHAKE):
-            node = self.contract.registered(await link.recv())
+            registration = await link.recv()
+        other_stage = find_other_stage(self.contract, registration)
+        node = self.contract.registered(registration) if other_stage is None else other_stage
         if self.hub.keys is not None and self._names.get(link.peer) != node:
             wanted = next((name for name, id in self._names.items() if id == node), "")
             raise ActorError(f"the key of {link.peer} is not that of node {node!r:.40}, which is trusted as {wanted!r}")
         if node == self.me or node not in self.topology.nodes:
             known = ", ".join(str(each) for each in self.topology.nodes if each != self.me)
             raise ActorError(f"no node {node!r:.40} in this run's file; there are {known}")
+        if other_stage is not None:
+            await self._pass_description(node, link)
+            return
         if node in self.lines:
             if self.lines[node].link.open:
                 reason = f"{node} is registered already, over another connection that is alive"
@@ -260,6 +270,15 @@ class TcpNetwork:
                 return
             del self.lines[node]
         await self._converse(node, link, Frame(REGISTERED, 1, self.me))
+
+    async def _pass_description(self, node: NodeId, link: SocketLink) -> None:
+        """Give the description to a node that has dialled this one, or get it from there."""
+        async with asyncio.timeout(HANDSHAKE):
+            if self.description is not None:
+                await send_description(link, self.description)
+            elif self.on_description is not None:
+                await link.send(Frame(DESCRIBE, 1, None))
+                self.on_description(node, read_description(await link.recv()))
 
     async def _keep(self, node: NodeId, url: str) -> None:
         """Connect to a node, and again after each lost connection, while this network is open."""
@@ -273,6 +292,12 @@ class TcpNetwork:
             match answer:
                 case Frame(kind="registered", number=1):
                     await self._converse(node, link)
+                case Frame(kind="description") if self.on_description is not None:
+                    self.on_description(node, read_description(answer))
+                    raise LinkClosed(f"refused: {node} has begun to train, and sent its description of the data")
+                case Frame(kind="describe") if self.description is not None:
+                    await send_description(link, self.description)
+                    raise LinkClosed(f"refused: {node} still waits for the description of the data")
                 case Frame(kind="refused", body=str(reason)) if self._give_up:
                     raise FederationError(f"{node} refuses node {self.me}: {legible(reason, 500)}")
                 case Frame(kind="refused" | "busy", body=str(reason)):

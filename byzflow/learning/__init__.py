@@ -1,6 +1,11 @@
 """Learning: one model, its data and its training steps, without other nodes.
 
 - `datasets`, `image_files`: labelled data by name, and the files of MNIST and CIFAR-10
+- `readers`, `samples`: the raw columns or images of a file; `readers` names the module of each format
+- `description`, `encoding`: what the inputs of a model mean, and raw samples as such inputs
+- `describing`, `claims`: the description of one file, and the one on which many sites agree
+- `data_files`: all these steps, from a file to tensors
+- `trained_model`, `layers`: a model's file as a model that takes raw data
 - `partitions`, `batches`: the samples of each node, and their order
 - `models`, `training`: small models by name, the loss of one batch, and the accuracy and loss on test data
 - `model_vector`: a model as one flat vector, and the shapes of its arrays
@@ -19,6 +24,8 @@ if TYPE_CHECKING:
     from byzflow.learning.datasets import load as load
     from byzflow.learning.models import make_model as make_model
     from byzflow.learning.partitions import partition as partition
+    from byzflow.learning.trained_model import TrainedModel as TrainedModel
+    from byzflow.learning.trained_model import load_model as load_model
 
 __all__, __getattr__, __dir__ = exports(
     __name__,
@@ -26,5 +33,6 @@ __all__, __getattr__, __dir__ = exports(
         "datasets": "load",
         "models": "make_model",
         "partitions": "partition",
+        "trained_model": "TrainedModel load_model",
     },
 )

@@ -1,238 +1,249 @@
-"""Labelled data in files: tables, NumPy's archives, folders of images, and LEAF's JSON."""
+"""The data of a file or folder as tensors: read, described, divided into training and test samples, and encoded."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from byzflow import text_files
-from byzflow.errors import DataError, SpecError, one_line
-from byzflow.learning.datasets import MOST_CLASSES, Split
+from byzflow.errors import DataError, SpecError, did_you_mean
+from byzflow.learning.datasets import Split
+from byzflow.learning.describing import Task, describe_file
+from byzflow.learning.description import Description, fold_name, join_words
+from byzflow.learning.encoding import Findings, encode_inputs, encode_labels
+from byzflow.learning.readers import read_samples
+from byzflow.learning.samples import Numbers, ReadOptions, Samples
 
-LONGEST = 2**31  # bytes of one file
-TABLES = (".csv", ".tsv", ".txt", ".parquet", ".arrow")
-TRAIN, TEST = ("train", "training"), ("test", "val", "valid", "validation")
-"""Names of folders, files and arrays with the two sets. The first one of TEST that is there counts."""
-Head = tuple[str, str | None]
-"""The column of an input, and its word if the column has words."""
-
-
-@dataclass(frozen=True, eq=False)
-class Samples:
-    """The samples of a file, before they are numbers for a model.
-
-    Columns and images become inputs: numbers (n, features), or bytes of pixels (n, channels, height, width).
-    """
-
-    x: NDArray[Any]
-    y: NDArray[Any]
-    """One label for each sample, a word or a number."""
-    groups: NDArray[Any] | None = None
-    """For each sample, the value by which the data are divided."""
-    told: tuple[str, ...] = ()
-    """Notes about data that were changed or are not used."""
-    heads: tuple[Head, ...] = ()
-    """The origin of each input of a table."""
-    numbering: frozenset[str] = frozenset()
-    """The columns that only number the rows."""
+log = logging.getLogger("byzflow.data")
+MAX_SHOWN_COLUMNS = 40
+MAX_SHOWN_CLASSES = 20
+FAR_MAGNITUDE = 10.0  # of encoded numbers, in scales from the centre
 
 
-def read(name: str, *, label: str = "", column: str = "", seed: int = 0, test_share: float = 0.25) -> Split:
+def read(
+    name: str,
+    *,
+    label: str = "",
+    column: str = "",
+    seed: int = 0,
+    test_share: float = 0.25,
+    options: ReadOptions | None = None,
+    task: Task | None = None,
+    description: Description | None = None,
+) -> Split:
     """Return the data of a file or folder. A seeded share of the samples tests, unless the file has a test set.
 
     `label` is the column of a table with the classes, and `column` the one by which the data are divided: `user` for
-    LEAF, `folder` for images. Numbers are scaled to mean 0 and deviation 1, pixels to 0 to 1.
+    LEAF, `folder` for images. The samples are encoded by `description`. Without one, it is found from the samples to
+    learn from, for this `task`. `options` are further ones for the reader.
 
     Raises DataError, with the file and the next step, for data that cannot be learnt.
     """
-    path = Path(name)
+    options = options or ReadOptions()
+    path, options = Path(name), replace(options, label=label or options.label, group=column or options.group)
     stamp = path.stat()
-    return _read(path, (stamp.st_mtime_ns, stamp.st_size), label, column, seed, test_share)
+    return _read(path, (stamp.st_mtime_ns, stamp.st_size), options, seed, test_share, task, description)
+
+
+def read_raw(path: Path, options: ReadOptions) -> tuple[Samples, Samples | None]:
+    """Return the samples of a file, and its own test set. An array (n, d) becomes the columns "1" to "d"."""
+    with naming(path):
+        samples, test = read_samples(path, options)
+    return as_table(samples), None if test is None else as_table(test)
+
+
+def as_table(samples: Samples) -> Samples:
+    """Return samples that are plain rows of numbers as a table, and others as they are. Bytes are pixels."""
+    array = samples.array
+    if array is None or array.ndim != 2 or array.dtype == np.uint8:
+        return samples
+    return replace(samples, array=None, columns={str(at + 1): Numbers(array[:, at]) for at in range(array.shape[1])})
+
+
+def check_excluded(path: Path, samples: Samples, options: ReadOptions) -> None:
+    """Raise DataError if the options exclude a column that the file lacks: a misspelt id would stay an input."""
+    names = [*samples.columns, *samples.unused]
+    for name, kind in options.kinds:
+        if kind == "unused" and fold_name(name) not in map(fold_name, samples.unused):
+            raise DataError(
+                f"{path} has no input column {name!r}, which data.exclude names; {did_you_mean(name, names)}"
+            )
+
+
+@contextmanager
+def naming(path: Path) -> Iterator[None]:
+    """Raise the errors of the block as DataError, with the file's name."""
+    try:
+        yield
+    except (DataError, SpecError) as error:
+        raise DataError(str(error) if str(path) in str(error) else f"{path}: {error}") from None
+    except MemoryError:
+        raise DataError(f"{path} does not fit into memory: take fewer samples or columns, or allow more") from None
+
+
+def empty_split(description: Description) -> Split:
+    """Return the data of a node that has none."""
+    x = torch.empty((0, *description.shape))
+    y = torch.empty(0, dtype=torch.int64 if description.target_scale is None else torch.float32)
+    summary = f"no samples here; the model takes {_format_shape(description)} numbers"
+    lines = [summary, *_column_lines(description, Findings()), _label_line(description, None)]
+    return _make_split(description, (x, y), (x, y), told="\n".join(lines))
 
 
 @lru_cache(maxsize=2)
-def _read(path: Path, stamp: tuple[int, int], label: str, column: str, seed: int, test_share: float) -> Split:
+def _read(
+    path: Path,
+    stamp: tuple[int, int],
+    options: ReadOptions,
+    seed: int,
+    test_share: float,
+    task: Task | None,
+    description: Description | None,
+) -> Split:
     """Return the data, of which each run of a sweep needs the same."""
-    try:
-        train, test = _sets(path, label, column)
-        for each in (train, test or train):
-            for what, values in (("samples", each.x), (f"values of {column}", each.groups)):
-                if values is not None and len(values) != len(each.y):
-                    raise DataError(f"{path} has {len(values)} {what}, and {len(each.y)} labels")
+    samples, test = read_raw(path, options if description is None else description.read_options(options))
+    with naming(path):
+        if description is not None and not len(samples) and test is None:
+            return empty_split(description)
         if test is None:
-            train, test = _held_out(train, seed, test_share)
-        return _split(path, train, test)
-    except SpecError as error:
-        raise DataError(str(error)) from None
-
-
-def _sets(path: Path, label: str, column: str) -> tuple[Samples, Samples | None]:
-    """Return the samples of a file, and its own test set if it has one."""
-    from byzflow.learning import image_folders, tables
-
-    if path.is_dir():
-        found = {each.name.lower(): each for each in sorted(path.iterdir()) if each.is_dir()}
-        folders = [next((found[name] for name in names if name in found), None) for names in (TRAIN, TEST)]
-        if folders[0] is not None and folders[1] is not None:
-            return _sets(folders[0], label, column)[0], _sets(folders[1], label, column)[0]
-        for ending in (".arrow", ".parquet"):
-            if files := sorted(path.glob(f"*{ending}")):
-                sets: dict[str, list[Path]] = {}
-                for file in files:  # the hub's names are such as train-00000-of-00002.parquet
-                    sets.setdefault(re.split(r"[-_.]", file.name.lower())[0], []).append(file)
-                first, last = (next((sets[name] for name in names if name in sets), []) for names in (TRAIN, TEST))
-                if first and last:
-                    return tables.read(first, label, column), tables.read(last, label, column)
-                return tables.read(files, label, column), None
-        if files := sorted(path.glob("*.json")):
-            return _leaf(files, column), None
-        return image_folders.read(path, column), None
-    ending = path.suffix.lower()
-    if ending in TABLES:
-        return tables.read([path], label, column), None
-    if ending == ".json":
-        return _leaf([path], column), None
-    if ending == ".npz":
-        return _archive(path, column)
-    raise DataError(f"{path}: data are read from {', '.join(TABLES)}, .npz, .json of LEAF, and folders of images")
-
-
-def _held_out(found: Samples, seed: int, share: float) -> tuple[Samples, Samples]:
-    """Divide samples into those to learn from and those to test on."""
-    order = np.random.default_rng([seed, 0]).permutation(len(found.y))
-    cut = round(len(order) * share)
-    if not 0 < cut < len(order):
-        raise DataError(f"{len(order)} samples are too few to test on a share of {share:g} of them")
-    parts = [
-        replace(found, x=found.x[kept], y=found.y[kept], groups=None if found.groups is None else found.groups[kept])
-        for kept in (order[cut:], order[:cut])
+            rows, test_rows = _hold_out(len(samples), seed, test_share)
+        else:
+            rows, test_rows = np.arange(len(samples)), np.arange(len(test))
+        if description is None:
+            check_excluded(path, samples, options)
+            description = describe_file(samples, test, rows, task, options.missing_everywhere)
+            description.check()
+        x, y, rows, findings = _encode(path, description, samples, rows)
+        tested = samples if test is None else test
+        test_x, test_y, test_rows, test_findings = _encode(path, description, tested, test_rows)
+        _check_fit(path, description, samples, findings, test_findings)
+    for name, count in test_findings.missing.items():
+        findings.missing[name] += count
+    labels = torch.cat([y, test_y])
+    lines = [
+        _summary(path, description, len(labels), findings, (*samples.notes, *(() if test is None else test.notes))),
+        *_column_lines(description, findings),
+        _label_line(description, labels),
     ]
-    return parts[0], parts[1]
+    groups = _encode_groups(samples, rows, tested, test_rows)
+    return _make_split(description, (x, y), (test_x, test_y), told="\n".join(lines), **groups)
 
 
-def _split(path: Path, train: Samples, test: Samples) -> Split:
-    """Return the samples as tensors: pixels from 0 to 1, other numbers with mean 0 and deviation 1."""
-    if train.numbering:  # of a test set in another order, the same column may look like a useful one
-        train = _as_in([head for head in train.heads if head[0] not in train.numbering], train, path)
-    if train.heads != test.heads:
-        test = _as_in(train.heads, test, path)
-    if train.x.shape[1:] != test.x.shape[1:]:
-        raise DataError(f"{path}: samples to learn from are {train.x.shape[1:]}, and to test on {test.x.shape[1:]}")
-    names, numbers = np.unique(np.concatenate([train.y, test.y]), return_inverse=True)
-    if len(names) > min(MOST_CLASSES, len(numbers) // 2):
-        raise DataError(f"{path}: {len(numbers)} samples have {len(names)} different labels: classes are needed")
-    told = [*train.told]
-    if train.x.dtype == np.uint8:
-        x = [np.divide(each.x, np.float32(255), dtype=np.float32) for each in (train, test)]
-        told.append("pixels of 0 to 255 are scaled to 0 to 1")
-    elif train.x.ndim == 2:
-        known = [np.where(np.isfinite(each.x), each.x, np.nan) for each in (train, test)]
-        mean, spread = np.nanmean(known[0], 0), np.nanstd(known[0], 0)
-        spread[spread == 0] = 1
-        x = [np.nan_to_num((each - mean) / spread).astype(np.float32) for each in known]
-        missing = sum(int(np.isnan(each).sum()) for each in known)
-        told += ["columns are scaled to mean 0 and deviation 1"]
-        told += [f"{missing:,} missing values are means"] if missing else []
-    else:
-        x = [each.x.astype(np.float32) for each in (train, test)]
-        if not all(np.isfinite(each).all() for each in x):
-            raise DataError(f"{path} has missing or infinite values: fill them, or drop their samples")
-    groups = None if train.groups is None else torch.from_numpy(np.unique(train.groups, return_inverse=True)[1])
-    shown = ", ".join(map(str, names[:5])) + ", ..." * (len(names) > 5)
-    size = " x ".join(map(str, train.x.shape[1:]))
-    told.insert(0, f"{path.name}: {len(numbers):,} samples of {size} numbers, {len(names)} classes: {shown}")
-    y = torch.from_numpy(numbers.astype(np.int64))
-    return Split(
-        torch.from_numpy(x[0]), y[: len(train.y)], torch.from_numpy(x[1]), y[len(train.y) :], len(names),
-        names=tuple(map(str, names)), groups=groups, told="; ".join(told),
-    )  # fmt: skip
+def _make_split(description: Description, train: tuple[Any, Any], test: tuple[Any, Any], **more: Any) -> Split:
+    names, scale = description.label.classes, description.target_scale
+    return Split(*train, *test, description.outputs, names, target_scale=scale, description=description, **more)
 
 
-def _as_in(heads: Sequence[Head], samples: Samples, path: Path) -> Samples:
-    """Return samples with these inputs, in this order. A word that does not occur in them is an input of zeros.
-
-    Raises DataError if they lack a column of numbers.
-    """
-    place = {head: at for at, head in enumerate(samples.heads)}
-    if lacks := next((name for name, word in heads if word is None and (name, word) not in place), None):
-        raise DataError(f"{path}: the samples to test on have no numbers in column {lacks!r}")
-    zeros = np.zeros(len(samples.y))
-    columns = [samples.x[:, place[head]] if head in place else zeros for head in heads]
-    return replace(samples, x=np.stack(columns, axis=1), heads=tuple(heads))
+def _hold_out(count: int, seed: int, share: float) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return the indices of the samples to learn from, and of those to test on."""
+    order = np.random.default_rng([seed, 0]).permutation(count)
+    cut = round(count * share)
+    if not count or (0 < share < 1 and not 0 < cut < count):
+        raise DataError(f"{count} samples are too few to test on a share of {share:g} of them")
+    return order[cut:], order[:cut]
 
 
-class _Users(msgspec.Struct):
-    """A file of LEAF: the samples of each user."""
-
-    users: list[str]
-    user_data: dict[str, dict[str, list[Any]]]
-
-
-def _leaf(files: Iterable[Path], column: str) -> Samples:
-    """Return the data of LEAF's files, which are divided by user."""
-    if column not in ("", "user"):
-        raise DataError(f"LEAF's data are divided by user: set data.partition to column:user, not column:{column}")
-    x: list[Any] = []
-    y: list[Any] = []
-    groups: list[str] = []
-    for file in files:
-        try:
-            found = msgspec.json.decode(text_files.data(file, LONGEST), type=_Users)
-            for user in found.users:
-                x += found.user_data[user]["x"]
-                y += found.user_data[user]["y"]
-                groups += [user] * len(found.user_data[user]["y"])
-        except (msgspec.MsgspecError, KeyError) as error:
-            raise DataError(f"{file} is no data of LEAF, with users and user_data: {one_line(error)}") from None
-    try:
-        inputs = np.array(x, dtype=np.float32)
-    except ValueError:
-        raise DataError("LEAF's texts are no numbers: turn them into numbers in a function of your own") from None
-    return Samples(inputs, np.array(y), np.array(groups) if column else None)
+def _encode(
+    path: Path, description: Description, samples: Samples, rows: NDArray[np.int64]
+) -> tuple[torch.Tensor, torch.Tensor, NDArray[np.int64], Findings]:
+    """Return inputs and labels of those rows that have a usable label, these rows, and what the encoding met."""
+    assert samples.labels is not None
+    labels, usable, unknown = encode_labels(description.label, samples.labels)
+    if unknown:
+        problem = f"the classes {join_words(unknown)} are not among {join_words(description.label.classes)}"
+        step = "write them alike at all sites, or list them in data.description"
+        if 2 * usable.sum() < len(usable):
+            raise DataError(f"{problem}: {step}")
+        _warn_once(f"{path}: {problem}, so {(~usable).sum():,} samples are not used: {step}")
+    rows = rows[usable[rows]]
+    inputs, findings = encode_inputs(description, samples, rows)
+    return torch.from_numpy(inputs), torch.from_numpy(labels[rows]), rows, findings
 
 
-def _archive(path: Path, column: str) -> tuple[Samples, Samples | None]:
-    """Return the arrays of an .npz file: images or x, and labels or y, perhaps of a training and a test set."""
-    try:
-        with np.load(path, allow_pickle=False) as file:
-            arrays: Mapping[str, NDArray[Any]] = {name.lower(): file[name] for name in file.files}
-    except (OSError, ValueError) as error:
-        raise DataError(f"{path} is no archive of plain NumPy arrays: {one_line(error)}") from None
-    groups = arrays.get(column.lower()) if column else None
-    if column and groups is None:
-        raise DataError(f"{path} has no array {column!r}: it has {', '.join(arrays)}")
-    sets: dict[str, dict[str, NDArray[Any]]] = {}
-    for name, array in arrays.items():
-        words = name.replace("-", "_").split("_")
-        part = next((word for word in words if word in (*TRAIN, *TEST)), "")
-        kind = "y" if {"y", "label", "labels", "target", "targets"} & set(words) else "x"
-        if name != column.lower():
-            sets.setdefault(part, {}).setdefault(kind, array)
-    found = {part: each for part, each in sets.items() if len(each) == 2}
-    first = next((part for part in (*TRAIN, "") if part in found), None)
-    if first is None:
-        raise DataError(
-            f"{path} needs the arrays x and y, or x_train, y_train, x_test and y_test; it has {', '.join(arrays)}"
-        )
-    last = next((part for part in TEST if part in found), None)
-    train = _pictures(found[first], groups)
-    return train, None if last is None else _pictures(found[last], None)
+@lru_cache(maxsize=8)
+def _warn_once(message: str) -> None:
+    log.warning("%s", message)
 
 
-def _pictures(given: Mapping[str, NDArray[Any]], groups: NDArray[Any] | None) -> Samples:
-    """Return arrays as samples. Bytes are pixels, whose colours come first."""
-    x, y = given["x"], given["y"]
-    if x.dtype == np.uint8 and x.ndim == 3:
-        x = x[:, None]
-    elif x.dtype == np.uint8 and x.ndim == 4 and x.shape[-1] in (1, 3, 4):
-        x = x.transpose(0, 3, 1, 2)
-    return Samples(x, y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y, groups)
+def _check_fit(path: Path, description: Description, samples: Samples, train: Findings, test: Findings) -> None:
+    """Warn where the samples differ from the description. Raises DataError if they are other data."""
+    used = [column.name for column in description.columns if column.kind != "unused"]
+    if only_test := [name for name in test.absent if name not in train.absent]:
+        raise DataError(f"the samples to test on have no numbers in column {only_test[0]!r}: add the column")
+    if 2 * len(train.absent) > len(used):
+        raise DataError(f"the columns {join_words(train.absent)} are missing: give them the same names at all sites")
+    if train.absent:
+        log.warning("%s lacks the columns %s: their values count as missing", path, join_words(train.absent))
+    described = {fold_name(column.name) for column in description.columns}
+    if others := [name for name in samples.columns if fold_name(name) not in described]:
+        log.warning("%s: the columns %s are not used, because the description lacks them", path, join_words(others))
+    for name, words in (train.unknown | test.unknown).items():
+        log.warning("%s: column %s has unknown words, which count as missing: %s", path, name, join_words(words))
+    if far := [name for name, magnitude in train.magnitude.items() if magnitude > FAR_MAGNITUDE]:
+        log.warning("%s: the numbers in %s are far from the common scale: check their unit", path, join_words(far))
+
+
+def _encode_groups(samples: Samples, rows: NDArray[Any], test: Samples, test_rows: NDArray[Any]) -> dict[str, Any]:
+    """Return the fields of a `Split` that say to which part of the data each sample belongs."""
+    if samples.groups is None:
+        return {}
+    names, codes = np.unique(samples.groups[rows], return_inverse=True)
+    fields = {"groups": torch.from_numpy(codes), "group_names": tuple(map(str, names))}
+    if test.groups is not None:
+        indices = {name: index for index, name in enumerate(names.tolist())}
+        fields["test_groups"] = torch.tensor([indices.get(name, -1) for name in test.groups[test_rows].tolist()])
+    return fields
+
+
+def _format_shape(description: Description) -> str:
+    return " x ".join(map(str, description.shape))
+
+
+def _summary(path: Path, description: Description, count: int, findings: Findings, notes: tuple[str, ...]) -> str:
+    classes = description.label.classes
+    task = f"{len(classes)} classes: {join_words(classes)}" if classes else "regression"
+    parts = [f"{path.name}: {count:,} samples of {_format_shape(description)} numbers, {task}", *dict.fromkeys(notes)]
+    if missing := sum(findings.missing[column.name] for column in description.columns if column.kind == "number"):
+        parts.append(f"{missing:,} missing values are means")
+    if (array := description.array) is not None and (array.low, array.high) != (0, 1):
+        parts.append(f"pixels of {array.low:g} to {array.high:g} are scaled to 0 to 1")
+    return "; ".join(parts)
+
+
+def _column_lines(description: Description, findings: Findings) -> list[str]:
+    """Return a line on what became of each column. Of a wide table, the unused columns come first."""
+    columns = [*description.columns]
+    if len(columns) > MAX_SHOWN_COLUMNS:
+        columns.sort(key=lambda column: ("unused", "word", "number").index(column.kind))
+    lines = []
+    for column in columns[:MAX_SHOWN_COLUMNS]:
+        if column.kind == "number":
+            text = f"number, centre {column.centre:.4g}, scale {column.scale:.4g}"
+        elif column.kind == "word":
+            text = f"one input for each of {len(column.words)} words: {join_words(column.words, 8)}"
+        else:
+            text = f"not used: {column.reason or 'the description says so'}"
+        missing = findings.missing.get(column.name)
+        lines.append(f"column {column.name or '(no name)'}: {text}" + (f"; {missing:,} missing" if missing else ""))
+    if (more := len(columns) - MAX_SHOWN_COLUMNS) > 0:
+        lines.append(f"{more:,} more columns; `byzflow describe` lists all")
+    return [" ".join(line.splitlines()) for line in lines]
+
+
+def _label_line(description: Description, labels: torch.Tensor | None) -> str:
+    label = description.label
+    if not label.classes:
+        return f"target {label.name}: number, centre {label.centre:.4g}, scale {label.scale:.4g}"
+    if labels is None:
+        return f"classes: {join_words(label.classes, MAX_SHOWN_CLASSES)}"
+    counts = labels.bincount(minlength=len(label.classes)).tolist()
+    shown = [f"{name:.25}: {count:,}" for name, count in zip(label.classes, counts, strict=True)]
+    return f"samples of each class: {join_words(shown, MAX_SHOWN_CLASSES)}"

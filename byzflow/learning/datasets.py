@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from byzflow.errors import DataError, SpecError, did_you_mean
+from byzflow.learning.description import Description
 from byzflow.learning.image_files import FASHION_FOLDERS, read_cifar10, read_mnist
 from byzflow.learning.randomness import random_numbers
 
@@ -36,25 +37,36 @@ class Split:
     groups: Tensor | None = None
     """For each training sample, the part of the data that it belongs to, if these are divided already."""
     told: str = ""
-    """A summary of the file in one line: its samples, classes and missing values."""
+    """A summary of the file: its samples, then a line for each column, and one for the classes."""
     target_scale: tuple[float, float] | None = None
     """The (centre, scale) of a regression, whose y is float32 and means y * scale + centre. It has one class."""
     group_names: tuple[str, ...] = ()
     """The name of each value of `groups`."""
     test_groups: Tensor | None = None
     """The same as `groups`, for each test sample; -1 for a part that has no training samples."""
+    description: Description | None = None
+    """By which the samples of a file were encoded."""
 
     @classmethod
     def of(
-        cls, train_x: Any, train_y: Any, test_x: Any, test_y: Any, *, classes: int | None = None, partial: bool = False
+        cls,
+        train_x: Any,
+        train_y: Any,
+        test_x: Any,
+        test_y: Any,
+        *,
+        classes: int | None = None,
+        partial: bool = False,
+        regression: bool = False,
     ) -> Split:
         """Return tensors, arrays, tables or lists as a split. By default the classes are 0 to the largest label.
 
-        Labels that are words are numbered in alphabetical order. With `partial`, one set or both may be empty. Raises
-        DataError for missing values, and unless samples and labels fit together.
+        Labels that are words are numbered in alphabetical order. With `partial`, one set or both may be empty. With
+        `regression`, the labels are numbers to predict, as they are. Raises DataError for missing values, and unless
+        samples and labels fit together.
         """
         train_x, test_x = _samples("train_x", train_x), _samples("test_x", test_x)
-        (train_y, test_y), names = _labels(train_y, test_y)
+        (train_y, test_y), names = (_targets if regression else _labels)(train_y, test_y)
         if partial:  # an empty list has no shape
             train_x = train_x if len(train_y) or len(train_x) else test_x[:0]
             test_x = test_x if len(test_y) or len(test_x) else train_x[:0]
@@ -62,11 +74,13 @@ class Split:
             if y.ndim != 1 or len(x) != len(y) or not (len(y) or partial):
                 shapes = f"{tuple(x.shape)} and {tuple(y.shape)}"
                 raise DataError(f"{name}_x and {name}_y need one label for each sample, got the shapes {shapes}")
-            if len(y) and int(y.min()) < 0:
+            if len(y) and not regression and int(y.min()) < 0:
                 raise DataError(f"{name}_y: labels count from 0, got {int(y.min())}")
         if train_x.shape[1:] != test_x.shape[1:]:
             shapes = f"{tuple(train_x.shape[1:])} and {tuple(test_x.shape[1:])}"
             raise DataError(f"samples to train and to test need one shape, got {shapes}")
+        if regression:
+            return cls(train_x, train_y, test_x, test_y, 1, target_scale=(0.0, 1.0))
         found = 1 + max((int(y.max()) for y in (train_y, test_y) if len(y)), default=-1)
         if found > MOST_CLASSES:
             raise DataError(f"labels count the classes from 0, at most {MOST_CLASSES}; the largest one is {found - 1}")
@@ -94,6 +108,12 @@ def _samples(name: str, given: Any) -> Tensor:
     return x
 
 
+def _targets(*sets: Any) -> tuple[list[Tensor], tuple[str, ...]]:
+    """Return the targets of a regression in float32, and no names."""
+    targets = [_samples("y", values) for values in sets]
+    return [y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y for y in targets], ()
+
+
 def _labels(*given: Any) -> tuple[list[Tensor], tuple[str, ...]]:
     """Return the labels of some sets as whole numbers, and the names of words.
 
@@ -112,7 +132,7 @@ def _labels(*given: Any) -> tuple[list[Tensor], tuple[str, ...]]:
         return shaped, tuple(map(str, names))
     for each in full:
         if each.dtype.kind == "f" and len(broken := each[~np.equal(np.mod(each, 1), 0)]):
-            raise DataError(f"labels are whole numbers or words, got {broken[0]:g}: is it the target of a regression?")
+            raise DataError(f"labels are whole numbers or words, got {broken[0]:g}: for a regression, set data.task")
     return [torch.from_numpy(np.ascontiguousarray(each).astype(np.int64)) for each in found], ()
 
 

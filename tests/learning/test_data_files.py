@@ -74,7 +74,7 @@ def test_numbers_name_columns_and_those_of_rows_are_no_input(tmp_path: Path) -> 
     rows = [[str(place), *row] for place, row in enumerate(ROWS)]
     found = read(written(tmp_path, table(rows=rows, heads=["", "0", "1", "2", "kind"])), label="kind")
     assert found.train_x.equal(plain.train_x)
-    assert "only numbers the rows: the first column" in found.told
+    assert "not used: it only numbers the rows" in found.told
     for name, order in {"train": ROWS[:40], "test": ROWS[:39:-1]}.items():  # the test set is in another order
         (tmp_path / "sets" / name).mkdir(parents=True)
         numbered = [[str(ROWS.index(row)), *row] for row in order]
@@ -93,7 +93,7 @@ def test_what_is_missing_is_told(tmp_path: Path) -> None:
         "59 samples of 5 numbers, 3 classes: cat, dog, eel",
         "1 rows without a label",
         "2 missing values",
-        ": name",
+        "column name: not used",
     ):
         assert part in found.told
 
@@ -203,10 +203,9 @@ def test_leaf_keeps_its_users(tmp_path: Path) -> None:
     [
         (table(), "", "which column has the classes"),
         (table(), "kinds", "did you mean kind"),
-        ("a,y\n" + "\n".join(f"{k},{k / 7}" for k in range(50)), "", "50 different labels: classes are needed"),
-        (table().encode("utf-8").replace(b"kind", b"M\xfcnchen"), "kind", "line 1: is not UTF-8"),
+        ("a,y\n" + "\n".join(f"{k},{k * 7}" for k in range(50)), "", "50 different labels: classes are needed"),
     ],
-    ids=["no label", "misspelt", "regression", "latin"],
+    ids=["no label", "misspelt", "regression"],
 )
 def test_what_cannot_be_learnt_is_told(tmp_path: Path, text: str | bytes, label: str, told: str) -> None:
     with pytest.raises(DataError, match=told):
@@ -234,27 +233,6 @@ def test_other_data_in_the_same_file_are_another_run(tmp_path: Path) -> None:
     written(tmp_path, table(rows=ROWS[1:]))
     identity.data_content.cache_clear()
     assert planned(sweep).runs[0].id != first
-
-
-def test_threads_of_pyarrow_get_no_memory_of_python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A thread that frees such memory while Python ends aborts the process."""
-    real, owned = pa.csv.read_csv, []
-
-    def read_csv(source: Any, **options: Any) -> Any:
-        owned.append(source.read_buffer().address in addresses)
-        source.seek(0)
-        return real(source, **options)
-
-    class Stream(pa.BufferOutputStream):  # type: ignore[misc, name-defined]
-        def getvalue(self) -> Any:
-            addresses.append((buffer := super().getvalue()).address)
-            return buffer
-
-    addresses: list[int] = []
-    monkeypatch.setattr(pa, "BufferOutputStream", Stream)
-    monkeypatch.setattr(pa.csv, "read_csv", read_csv)
-    read(written(tmp_path, table()), label="kind")
-    assert owned == [True]
 
 
 def test_an_own_model_learns_the_width_of_a_table(

@@ -1,0 +1,54 @@
+"""`byzflow describe`: write the description of the data as a file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+
+@click.command(name="describe", short_help="Write what each column of the data means, as a file to edit.")
+@click.argument("file", type=click.Path())
+@click.argument("data", nargs=-1, type=click.Path(exists=True))
+@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Another value for a key of the file.")
+@click.option("-o", "--output", type=click.Path(dir_okay=False, path_type=Path), help="Write this new .toml file.")
+@click.option(
+    "--update", is_flag=True, help="Rewrite the output: keep its kinds and missing values, find the rest again."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print a JSON object.")
+def command(
+    file: str, data: tuple[str, ...], overrides: tuple[str, ...], output: Path | None, update: bool, as_json: bool
+) -> None:
+    """Describe the data of the configuration FILE: columns, their kinds, words, centres and scales, and the classes.
+
+    DATA are tables or folders to describe instead of data.name, such as one of each site. Name the result in
+    data.description: all nodes then encode their data by it, and send each other no description of their own.
+    """
+    if Path(file).suffix.lower() not in (".toml", ".yaml", ".yml", ".json"):
+        raise click.UsageError(f"FILE is the configuration, and the data follow it: byzflow describe run.toml {file}")
+    if output is not None and output.suffix.lower() != ".toml":
+        raise click.UsageError(f"--output must end in .toml, got {output}")
+    if update and (output is None or not output.exists()):
+        raise click.UsageError("--update needs the description that it rewrites: name it with --output")
+    if output is not None and output.exists() and not update:
+        raise click.UsageError(f"{output} exists: add --update, or take another name")
+
+    from byzflow.config import config
+    from byzflow.config.data import describe_data
+    from byzflow.config.description_file import format_description, load_description
+    from byzflow.config.typed_file import at
+
+    settings = config.load(file, overrides, note=lambda text: click.echo(f"byzflow: {text}", err=True))
+    edited = load_description(output, complete=False) if update and output is not None else None
+    with at(file):
+        description = describe_data(settings, data or (settings.data.name,), edited)
+    if output is not None:
+        try:
+            output.write_text(format_description(description), encoding="utf-8")
+        except OSError as error:
+            raise click.UsageError(f"{output} cannot be written: {error.strerror}") from None
+        click.echo(f'byzflow: wrote {output}; to use it, set description = "{output.name}" in [data]', err=True)
+    if as_json:
+        click.echo(description.to_json().decode())
+    elif output is None:
+        click.echo(format_description(description), nl=False)

@@ -1,0 +1,135 @@
+"""`byzflow predict`: the classes or numbers that a trained model gives for new data."""
+
+from __future__ import annotations
+
+import csv
+import io
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from byzflow.json_text import json_text
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from byzflow.learning.samples import Samples
+    from byzflow.learning.trained_model import TrainedModel
+
+FILE = click.Path(dir_okay=False, path_type=Path)
+
+
+@click.command(name="predict", short_help="Apply a trained model to a table or to images.")
+@click.argument("model_file", metavar="MODEL", type=click.Path(exists=True, dir_okay=False))
+@click.argument("data", type=click.Path(exists=True, path_type=Path))
+@click.option("-o", "--output", type=FILE, help="Write to this file instead of the standard output.")
+@click.option("--model", "maker", metavar="MODULE:FUNCTION", help="Makes the model, if it has code of its own.")
+@click.option("--header/--no-header", default=None, help="Whether the table's first row has names. Default: guessed.")
+@click.option("--decimal", type=click.Choice([".", ","]), help="The table's decimal mark. Default: guessed.")
+@click.option("--json", "as_json", is_flag=True, help="Write a JSON object instead of CSV.")
+def command(
+    model_file: str,
+    data: Path,
+    output: Path | None,
+    maker: str | None,
+    header: bool | None,
+    decimal: str | None,
+    as_json: bool,
+) -> None:
+    """Write a line of CSV for each sample in DATA: the class that MODEL predicts, and the probability of each class.
+
+    MODEL is the model.file of a run. DATA is a table, an image, or a folder of images. If it has labels, the metrics
+    follow on the standard error.
+    """
+    if output is not None and output.exists() and any(output.samefile(path) for path in (data, model_file)):
+        raise click.UsageError(f"--output would overwrite {output}: take another name")
+
+    from byzflow.federation.result_text import format_metrics, recall_lines
+    from byzflow.learning.data_files import naming
+    from byzflow.learning.trained_model import load_model
+
+    model = load_model(model_file, None if maker is None else _make_module(maker))
+    samples = model.read(data, header, decimal or "")
+    with naming(data):
+        scores = model.compute_scores(samples)
+        count, metrics = _measure(model, samples, scores)
+    columns = _make_columns(model, samples, scores)
+    if as_json:
+        rows = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
+        text = json_text({"classes": model.classes, "predictions": rows, "metrics": metrics}) + "\n"
+    else:
+        text = _format_csv(columns)
+    if output is None:
+        click.echo(text, nl=False)
+    else:
+        try:
+            output.write_text(text, encoding="utf-8")
+        except OSError as error:
+            raise click.UsageError(f"{output} cannot be written: {error.strerror}") from None
+    if metrics and not as_json:
+        for line in (f"{count:,} samples with labels: {format_metrics(metrics)}", *recall_lines(metrics)):
+            click.echo(f"byzflow: {line}", err=True)
+
+
+def _make_module(name: str) -> Any:
+    from torch import nn
+
+    from byzflow.config.own_code import named
+    from byzflow.errors import ModelError, one_line
+
+    maker = named(name)
+    try:
+        module = maker()
+    except Exception as error:
+        raise ModelError(f"--model: {name} gives no model: {one_line(error)}") from error
+    if not isinstance(module, nn.Module):
+        raise ModelError(f"--model: {name} must give an nn.Module, got {type(module).__name__}")
+    return module
+
+
+def _make_columns(model: TrainedModel, samples: Samples, scores: Tensor) -> dict[str, list[Any]]:
+    """Return the output by column: where each sample is from, its prediction, and its probabilities."""
+    columns: dict[str, list[Any]] = {"file": [*samples.sources]} if samples.sources else {}
+    columns = columns or {"row": [*range(1, len(scores) + 1)]}
+    predictions = model.decode(scores).tolist()
+    columns["prediction"] = predictions if model.classes else [float(f"{value:.7g}") for value in predictions]
+    probabilities = scores.double().softmax(1).numpy().round(6)
+    return columns | {f"probability_{name}": probabilities[:, at].tolist() for at, name in enumerate(model.classes)}
+
+
+def _measure(model: TrainedModel, samples: Samples, scores: Tensor) -> tuple[int, dict[str, float]]:
+    """Return the number of samples with a label that the model knows, and the metrics on them."""
+    import torch
+
+    from byzflow.errors import plain_line
+    from byzflow.learning.description import join_words
+    from byzflow.learning.encoding import encode_labels
+    from byzflow.learning.metrics import measure
+    from byzflow.learning.task import Task
+
+    if samples.labels is None:
+        return 0, {}
+    labels, usable, unknown = encode_labels(model.description.label, samples.labels)
+    if unknown:
+        click.echo(plain_line(f"byzflow: the metrics leave out the unknown classes {join_words(unknown)}"), err=True)
+    if not usable.any():
+        return 0, {}
+    target = model.description.target_scale
+    task = Task(model.classes) if target is None else Task(regression=True, scale=target[1])
+    return int(usable.sum()), measure([(scores[torch.from_numpy(usable)], torch.from_numpy(labels[usable]))], task)
+
+
+def _format_csv(columns: dict[str, list[Any]]) -> str:
+    file = io.StringIO()
+    writer = csv.writer(file, lineterminator="\n")
+    writer.writerow(columns)
+    writer.writerows(map(_escape_formula, row) for row in zip(*columns.values(), strict=True))
+    return file.getvalue()
+
+
+def _escape_formula(cell: Any) -> Any:
+    """Return a cell that no spreadsheet runs as a formula. Classes such as "+" and "-1" stay as they are."""
+    if not isinstance(cell, str) or not cell.startswith(("=", "+", "-", "@", "\t", "\r")):
+        return cell
+    return cell if set(cell) <= set("+-.0123456789") else f"'{cell}"

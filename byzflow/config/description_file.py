@@ -1,0 +1,60 @@
+"""The description of the data as a TOML file that people read and change."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from byzflow.config.typed_file import read, typed
+from byzflow.learning.data_files import naming
+from byzflow.learning.description import Description
+
+ABOUT_COLUMNS = """\
+# The kind of a column decides which of its other keys count:
+#   kind = "number"   one input: (value - centre) / scale; a missing value counts as the centre
+#   kind = "word"     one input for each of the words; take it for codes, too
+#   kind = "unused"   the column is left out
+# Add missing = ["-9", "unknown"] for cells that mean "no value". Then let `byzflow describe --update`
+# find centre and scale again.
+"""
+
+
+def load_description(path: str | Path, *, complete: bool = True) -> Description:
+    """Return the description in a file. Raises SpecError if it is malformed, and DataError unless it is `complete`."""
+    data = read(path)
+    parts = [data.get("label"), *(data["columns"] if isinstance(data.get("columns"), list) else ())]
+    for part in (part for part in parts if isinstance(part, dict)):
+        for key in part.keys() & {"words", "classes", "missing"}:  # people write codes without quotes
+            if isinstance(part[key], list):
+                part[key] = [str(word) if isinstance(word, int | float) else word for word in part[key]]
+    description = typed(data, Description, path)
+    if complete:
+        with naming(Path(path)):
+            description.check()
+    return description
+
+
+def format_description(description: Description) -> str:
+    """Return the text of the file."""
+    data = msgspec.to_builtins(description)
+    lines = ["# The description of the data. Give it to all nodes, and name it in data.description.", ""]
+    lines += _format_table("[label]", data["label"])
+    if description.array is not None:
+        lines += ["# Images have the shape [colours, height, width]. The values low to high become 0 to 1."]
+        lines += _format_table("[array]", data["array"])
+    else:
+        lines.append(ABOUT_COLUMNS)
+    for column in data.get("columns", ()):
+        lines += _format_table("[[columns]]", column)
+    return "\n".join(lines)
+
+
+def _format_table(title: str, table: dict[str, Any]) -> Iterator[str]:
+    yield title
+    for key, value in table.items():  # these values of JSON are valid in TOML, except for the character DEL
+        yield f"{key} = {json.dumps(value, ensure_ascii=False)}".replace("\x7f", "\\u007f")
+    yield ""

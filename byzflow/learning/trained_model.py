@@ -1,0 +1,211 @@
+"""A trained model with the description of its data: it takes raw rows or images, and gives classes or numbers."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Mapping, Sequence
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from byzflow.errors import DataError, ModelError, one_line
+from byzflow.learning.cells import MISSING
+from byzflow.learning.data_files import as_table, naming, read_raw
+from byzflow.learning.description import Description, format_number, join_words
+from byzflow.learning.encoding import encode_inputs
+from byzflow.learning.image_folders import decode_images
+from byzflow.learning.layers import build_layers, describe_layers
+from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words
+
+log = logging.getLogger("byzflow.data")
+DESCRIPTION, LAYERS = "description", "layers"
+"""The keys in the metadata of a model's file."""
+BATCH_NUMBERS = 1 << 20
+
+
+class TrainedModel:
+    """A model that takes raw data. `load_model` returns it.
+
+        model.predict([{"age": 70, "pulse": 80, "smoker": "no"}])
+
+    The data are one of these:
+
+    * the path of a table, of an image, or of a folder of images;
+    * for a table: a DataFrame, a list of rows by column name, one such row, or a mapping of whole columns;
+    * for images: a list of paths or of Pillow's images;
+    * an array (n, ...), if the model has learnt from one. Images are (n, channels, height, width), with raw pixels.
+
+    Other columns are ignored. None and NaN are missing values, and so is an unknown word, with a warning.
+
+    Attributes
+    ----------
+    module : the `nn.Module`, in evaluation mode. It takes the result of `encode`.
+    description : what its inputs and outputs mean.
+    """
+
+    def __init__(self, module: nn.Module, description: Description) -> None:
+        self.module, self.description = module.eval(), description
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The names of the classes, in the order of `predict_proba`; empty for a regression."""
+        return self.description.label.classes
+
+    def predict(self, data: Any) -> NDArray[Any]:
+        """Return the name of the most probable class of each sample (n,), or the number of a regression."""
+        return self.decode(self.compute_scores(data))
+
+    def predict_proba(self, data: Any) -> NDArray[np.float64]:
+        """Return the probability of each class (n, classes). Raises ModelError for a regression."""
+        if not self.classes:
+            raise ModelError("a regression has no probabilities: call predict")
+        return self.compute_scores(data).double().softmax(1).numpy()
+
+    def encode(self, data: Any) -> Tensor:
+        """Return the inputs (n, ...) of `module`. Raises DataError for a missing column, or a word among numbers."""
+        inputs, findings = encode_inputs(self.description, self._as_samples(data))
+        if findings.absent:
+            raise DataError(f"the columns {join_words(findings.absent)} are missing: add them, even if they are empty")
+        for name, words in findings.unknown.items():
+            log.warning("column %s has unknown words, which count as missing: %s", name, join_words(words))
+        return torch.from_numpy(inputs)
+
+    @torch.no_grad()
+    def compute_scores(self, data: Any) -> Tensor:
+        """Return the outputs (n, classes) of `module`; (n, 1) for a regression."""
+        inputs, outputs = self.encode(data), self.description.outputs
+        batches = inputs.split(max(1, BATCH_NUMBERS // math.prod(self.description.shape))) if len(inputs) else ()
+        try:
+            scores = [self.module(batch).reshape(len(batch), -1)[:, :outputs] for batch in batches]
+            return torch.cat([torch.empty(0, outputs), *scores])
+        except RuntimeError as error:
+            raise ModelError(f"the model fails on inputs {tuple(inputs.shape)}: {one_line(error)}") from error
+
+    def decode(self, scores: Tensor) -> NDArray[Any]:
+        """Return the classes or numbers (n,) that the outputs of `module` mean."""
+        if (target := self.description.target_scale) is not None:
+            return scores[:, 0].double().numpy() * target[1] + target[0]
+        return np.array(self.classes, dtype=object)[scores.argmax(1).numpy()]
+
+    def read(self, path: str | PathLike[str], header: bool | None = None, decimal: str = "") -> Samples:
+        """Return all samples of a file or folder, with their labels if it has some; of an archive, its test set."""
+        path = Path(path)
+        if not path.exists():
+            raise DataError(f"there is no file {path}")
+        options = ReadOptions(header=header, decimal=decimal, labelled=False)
+        samples, test = read_raw(path, self.description.read_options(options))
+        return samples if test is None else test
+
+    def _as_samples(self, data: Any) -> Samples:
+        if isinstance(data, Samples):
+            return data
+        if isinstance(data, str | PathLike):
+            return self.read(data)
+        if (array := self.description.array) is None:
+            return _table_samples(data)
+        if array.images and not isinstance(data, np.ndarray | Tensor):
+            images = [Path(image) if isinstance(image, str) else image for image in _as_list(data)]
+            channels, height, width = array.shape
+            return Samples(array=decode_images(images, (channels, height, width)), images=True)
+        return Samples(array=_as_array(data))
+
+
+def load_model(path: str | PathLike[str], module: nn.Module | None = None) -> TrainedModel:
+    """Return the model in a file that `byzflow run` or `byzflow node` wrote. No code in the file is run.
+
+        model = load_model("model.safetensors")
+        model.predict("new.csv")
+
+    The file holds the layers of byzflow's models, and of an `nn.Sequential` of torch's usual layers. For another model,
+    pass a new instance as `module`, and it gets the weights.
+
+    Raises ModelError if the file is no such model, or needs a module.
+    """
+    arrays, metadata = read_model_file(Path(path))
+    if DESCRIPTION not in metadata:
+        raise ModelError(
+            f"{path} has no description of its data: resume or repeat its run with this byzflow, or load the weights "
+            "with module.load_state_dict(safetensors.torch.load_file(file))"
+        )
+    with naming(Path(path)):
+        description = Description.from_json(metadata[DESCRIPTION])
+        description.check()
+    if module is None and LAYERS not in metadata:
+        raise ModelError(f"{path} is of a model with code of its own: pass module=, or --model module:function")
+    try:
+        loaded = build_layers(metadata[LAYERS]) if module is None else module
+        loaded.load_state_dict(arrays, assign=module is None)
+    except (ModelError, RuntimeError) as error:
+        raise ModelError(f"{path} does not fit the model: {' '.join(str(error).split()):.300}") from None
+    return TrainedModel(loaded, description)
+
+
+def make_metadata(module: nn.Module, description: Description) -> dict[str, str]:
+    """Return the texts that `load_model` needs in a file, beside the weights."""
+    layers = describe_layers(module)
+    return {DESCRIPTION: description.to_json().decode()} | ({} if layers is None else {LAYERS: layers})
+
+
+def read_model_file(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Return the arrays and the metadata of a safetensors file. Raises ModelError if it cannot be read."""
+    try:
+        from safetensors import SafetensorError, safe_open
+    except ImportError:
+        raise ModelError(f"{path} needs safetensors: pip install safetensors") from None
+    try:
+        with safe_open(path, framework="pt") as file:
+            return {name: file.get_tensor(name).clone() for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
+    except (OSError, SafetensorError) as error:
+        raise ModelError(f"{path} cannot be read as a model: {one_line(error)}") from None
+
+
+def _as_list(data: Any) -> list[Any]:
+    return [*data] if isinstance(data, list | tuple) else [data]
+
+
+def _as_array(data: Any) -> NDArray[Any]:
+    try:
+        array = data.detach().cpu().numpy() if isinstance(data, Tensor) else np.asarray(data)
+    except ValueError as error:
+        raise DataError(f"the samples must have one shape: {one_line(error)}") from None
+    if array.dtype.kind not in "biuf" or array.ndim < 2:
+        raise DataError(
+            f"expected an array of numbers (n, ...), or rows by column name such as [{{'age': 70}}]; "
+            f"got {array.dtype} of the shape {array.shape}"
+        )
+    return array
+
+
+def _table_samples(data: Any) -> Samples:
+    """Return the samples of rows or columns. Rows without names have the columns "1", "2" and so on."""
+    if hasattr(data, "to_pydict"):  # of pyarrow
+        data = data.to_pydict()
+    elif hasattr(data, "columns"):  # of pandas or polars
+        data = {name: [*data[name]] for name in data.columns}
+    if isinstance(data, Mapping) and not all(np.ndim(cells) == 1 for cells in data.values()):
+        data = [data]
+    if isinstance(data, Sequence) and data and all(isinstance(row, Mapping) for row in data):
+        data = {name: [row.get(name) for row in data] for name in dict.fromkeys(name for row in data for name in row)}
+    if not isinstance(data, Mapping):
+        return as_table(Samples(array=_as_array(data).astype(np.float64)))
+    if len(lengths := {len(cells) for cells in data.values()}) > 1:
+        raise DataError(f"the columns must have one length, got {sorted(lengths)}")
+    return Samples(columns={str(name): _make_column([*cells]) for name, cells in data.items()})
+
+
+def _make_column(cells: list[Any]) -> Column:
+    cells = [cell.item() if isinstance(cell, np.generic | Tensor) else cell for cell in cells]
+    absent = MISSING | {"NaT"}
+    texts = [format_number(cell) if isinstance(cell, float) else str(cell).strip() for cell in cells]
+    cells = [None if text in absent else cell for cell, text in zip(cells, texts, strict=True)]
+    if all(cell is None or isinstance(cell, int | float) for cell in cells):
+        return Numbers(np.array([math.nan if cell is None else cell for cell in cells], dtype=np.float64))
+    indices: dict[str, int] = {}
+    codes = [-1 if text in absent else indices.setdefault(text, len(indices)) for text in texts]
+    return Words(np.array(codes, dtype=np.int64), tuple(indices))

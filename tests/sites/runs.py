@@ -1,0 +1,45 @@
+"""Nodes with files of their own, in one event loop over real links on this host."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from byzflow.config import config, schemas
+from byzflow.config.deployment import deploy
+from byzflow.federation.node_process import NodeProcess, Outcome
+from byzflow.federation.process_roles import process_of
+from tests.ports import free_port
+
+SITES = Path(__file__).parents[1] / "data" / "inputs" / "tables" / "sites"
+
+
+class Sites:
+    """The run of sites.toml with further settings. `lines` has what each node has said."""
+
+    def __init__(self, folder: Path, *overrides: str, peers: int = 0) -> None:
+        self.model = folder / "model.safetensors"
+        self.overrides = [f"server.port={free_port()}", f"model.file={self.model}", "federation.patience=300"]
+        for node in range(peers):
+            self.overrides += [f"nodes.addresses.{node}.host=127.0.0.1", f"nodes.addresses.{node}.port={free_port()}"]
+        self.overrides += overrides
+        self.lines: dict[Any, list[str]] = {}
+
+    def process(self, node: Any, file: str | Path, *overrides: str, **options: Any) -> NodeProcess:
+        settings = config.load(SITES / "sites.toml", [*self.overrides, f"data.name={SITES / file}", *overrides])
+        deployment = deploy(settings, schemas.graph(settings))
+        return process_of(deployment, node, say=self.lines.setdefault(node, []).append, **options)
+
+    def run(self, files: Mapping[Any, str | Path], *overrides: str) -> dict[Any, Outcome]:
+        return self.finish({node: self.process(node, file, *overrides) for node, file in files.items()})
+
+    def finish(self, processes: Mapping[Any, NodeProcess]) -> dict[Any, Outcome]:
+        return asyncio.run(finish(processes))
+
+
+async def finish(processes: Mapping[Any, NodeProcess]) -> dict[Any, Outcome]:
+    async with asyncio.timeout(300):
+        outcomes = await asyncio.gather(*(process.run() for process in processes.values()))
+    return dict(zip(processes, outcomes, strict=True))

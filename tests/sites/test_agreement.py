@@ -1,0 +1,154 @@
+"""Sites with their own tables agree on one description: the cases of tests/data/inputs/tables, and their kin."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from PIL import Image
+
+from byzflow.cli import group
+from byzflow.errors import ByzflowError, QuorumLost
+from byzflow.federation.agreement import Agreement
+from byzflow.learning import load_model
+from byzflow.learning.description import Description
+from tests.federation.remote_runs import keyring
+from tests.sites.runs import SITES, Sites, finish
+
+RIGHT = "right.csv"
+SHORT = "federation.rounds=2"
+
+
+@pytest.mark.parametrize("file", [RIGHT, "rows_in_another_order.csv", "columns_in_another_order.csv"])
+def test_the_order_of_rows_and_columns_does_not_matter(tmp_path: Path, file: str) -> None:
+    outcomes = Sites(tmp_path).run({"server": RIGHT, 0: file, 1: file})
+    assert outcomes["server"].metrics["accuracy"] == 1
+
+
+@pytest.mark.parametrize("file", ["lacks_a_word.csv", "lacks_a_class.csv"])
+def test_sites_that_lack_a_word_or_a_class_take_part(tmp_path: Path, file: str) -> None:
+    outcomes = Sites(tmp_path).run({"server": RIGHT, 0: file, 1: file}, "federation.rounds=15")
+    assert len({outcome.digest for outcome in outcomes.values()}) == 1
+    assert outcomes[0].metrics["accuracy"] > 0.9
+
+
+@pytest.mark.parametrize("file", ["names_alone.csv", "nowhere.csv"])
+def test_the_server_needs_no_samples_and_its_file_predicts_alone(tmp_path: Path, file: str) -> None:
+    sites = Sites(tmp_path)
+    assert sites.run({"server": file, 0: RIGHT, 1: "lacks_a_word.csv"})["server"].metrics["accuracy"] > 0.9
+    assert load_model(sites.model).predict({"age": 70, "pulse": 80, "smoker": "no"}).tolist() == ["mild"]
+
+
+def test_a_site_without_samples_ends_at_once(tmp_path: Path) -> None:
+    for file, message in (("nowhere.csv", "there is no file"), ("names_alone.csv", "gives node 0 no samples")):
+        with pytest.raises(ByzflowError, match=message):
+            Sites(tmp_path).process(0, file)
+
+
+def test_a_resumed_server_gives_its_stored_description_to_the_sites(tmp_path: Path) -> None:
+    sites = Sites(tmp_path, f"federation.checkpoint={tmp_path / 'saved'}")
+    sites.run({"server": "nowhere.csv", 0: RIGHT, 1: RIGHT}, SHORT)
+    stored = load_model(sites.model).description
+    processes = {node: sites.process(node, "lacks_a_class.csv", "federation.rounds=4") for node in (0, 1)}
+    sites.lines[0].clear()
+    processes["server"] = sites.process("server", "nowhere.csv", "federation.rounds=4", "federation.resume=true")
+    assert asyncio.run(finish(processes))[0].rounds == 4
+    assert load_model(sites.model).description == stored
+    assert not any("has described" in line for line in sites.lines[0])
+
+
+def test_with_a_written_description_no_node_sends_a_claim(tmp_path: Path) -> None:
+    file = tmp_path / "data.toml"
+    assert CliRunner().invoke(group, ["describe", str(SITES / "sites.toml"), "-o", str(file)]).exit_code == 0
+    sites = Sites(tmp_path, SHORT, f"data.description={file}")
+    files = {"server": "nowhere.csv", 0: "lacks_a_word.csv", 1: "columns_in_another_order.csv"}
+    processes = {node: sites.process(node, name) for node, name in files.items()}
+    assert not any(isinstance(process, Agreement) for process in processes.values())
+    assert len({outcome.digest for outcome in asyncio.run(finish(processes)).values()}) == 1
+
+
+def test_a_malformed_claim_is_left_out_and_its_node_still_trains(tmp_path: Path) -> None:
+    class Malformed:
+        def to_json(self) -> bytes:
+            return b'{"label": {"classes": 7}}'
+
+    names = {"server": "server", **{node: f"node-{node}" for node in range(4)}}
+    keys = keyring(tmp_path, *names.values())
+    sites = Sites(tmp_path, SHORT, "nodes.count=4", "aggregation.f=1", "server.bind_host=127.0.0.1")
+    processes = {node: sites.process(node, RIGHT, keys=keys[name]) for node, name in names.items()}
+    processes[3]._own = Malformed()
+    assert asyncio.run(finish(processes))[3].rounds == 2
+    assert any("the claim of 3 is rejected" in line for line in sites.lines["server"])
+
+
+def test_too_few_sites_end_the_server(tmp_path: Path) -> None:
+    with pytest.raises(QuorumLost, match="0 of 2 needed nodes described their data; missing: 0, 1"):
+        Sites(tmp_path).run({"server": RIGHT}, "federation.patience=0.05")
+
+
+def descriptions_of(processes: dict[Any, Any]) -> list[Description]:
+    async def agree() -> list[Any]:
+        async with asyncio.timeout(300):
+            return await asyncio.gather(*(process.successor() for process in processes.values()))
+
+    return [process.deployment.description for process in asyncio.run(agree())]
+
+
+@pytest.mark.parametrize(("topology", "f"), [("ring", 0), ("k_regular:4", 1), ("random_matchings", 0)])
+def test_peers_find_the_same_description(tmp_path: Path, topology: str, f: int) -> None:
+    files = ["lacks_a_word.csv", "lacks_a_class.csv", "columns_in_another_order.csv", RIGHT] * 2
+    sites = Sites(tmp_path, "nodes.count=8", f"federation.topology={topology}", f"aggregation.f={f}", peers=8)
+    descriptions = descriptions_of({node: sites.process(node, file) for node, file in enumerate(files)})
+    assert len(set(descriptions)) == 1
+    assert (descriptions[0].shape, descriptions[0].outputs) == ((5,), 3)
+
+
+def test_a_peer_cannot_forge_the_claims_that_it_passes_on(tmp_path: Path) -> None:
+    sites = Sites(tmp_path, "nodes.count=8", "federation.topology=k_regular:4", "aggregation.f=1", peers=8)
+    processes = {node: sites.process(node, RIGHT) for node in range(8)}
+    honest = processes[0]._own
+    processes[7]._claims = dict.fromkeys(range(8), honest.to_json().replace(b'"age"', b'"forged"'))
+    forger = processes.pop(7)
+    forger._collect = asyncio.Event().wait  # it stays, and sends its claims to each neighbour
+
+    async def agree() -> list[Any]:
+        forging = asyncio.create_task(forger.successor())
+        async with asyncio.timeout(300):
+            successors = await asyncio.gather(*(process.successor() for process in processes.values()))
+        forging.cancel()
+        await asyncio.gather(forging, return_exceptions=True)
+        return [[column.name for column in peer.deployment.description.columns] for peer in successors]
+
+    assert asyncio.run(agree()) == [["age", "pulse", "smoker"]] * 7
+
+
+@pytest.mark.parametrize("late", [0, 2], ids=["listens", "dials"])
+def test_a_peer_that_starts_again_gets_the_description_of_the_others(tmp_path: Path, late: int) -> None:
+    sites = Sites(tmp_path, SHORT, "nodes.count=3", "federation.topology=full", peers=3)
+    processes = {node: sites.process(node, RIGHT) for node in range(3)}
+
+    async def run() -> Any:
+        async with asyncio.timeout(300):
+            successors = await asyncio.gather(*(process.successor() for process in processes.values()))
+        return await finish(dict(enumerate(successors)) | {late: sites.process(late, "lacks_a_class.csv")})
+
+    assert [outcome.rounds for outcome in asyncio.run(run()).values()] == [2, 2, 2]
+    assert len({load_model(tmp_path / f"model-{node}.safetensors").description for node in range(3)}) == 1
+
+
+def test_sites_agree_on_the_size_and_colours_of_images(tmp_path: Path) -> None:
+    rng = np.random.default_rng(0)
+    for site, shape in enumerate([(8, 8), (12, 16, 3)]):
+        for number in range(12):
+            (folder := tmp_path / str(site) / ("dark", "light")[number % 2]).mkdir(parents=True, exist_ok=True)
+            pixels = rng.integers(0, 60, shape) + 190 * (number % 2)
+            Image.fromarray(pixels.astype(np.uint8)).save(folder / f"{number}.png")
+    sites = Sites(tmp_path, "federation.rounds=10", "data.label=''", "model.name=cnn", "training.lr=0.03")
+    sites.run({"server": "nowhere", 0: tmp_path / "0", 1: tmp_path / "1"})
+    model = load_model(sites.model)
+    assert model.description.shape == (3, 8, 8)
+    assert model.predict([Image.new("L", (50, 40), 230), str(tmp_path / "1/dark/0.png")]).tolist() == ["light", "dark"]
