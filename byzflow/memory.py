@@ -105,7 +105,12 @@ def write(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], keep: bo
     new = path.with_name(f".{path.name}.new")  # a fixed name: it overwrites the file of a killed process
     path.parent.mkdir(parents=True, exist_ok=True)
     try:
+        new.unlink(missing_ok=True)
+        new.touch()
+        mode = new.stat().st_mode  # as the umask has it; safetensors makes files that only their owner reads
         save_file(tensors, new, meta)
+        if not keep:  # checkpoints stay private
+            new.chmod(mode)
         with new.open("rb+") as handle:  # Windows syncs only what may be written
             os.fsync(handle.fileno())
         before = _second_name(path) if keep else None
