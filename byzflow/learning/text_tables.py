@@ -150,6 +150,9 @@ class _TextReader:
                 thousands = mark == ","
             elif not builder.plain:  # all cells have three decimals
                 thousands = False
+                if mark != usual:
+                    guess = f"{example.cell} is read as a fraction: for thousands, set data.decimal"
+                    self.guesses.setdefault("fraction", {})[name] = guess
             elif example.count >= 3 and (mark != usual or mark == ","):  # decimals would have other lengths, too
                 thousands = True
             elif example.count < 3 and mark == usual:

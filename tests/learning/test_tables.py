@@ -116,6 +116,7 @@ def test_numbers_in_their_usual_forms(read, separator, texts, numbers):
 def test_another_column_or_the_user_tells_the_decimal_mark(read):
     with pytest.raises(DataError, match=r"line 3: column x has '22,161'.*set data\.decimal"):
         read(with_column(["374", "22,161"]))
+    assert "22,161 is read as a fraction" in read(with_column(["22,161"])).notes[0]
     for decimal, number in ((".", 22161), (",", 22.161)):
         assert cells(read(with_column(["374", "22,161"]), decimal=decimal).columns["x"]) == [374, number]
         text = f"x\tz\tlabel\n374\t1{decimal}5\ta\n22,161\t2\tb\n"
