@@ -20,6 +20,8 @@ from byzflow.errors import SpecError, did_you_mean
 
 DATA_SETS = ("digits", "synthetic", "mnist1d", "mnist", "fashion_mnist", "cifar10")
 """The names of data sets, which no file or folder can have."""
+REGRESSION_LR = 0.01
+"""The default step size of a regression. The squared error has unbounded gradients, and often diverges with 0.1."""
 
 
 class Section(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -199,7 +201,7 @@ class ModelSection(Section, frozen=True):
 class TrainingSection(Section, frozen=True):
     """How a node learns."""
 
-    lr: Annotated[float, Meta(gt=0, description="step size")] = 0.1
+    lr: Annotated[float, Meta(gt=0, description="Step size. Default: 0.1, or 0.01 in a regression.")] = 0.1
     momentum: Annotated[float, Meta(ge=0, lt=1, description="of steps; 0.9, or 0 with worker_momentum")] | None = None
     worker_momentum: Annotated[
         float, Meta(ge=0, lt=1, description="nodes send running means of gradients: less noise hides attacks")
@@ -327,7 +329,10 @@ def checked(data: Mapping[str, Any], source: str) -> Config:
     nodes = data.get("nodes")
     if isinstance(nodes, Mapping) and {"count", "honest"} <= nodes.keys():
         raise SpecError(f"{source}: nodes.count: honest and byzantine say it: leave one of them out")
-    return typed(data, Config, source)
+    config = typed(data, Config, source)
+    if config.data.task == "regression" and "lr" not in data.get("training", {}):
+        return msgspec.structs.replace(config, training=msgspec.structs.replace(config.training, lr=REGRESSION_LR))
+    return config
 
 
 def plain(path: str | Path, overrides: Iterable[str] = (), note: Note = warnings.warn) -> dict[str, Any]:
@@ -425,6 +430,8 @@ WRITTEN = (
 def changed(config: Config) -> dict[str, Any]:
     """Return the settings that differ from their defaults, as dotted keys, for a file that repeats the run."""
     defaults = dict(flat(Config().as_dict()))
+    if config.data.task == "regression":
+        defaults["training.lr"] = REGRESSION_LR
     found = flat(config.as_dict())
     return {key: value for key, value in found if value not in (None, defaults.get(key)) and key not in WRITTEN}
 

@@ -28,7 +28,7 @@ from byzflow.federation.node_process import LONGEST, NEVER, Deployment, Follower
 from byzflow.federation.older_checkpoint import as_today
 from byzflow.federation.peer_process import Peer
 from byzflow.federation.protocol import Check
-from byzflow.federation.result_text import format_metrics, recall_lines, site_results
+from byzflow.federation.result_text import format_metrics, recall_lines, regression_hints, site_results
 from byzflow.federation.rounds import RoundBarrier
 from byzflow.federation.server_model import ServerModel
 from byzflow.federation.site_metrics import IGNORED_HINT, SAMPLES, SiteInbox, WeightTracker, encode_metrics
@@ -135,7 +135,7 @@ class Server(NodeProcess):
             )
         last = self.history[-1] if self.history else None
         metrics = dict(last.metrics) if last is not None and last.from_sites else finite(await self._evaluate())
-        for line in recall_lines(metrics):
+        for line in (*recall_lines(metrics), *regression_hints(metrics)):
             self.say(line)
         if last is not None and last.sites and not metrics:
             needed = 2 * self.common.f + 1
