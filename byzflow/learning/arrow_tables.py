@@ -140,7 +140,7 @@ def _convert_words(column: Any, layout: Layout, name: str, classes: bool) -> Col
     codes = encoded.indices.cast(pa.int32()).fill_null(-1).to_numpy()
     if kind == "number":
         builder = NumberBuilder(layout.missing(name), thousands="," if layout.options.decimal != "," else ".")
-        builder.add([*cells, ""], range(len(cells) + 1), narrow=False)
+        builder.add([*cells, ""], range(len(cells) + 1))
         if strays := builder.stray_cells():
             raise DataError(
                 f"{layout.path}: column {name} must hold numbers, got {strays[0].cell!r}: correct this cell"

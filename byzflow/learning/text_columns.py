@@ -55,13 +55,26 @@ class NumberBuilder:
     """Reads cells as numbers, and counts the forms that it meets. Cells that are no numbers become NaN.
 
     `thousands` holds the marks that separate thousands in a cell such as 22,161. `missing` is in lower case.
+    Room for `rows` is taken at once, as many arrays that grow side by side leave gaps in memory. With `narrow`, the
+    column is float32 as long as that fits.
     """
 
-    __slots__ = ("_values", "ambiguous", "count", "decimals", "forms", "missing", "plain", "thousands", "words")
+    __slots__ = (
+        "_size",
+        "_values",
+        "ambiguous",
+        "count",
+        "decimals",
+        "forms",
+        "missing",
+        "plain",
+        "thousands",
+        "words",
+    )
 
-    def __init__(self, missing: frozenset[str], thousands: str = "") -> None:
+    def __init__(self, missing: frozenset[str], thousands: str = "", rows: int = 0, narrow: bool = False) -> None:
         self.missing, self.thousands = missing, thousands
-        self._values = array("d")
+        self._values, self._size = np.empty(rows, np.float32 if narrow else np.float64), 0
         self.count = self.words = 0
         """The number of cells with a number, and with a word."""
         self.plain = 0
@@ -72,23 +85,27 @@ class NumberBuilder:
         self.forms: dict[tuple[str, str], Occurrence] = {}
         """Cells that are no plain numbers, by ("word", the word), ("unit", the unit), ("limit", "") or ("bool", "")."""
 
-    def add(self, cells: Sequence[str], lines: Sequence[int], narrow: bool) -> None:
-        """Append cells. With `narrow`, the column becomes float32 if that fits."""
+    def add(self, cells: Sequence[str], lines: Sequence[int]) -> None:
+        """Append the cells of these lines."""
         values = self._parse_plain(cells, lines)
         if values is None:
             values = self._parse_each(cells, lines)
         for code in missing_numbers(self.missing):
             values[values == code] = nan
-        if narrow and self._values.typecode == "d" and len(self._values) <= FLOAT64_CELLS and fits_float32(self.values):
-            self._values = array("f", self.values.astype(np.float32).tobytes())
-        if self._values.typecode == "f" and not fits_float32(values):
-            self._values = array("d", self.values.astype(np.float64).tobytes())
-        self._values.frombytes(values.astype(self._values.typecode).tobytes())
+        end, dtype = self._size + len(values), self._values.dtype
+        if dtype == np.float32 and not fits_float32(values):
+            dtype = values.dtype
+        if end > len(self._values) or dtype != self._values.dtype:
+            larger = np.empty(2 * end if end > len(self._values) else len(self._values), dtype)
+            larger[: self._size] = self.values
+            self._values = larger
+        self._values[self._size : end] = values
+        self._size = end
 
     @property
     def values(self) -> NDArray[Any]:
         """The numbers so far, without a copy."""
-        return np.frombuffer(self._values, self._values.typecode)
+        return self._values[: self._size]
 
     def _parse_plain(self, cells: Sequence[str], lines: Sequence[int]) -> NDArray[Any] | None:
         """Return the numbers if all cells are plain or missing, and else None. It is ten times as fast."""

@@ -72,6 +72,14 @@ class TextTable:
         width = len(self._header or sample[first][1])
         self.names = [normalize(name) for name in self._header] if self.named else [str(n + 1) for n in range(width)]
 
+    def count_lines(self) -> int:
+        """Return about the number of lines, quickly; 0 for a workbook."""
+        if self.excel:
+            return 0
+        with _read_errors(self.path), _open_bytes(self.path) as file:
+            blocks = iter(lambda: file.read(1 << 18), b"")
+            return 1 + sum(block.count(b"\n") or block.count(b"\r") for block in blocks)
+
     def chunks(self) -> Iterator[list[Row]]:
         """Yield the rows of data, some at a time. Raises DataError for a row with another number of cells."""
         width, chunk, footer = len(self.names), list[Row](), list[Row]()

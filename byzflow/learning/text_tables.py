@@ -45,17 +45,18 @@ class _TextReader:
 
     def read(self) -> Table:
         """Return the table."""
-        layout = self.layout
+        layout, rows = self.layout, sum(file.count_lines() for file in self.files)
+        narrow = rows * len(layout.names) > FLOAT64_CELLS
         for name in layout.used:
             if layout.kind(name) != "word" or name == layout.label:
-                self.numbers[name] = NumberBuilder(layout.missing(name))
+                self.numbers[name] = NumberBuilder(layout.missing(name), "", rows, narrow and name != layout.label)
             if layout.kind(name) == "word" or name in (layout.label, layout.group):
                 self.words[name] = WordBuilder(MAX_SPELLINGS if name == layout.label else NO_LIMIT)
         self._scan(self.numbers, self.words, first=True)
         numeric = {name for name in self.numbers if self._holds_numbers(name)}
         decimals = {mark for name in numeric for mark in self.numbers[name].decimals}
         numbers = {
-            name: NumberBuilder(layout.missing(name), marks)
+            name: NumberBuilder(layout.missing(name), marks, rows, narrow)
             for name in layout.used
             if name in numeric and (marks := self._thousands_marks(name, decimals))
         }
@@ -97,10 +98,9 @@ class _TextReader:
                 if not chunk:
                     continue
                 lines, rows = zip(*chunk, strict=True)
-                narrow = self.rows * len(names) <= FLOAT64_CELLS < (self.rows + len(rows)) * len(names)
                 for name, cells in zip(names, zip(*rows, strict=True), strict=True):
                     if (builder := numbers.get(name)) is not None:
-                        builder.add(cells, lines, narrow)
+                        builder.add(cells, lines)
                         if first and not self.rows and builder.forms:
                             words.setdefault(name, WordBuilder(MAX_SPELLINGS))
                         if builder.words > MAX_SPELLINGS and not builder.count and self.layout.kind(name) != "number":
