@@ -231,7 +231,7 @@ def _runs(data: dict[str, Any], axes: Mapping[str, tuple[Any, ...]], path: Path)
             config = msgspec.convert(changed, Config, str_keys=True) if number else None
         except msgspec.ValidationError:
             config = None
-        if config is None:
+        if config is None or config.data.task == "regression":  # `checked` knows its default step size
             told = ", ".join(f"{key}={value}" for key, value in point.items())
             config = checked(changed, f"{path} with {told}" if told else str(path))
         for key in FILES:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from byzflow.federation.messages import NodeId
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.site_metrics import SAMPLES
-from byzflow.metric_names import RECALL, hides_rare_classes
+from byzflow.metric_names import RECALL, hides_rare_classes, without_recalls
 
 MAX_RECALLS = 10
 """Of more classes, a line has those with the lowest recall."""
@@ -43,7 +43,7 @@ def format_metric(name: str, value: float) -> str:
 
 def format_metrics(metrics: Mapping[str, float]) -> str:
     """Return metrics as one line, of many recalls only the lowest."""
-    shown = {name: value for name, value in metrics.items() if not name.startswith(RECALL)} | _lowest_recalls(metrics)
+    shown = without_recalls(metrics) | _lowest_recalls(metrics)
     return ", ".join(f"{name} {format_metric(name, value)}" for name, value in shown.items())
 
 

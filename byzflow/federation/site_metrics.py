@@ -19,7 +19,7 @@ SAMPLES = "samples"
 MAX_SITES = 100
 """With more nodes, a run has no metrics of single sites."""
 MAX_VALUE = 1e30
-NEAR_ZERO = 0.1
+NEAR_ZERO = 0.25
 """A weight is near 0 below this part of the weight that the node would have in the mean."""
 MIN_WEIGHT_ROUNDS = 10
 IGNORED_HINT = "its updates differ from the others': check its data and labels, or it may be malicious"
@@ -119,8 +119,8 @@ def is_improvement(sites: SiteMetrics, best: SiteMetrics, name: str, f: int) -> 
 class WeightTracker:
     """Finds the nodes whose weight in the aggregate stays near 0.
 
-    It looks at a node's last rounds: 10, or 5 for each node if that is more, because an aggregator such as `krum`
-    selects one node in a round. `sizes` are the nodes' declared weights, if they have some.
+    It looks at a node's last rounds: at least 10, and up to 5 for each node. An aggregator such as `krum` selects few
+    nodes in a round, so there a node must have had no weight in all of these. `sizes` are the declared weights.
     """
 
     def __init__(self, sizes: Mapping[NodeId, float] | None = None) -> None:
@@ -142,8 +142,11 @@ class WeightTracker:
             sums.append((sums[-1][0] + weight / total, sums[-1][1] + self._sizes.get(node, 1.0) / total_size))
             rounds = len(sums) - 1
             share, expected = ((last - first) / rounds for first, last in zip(sums[0], sums[-1], strict=True))
-            enough = len(sums) == sums.maxlen or (not selects and rounds >= MIN_WEIGHT_ROUNDS)
-            if enough and share < NEAR_ZERO * expected:
+            if selects:
+                near_zero = len(sums) == sums.maxlen and share <= 0
+            else:
+                near_zero = rounds >= MIN_WEIGHT_ROUNDS and share < NEAR_ZERO * expected
+            if near_zero:
                 self.ignored[node] = f"weight {share:.2g} in its last {rounds} rounds, instead of {expected:.2g}"
             elif share > 2 * NEAR_ZERO * expected:  # a node at the limit is not told again and again
                 self.ignored.pop(node, None)

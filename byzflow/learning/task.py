@@ -1,4 +1,4 @@
-"""What a model predicts, classes or a number, and the loss that trains it."""
+"""The task of a model, a classification or a regression, and the loss that trains it."""
 
 from __future__ import annotations
 

@@ -8,8 +8,10 @@ import math
 import numpy as np
 import pytest
 from click.testing import CliRunner
+from sklearn.linear_model import LinearRegression
 
 from byzflow.cli import group
+from byzflow.config.data import held_out
 from byzflow.errors import SpecError
 from byzflow.experiments import fleet, report
 from byzflow.experiments.identity import told
@@ -125,6 +127,33 @@ def test_lists_and_tables_can_be_values_of_an_axis(tmp_path):
         ({"0": 1.0}, [1], 0.25),
         ({"0": 1.0}, [1, 2], 0.5),
     ]
+
+
+def test_a_regression_on_a_table_reaches_pooled_scikit_learn_in_a_fleet_and_alone(tmp_path):
+    price = 5000 + 300 * X @ [1, -2, 0.5] + 200 * np.random.default_rng(2).normal(size=len(X))
+    rare = np.arange(len(X)) % 200 == 0
+    rows = (
+        f"{a},{b},{c},{int(flag)},{'north' if c > 0 else 'south'},{y}"
+        for (a, b, c), flag, y in zip(X, rare, price, strict=True)
+    )
+    (tmp_path / "prices.csv").write_text("\n".join(["a,b,c,rare,shop,price", *rows]))
+    (tmp_path / "sweep.toml").write_text(
+        'data = {name = "prices.csv", label = "price", task = "regression", partition = "column:shop"}\n'
+        'nodes.count = 2\nmodel.name = "softmax"\nfederation.rounds = 80\nmetrics.every = 80\n'
+        '[sweep.mean]\n"federation.seed" = [0, 1]'
+    )
+    configs = [run.config for run in read(str(tmp_path / "sweep.toml")).runs]
+    assert [config.training.lr for config in configs] == [0.01, 0.01]
+    assert fleet.kind(configs[0]) == fleet.kind(configs[1]) is not None
+    together, alone = (
+        {name: value for _, name, value in values} for values in (fleet.train(configs)[1], _alone(configs[1])[0])
+    )
+    assert together == pytest.approx(alone, rel=1e-3)
+    split = held_out(configs[1])[0]
+    pooled = LinearRegression().fit(split.train_x, split.train_y)
+    assert alone["r2"] == pytest.approx(pooled.score(split.test_x, split.test_y), abs=0.01)
+    assert alone["rmse"] == pytest.approx(200, rel=0.15)
+    assert alone["site/north/samples"] + alone["site/south/samples"] == len(split.test_y)
 
 
 def test_a_regression_is_reported_by_r2(tmp_path):

@@ -80,8 +80,9 @@ def test_a_weight_near_0_is_told_once_unless_it_is_the_declared_one():
     assert [(round, new) for round in range(1, 40) if (new := plain.add(weights))] == [(10, [2])]
     assert not any(declared.add(weights) for _ in range(40))
     assert not any(selecting.add({node: float(node == round % 12) for node in range(12)}) for round in range(70))
-    plain.add({0: 0.0, 1: 0.0, 2: 1.0})
-    plain.add({0: 0.0, 1: 0.0, 2: 1.0})
+    assert [selecting.add({0: 1.0, 1: 0.0}) for _ in range(60)].count([1]) == 1
+    for _ in range(10):
+        plain.add(dict.fromkeys(weights, 1.0))
     assert not plain.ignored
 
 
