@@ -9,7 +9,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from byzflow.errors import SpecError
+from byzflow.errors import NoPrivacy, SpecError, warn_caller
 from byzflow.gram import Gram
 from byzflow.layout import Flat
 from byzflow.operators import Mixing, faults, param, seeded
@@ -29,6 +29,9 @@ class FLAME(Mixing):
     cluster of more than n/2 updates, which HDBSCAN finds too. The noise has a standard deviation of lam times the
     median norm. If epsilon and delta are given, lam is sqrt(2 ln(1.25/delta))/epsilon.
 
+    The noise works against backdoors, and gives no differential privacy: it follows from a public seed, and its size
+    depends on the updates. So epsilon and delta cause the warning `NoPrivacy`.
+
     By default, the angles are those of the updates. To compare the angles of whole models, as the authors do, pass the
     model that was sent out as `model`. f only sets the smallest n.
     """
@@ -38,15 +41,22 @@ class FLAME(Mixing):
     vectors: ClassVar[tuple[str, ...]] = ("model",)
     f: int | None = faults(default=None)
     lam: float = param("noise, relative to the median norm", 0.001, ge=0)
-    epsilon: float | None = param("privacy budget that lam is found from, with delta", None, gt=0)
-    delta: float | None = param("chance to exceed the budget", None, gt=0, lt=1)
+    epsilon: float | None = param("sets lam by the paper's formula, with delta; gives no privacy", None, gt=0)
+    delta: float | None = param("sets lam, with epsilon; gives no privacy", None, gt=0, lt=1)
     seed: int = param("seed of the noise", 0, ge=0)
 
     def __post_init__(self) -> None:
-        """Raise SpecError if only one of epsilon and delta is given."""
+        """Raise SpecError if only one of epsilon and delta is given, and warn if both are."""
         super().__post_init__()
         if (self.epsilon is None) != (self.delta is None):
             raise SpecError("flame needs epsilon and delta together, or neither")
+        if self.epsilon is not None:
+            warn_caller(
+                NoPrivacy(
+                    f"flame(epsilon={self.epsilon:g}, delta={self.delta:g}) gives no differential privacy, because its "
+                    f"noise follows from a public seed: flame(lam={self.noise!r}) adds the same noise"
+                )
+            )
 
     @property
     def min_senders(self) -> int:

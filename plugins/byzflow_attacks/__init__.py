@@ -9,6 +9,7 @@ from byzflow_attacks.constants import Huge, Inf, NaN, Zero
 from byzflow_attacks.dissensus import Dissensus, Isolation
 from byzflow_attacks.fang import FangKrum, FangTrimmedMean
 from byzflow_attacks.gaussian import Gaussian
+from byzflow_attacks.hide_in_noise import HideInNoise
 from byzflow_attacks.ipm import IPM
 from byzflow_attacks.mimic import Mimic, MimicAdaptive
 from byzflow_attacks.min_max import MinMax, MinSum
@@ -30,6 +31,6 @@ def byzflow_attacks() -> list[type[Attack]]:
     constants = [Inf, NaN, Zero, Huge]
     fixed = [SignFlip, Reverse, ZeroSum, IPM, ALIE, MinMax, MinSum, Mimic, MimicAdaptive, ROP, AntiCGE]
     broken = [Gaussian, PartialDrop, BitFlip]
-    tailored = [OptALIE, OptIPM, FangKrum, FangTrimmedMean, DynOpt, HiddenVulnerability]
+    tailored = [OptALIE, OptIPM, FangKrum, FangTrimmedMean, DynOpt, HiddenVulnerability, HideInNoise]
     gossip = [Dissensus, Isolation, Spectral, SparseALIE, SparseIPM]
     return [*constants, *fixed, *broken, *tailored, *gossip, ModelReplacement, Backdoor, Mixture, Switching, Sampled]

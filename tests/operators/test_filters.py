@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 import byzflow
-from byzflow.errors import ExtraError, RowsError, SpecError
+from byzflow.errors import ExtraError, NoPrivacy, RowsError, SpecError
 from byzflow.operators import Operator
 
 
@@ -184,8 +184,11 @@ def test_flame_noise_has_its_size_and_changes_with_the_round() -> None:
     torch.testing.assert_close(torch.cat([cut["a"], cut["b"], cut["c"]]), first.value)
 
 
-def test_flame_privacy_budget() -> None:
-    assert byzflow.parse("flame(epsilon=100, delta=0.01)").noise == pytest.approx(math.sqrt(2 * math.log(125)) / 100)
+def test_flame_warns_that_epsilon_gives_no_privacy() -> None:
+    with pytest.warns(NoPrivacy, match="no differential privacy") as caught:
+        flame = byzflow.parse("flame(epsilon=100, delta=0.01)")
+    assert flame.noise == pytest.approx(math.sqrt(2 * math.log(125)) / 100)
+    assert f"flame(lam={flame.noise})" in str(caught[0].message)
     with pytest.raises(SpecError, match="together"):
         byzflow.parse("flame(epsilon=1)")
 

@@ -360,6 +360,7 @@ def test_a_narrow_dtype_costs_only_the_rounding_of_the_result(
 @every
 @few(10)
 @given(data=st.data(), f=faults)
+@pytest.mark.filterwarnings("ignore::byzflow.errors.NoPrivacy")
 def test_any_valid_parameters_survive_their_spec(entry: Entry, data: st.DataObject, f: int) -> None:
     values = {p.name: data.draw(valid(p), p.name) for p in parameters(entry.operator) if data.draw(chosen(p))}
     try:
