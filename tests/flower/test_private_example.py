@@ -1,0 +1,151 @@
+"""examples/flower_private: sites add the noise with Opacus, and keep their budget in a file."""
+
+import logging
+import re
+import runpy
+import sqlite3
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from flwr.app import ArrayRecord, Message, RecordDict
+
+from benchmarks import privacy
+from byzflow.errors import FederationError
+
+pytestmark = pytest.mark.slow  # importing Opacus takes seconds
+EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_private"
+
+
+@pytest.fixture(scope="module")
+def example():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(EXAMPLE)
+        names = runpy.run_path(str(EXAMPLE / "simulate.py"))
+    return SimpleNamespace(**names, budget=sys.modules["flower_private.budget"])
+
+
+def run(example, folder, rounds, max_epsilon=8.0, attack=None):
+    folder.mkdir(exist_ok=True)
+    config = example.DEFAULTS | {"num-server-rounds": rounds, "robust-checkpoint": str(folder / "server")}
+    return example.server_app.federate(example.make_grid(folder, config, max_epsilon, attack), config)
+
+
+def ask(grid, arrays, message_type="train"):
+    return grid.send_and_receive([Message(RecordDict({"arrays": ArrayRecord(arrays)}), 5, message_type)])[0]
+
+
+def counted_steps(folder):
+    with closing(sqlite3.connect(folder / "site-5.db")) as database:
+        return database.execute("SELECT SUM(steps) FROM rounds").fetchone()[0]
+
+
+@cache
+def epsilon_of(steps, noise=1.35):
+    from opacus.accountants import RDPAccountant
+
+    accountant = RDPAccountant()
+    for _ in range(steps):
+        accountant.step(noise_multiplier=noise, sample_rate=0.15)
+    return accountant.get_epsilon(1e-5)
+
+
+def test_it_learns_under_attack_within_its_budget(example, tmp_path, caplog):
+    with caplog.at_level(logging.INFO, "flwr"):
+        result = run(example, tmp_path, rounds=60, attack="hide_in_noise(s=0.7)")
+    assert result.evaluate_metrics_serverapp[60]["accuracy"] > 0.7  # the noise has no seed; the default has 0.2
+    assert counted_steps(tmp_path) == 120
+    assert float(re.findall(r"epsilon=([\d.]+)", caplog.text)[-1]) == pytest.approx(epsilon_of(120), abs=1e-3)
+
+
+def test_a_resumed_run_has_the_epsilon_of_a_whole_one_and_ends_at_the_budget(example, tmp_path, caplog):
+    max_epsilon, logs = epsilon_of(7), {}
+    for name, stops in {"whole": [5], "resumed": [2, 5]}.items():
+        caplog.clear()
+        with caplog.at_level(logging.INFO, "flwr"):
+            for rounds in stops:
+                result = run(example, tmp_path / name, rounds, max_epsilon)
+        logs[name] = re.findall(r"spent epsilon=([\d.]+)", caplog.text)
+        assert counted_steps(tmp_path / name) == 6
+        assert result.evaluate_metrics_serverapp[5] == result.evaluate_metrics_serverapp[3]
+    assert logs["whole"] == logs["resumed"] == [f"{epsilon_of(steps):.3f}" for steps in (2, 4, 6) for _ in range(10)]
+    config = example.DEFAULTS  # a new run, without the server's checkpoint
+    with pytest.raises(FederationError, match="would raise epsilon"):
+        example.server_app.federate(example.make_grid(tmp_path / "whole", config, max_epsilon), config)
+
+
+def test_a_reply_holds_only_noisy_values(example, tmp_path):
+    grid, start = example.make_grid(tmp_path, example.DEFAULTS, 8.0), example.task.make_model().state_dict()
+    replies = []
+    for _ in range(2):
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(0)  # as other code of an app may do
+            replies.append(ask(grid, start).content)
+    assert set(replies[0]) == {"arrays", "metrics"}
+    assert dict(replies[0]["metrics"]) == {"num-examples": 1}
+    first, second = (reply["arrays"].to_torch_state_dict() for reply in replies)
+    assert all((first[name] != second[name]).all() for name in start)
+    assert ask(grid, start, "evaluate").has_error()
+
+
+def test_the_noise_is_what_the_accountant_counts_even_for_an_empty_batch(example):
+    training = replace(example.task.Training.from_run_config(example.DEFAULTS), sample_rate=1e-12)
+    model = example.task.make_model()
+    example.task.train(model, example.task.load_site(0, 10), training)
+    assert float(model.weight.detach().std()) == pytest.approx(2**0.5 * 1.35 / 20, rel=0.2)  # 7 standard errors
+
+
+def test_weights_that_overflow_reveal_no_record(example, tmp_path):
+    start = {"weight": torch.full((10, 64), -3e38), "bias": torch.zeros(10)}
+    reply = ask(example.make_grid(tmp_path, example.DEFAULTS, 8.0), start)
+    assert all(array.isfinite().all() for array in reply.content["arrays"].to_torch_state_dict().values())
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [("noise-multiplier", 0.0), ("noise-multiplier", float("nan")), ("local-steps", -5), ("sample-rate", 1.5)],
+)
+def test_a_site_refuses_settings_that_its_accountant_cannot_count(example, tmp_path, key, value):
+    reply = ask(
+        example.make_grid(tmp_path, example.DEFAULTS | {key: value}, 8.0), example.task.make_model().state_dict()
+    )
+    assert key in reply.error.reason
+
+
+def test_a_site_does_not_train_without_its_file(example, tmp_path):
+    start = example.task.make_model().state_dict()
+    (tmp_path / "site-5.db").write_text("damaged " * 100)
+    for folder in (tmp_path, tmp_path / "missing"):
+        assert "database" in ask(example.make_grid(folder, example.DEFAULTS, 8.0), start).error.reason
+    with pytest.raises(ValueError, match="lacks accountant-file, delta"):
+        example.budget.Budget.from_node_config({"max-epsilon": 8})
+    with pytest.raises(ValueError, match="absolute"):
+        example.budget.Budget.from_node_config({"accountant-file": "a.db", "max-epsilon": 8, "delta": 1e-5})
+
+
+def test_runs_at_the_same_time_share_the_budget(example, tmp_path):
+    budget = example.budget.Budget(tmp_path / "site-5.db", epsilon_of(7), 1e-5)
+    with ThreadPoolExecutor(4) as pool:
+        rounds = [pool.submit(budget.spend, 1.35, 0.15, 2) for _ in range(8)]
+    assert [type(spent.exception()) for spent in rounds].count(example.budget.BudgetExceeded) == 5
+    assert counted_steps(tmp_path) == 6
+
+
+def test_the_benchmark_takes_the_step_of_opacus(example):
+    generator = torch.Generator().manual_seed(0)
+    x, y = torch.randn(30, 4, generator=generator) * 2, torch.randint(3, (30,), generator=generator)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 5), torch.nn.ReLU(), torch.nn.Linear(5, 3))
+
+    def flat():
+        return torch.cat([torch.cat([layer.weight.T, layer.bias[None]]).flatten() for layer in model[::2]]).detach()
+
+    start = flat()
+    example.task.train(model, (x, y), example.task.Training(1, 1.0, 1, 0.0, 1.0, 1.0))
+    gradients = privacy.clipped_gradients(start[None], ((5, 5), (6, 3)), x[None], y[None], torch.ones(1, 30))
+    torch.testing.assert_close(gradients[0], start - flat(), rtol=1e-4, atol=1e-4)
