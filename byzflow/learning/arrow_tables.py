@@ -35,7 +35,8 @@ def read_arrow_tables(paths: Sequence[Path], options: ReadOptions) -> Table:
             schemas, readers = zip(*(_open(file, stack) for file in paths), strict=True)
             names = [rename_duplicates([normalize(name) for name in schema.names]) for schema in schemas]
             check_same_names(paths, names)
-            layout, columns, images, notes, rows = Layout(path, names[0], options), dict[str, Any](), None, [], 0
+            layout, columns, images, rows = Layout(path, names[0], options), dict[str, Any](), None, 0
+            notes: Sequence[str] = ()
             places = [{name: place for place, name in enumerate(file_names)} for file_names in names]
             index, class_labels = _read_metadata(schemas[0])
             for name in layout.used:

@@ -1,4 +1,4 @@
-"""What the text of a cell means: a missing value, a number in one of its usual forms, a date, or a word."""
+"""The meaning of a text cell: a missing value, a number in one of its usual forms, a date, or a word."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ class MissingLabels(DataError):
 
 
 class Layout:
-    """The names of a table's columns, with what the options say about each. Raises DataError for an unknown name."""
+    """The names of a table's columns, with the options for each. Raises DataError for an unknown name."""
 
     def __init__(self, path: Path, names: Sequence[str], options: ReadOptions, named: bool = True) -> None:
         self.path, self.names, self.options, self.named = path, names, options, named
@@ -77,13 +77,13 @@ class Layout:
 
 @dataclass
 class Table:
-    """What a reader of one format returns: each column of `layout.used`, or the reason why it cannot be used."""
+    """The result of reading one format: each column of `layout.used`, or the reason why it cannot be used."""
 
     layout: Layout
     columns: Mapping[str, Column | str]
     rows: int
     unlabelled: Counter[str]
-    """The cells in the column of labels of those rows that the reader has left out already."""
+    """The cells in the column of labels of those rows that the reader has dropped already."""
     notes: list[str]
     images: NDArray[Any] | None = None
 

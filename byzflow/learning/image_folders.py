@@ -60,7 +60,7 @@ def decode_images(images: Sequence[Any], shape: Shape | None = None) -> NDArray[
 
 
 def decode_with_notes(images: Sequence[Any], shape: Shape | None, source: str) -> tuple[NDArray[Any], tuple[str, ...]]:
-    """Return the pixels as `decode_images` does, and what was changed. Errors name `source`."""
+    """Return the pixels as `decode_images` does, and notes on changes. Errors name `source`."""
     sizes, grey, several_frames = Counter[tuple[int, int]](), True, 0
     dtypes: dict[str, str] = {}
     for place, file in enumerate(images):

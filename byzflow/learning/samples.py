@@ -68,7 +68,7 @@ class Samples:
     sources: tuple[str, ...] = ()
     """For each sample of a folder of images, its path below that folder."""
     notes: tuple[str, ...] = ()
-    """What the reader changed or left out, for the user."""
+    """Notes for the user on data that the reader changed or skipped."""
 
     def __len__(self) -> int:
         if self.array is not None:
@@ -78,7 +78,7 @@ class Samples:
 
 @dataclass(frozen=True)
 class ReadOptions:
-    """What the configuration and the description tell a reader.
+    """The options of a reader, from the configuration and the description.
 
     Names of columns match in any letter case. A name in `kinds` or `missing` that the file lacks is no error.
     """

@@ -52,7 +52,7 @@ class TextTable:
     def __init__(self, path: Path, header: bool | None, known_names: Collection[str]) -> None:
         self.path, self._known_names = path, known_names
         self.notes: dict[str, None] = {}
-        """What was skipped or guessed, each once and in order."""
+        """Notes on skipped lines and on guesses, each once and in order."""
         self.excel = path.suffix.lower() in EXCEL_ENDINGS
         self.separator = ""
         if not self.excel:
