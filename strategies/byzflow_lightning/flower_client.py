@@ -181,7 +181,7 @@ def _trainers(options: Mapping[str, Any]) -> QuietTrainers:
         or options.get("max_time") is not None
         or options.get("min_steps")
         or (options.get("min_epochs") or 0) > 1
-        or kinds & {"EarlyStopping"}
+        or kinds & {"EarlyStopping", "Timer"}
     )
     if not has_length:
         trainers.options.setdefault("max_epochs", 1)

@@ -47,9 +47,9 @@ class GossipTraining(Federation):
     loaders : a DataLoader or a LightningDataModule for each peer.
     topology, aggregator, f : as in `Federation`.
     steps : optimizer steps of a round; with manual optimization, batches.
-    trainer : arguments of each peer's Trainer, such as callbacks, precision or gradient_clip_val. Default: the CPU, no
-        logs and no checkpoints. Without max_steps or max_epochs, `train(rounds)` sets the length. Only the first
-        peer writes logs and checkpoints.
+    trainer : arguments of each peer's Trainer, such as callbacks, precision or gradient_clip_val. Default: the module's
+        device, no logs and no checkpoints. Without max_steps or max_epochs, `train(rounds)` sets the length. Only the
+        first peer writes logs and checkpoints.
     test : a loader of (x, y) pairs, on which `forward` is evaluated.
     attackers : Byzantine nodes besides the peers, such as `AttackNode("dissensus")`.
     settings : further arguments of `Federation`. With `supervision=Supervision(backend="process:")`, each peer lives in
@@ -94,7 +94,9 @@ class GossipTraining(Federation):
             raise SpecError(f"trainer needs a LightningModule, got a {type(module).__name__}: remove trainer")
         if trainer is not None or _needs_trainer(module, loaders):
             self._plan = FitPlan(QuietTrainers({} if trainer is None else trainer), steps)
-            self._plan.trainers.options = {"accelerator": "cpu", "devices": 1} | self._plan.trainers.options
+            options, device = self._plan.trainers.options, torch.device(getattr(module, "device", "cpu"))
+            own_index = [device.index] if device.index is not None and "accelerator" not in options else 1
+            self._plan.trainers.options = {"accelerator": device.type, "devices": own_index} | options
             settings.setdefault("begin", "copy")  # layers that `setup` builds get other random numbers on each peer
         kind, plan = (Peer, steps) if self._plan is None else (TrainerPeer, self._plan)
         peers: list[Any] = [

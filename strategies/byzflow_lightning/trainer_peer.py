@@ -19,7 +19,7 @@ from byzflow.learning.learner import Learner
 from byzflow.learning.model_vector import check_finite, is_finite
 from byzflow.memory import digest
 from byzflow_lightning.paused_fit import PausedFit, generators_of, is_datamodule
-from byzflow_lightning.quiet import QuietTrainers, discard_output
+from byzflow_lightning.quiet import QuietTrainers, discard_output, silence
 from byzflow_lightning.state_tree import from_tree, to_tree
 
 FIT_FAILED = "its Trainer has stopped"
@@ -58,7 +58,8 @@ class TrainerPeer(LearnerNode):
         module, plan = deepcopy(self._template), self._plan
         for generator, first_state in self._generators:
             generator.set_state(first_state)
-        trainer = plan.trainers.for_module(module)
+        with silence():
+            trainer = plan.trainers.for_module(module)
         if type(trainer.strategy).__name__ != "SingleDeviceStrategy":
             raise SpecError(
                 f"a peer trains on one device, got {type(trainer.strategy).__name__}: remove strategy, devices and "
@@ -252,9 +253,16 @@ def _as_loader(data: Any) -> Any:
 
 def _on_device(test: Any, like: Tensor, trainer: Any) -> Any:
     """Return the test data with the device and the floating dtype of the model."""
-    if not isinstance(test, DataLoader):
-        return test
-    return (trainer.precision_plugin.convert_input([part.to(like.device) for part in batch]) for batch in test)
+
+    def convert(pair: Any) -> Any:
+        return trainer.precision_plugin.convert_input(tuple(part.to(like.device) for part in pair))
+
+    match test:
+        case (Tensor(), Tensor()):
+            return convert(test)
+        case DataLoader() | list():
+            return map(convert, test)
+    return test
 
 
 def _watch_steps(trainer: Any, learner: Learner) -> None:

@@ -190,6 +190,18 @@ def test_fedprox_equals_its_term_in_the_loss(kind, options):
     torch.testing.assert_close(train(proximal=False), fit_twin(kind(), options))
 
 
+def test_the_mu_of_flowers_fedprox_holds_clients_back():
+    from flwr.serverapp.strategy import FedProx
+
+    def change(mu):
+        app = client_app(module=lambda _: Plain(), datamodule=lambda _: Data())
+        strategy, start = Robust(FedProx(fraction_evaluate=0.0, proximal_mu=mu), f=1), Plain().state_dict()
+        arrays = strategy.start(LocalGrid(dict.fromkeys(range(3), app)), ArrayRecord(start), num_rounds=1).arrays
+        return sum((array - start[name]).norm() for name, array in arrays.to_torch_state_dict().items())
+
+    assert change(3.0) < 0.7 * change(0.0)
+
+
 def test_the_config_of_the_round_reaches_functions_that_require_it():
     app = client_app(
         module=lambda context, config: Plain(config["lr"]),

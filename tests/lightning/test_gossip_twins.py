@@ -16,8 +16,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, DistributedSampler
 
-from byzflow import AttackNode
-from byzflow.errors import CheckpointError, FederationError, SpecError
+from byzflow import AttackNode, LearnerNode
+from byzflow.errors import CheckpointError, FederationError, ModelError, SpecError
 from byzflow.federation import Checkpoint, Supervision
 from byzflow.learning.randomness import random_numbers
 from byzflow.learning.trainer_needs import trainer_needs
@@ -308,6 +308,26 @@ def test_the_needs_of_a_module_are_read_from_its_code():
     assert trainer_needs(BuiltInSetup()) == ["setup"]
     assert trainer_needs(Escapes()) == ["loss"]
     assert "automatic_optimization" in trainer_needs(modules.Manual())
+
+
+def test_a_node_without_a_trainer_refuses_or_names_what_it_would_skip(caplog):
+    with pytest.raises(ModelError, match="WarmsUp uses global_step, which needs a Trainer"):
+        LearnerNode(WarmsUp(), batches())
+    with pytest.raises(ModelError, match="on_after_batch_transfer"):
+        LearnerNode(modules.TransformsBatches(), batches())
+
+    class Reports(Plain):
+        def on_train_epoch_end(self):
+            self.log("done", 1.0)
+
+    LearnerNode(Reports(), batches())
+    assert "does not call on_train_epoch_end of Reports" in caplog.text
+
+
+@pytest.mark.parametrize("data", [blobs(70).tensors, list(batches())], ids=["pair", "list"])
+def test_a_trainer_reads_the_data_that_peers_without_one_read(data):
+    training = GossipTraining(Plain(), [data] * 2, f=0, steps=6, test=data, trainer={"precision": "64-true"})
+    assert training.train(3)[-1].metrics["accuracy"] > 0.8
 
 
 def test_a_state_keeps_its_types():
