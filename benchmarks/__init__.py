@@ -15,6 +15,7 @@
     flower_matrix every strategy of Flower's with `Robust` around it: `python -m benchmarks.flower_matrix`
     flower_round  `python -m benchmarks.flower_round`: that run, of a Flower server's step alone
     flower_step  a Flower server's step, from the replies to the model
+    private_server  `python -m benchmarks.private_server`: accuracy with noise at a Flower server
     machine     what it ran on
     transport   `python -m benchmarks.transport`: arrays between two processes, see benchmarks/results/transport.md
     echo        the two ends of an echo; echo_ours and echo_peers are those that take part

@@ -213,8 +213,9 @@ def deploy(folder: Path, *, rounds: int, kill: bool) -> None:
         ids = {name: deployment.register(name) for name in NODES}
         for name in (*NODES, "stranger"):
             deployment.supernode(name)
-        deployment.wait(lambda: deployment.online() == len(NODES), f"{len(NODES)} SuperNodes are online", "superlink")
+        # In this order, because each look at the list of SuperNodes starts `flwr`, and slows their start.
         deployment.wait(lambda: refused(deployment), "the SuperNode with an unregistered key is refused", "superlink")
+        deployment.wait(lambda: deployment.online() == len(NODES), f"{len(NODES)} SuperNodes are online", "superlink")
 
         log = []
         config = f"aggregator='nnm | trimmed_mean' f=1 attack='wrong_keys' malicious=1 num-server-rounds={rounds}"

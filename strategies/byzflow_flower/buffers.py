@@ -21,15 +21,16 @@ class HasArrays(Protocol):
         ...
 
 
-def median_buffers(sent: SentModel, replies: Sequence[HasArrays]) -> dict[str, NDArray[Any]]:
+def median_buffers(sent: SentModel, replies: Sequence[HasArrays], f: int = 0) -> dict[str, NDArray[Any]]:
     """Return the median of each buffer over the replies that hold it, element by element, in the dtype sent.
 
-    If more than half of the replies are honest, it lies between honest values. For integers and booleans it is the
-    lower of two middle values. A client did send this value, so nothing is rounded and nothing overflows.
+    If fewer than 2f + 1 replies hold it, the value that was sent fills their places, so f clients cannot choose it. For
+    integers and booleans it is the lower of two middle values, so nothing is rounded and nothing overflows.
     """
     new = dict(sent.kept_buffers)
     for name, before in new.items():
         values = [each.arrays[name] for each in replies if name in each.arrays]
+        values += [before] * (2 * f + 1 - len(values)) if values else []
         if values and before.dtype.kind == "f":
             new[name] = byzflow.aggregate("median", values)
         elif values:

@@ -64,7 +64,7 @@ def protect_claims(claims: Sequence[Claims], f: int, *, clip: bool = False) -> P
 
 def median_metrics(claims: Sequence[Claims], f: int) -> dict[Any, Any]:
     """Return the median of the finite values of each number that most clients report, or more than 2f of them."""
-    medians = {}
+    medians: dict[Any, Any] = {}
     for (name, form), senders in _group_by_form(claims).items():
         if _is_numeric(form) and (2 * len(senders) > len(claims) or len(senders) > 2 * f > 0):
             median = _median(_as_matrix([claims[client][name] for client in senders])).tolist()
@@ -74,7 +74,7 @@ def median_metrics(claims: Sequence[Claims], f: int) -> dict[Any, Any]:
 
 def mean_metrics(claims: Sequence[Claims], weights: Sequence[float]) -> dict[Any, Any]:
     """Return the weighted mean of each number over the clients that report a finite one. Weights are finite and > 0."""
-    means = {}
+    means: dict[Any, Any] = {}
     for (name, form), senders in _group_by_form(claims).items():
         if _is_numeric(form):
             numbers = _as_matrix([claims[client][name] for client in senders])
@@ -98,7 +98,7 @@ def as_float(value: float) -> float:
         return math.inf
 
 
-def _form_of(value: Any) -> Hashable:
+def _form_of(value: Any) -> Any:
     if isinstance(value, list):
         return _form_of(value[0]) if value else None, len(value)
     return NUMBER if isinstance(value, int | float) and not isinstance(value, bool) else type(value)

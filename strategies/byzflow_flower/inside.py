@@ -7,7 +7,7 @@ with the dtypes and buffers that are sent out next.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import cache
 from typing import Any
 
@@ -20,7 +20,7 @@ TRAIN_STEPS = ("aggregate_train", "aggregate_fit", "_check_and_log_replies")
 EVALUATE_STEPS = ("aggregate_evaluate", "_check_and_log_replies")
 AVERAGES = frozenset({
     "FedAvg", "FedAvgM", "FedProx", "FedOpt", "FedAdam", "FedYogi", "FedAdagrad", "FaultTolerantFedAvg",
-    "FedAvgAndroid", "DifferentialPrivacyClientSideFixedClipping",
+    "DifferentialPrivacyClientSideFixedClipping",
 })  # fmt: skip
 """Flower's classes, of both APIs, whose step needs only the average of the clients' models."""
 
@@ -43,7 +43,7 @@ def layers_of(strategy: Any) -> list[Any]:
     return layers
 
 
-def find_own_step(strategy: Any, steps: Iterable[str]) -> str:
+def find_own_step(strategy: Any, steps: Iterable[str], averages: Collection[str] = AVERAGES) -> str:
     """Return the name of a method among `steps` that may do something for each client, or "".
 
     Only methods of Flower that byzflow knows do not. A subclass of FedAvg proves nothing.
@@ -54,8 +54,17 @@ def find_own_step(strategy: Any, steps: Iterable[str]) -> str:
             owner = getattr(method, "__qualname__", "").partition(".")[0]
             if method is None or str(getattr(method, "__module__", "")).startswith("byzflow_flower."):
                 continue
-            if not is_flowers(method) or (step in TRAIN_STEPS and owner not in AVERAGES):
+            if not is_flowers(method) or (step in TRAIN_STEPS and owner not in averages):
                 return f"{type(layer).__name__}.{step}"
+    return ""
+
+
+def find_other_aggregation(strategy: Any) -> str:
+    """Return the name of a method such as `aggregate_fit_custom`, which only a server of the app can call, or ""."""
+    for layer in layers_of(strategy):
+        for name in dir(type(layer)):
+            if name.startswith("aggregate") and name not in (*TRAIN_STEPS, *EVALUATE_STEPS):
+                return f"{type(layer).__name__}.{name}"
     return ""
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MessageType, MetricRecord, RecordDict
@@ -220,7 +220,7 @@ class _Translated(Strategy):
         for reply in replies:
             node, examples = reply.metadata.src_node_id, reply.content.metric_records["metrics"][EXAMPLES]
             arrays = _parameters(reply.content.array_records["arrays"])
-            results.append((node, FitRes(OK, arrays, _whole(examples), self._metrics(reply))))
+            results.append((node, FitRes(OK, arrays, cast(int, examples), self._metrics(reply))))
         parameters, self.reported = self._call("fit", server_round, results)
         return None if parameters is None else _record(parameters), None
 
@@ -232,9 +232,7 @@ class _Translated(Strategy):
         results: list[Any] = []
         for node, reply in zip(nodes, replies, strict=True):
             numbers: Any = reply.content.metric_records["metrics"]
-            results.append(
-                (node, EvaluateRes(OK, numbers.get(LOSS, median), _whole(numbers[EXAMPLES]), self._metrics(reply)))
-            )
+            results.append((node, EvaluateRes(OK, numbers.get(LOSS, median), numbers[EXAMPLES], self._metrics(reply))))
         self.loss, self.reported = self._call("evaluate", server_round, results)
         return None
 
@@ -307,10 +305,6 @@ def _content(result: FitRes | EvaluateRes) -> RecordDict:
         numbers[LOSS] = float(result.loss)
         return RecordDict({"metrics": numbers, REPORTED: reported})
     return RecordDict({"arrays": _claimed(result.parameters), "metrics": numbers, REPORTED: reported})
-
-
-def _whole(examples: Any) -> int:
-    return max(1, round(examples))
 
 
 def _scalars(metrics: MetricRecord | None) -> dict[str, Scalar]:

@@ -176,7 +176,7 @@ class Robust(Strategy):
         self._run: ResumableRun | None = None
         self._model = ServerModel(tied)
         self._plain = [stage.name for stage in self.operator.parts] == ["mean"]
-        self._wrapped = WrappedStrategy(strategy, self._model, self._plain)
+        self._wrapped = WrappedStrategy(strategy, self._model, self._plain, self._noise is not None)
         self._disagreement = Disagreement()
         self._rounds = ROUNDS
         self._connected = self._expected = 0  # the most nodes, and clients of a round, so far
@@ -184,7 +184,7 @@ class Robust(Strategy):
         self._sampled: list[Message] = []  # the requests of the round, also those to excluded nodes
         self._asked: tuple[int, ...] = ()
         self._asked_to_evaluate: tuple[int, ...] = ()
-        for difference in self._wrapped.list_differences() if self._noise is None else ():
+        for difference in self._wrapped.list_differences():
             log(WARNING, "%s", difference)
         if hidden := [name for name in OWN if hasattr(strategy, name)]:
             named = " and ".join(hidden)
@@ -446,7 +446,7 @@ class Robust(Strategy):
         """Return the buffers of the next model, without those that are left to the wrapped strategy."""
         sent = self._model.sent
         if not self._averages_buffers:
-            return median_buffers(sent, kept) if self.buffers == "median" else sent.kept_buffers
+            return median_buffers(sent, kept, self.f) if self.buffers == "median" else sent.kept_buffers
         buffers = mean_buffers(sent, kept, examples)
         own = self._wrapped.gets_own_replies
         return {name: values for name, values in buffers.items() if not (own and values.dtype.kind == "f")}

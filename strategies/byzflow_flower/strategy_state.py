@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping
 from logging import getLogger
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import numpy as np
 import torch
@@ -86,10 +87,11 @@ class _Digester(pickle.Pickler):
 def _digest(value: Any) -> str:
     """Return a digest that changes when the value changes in place. It holds within this process."""
     digest = hashlib.sha256()
+    file = SimpleNamespace(write=lambda data: digest.update(pickle.PickleBuffer(data).raw()))
     try:
-        _Digester(SimpleNamespace(write=digest.update), pickle.HIGHEST_PROTOCOL).dump(value)
-    except Exception:  # nested too deeply, or changed by another thread
-        return "unknown"
+        _Digester(file, pickle.HIGHEST_PROTOCOL).dump(value)
+    except Exception:  # nested too deeply, or changed by another thread: it counts as changed
+        return uuid4().hex
     return digest.hexdigest()
 
 

@@ -16,12 +16,21 @@ from byzflow.errors import ArgumentError, FederationError, RowsError
 from byzflow.participation import Repeats
 from byzflow_flower import privacy
 from byzflow_flower.handover import Handover, StepFailed, Values
-from byzflow_flower.inside import EVALUATE_STEPS, TRAIN_STEPS, find_own_step, layers_of, with_robust_average
+from byzflow_flower.inside import (
+    AVERAGES,
+    EVALUATE_STEPS,
+    TRAIN_STEPS,
+    find_other_aggregation,
+    find_own_step,
+    layers_of,
+    with_robust_average,
+)
 from byzflow_flower.replies import Reply
 from byzflow_flower.server_model import ServerModel
 from byzflow_flower.step import norm_of
 
 logger = getLogger("flwr")  # Flower's own
+FIXED_CLIPPING = "DifferentialPrivacyServerSideFixedClipping"
 
 
 def check_strategy(strategy: Any) -> None:
@@ -43,13 +52,14 @@ class WrappedStrategy:
 
     `plain` says that the aggregator is the plain mean, which withstands no malicious client. Then nothing needs
     protection, and a strategy with a step of its own gets each client's own model and values, as without `Robust`.
+    `clips` says that the aggregator clips each update, as Flower's wrapper would.
     """
 
-    def __init__(self, strategy: Strategy, model: ServerModel, plain: bool) -> None:
+    def __init__(self, strategy: Strategy, model: ServerModel, plain: bool, clips: bool) -> None:
         self._model, self._plain = model, plain
         self._strategy = with_robust_average(strategy, model.finish)
         self._privacy_wrappers = privacy.wrappers_in(strategy)
-        self._own_train = find_own_step(strategy, TRAIN_STEPS)
+        self._own_train = find_own_step(strategy, TRAIN_STEPS, (AVERAGES | {FIXED_CLIPPING}) if clips else AVERAGES)
         self._own_evaluate = find_own_step(strategy, EVALUATE_STEPS)
         self._own_loop = getattr(type(strategy), "start", Strategy.start) is not Strategy.start
         self._repeats = Repeats()
@@ -80,6 +90,11 @@ class WrappedStrategy:
             differences.append(
                 f"{type(self._strategy).__name__}.start is protected only where it calls self.aggregate_train and "
                 "self.aggregate_evaluate: do not let it read replies itself"
+            )
+        if not self._own_train and (other := find_other_aggregation(self._strategy)):
+            differences.append(
+                f"{other} does not work with Robust, which knows only Flower's steps: move its code to "
+                "aggregate_train, or to aggregate_fit in the older API"
             )
         return differences
 

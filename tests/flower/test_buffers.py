@@ -63,6 +63,15 @@ def test_buffers_do_not_enter_distances() -> None:
     assert found["norm.num_batches_tracked"] == 2**40 + 2
 
 
+def test_a_client_that_alone_returns_buffers_does_not_set_them() -> None:
+    """Honest clients keep their statistics, as in FedBN."""
+    honest = client(lambda m, a, s: reply(m, {name: a[name] for name in target()}, s))
+    everyone = dict.fromkeys(range(1, CLIENTS), honest)
+    model = numpy(train(Robust(FedAvg(), f=1), grid(hostile=everyone), 1, initial(**BATCH_NORM)).arrays)
+    for name, values in BATCH_NORM.items():
+        np.testing.assert_array_equal(model[name], values)
+
+
 def test_a_buffer_that_is_not_finite_is_malformed() -> None:
     def poisoned(message, arrays, metrics):
         return reply(message, arrays | {"norm.running_var": np.full(3, np.nan, np.float32)}, metrics)

@@ -143,6 +143,7 @@ class InPlace(FedAvg):
         self.optimizer = torch.optim.SGD([self.layer.weight], lr=0.1, momentum=0.9)
         self.tensor, self.seen, self.counts, self.latest = torch.zeros(2), set(), Counter(), deque(maxlen=2)
         self.rng, self.random, self.tracker = np.random.default_rng(0), random.Random(0), Tracker()
+        self.table = np.zeros((200, 200), order="F")
         self.locked, self.unchanged = Tracker(), Tracker()
         self.locked.lock = self.unchanged.lock = threading.Lock()
 
@@ -154,6 +155,7 @@ class InPlace(FedAvg):
         self.counts[server_round % 3] += 1
         self.latest.append(self.rng.random() + self.random.random())
         self.tracker.cost += server_round
+        self.table[0, 1] += server_round
         self.locked.cost += 1
         return super().aggregate_train(server_round, replies)
 
@@ -165,9 +167,11 @@ class InPlace(FedAvg):
             self.counts,
             self.latest,
             self.tracker.cost,
+            self.table[0, 1],
         ]
 
 
+@pytest.mark.slow  # the first optimizer imports much of torch
 def test_objects_that_change_in_place_are_restored_or_warned_of(tmp_path: Path, caplog: Any) -> None:
     whole, resumed = InPlace(), InPlace()
     train(Robust(whole, f=1), grid(), rounds=5)

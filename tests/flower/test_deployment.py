@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -18,6 +19,18 @@ SCRIPT = Path(deploy.__file__)
 FLWR = tuple(map(int, version("flwr").split(".")[:2]))
 IDS = {"mallory": 1, "ann": 2, "bob": 3}
 LOG = ["[ROUND 1/2]", "node 1 rejected: other keys", "node 3 weighs 0.5", "[ROUND 2/2]", "node 2 weighs 1.0"]
+# Flower notices a lost SuperNode after two of its intervals, of 30 s. The one that is killed gets the shortest allowed.
+SHORT_HEARTBEATS = """
+import os, sys
+
+if "bob" in sys.orig_argv and "--superlink" in sys.orig_argv and not os.path.exists("bob.started"):
+    open("bob.started", "w").close()
+    import flwr.supernode.cli
+
+    for name, module in list(sys.modules.items()):
+        if name.startswith("flwr.") and "HEARTBEAT_DEFAULT_INTERVAL" in vars(module):
+            module.HEARTBEAT_DEFAULT_INTERVAL = 10
+"""
 
 
 def test_what_a_run_must_show() -> None:
@@ -46,8 +59,10 @@ def test_it_completes_names_the_liar_and_leaves_nothing(tmp_path: Path) -> None:
     folder = tmp_path / "deployment"
     command = [sys.executable, str(SCRIPT), "--keep", str(folder), "--kill"]
     variable = f"FLWR_HOME={folder.resolve() / 'flwr'}"
+    (tmp_path / "sitecustomize.py").write_text(SHORT_HEARTBEATS)
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=900)
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=900)
         deadline = time.monotonic() + 300  # what the SuperLink started ends by itself when it sees that it is alone
         while started_with(variable) and time.monotonic() < deadline:
             time.sleep(0.2)

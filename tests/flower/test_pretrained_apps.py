@@ -13,39 +13,58 @@ import pytest
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 HUB = Path(sys.prefix) / "hub"  # see tests/flower/hub.txt
-LOADS = "import sys; from transformers import AutoConfig; AutoConfig.from_pretrained(sys.argv[1])"
+TRIALS = {  # example -> its model, and options that make it short
+    "flower_images": ("microsoft/resnet-18", ["--run-config", "num-server-rounds=3"]),
+    "flower_language": (
+        "distilbert/distilgpt2",
+        ["--clients", "3", "--f", "1", "--run-config", "num-server-rounds=1 local-steps=3 batch-size=4"],
+    ),
+}
+# One process for both, because importing transformers takes longer than their training.
+TRY_ALL = """
+import json, sys
+from click.testing import CliRunner
+from transformers import AutoConfig
+from byzflow.cli import group
+
+for example, model, arguments in json.loads(sys.argv[1]):
+    try:
+        AutoConfig.from_pretrained(model)
+    except Exception as error:
+        print(json.dumps([example, None, f"the hub does not give {model}: {error!r:.200}"]))
+    else:
+        done = CliRunner().invoke(group, arguments, catch_exceptions=False)
+        print(json.dumps([example, done.exit_code, done.output if done.exit_code else done.stdout]))
+"""
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not HUB.exists(), reason="transformers and peft are not installed")]
 
 
-def tried(example: str, model: str, folder: Path, *options: str) -> dict[str, Any]:
-    """The accuracies that `byzflow try` prints for the example."""
+@pytest.fixture(scope="module")
+def trials(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[int | None, str]]:
+    """The exit code and the output of `byzflow try` for each example. The code is None without its model."""
+    common = ["--attack", "sign_flip(scale=4)", "--json", "--out", str(tmp_path_factory.mktemp("try"))]
+    jobs = [(name, model, ["try", str(EXAMPLES / name), *common, *more]) for name, (model, more) in TRIALS.items()]
     environment = os.environ | {"PYTHONPATH": str(HUB), "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
-    asked = subprocess.run([sys.executable, "-c", LOADS, model], env=environment, capture_output=True, text=True)
-    if asked.returncode:
-        pytest.skip(f"the hub does not give {model}: {asked.stderr.strip().splitlines()[-1]}")
-    command = [sys.executable, "-c", "from byzflow.cli import main; main()", "try", str(EXAMPLES / example)]
-    command += ["--attack", "sign_flip(scale=4)", "--json", "--out", str(folder), *options]
+    command = [sys.executable, "-c", TRY_ALL, json.dumps(jobs)]
     run = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert run.returncode == 0, run.stderr
-    found: dict[str, Any] = json.loads(run.stdout)
-    return found
+    return {name: (code, output) for name, code, output in map(json.loads, run.stdout.splitlines())}
 
 
-def accuracies(found: dict[str, Any]) -> dict[str, float]:
-    return {cell["aggregator"]: cell["accuracy"] for cell in found["cells"]}
+def accuracies(code: int | None, output: str) -> list[float]:
+    if code is None:
+        pytest.skip(output)
+    assert code == 0, output
+    return [cell["accuracy"] for cell in json.loads(output)["cells"]]
 
 
-def test_a_pretrained_image_network(tmp_path: Path) -> None:
-    found = tried("flower_images", "microsoft/resnet-18", tmp_path, "--run-config", "num-server-rounds=3")
-    unprotected, protected = accuracies(found).values()
+def test_a_pretrained_image_network(trials: dict[str, Any]) -> None:
+    unprotected, protected = accuracies(*trials["flower_images"])
     assert protected > 0.7
     assert unprotected < 0.3
 
 
-def test_a_language_model_with_lora(tmp_path: Path) -> None:
-    few = ["--clients", "5", "--f", "1", "--run-config", "num-server-rounds=1 local-steps=3 batch-size=4"]
-    found = tried("flower_language", "distilbert/distilgpt2", tmp_path, *few)
-    unprotected, protected = accuracies(found).values()
-    print(found["cells"])
+def test_a_language_model_with_lora(trials: dict[str, Any]) -> None:
+    unprotected, protected = accuracies(*trials["flower_language"])
     assert protected > unprotected + 0.2

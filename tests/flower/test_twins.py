@@ -148,12 +148,16 @@ def test_other_ways_to_see_replies_are_warned_of(caplog):
     class Looping(FedAvg):
         def start(self, *args, **kwargs): ...
 
+    class Custom(FedAvg):
+        def aggregate_custom(self, replies): ...
+
     patched = FedAvg()
     patched.aggregate_train = lambda server_round, replies: (None, None)
-    for strategy in (Looping(), patched, QFedAvg(0.1)):
+    for strategy in (Looping(), Custom(), patched, QFedAvg(0.1)):
         Robust(strategy, f=1)
     assert [message.split()[0] for message in caplog.messages] == [
         "Looping.start",
+        "Custom.aggregate_custom",
         "FedAvg.aggregate_train",
         "QFedAvg.aggregate_train",
     ]
