@@ -33,7 +33,7 @@ class StepFailed(FederationError):
 
 @dataclass(frozen=True)
 class _Client:
-    """What one client sent, and what the strategy gets in its place."""
+    """A client's reply, and the content that the strategy gets in its place."""
 
     reply: Reply
     content: RecordDict

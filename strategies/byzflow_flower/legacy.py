@@ -242,7 +242,7 @@ class _Translated(Strategy):
         return dict(result.metrics if reply.content.get(REPORTED) is record else reply.content.get(REPORTED, {}))
 
     def _call(self, step: str, server_round: int, results: Sequence[tuple[int, Any]]) -> Any:
-        """Return the result of the strategy's step, while its metric function gets what each client sent."""
+        """Return the result of the strategy's step, while its metric function gets each client's own values."""
         handed = [(node, result.metrics) for node, result in results]  # while they exist, their ids are unique
         sent = {id(metrics): self.results[node][0] for node, metrics in handed}
 

@@ -1,4 +1,4 @@
-"""The app's own metric functions get what each client sent, although the strategy that calls them does not."""
+"""The app's own metric functions get each client's own values, although the strategy that calls them does not."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def call_with_claims(
     protected: Sequence[Item],
     layout: Callable[[Item], Hashable],
 ) -> Any:
-    """Return the function's result for what the clients sent, so that no client can end the run.
+    """Return the function's result for the clients' own values, so that no client can end the run.
 
     If it raises, it gets the clients with the most common `layout` of names and types, and then the protected values.
     If these lack a value and it raises again, the result is None. Otherwise the error is the function's own.

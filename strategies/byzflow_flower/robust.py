@@ -57,7 +57,7 @@ class Robust(Strategy):
 
     Each round the clients' updates are aggregated once, by `aggregator`. An update is a reply minus the model that was
     sent. The wrapped strategy gets that one result and the median of each metric in every reply. Its server optimiser,
-    momentum and proximal term go on working, and the app's metric functions get what each client sent. A warning names
+    momentum and proximal term go on working, and the app's metric functions get the exact values. A warning names
     a strategy that may do something for single clients. With the plain mean, it gets each client's own reply.
 
     While at most f clients of a round are malicious:

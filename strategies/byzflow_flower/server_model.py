@@ -54,7 +54,7 @@ class ServerModel:
         self._constants = self.sent.constants
 
     def compare(self, replies: Sequence[Reply], f: int) -> None:
-        """Find what follows from the names that clients send back: ties, and arrays that are only for the clients.
+        """Find ties, and arrays that are only for the clients, by the names that clients send back.
 
         A name counts if more than f clients send it, so that no malicious ones can untie an array.
         """

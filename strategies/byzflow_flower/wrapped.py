@@ -1,4 +1,4 @@
-"""The strategy inside `Robust`: what byzflow knows of it, what it gets of each reply, and the calls of its steps."""
+"""The strategy inside `Robust`: its kind, the form of its replies, and the calls of its steps."""
 
 from __future__ import annotations
 
