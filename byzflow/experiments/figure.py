@@ -106,7 +106,7 @@ def _map(axes: Axes, table: Table, first: bool) -> None:
             ("#ffffff", "#1a1a1a") if cell.mean is None else shade(0 if cell.mean.has_unit else cell.mean.value)
         )
         axes.fill_between((x, x + 1), y, y + 1, color=ground, edgecolor="#ffffff", linewidth=1)
-        size = 8 if cell.done == cell.wanted else 6
+        size = 8 if cell.done == cell.wanted and not has_unit(table.metric) else 6
         axes.text(x + 0.5, y + 0.5, str(cell).replace(" (", "\n("), size=size, color=ink, ha="center", va="center")
     axes.set(xlim=(0, len(table.columns)), ylim=(len(table.rows), 0), title=table.title, xlabel=table.heads[1])
     names = [str(each) or table.metric for each in table.columns]

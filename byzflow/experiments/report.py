@@ -278,7 +278,8 @@ def value_range(made: Sequence[Table]) -> tuple[float, float] | None:
     """Return the axis for the curves of these tables; None if that is 0 to 1, and their cells can have colours."""
     if not any(has_unit(table.metric) for table in made):
         return None
-    values = (mean.value for table in made for cell in table.cells.values() for mean in cell.curve.values())
+    means = (mean for table in made for cell in table.cells.values() for mean in cell.curve.values())
+    values = (mean.value + (mean.margin or 0.0) for mean in means)
     return 0.0, max(filter(math.isfinite, values), default=0.0) or 1.0
 
 
