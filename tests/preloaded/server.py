@@ -67,6 +67,7 @@ def run_as_python(arguments: list[str], environment: dict[str, str], folder: str
     os.environ.update(environment)
     os.chdir(folder)
     sys.stdin, sys.stdout = open(0, closefd=False), open(1, "w", closefd=False)  # noqa: SIM115
+    sys.stderr = open(2, "w", buffering=1, errors="backslashreplace", closefd=False)  # noqa: SIM115
     sys.stdout.reconfigure(line_buffering=bool(environment.get("PYTHONUNBUFFERED")))
     sys.modules["numpy"].random.seed()
     sys.modules["torch"].seed()
