@@ -1,4 +1,4 @@
-"""What a LightningModule needs from a Trainer, read from its class. Lightning itself is not imported."""
+"""The needs of a LightningModule for a Trainer, read from its class. Lightning itself is not imported."""
 
 from __future__ import annotations
 

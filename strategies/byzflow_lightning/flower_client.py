@@ -7,11 +7,13 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import Any, Literal
 
+import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from torch import Tensor, nn
 
 from byzflow.errors import SpecError
+from byzflow.learning.randomness import random_numbers, seed_of
 from byzflow_flower.mods import MODS, ClientAppCallable, Mod, byzantine, send, wants_label_flip
 from byzflow_flower.replies import only_record
 from byzflow_lightning import batches, optimizer_memory
@@ -49,7 +51,7 @@ def client_app(
 
     Messages look as in Flower's examples: one record of arrays with the module's state dict, and one record of metrics.
     The metrics are `num-examples`, and the numbers that the module logs while it trains or, for `evaluate`, validates.
-    The Trainer writes and prints only what `trainer` asks for.
+    The Trainer writes no files and prints nothing, unless `trainer` asks for it.
 
     The functions `module`, `datamodule` and `trainer` take Flower's `Context`. If they require a second argument, they
     also get the config that the server sent for this round, as a dict.
@@ -116,9 +118,12 @@ def client_app(
             raise SpecError("label_flip needs client_app(poison=...), a function that flips a batch's labels")
         config, (record_name, record) = _config(message), only_record(message, ArrayRecord)
         with silence(), random_state(seed, *_round_and_partition(config, context)):
-            trainers = trainers_for(context, config)
+            round_seed, trainers = torch.initial_seed(), trainers_for(context, config)
             net, local_trainer, counter = prepare(message, context, trainers)
-            training_metrics = TrainingMetrics(keep_validation="limit_val_batches" in trainers.options)
+            asks_for_validation = "limit_val_batches" in trainers.options
+            if seed is not None and not asks_for_validation:
+                _isolate_validation(local_trainer, round_seed)
+            training_metrics = TrainingMetrics(keep_validation=asks_for_validation)
             local_trainer.callbacks.append(training_metrics)
             if keep_optimizer and OPTIMIZER in context.state:
                 local_trainer.callbacks.append(LoadOptimizers(context.state.array_records[OPTIMIZER]))
@@ -186,6 +191,23 @@ def _trainers(options: Mapping[str, Any]) -> QuietTrainers:
     if not has_length:
         trainers.options.setdefault("max_epochs", 1)
     return trainers
+
+
+def _isolate_validation(trainer: Any, round_seed: int) -> None:
+    """Give validation its own random numbers, so that `seed` alone decides those of the training.
+
+    If the user's code has set another seed, validation draws from it, as in a plain Trainer.
+    """
+    loop = trainer.fit_loop.epoch_loop.val_loop
+    validate = loop.run
+
+    def validate_apart() -> Any:
+        if torch.initial_seed() != round_seed:
+            return validate()
+        with random_numbers(seed_of(round_seed, "validation", trainer.global_step)):
+            return validate()
+
+    loop.run = validate_apart
 
 
 def _metric_record(logged: Mapping[str, Any], samples: int) -> MetricRecord:

@@ -104,7 +104,7 @@ class PausedFit:
         self._commands.put("abort")
 
     def state(self) -> dict[str, Any]:
-        """Return Lightning's checkpoint, and what it lacks to continue as if there had been no stop."""
+        """Return Lightning's checkpoint, and the rest of the state that an exact continuation needs."""
         trainer, module = self.trainer, self.trainer.lightning_module
         with silence():
             checkpoint = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)

@@ -27,8 +27,8 @@ SILENT: Mapping[str, Any] = {"logger": False, "enable_model_summary": False, "nu
 class QuietTrainers:
     """Trainers with the same arguments, one for each use.
 
-    They are copies, because a new Trainer searches all installed packages, which is slow. They write and print only
-    what their arguments ask for, such as a logger or a `ModelCheckpoint`.
+    They are copies, because a new Trainer searches all installed packages, which is slow. They write and print nothing,
+    unless their arguments have a logger or a `ModelCheckpoint`.
 
     Raises SpecError if `options` is no mapping of arguments of a Trainer.
     """

@@ -111,10 +111,10 @@ def ask(app, kind="train", **config):
     return next(iter(LocalGrid({1: app}).send_and_receive([Message(content, 1, kind)])))
 
 
-def fit_twin(module, options):
+def fit_twin(module, options, **loader):
     with lightning_as_it_is():
         logger = pl.loggers.CSVLogger("twin")
-        pl.Trainer(accelerator="cpu", logger=logger, enable_model_summary=False, **options).fit(module, Data())
+        pl.Trainer(accelerator="cpu", logger=logger, enable_model_summary=False, **options).fit(module, Data(**loader))
     return {name: array.float() for name, array in module.state_dict().items()}
 
 
@@ -144,6 +144,21 @@ def test_a_round_equals_a_trainer(name):
     kind, options = TWINS[name]
     app = client_app(module=lambda context: kind(), datamodule=lambda context: Data(), trainer=options())
     torch.testing.assert_close(weights(ask(app)), fit_twin(kind(), options()), rtol=0, atol=0)
+
+
+def test_validation_changes_the_shuffling_only_under_a_seed_of_the_user():
+    class Seeds(Plain):
+        def on_fit_start(self):
+            torch.manual_seed(5)
+
+    def train(kind, **options):
+        trainer = {"max_epochs": 3, **options}
+        return weights(
+            ask(client_app(module=lambda _: kind(), datamodule=lambda _: Data(shuffle=True), trainer=trainer))
+        )
+
+    torch.testing.assert_close(train(Plain), train(Plain, limit_val_batches=0), rtol=0, atol=0)
+    torch.testing.assert_close(train(Seeds), fit_twin(Seeds(), {"max_epochs": 3}, shuffle=True), rtol=0, atol=0)
 
 
 def test_layers_of_configure_model_get_the_received_arrays():

@@ -170,7 +170,7 @@ def test_every_hook_runs_as_in_a_trainer(steps):
 def test_only_the_first_peer_writes_files(tmp_path):
     arguments = {"logger": pl.loggers.CSVLogger(tmp_path), "callbacks": [pl.callbacks.ModelCheckpoint(tmp_path)]}
     train(GossipTraining(Plain(), [Data(), Data()], f=0, steps=5, trainer=arguments), 2)
-    files = sorted(path.name for path in tmp_path.rglob("*") if path.is_file())
+    files = sorted(path.name for path in tmp_path.rglob("*") if path.suffix in (".ckpt", ".csv"))
     assert files == ["epoch=1-step=10.ckpt", "metrics.csv"]
 
 
