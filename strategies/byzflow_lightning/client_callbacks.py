@@ -120,7 +120,7 @@ class TrainingMetrics(Callback):
     """Separate the metrics of training from those of the validation within `Trainer.fit`.
 
     With `max_steps`, only some clients reach a validation, but Flower needs the same metrics from all of them. With
-    `keep_validation`, nothing is left out.
+    `keep_validation`, the metrics of both are kept.
     """
 
     def __init__(self, keep_validation: bool) -> None:
