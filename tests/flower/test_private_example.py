@@ -149,3 +149,17 @@ def test_the_benchmark_takes_the_step_of_opacus(example):
     example.task.train(model, (x, y), example.task.Training(1, 1.0, 1, 0.0, 1.0, 1.0))
     gradients = privacy.clipped_gradients(start[None], ((5, 5), (6, 3)), x[None], y[None], torch.ones(1, 30))
     torch.testing.assert_close(gradients[0], start - flat(), rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("aggregator", "lengths", "lowest", "highest"),
+    [
+        ("arc | caf", [0.5], 0, 15),
+        ("momentum | arc | caf", [0.21, 0.25, 0.3, 0.5], 45, 100),
+        ("momentum(beta=0.95) | arc | caf", [0.18, 0.21, 0.25, 0.5], 55, 100),
+    ],
+)
+def test_momentum_withstands_attackers_that_hide_in_the_noise_of_epsilon_3(aggregator, lengths, lowest, highest):
+    """The step lengths lie around the worst one of the benchmark."""
+    setting = privacy.Setting("digits", epsilon=3, lr=1.0)
+    assert lowest < min(setting.mean_accuracy(aggregator, f"hide_in_noise(s={s})") for s in lengths) < highest
