@@ -43,6 +43,7 @@ def test_what_a_run_must_show() -> None:
         deploy.check(LOG, "finished:completed", IDS, came_back=True)
 
 
+@pytest.mark.slow
 def test_it_needs_a_new_folder(tmp_path: Path) -> None:
     command = [sys.executable, str(SCRIPT), "--keep", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
