@@ -249,6 +249,13 @@ class Server(NodeProcess):
         if self._over:
             self.network.post([node], "stop", None, self.next)
 
+    def _left(self, node: NodeId, why: str) -> None:
+        if self._over:  # it was told to leave
+            self._since[node] = (why, time.monotonic())
+            self.changed.set()
+        else:
+            super()._left(node, why)
+
     def _init(self, node: NodeId) -> None:
         """Send a worker the model, its momentum and the round."""
         state = self.model.state()

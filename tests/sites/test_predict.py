@@ -72,6 +72,8 @@ def test_the_file_alone_predicts_raw_rows_in_any_form(folder: Path) -> None:
     ):
         with pytest.raises(DataError, match=message):
             model.predict(data)
+    (folder / "usual").touch()
+    assert (folder / "model.safetensors").stat().st_mode == (folder / "usual").stat().st_mode
 
 
 def test_predict_gives_the_figures_of_the_server(folder: Path) -> None:
