@@ -10,7 +10,7 @@ import msgspec
 
 from byzflow import earlier
 from byzflow.config.config import Config, NodesSection
-from byzflow.config.data import describe_split, reads_files, written_description
+from byzflow.config.data import describe_as_released, describe_split, reads_files, written_description
 from byzflow.config.learners import Learners, model
 from byzflow.config.own_code import named
 from byzflow.config.resolved import Resolved, lr
@@ -74,10 +74,12 @@ def resolve(config: Config, graph: str, description: Description | None = None) 
 
 def _stored_description(config: Config) -> Description | None:
     """Return the description of the run that resumes, if its data are files."""
-    if not reads_files(config) or (text := (checkpoint(config).stored_metadata() or {}).get(DESCRIPTION)) is None:
+    if not reads_files(config) or (metadata := checkpoint(config).stored_metadata()) is None:
         return None
+    if DESCRIPTION not in metadata:  # where each node has its own file, only the server's tells the description
+        return None if config.data.partition == OWN and not config.data.description else describe_as_released(config)
     with at("federation.checkpoint"):
-        stored = Description.from_json(text)
+        stored = Description.from_json(metadata[DESCRIPTION])
         stored.check()
     if (written := written_description(config)) is not None and written.digest() != stored.digest():
         raise SpecError(

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from byzflow import earlier
-from byzflow.config.typed_file import fields_of, read, typed
+from byzflow.config.typed_file import DEEPEST, LONG_KEY, fields_of, read, typed
 from byzflow.errors import SpecError, did_you_mean
 
 DATA_SETS = ("digits", "synthetic", "mnist1d", "mnist", "fashion_mnist", "cifar10")
@@ -394,6 +394,8 @@ def _put(data: dict[str, Any], key: str, value: Any, source: str = "") -> None:
 
 def value_of(key: str, text: str) -> Any:
     """Read a value as TOML does: 2, 0.5, true, [1, 2] or "a b". A key that holds text gets the text itself."""
+    if LONG_KEY.search(text):
+        raise SpecError(f"--set {key}: the value is nested deeper than {DEEPEST} levels")
     try:
         value = tomllib.loads(f"value = {text}")["value"] if "\n" not in text else text
     except tomllib.TOMLDecodeError:

@@ -29,6 +29,8 @@ FILE_KEYS = ("label", "header", "exclude", "missing", "decimal", "description")
 """The keys of `[data]` that only files have."""
 BY_CLASS = ("gamma", "dirichlet", "label_skew")
 """The partitions that need classes."""
+RELEASED_KINDS: dict[str, Kind] = {"it holds ids": "number", "nearly each row has another word": "word"}
+"""Columns that release 085cdee took as inputs, by the reason for which they are unused now."""
 
 
 def held_out(config: Config, description: Description | None = None) -> tuple[datasets.Split, dict[str, Pair]]:
@@ -112,6 +114,23 @@ def describe_data(config: Config, names: Sequence[str], edited: Description | No
     """Return the description of these files, as if each were that of an honest site. It keeps what was `edited`."""
     claims = [make_claim(config, name, edited, codes=True) for name in names]
     return keep_choices(merge_claims(claims, 0), claims, edited)
+
+
+def describe_as_released(config: Config) -> Description:
+    """Return the description of a run whose checkpoint has none: this node's file gave the model its meaning."""
+    data = config.data
+    if data.description is not None:
+        raise SpecError("data.description: the checkpoint was made without one: leave it out, or do not resume")
+    if not names_data(data.name):
+        raise SpecError(f"data.name: the checkpoint has no description, so it needs its file {data.name}")
+    options, share = _read_options(config), {} if data.test_share is None else {"test_share": data.test_share}
+    with at("data.name"):
+        unused = data_files.read_raw(Path(data.name), options)[0].unused
+        kinds = [(name, RELEASED_KINDS[reason]) for name, reason in unused.items() if reason in RELEASED_KINDS]
+        options = replace(options, kinds=(*options.kinds, *kinds))
+        split = data_files.read(data.name, seed=config.federation.seed, options=options, task="classification", **share)
+    assert split.description is not None
+    return split.description
 
 
 def describe_split(config: Config, split: datasets.Split) -> Description | None:

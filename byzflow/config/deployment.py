@@ -11,15 +11,16 @@ from typing import Any
 
 from byzflow.config.build import Plan, checkpoint, plan, resolve
 from byzflow.config.config import AddressSection, Config, names_data
-from byzflow.config.data import loaded, make_claim, reads_files, written_description
+from byzflow.config.data import describe_as_released, make_claim, reads_files, written_description
 from byzflow.config.learners import model
 from byzflow.config.resolved import Resolved
 from byzflow.errors import FederationError, SpecError
+from byzflow.federation.deployment import Address, Deployment, Pending
 from byzflow.federation.description_frames import TERM, make_pending_contract
 from byzflow.federation.federation import graph_of
 from byzflow.federation.members import INLINE
 from byzflow.federation.messages import SERVER, NodeId
-from byzflow.federation.node_process import LONGEST, Address, Deployment, Pending
+from byzflow.federation.node_process import LONGEST
 from byzflow.federation.protocol import Contract, Term
 from byzflow.federation.rounds import SIMULATED, Rounds, Run
 from byzflow.federation.server_model import ServerModel
@@ -45,7 +46,7 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
     _check(config, graph)
     if description is None and config.data.partition == OWN and reads_files(config):
         resolved = resolve(config, graph)
-        description = resolved.description or written_description(config) or _describe_older_run(config)
+        description = resolved.description or written_description(config)
         if description is None:
             return _deploy_pending(resolved)
     made = plan(config, graph, description)
@@ -99,6 +100,7 @@ def _deploy_pending(resolved: Resolved) -> Deployment:
     def node(id: NodeId) -> Any:
         raise FederationError(f"node {id} must first agree on the description of the data: start it by process_of")
 
+    recover = None if checkpoint(config).stored_metadata() is None else partial(describe_as_released, config)
     return Deployment(
         _make_run(resolved, links, Rounds(quorum=given.quorum, patience=given.patience)),
         resolved.aggregator,
@@ -107,17 +109,8 @@ def _deploy_pending(resolved: Resolved) -> Deployment:
         given.rounds,
         addresses=_addresses(config),
         checkpoint=checkpoint(config),
-        pending=Pending(claim, partial(deploy, config, resolved.graph)),
+        pending=Pending(claim, partial(deploy, config, resolved.graph), recover),
     )
-
-
-def _describe_older_run(config: Config) -> Description | None:
-    """Return the description of a run whose checkpoint has none: the server's own file gave the model its meaning."""
-    if checkpoint(config).stored_metadata() is None:
-        return None
-    if not names_data(config.data.name):
-        raise SpecError(f"data.name: the checkpoint has no description, so it needs the file {config.data.name}")
-    return loaded(config).description
 
 
 def _make_graph(resolved: Resolved) -> Topology | Varying:

@@ -30,6 +30,8 @@ A run:
     validation                    checks of the settings
     checkpoint                    files from which a run resumes
     node_process, process_roles   one node of a run whose nodes are processes: server, worker or peer
+    deployment, agreement         the settings of such a run, and how its nodes agree on the description of their data
+    model_file, model_writer      the file of the trained model, with the last round or the best one
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ class Agreement(NodeProcess):
         self._pending, self._make_process, self._options = deployment.pending, make_process, options
         self._contributors = [node for node in self.common.at(0).nodes if node in self.common.contributors]
         self._max_claim_bytes = MAX_CLAIM_BYTES if self.common.centre else MAX_BYTES // (2 * len(self._contributors))
-        self._own = self._pending.make_claim(id)
+        self._own = None if id == SERVER and self._pending.recover else self._pending.make_claim(id)
         if self._own is not None and id != SERVER and (size := len(self._own.to_json())) > self._max_claim_bytes:
             raise DataError(
                 f"the description of this node's data has {size} bytes, at most {self._max_claim_bytes} are sent: "
@@ -143,6 +143,8 @@ class ServerAgreement(Agreement):
             self.changed.set()
 
     async def _agree(self) -> Description:
+        if self._pending.recover is not None:
+            return self._pending.recover()
         description = await self._collect(() if self._own is None else self._own.label.classes)
         self.network.post(self.network.linked, "description", pack(description.to_json()), 0)
         await self._until(lambda: not self.network.lines, FLUSH_S)

@@ -17,7 +17,10 @@ from click.testing import CliRunner, Result
 from safetensors.torch import save_file
 from torch import nn
 
+from byzflow import memory
 from byzflow.cli import group
+from byzflow.config import config
+from byzflow.config.build import plan
 from byzflow.errors import ByzflowError, DataError, ModelError
 from byzflow.learning import load_model
 from byzflow.learning.layers import ARGUMENTS, build_layers, describe_layers
@@ -123,6 +126,19 @@ def test_a_resumed_run_uses_the_stored_description(folder: Path) -> None:
     byzflow("describe", "run.toml", "-o", "data.toml")
     result = byzflow("run", "run.toml", "--resume", code=2, federation_checkpoint="saved", data_description="data.toml")
     assert "made with another description" in result.output
+
+
+def test_a_checkpoint_of_085cdee_keeps_its_encoding(folder: Path) -> None:
+    """That release stored no description, and took a column of ids as an input. The expected row is from its code."""
+    lines = (SITES / "right.csv").read_text().splitlines()
+    rows = [f"{3 * number + number % 2},{line}" for number, line in enumerate(lines[1:])]
+    (folder / "right.csv").write_text("\n".join([f"patient_id,{lines[0]}", *rows]))
+    (folder / "saved").mkdir()
+    memory.save(folder / "saved" / "federation.safetensors", {"rounds": 1})
+    settings = config.load("run.toml", ["federation.checkpoint=saved", "federation.resume=true"])
+    assert plan(settings, "star").learners.split.train_x[0].tolist() == pytest.approx(
+        [0.2799, 0.7718, -0.9483, -0.7884, -0.7338, 1.6583], abs=1e-4
+    )
 
 
 def test_people_change_the_description(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
