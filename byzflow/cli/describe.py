@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 
-@click.command(name="describe", short_help="Write what each column of the data means, as a file to edit.")
+@click.command(name="describe", short_help="Write the description of the data, as a file to edit.")
 @click.argument("file", type=click.Path())
 @click.argument("data", nargs=-1, type=click.Path(exists=True))
 @click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Another value for a key of the file.")

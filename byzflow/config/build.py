@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
@@ -27,9 +28,12 @@ from byzflow.federation.round_report import Reports, RoundReport, Sink, check_re
 from byzflow.federation.rounds import SIMULATED, Rounds
 from byzflow.federation.supervision import Supervision
 from byzflow.learning.description import Description
+from byzflow.learning.model_vector import ModelVector
 from byzflow.learning.partitions import OWN
 from byzflow.learning.together import SMALL, Together
 from byzflow.learning.trained_model import DESCRIPTION, make_metadata
+
+log = logging.getLogger("byzflow")
 
 
 @dataclass(frozen=True)
@@ -109,9 +113,25 @@ def plan(config: Config, graph: str, description: Description | None = None) -> 
     if saving.folder is not None or saving.model is not None:
         described = describe_split(config, learners.split)
         metadata = {} if described is None else make_metadata(model(config, learners.split), described)
+        if learners.split.description is not None and saving.stored_metadata() == {}:
+            _check_released_run(config, saving, len(ModelVector(model(config, learners.split))))
         best = learners.task.score_name if config.model.keep == "best" else None
         saving = replace(saving, best=best, metadata=metadata)
     return Plan(resolved, learners, rounds, program, saving)
+
+
+def _check_released_run(config: Config, saving: Checkpoint, length: int) -> None:
+    """Warn that a checkpoint without a description cannot prove how its file was read, or refuse one that differs."""
+    if (stored := saving.stored_length()) not in (None, length):
+        raise SpecError(
+            f"federation.checkpoint: its model has {stored} numbers, and that of {config.data.name} now {length}, "
+            "so the file, its reading or the model has changed: finish the run with byzflow 0.1.0, or do not resume"
+        )
+    log.warning(
+        "the checkpoint has no description of %s: if byzflow 0.1.0 misread cells such as 22,161 or images of 16 bits, "
+        "the run goes on with their correct values",
+        config.data.name,
+    )
 
 
 def build(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:

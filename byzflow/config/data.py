@@ -94,7 +94,7 @@ def written_description(config: Config) -> Description | None:
 
 
 def make_claim(config: Config, name: str, edited: Description | None = None, codes: bool = False) -> Description:
-    """Return what a site with this file tells about its data.
+    """Return the claim of a site with this file.
 
     An `edited` description decides kinds and missing values. With `codes`, columns of few numbers list them.
     """
@@ -111,7 +111,7 @@ def make_claim(config: Config, name: str, edited: Description | None = None, cod
 
 
 def describe_data(config: Config, names: Sequence[str], edited: Description | None = None) -> Description:
-    """Return the description of these files, as if each were that of an honest site. It keeps what was `edited`."""
+    """Return the description of these files, as if each were that of an honest site. It keeps `edited` choices."""
     claims = [make_claim(config, name, edited, codes=True) for name in names]
     return keep_choices(merge_claims(claims, 0), claims, edited)
 

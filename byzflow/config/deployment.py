@@ -207,7 +207,7 @@ def _terms(resolved: Resolved) -> dict[str, Term]:
 
 
 def _data_terms(config: Config, split: Split) -> dict[str, Term]:
-    """Return what must be equal in the data of all processes."""
+    """Return the terms that must be equal in the data of all processes."""
     terms: dict[str, Term] = {} if split.description is None else {TERM: split.description.digest()}
     if config.data.partition != OWN:
         return terms | {"data.samples": len(split.train_y)}

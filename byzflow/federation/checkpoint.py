@@ -107,6 +107,15 @@ class Checkpoint:
         with understood(self.file):
             return {name: str(text) for name, text in load(self.file).get("metadata", {}).items()}
 
+    def stored_length(self) -> int | None:
+        """Return the number of numbers in the model of the run that resumes; None if its checkpoint does not tell."""
+        if self.file is None or not exists(self.file):
+            return None
+        with understood(self.file):
+            saved = as_today(load(self.file))
+            states = (saved.get("server"), *saved.get("nodes", {}).values())
+            return next((len(state["vector"]) for state in states if state and "vector" in state), None)
+
     def due(self, done: int) -> Path | None:
         """Return the file to write after this many rounds; None if no checkpoint is due."""
         return None if done % self.every else self.file

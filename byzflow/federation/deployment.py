@@ -33,7 +33,7 @@ class Address:
 
 @dataclass(frozen=True, eq=False)
 class Pending:
-    """What a deployment needs while its nodes have not agreed on the description of their data."""
+    """The part of a deployment whose nodes have not agreed on the description of their data."""
 
     make_claim: Callable[[NodeId], Description | None]
     """Describes the data of this process. The server may have none."""

@@ -2,7 +2,7 @@
 
 - `datasets`, `image_files`: labelled data by name, and the files of MNIST and CIFAR-10
 - `readers`, `samples`: the raw columns or images of a file; `readers` names the module of each format
-- `description`, `encoding`: what the inputs of a model mean, and raw samples as such inputs
+- `description`, `encoding`: the meaning of the inputs of a model, and raw samples as such inputs
 - `describing`, `claims`: the description of one file, and the one on which many sites agree
 - `data_files`: all these steps, from a file to tensors
 - `trained_model`, `layers`: a model's file as a model that takes raw data

@@ -154,7 +154,7 @@ def _hold_out(count: int, seed: int, share: float) -> tuple[NDArray[np.int64], N
 def _encode(
     path: Path, description: Description, samples: Samples, rows: NDArray[np.int64]
 ) -> tuple[torch.Tensor, torch.Tensor, NDArray[np.int64], Findings]:
-    """Return inputs and labels of those rows that have a usable label, these rows, and what the encoding met."""
+    """Return inputs and labels of those rows that have a usable label, these rows, and the findings."""
     assert samples.labels is not None
     labels, usable, unknown = encode_labels(description.label, samples.labels)
     if unknown:
@@ -219,7 +219,7 @@ def _summary(path: Path, description: Description, count: int, findings: Finding
 
 
 def _column_lines(description: Description, findings: Findings) -> list[str]:
-    """Return a line on what became of each column. Of a wide table, the unused columns come first."""
+    """Return a line on the encoding of each column. Of a wide table, the unused columns come first."""
     columns = [*description.columns]
     if len(columns) > MAX_SHOWN_COLUMNS:
         columns.sort(key=lambda column: ("unused", "word", "number").index(column.kind))

@@ -107,7 +107,7 @@ def list_codes(claim: Description, samples: Samples) -> Description:
 
 
 def keep_choices(description: Description, claims: Sequence[Description], edited: Description | None) -> Description:
-    """Return a description for people: with the codes that all claims list, and what a person has `edited` before.
+    """Return a description for people: with the codes that all claims list, and the choices in `edited`.
 
     Kinds, missing values, words, classes and the form of images stay, and so do columns that these data lack.
     """

@@ -1,4 +1,4 @@
-"""The description of the data: what each input and output of a model means.
+"""The description of the data: the meaning of each input and output of a model.
 
 All nodes of a run have the same one. A site's claim about its own data has the same form, but may be incomplete.
 """
@@ -67,7 +67,7 @@ class Array(_Part, frozen=True):
 
 
 class Label(_Part, frozen=True):
-    """What a model predicts: one of `classes`, or in a regression the number output * scale + centre."""
+    """The result of a model: one of `classes`, or in a regression the number output * scale + centre."""
 
     name: Text = ""
     classes: tuple[Text, ...] = ()

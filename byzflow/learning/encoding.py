@@ -32,7 +32,7 @@ Rows = NDArray[np.int64] | slice
 
 @dataclass
 class Findings:
-    """What the encoding met in the columns of a table, by their names."""
+    """The findings of the encoding in the columns of a table, by their names."""
 
     missing: dict[str, int] = field(default_factory=dict)
     """The number of cells without a value."""

@@ -33,7 +33,7 @@ ARGUMENTS = {
     "LogSoftmax": "dim",
     **dict.fromkeys(("ReLU", "SiLU", "Tanh", "Sigmoid", "Identity"), ""),
 }
-"""The layers of torch that a file may name, with the arguments that decide what they compute."""
+"""The layers of torch that a file may name, with the arguments that decide their results."""
 
 
 def describe_layers(module: nn.Module) -> str | None:

@@ -46,7 +46,7 @@ class TrainedModel:
     Attributes
     ----------
     module : the `nn.Module`, in evaluation mode. It takes the result of `encode`.
-    description : what its inputs and outputs mean.
+    description : the meaning of its inputs and outputs.
     """
 
     def __init__(self, module: nn.Module, description: Description) -> None:

@@ -152,3 +152,13 @@ def test_sites_agree_on_the_size_and_colours_of_images(tmp_path: Path) -> None:
     model = load_model(sites.model)
     assert model.description.shape == (3, 8, 8)
     assert model.predict([Image.new("L", (50, 40), 230), str(tmp_path / "1/dark/0.png")]).tolist() == ["light", "dark"]
+
+
+def test_sites_agree_on_the_scale_of_a_regression(tmp_path: Path) -> None:
+    for site in (0, 1):
+        sizes = np.random.default_rng(site).uniform(30 * site, 30 * site + 40, 60)
+        (tmp_path / f"{site}.csv").write_text("size,outcome\n" + "".join(f"{x},{1000 + 20 * x}\n" for x in sizes))
+    sites = Sites(tmp_path, "data.task=regression", "model.name=softmax", "training.lr=0.1", "training.momentum=0.5")
+    outcomes = sites.run({"server": "nowhere.csv", 0: tmp_path / "0.csv", 1: tmp_path / "1.csv"})
+    assert outcomes["server"].metrics["r2"] > 0.99
+    assert load_model(sites.model).predict({"size": 10})[0] == pytest.approx(1200, abs=10)

@@ -93,7 +93,7 @@ def test_a_regression_predicts_in_the_units_of_its_target(folder: Path) -> None:
     rows = "".join(f"{x},{x % 7},{1000.5 + 20 * x}\n" for x in np.random.default_rng(0).integers(0, 50, 80))
     (folder / "right.csv").write_text("size,noise,outcome\n" + rows)
     assert 'data.task = "regression"' in byzflow("run", "run.toml", code=2).output
-    byzflow("run", "run.toml", data_task="regression", model_name="softmax", training_momentum=0.5)
+    byzflow("run", "run.toml", data_task="regression", model_name="softmax", training_lr=0.1, training_momentum=0.5)
     assert load_model("model.safetensors").predict({"size": 10, "noise": 3})[0] == pytest.approx(1200.5, abs=10)
     assert "needs classes" in byzflow("run", "run.toml", code=2, data_task="regression", data_partition="gamma").output
 
@@ -139,6 +139,13 @@ def test_a_checkpoint_of_085cdee_keeps_its_encoding(folder: Path) -> None:
     assert plan(settings, "star").learners.split.train_x[0].tolist() == pytest.approx(
         [0.2799, 0.7718, -0.9483, -0.7884, -0.7338, 1.6583], abs=1e-4
     )
+
+
+def test_a_checkpoint_of_085cdee_on_a_misread_file_is_refused(folder: Path) -> None:
+    (folder / "saved").mkdir()
+    memory.save(folder / "saved" / "federation.safetensors", {"rounds": 1, "server": {"vector": torch.zeros(7)}})
+    result = byzflow("run", "run.toml", "--resume", code=2, federation_checkpoint="saved")
+    assert "finish the run with byzflow 0.1.0, or do not resume" in result.output
 
 
 def test_people_change_the_description(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
