@@ -4,6 +4,7 @@ The folder holds the accountants of the sites and the checkpoint of the server. 
 """
 
 import argparse
+import logging
 import tomllib
 from dataclasses import replace
 from pathlib import Path
@@ -51,6 +52,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=DEFAULTS["num-server-rounds"])
     parser.add_argument("--max-epsilon", type=float, default=8.0, help="budget of each site")
     options = parser.parse_args()
+    logging.getLogger("flwr").propagate = False  # Opacus adds a handler, which would repeat each line
     options.folder.mkdir(parents=True, exist_ok=True)
     config = DEFAULTS | {
         "aggregator": options.aggregator,
