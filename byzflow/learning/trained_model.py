@@ -36,10 +36,10 @@ class TrainedModel:
 
     The data are one of these:
 
-    * the path of a table, of an image, or of a folder of images;
-    * for a table: a DataFrame, a list of rows by column name, one such row, or a mapping of whole columns;
-    * for images: a list of paths or of Pillow's images;
-    * an array (n, ...), if the model has learnt from one. Images are (n, channels, height, width), with raw pixels.
+    * The path of a table, of an image, or of a folder of images.
+    * For a table: a DataFrame, a list of rows by column name, one such row, or a mapping of whole columns.
+    * For images: a list of paths or of Pillow's images.
+    * An array (n, ...), if the model has learnt from one. Images are (n, channels, height, width), with raw pixels.
 
     Other columns are ignored. None and NaN are missing values, and so is an unknown word, with a warning.
 
