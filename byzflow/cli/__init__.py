@@ -75,9 +75,11 @@ class Commands(click.Group):
 
     def points(self) -> dict[str, EntryPoint]:
         """Return the entry points by command name. Another package's command hides byzflow's own of that name."""
-        points = entry_points(group=self.entry_points)
-        own_first = sorted(points, key=lambda point: point.dist is None or point.dist.name != "byzflow")
-        return {point.name: point for point in own_first}
+        points: dict[str, EntryPoint] = {}
+        for point in entry_points(group=self.entry_points):
+            if point.name not in points or point.dist is None or point.dist.name != "byzflow":
+                points[point.name] = point
+        return points
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of all commands."""

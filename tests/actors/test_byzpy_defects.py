@@ -113,6 +113,7 @@ def holdings_of_memory() -> int:
     return int(Path("/proc/self/statm").read_text().split()[0]) * os.sysconf("SC_PAGE_SIZE")
 
 
+@pytest.mark.slow
 def test_b10_nobody_reads_anothers_mailbox_or_sends_in_anothers_name() -> None:
     """Anyone read any mailbox, and forged the sender."""
 
@@ -173,6 +174,7 @@ def alive() -> int:
     return len(Counted.alive)
 
 
+@pytest.mark.slow
 def test_b11_an_error_of_a_call_costs_neither_the_connection_nor_its_objects() -> None:
     """After one exception the connection died and its state was lost; it was not made again, and actors leaked."""
 
@@ -206,6 +208,7 @@ def test_b11_an_error_of_a_call_costs_neither_the_connection_nor_its_objects() -
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_b12_two_consumers_of_a_workers_channel_lose_no_message(kind: str) -> None:
     """Two consumers of one queue delivered 0 to 200 of 200 messages."""
@@ -225,6 +228,7 @@ def test_b12_two_consumers_of_a_workers_channel_lose_no_message(kind: str) -> No
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_b13_a_body_that_takes_long_does_not_lose_what_follows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Framing slipped when a body took more than 5 s; the messages after it vanished."""
     monkeypatch.setattr(socket_link, "BEAT", 0.1)
@@ -276,6 +280,7 @@ def test_b18_configurations_without_a_name_do_not_collide() -> None:
     assert list(ActorPool(configs).workers) == ["thread-0", "thread-1", "thread-2", "a-0"]
 
 
+@pytest.mark.slow
 @linux
 def test_b19_a_dead_worker_does_not_return_to_the_queue() -> None:
     """A dead worker was handed out again: 5 of 10 later tasks failed."""
@@ -310,6 +315,7 @@ def kill(pool: ActorPool, name: str) -> asyncio.Future[Any]:
     return asyncio.ensure_future(asyncio.wait([worker._running]))
 
 
+@pytest.mark.slow
 def test_b19_who_waits_for_a_worker_that_will_not_come_back_hears_of_it() -> None:
     """A dead worker was handed out again; a replacement that fails must not be waited for instead."""
 
@@ -386,6 +392,7 @@ def fails_with(x: torch.Tensor) -> None:
     raise ValueError(f"{len(x)} are too many")
 
 
+@pytest.mark.slow
 @linux
 def test_b22_no_memory_or_descriptor_is_left_after_an_error_or_a_death() -> None:
     """Shared memory leaked when a call raised, or when its receiver died."""
@@ -454,6 +461,7 @@ def same(one: Any, other: Any) -> bool:
     return bool(one == other)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_b23_every_type_comes_back_as_it_was(kind: str) -> None:
     """Arrays became tensors; bf16, 0-d and empty ones failed; gradient flags, devices and named tuples were lost."""
@@ -471,6 +479,7 @@ def test_b23_every_type_comes_back_as_it_was(kind: str) -> None:
             assert got[name].flags.writeable, name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS[1:])  # on a thread nothing travels
 def test_b23_what_cannot_travel_is_a_typed_error_and_the_worker_lives(kind: str) -> None:
     """An array of objects killed the worker."""
@@ -535,6 +544,7 @@ class Waiting:
         return value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_b25_coroutines_are_awaited_and_waiting_blocks_nobody(kind: str) -> None:
     """Async methods returned a coroutine or failed, and `recv` without a timeout blocked the worker."""

@@ -11,6 +11,7 @@ from tests.campaigns.faults import FAULTS, repeat
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="processes are killed, and /proc says what is left")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FAULTS)
 def test_after_a_fault_everything_works_and_nothing_is_left(name: str) -> None:
     record = repeat(name, 2)

@@ -24,6 +24,7 @@ async def ended(reader: asyncio.StreamReader) -> None:
         await asyncio.wait_for(reader.read(), 300)
 
 
+@pytest.mark.slow
 def test_slow_and_silent_peers_are_closed_and_the_honest_served(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket_link, "BEAT", 0.2)
     monkeypatch.setattr(socket_link, "DEAD", 1.0)
@@ -59,6 +60,7 @@ def test_slow_and_silent_peers_are_closed_and_the_honest_served(monkeypatch: pyt
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_thousand_idle_connections_cost_little(tmp_path: Path) -> None:
     async def main() -> None:
         async with ActorServer("tcp://127.0.0.1:0", allow=ALLOW, connections=64) as server:
@@ -99,6 +101,7 @@ def test_half_a_handshake_is_closed(monkeypatch: pytest.MonkeyPatch, tmp_path: P
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_flood_of_frames_is_read_no_faster_than_it_is_answered() -> None:
     """The peer never takes an answer: it is closed or has to wait, and memory stays."""
 
@@ -121,6 +124,7 @@ def test_a_flood_of_frames_is_read_no_faster_than_it_is_answered() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_an_honest_peer_is_served_while_everything_hostile_happens_at_once() -> None:
     """Strangers, a flood, a silent peer and an endless call; the long form is `python -m tests.campaigns.siege`."""
     found = asyncio.run(siege.siege(seconds=2.0, strangers=200))

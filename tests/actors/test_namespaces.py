@@ -62,6 +62,7 @@ def ask(host: Host, what: str, url: str, folder: Path) -> Any:
     return json.loads(done.stdout)
 
 
+@pytest.mark.slow
 def test_hosts_share_nothing_but_their_network(pair: list[Host]) -> None:
     one, other = pair
     one.run(["touch", "/dev/shm/mine"])
@@ -76,6 +77,7 @@ def test_hosts_share_nothing_but_their_network(pair: list[Host]) -> None:
         one.run(["ip", "route", "get", "192.0.2.1"])
 
 
+@pytest.mark.slow
 def test_hosts_are_gone_when_who_made_them_is_killed() -> None:
     work = "import time\nfrom tests.namespaces import hosts\n"
     code = work + "with hosts(2) as made: print(made[0].pid, flush=True); time.sleep(99)"
@@ -92,12 +94,14 @@ def test_hosts_are_gone_when_who_made_them_is_killed() -> None:
     raise AssertionError(f"process {pid} outlived the test that made it")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("there", [1, 0], ids=["one to other", "other to one"])
 def test_tensors_cross_and_come_back(pair: list[Host], keys: list[Path], there: int) -> None:
     with server(pair[there], keys[there]) as url:
         assert ask(pair[1 - there], "back_and_forth", url, keys[1 - there]) == {"wrong": [], "aggregate": True}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("there", [1, 0], ids=["one to other", "other to one"])
 def test_an_operator_runs_on_tiles_that_the_other_host_holds(pair: list[Host], keys: list[Path], there: int) -> None:
     with server(pair[there], keys[there]) as url:
@@ -109,6 +113,7 @@ def test_an_operator_runs_on_tiles_that_the_other_host_holds(pair: list[Host], k
         assert found["came"][spec] < answers * 4 * 200_000 + 10_000, f"{spec}: {found['came'][spec]} bytes came"
 
 
+@pytest.mark.slow
 def test_a_stranger_on_the_network_is_not_served(pair: list[Host], keys: list[Path], tmp_path: Path) -> None:
     stranger = Keys.new("stranger", tmp_path / "stranger")
     stranger.trust("other", keys[1] / "own.crt")

@@ -56,6 +56,7 @@ async def ends(name: str) -> None:
     raise ENDS[name]()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_what_is_no_error_is_told_and_the_worker_lives(kind: str) -> None:
     async def main() -> None:
@@ -86,6 +87,7 @@ def fails_in_many_ways() -> None:
     raise ExceptionGroup("many", [ValueError("one"), Odd(1, 2), ExceptionGroup("inner", [Odd(3, 4)])])
 
 
+@pytest.mark.slow
 def test_errors_that_do_not_travel_keep_their_message() -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig("process:")) as pool:
@@ -107,6 +109,7 @@ def fails_late() -> None:
     raise ValueError("late")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_error_after_a_call_was_cancelled_is_not_logged(kind: str, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
@@ -136,6 +139,7 @@ class Leaves:
         return sys.exit, (3,)
 
 
+@pytest.mark.slow
 def test_values_that_end_the_program_end_only_their_call() -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig("process:")) as pool:
@@ -152,6 +156,7 @@ def test_values_that_end_the_program_end_only_their_call() -> None:
 # -------------------------------------------------------------------------------------------------- messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_receiver_that_is_cancelled_at_the_last_moment_loses_no_message(kind: str) -> None:
     async def main() -> None:
@@ -189,6 +194,7 @@ class Model:
         self.x[:] = k
 
 
+@pytest.mark.slow
 def test_a_result_is_what_it_was_when_the_call_ended() -> None:
     """The next call on the object began before the result was on its way."""
 
@@ -207,6 +213,7 @@ def changes(x: Any) -> Any:
     return x
 
 
+@pytest.mark.slow
 def test_what_a_process_changes_is_its_own() -> None:
     async def main() -> None:
         for x in (np.zeros(100_000), np.zeros((200, 1000))[::2, ::2], torch.zeros(100_000), torch.zeros(3)):
@@ -241,6 +248,7 @@ class Unready:
         return 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_properties_are_left_alone(kind: str) -> None:
     async def main() -> None:
@@ -280,6 +288,7 @@ def test_an_object_that_cannot_be_leaves_no_worker() -> None:
 # -------------------------------------------------------------------------------------------------- processes
 
 
+@pytest.mark.slow
 def test_parameters_and_models_arrive_as_what_they_are() -> None:
     async def main() -> None:
         worker = ProcessBackend()
@@ -296,6 +305,7 @@ def test_parameters_and_models_arrive_as_what_they_are() -> None:
     within(300, main)
 
 
+@pytest.mark.slow
 @linux
 def test_results_that_are_held_cost_no_descriptors() -> None:
     """Each held one kept two descriptors at either end: 1024, a common limit, were used up by 300 results."""
@@ -339,6 +349,7 @@ def test_memory_that_cannot_be_had_costs_no_descriptor(monkeypatch: pytest.Monke
     assert len(os.listdir("/proc/self/fd")) == len(before)
 
 
+@pytest.mark.slow
 @linux
 def test_a_pool_of_processes_ends_also_from_another_loop() -> None:
     pool = ActorPool(ActorPoolConfig("process:"))
@@ -348,6 +359,7 @@ def test_a_pool_of_processes_ends_also_from_another_loop() -> None:
     assert process.returncode is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["stdin", "file"])
 def test_functions_classes_and_errors_of_a_script_cross(how: str, tmp_path: Any) -> None:
     script = """
@@ -386,6 +398,7 @@ asyncio.run(main())
     assert (done.stdout, done.stderr) == ("own mine\n", "")
 
 
+@pytest.mark.slow
 def test_a_process_that_cannot_begin_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("byzflow.actors.process.MAIN", "sys:exit")
 

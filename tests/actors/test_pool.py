@@ -17,6 +17,7 @@ from byzflow.errors import ActorError, MessageTimeout, WorkerDied
 from byzflow.graph import NodeScheduler, make_single_operator_graph
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 @pytest.mark.parametrize("url", ["thread:", "process:"])
 def test_contract(url: str, check: Any) -> None:

@@ -160,6 +160,7 @@ def compute(started: str, end: str) -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["thread:", "process:"])
 def test_a_cancelled_call_does_not_wait_for_ever_for_a_busy_worker(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -187,6 +188,7 @@ def test_a_cancelled_call_does_not_wait_for_ever_for_a_busy_worker(
     asyncio.run(asyncio.wait_for(main(), 300))
 
 
+@pytest.mark.slow
 def test_a_pool_ends_while_a_cancelled_call_still_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "BUSY", 0.1)
     started = tmp_path / "started"

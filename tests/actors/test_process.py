@@ -58,6 +58,7 @@ async def asked(worker: ProcessBackend) -> None:
         await asyncio.sleep(0)
 
 
+@pytest.mark.slow
 def test_tensors_lie_in_shared_memory_at_both_ends_and_slots_are_used_again() -> None:
     async def main() -> None:
         worker = await started()
@@ -80,6 +81,7 @@ def test_tensors_lie_in_shared_memory_at_both_ends_and_slots_are_used_again() ->
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_lambdas_closures_and_classes_of_here_may_cross() -> None:
     factor = 3
 
@@ -106,6 +108,7 @@ class OwnError(Exception):
         super().__init__(a, b)
 
 
+@pytest.mark.smoke
 def test_errors_keep_their_own_type() -> None:
     def fails() -> None:
         raise OwnError(1, 2)
@@ -120,6 +123,7 @@ def test_errors_keep_their_own_type() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_killing_workers_among_a_hundred_calls_costs_none() -> None:
     async def main() -> None:
         async with ActorPool([ActorPoolConfig("process:", 2)], max_restarts=10) as pool:
@@ -145,6 +149,7 @@ def pow_after(k: int) -> int:
     return k * k
 
 
+@pytest.mark.slow
 def test_a_killed_worker_says_so() -> None:
     async def main() -> None:
         worker = await started()
@@ -159,6 +164,7 @@ def test_a_killed_worker_says_so() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_worker_that_never_answers_is_ended() -> None:
     async def main() -> None:
         worker = await started()
@@ -171,6 +177,7 @@ def test_a_worker_that_never_answers_is_ended() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_workers_end_with_their_owner() -> None:
     code = """
 import asyncio

@@ -79,6 +79,7 @@ async def worker_of(server: ActorServer, **options: Any) -> AsyncIterator[Any]:
         await worker.close()
 
 
+@pytest.mark.slow
 def test_rights_come_from_the_class_that_was_named_and_not_from_an_object(tmp_path: Path) -> None:
     """A peer wrote files by `tofile` of the array that an allowed function returned."""
     target = str(tmp_path / "written")
@@ -150,6 +151,7 @@ def test_the_room_of_a_call_is_given_back_when_it_ends() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_call_that_takes_too_much_memory_fails_alone() -> None:
     async def main() -> None:
         async with ActorServer(HERE, allow=[hold, echo], memory=256 * MB) as server, worker_of(server) as worker:
@@ -164,6 +166,7 @@ def test_a_call_that_takes_too_much_memory_fails_alone() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_small_message_cannot_ask_for_endless_rows() -> None:
     """`sign_flip(f=100000000)` took 5.4 GB."""
 
@@ -207,6 +210,7 @@ def test_numbers_of_a_spec_that_cost_something_have_an_upper_bound() -> None:
                 assert free or each.bounds.keys() & {"le", "lt"}, f"{what} has no upper bound"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("endless", [spin, time.sleep], ids=["busy", "asleep"])
 def test_an_endless_call_ends_with_its_process_and_others_go_on(endless: Any, tmp_path: Path) -> None:
     """Endless calls outlived their peer, and held the interpreter of all."""
@@ -235,6 +239,7 @@ def test_an_endless_call_ends_with_its_process_and_others_go_on(endless: Any, tm
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_nothing_of_a_peer_holds_the_server_up_when_it_ends() -> None:
     async def main() -> None:
         async with ActorServer(HERE, allow=[spin, echo]) as server:
@@ -250,6 +255,7 @@ def test_nothing_of_a_peer_holds_the_server_up_when_it_ends() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_peer_cannot_end_its_own_connection_by_a_word_of_the_server(tmp_path: Path) -> None:
     """A frame that says "refused" ends the link of who sent it, and is counted."""
 
@@ -272,6 +278,7 @@ async def until_blocked(server: ActorServer) -> None:
             await worker.call(echo, (2,))
 
 
+@pytest.mark.slow
 def test_a_blocked_process_does_not_keep_the_next_client_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with ActorServer(HERE, allow=[spin, echo]) as server:

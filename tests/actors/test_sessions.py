@@ -47,6 +47,7 @@ class Slow:
         return Slow.runs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "TLS"])
 def test_objects_are_found_again(encrypted: bool, folders: dict[str, Path]) -> None:  # noqa: F811
     async def main() -> None:
@@ -67,6 +68,7 @@ def test_objects_are_found_again(encrypted: bool, folders: dict[str, Path]) -> N
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_call_under_way_runs_at_most_once() -> None:
     async def main() -> None:
         async with ActorServer("tcp://127.0.0.1:0", allow=[Slow, runs], keep=5.0) as server:
@@ -89,6 +91,7 @@ def test_a_call_under_way_runs_at_most_once() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_what_is_gone_is_said_to_be_gone() -> None:
     async def main() -> None:
         async with served(keep=300.0) as server:
@@ -119,6 +122,7 @@ def test_what_is_gone_is_said_to_be_gone() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_token_is_of_use_to_its_owner_alone(folders: dict[str, Path]) -> None:  # noqa: F811
     async def main() -> None:
         async with served(keep=5.0, keys=folders["server"]) as server:
@@ -200,6 +204,7 @@ def test_a_link_that_rejoins_many_workers_or_its_own_keeps_none_for_ever() -> No
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_another_trusted_peer_cannot_take_the_place_of_a_server(tmp_path: Path) -> None:
     """Neither at first, where the name is given, nor when a link is dialled again."""
     keys = {name: Keys.new(name, tmp_path / name) for name in ("lab", "rival", "me")}

@@ -48,6 +48,7 @@ async def served(**options: Any) -> AsyncIterator[ActorServer]:
         yield server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "TLS"])
 def test_contract(encrypted: bool, folders: dict[str, Path]) -> None:
     async def main() -> None:
@@ -60,6 +61,7 @@ def test_contract(encrypted: bool, folders: dict[str, Path]) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_who_is_not_trusted_is_not_let_in(folders: dict[str, Path], tmp_path: Path) -> None:
     async def main() -> None:
         async with served(keys=folders["server"]) as server:
@@ -83,6 +85,7 @@ def test_who_is_not_trusted_is_not_let_in(folders: dict[str, Path], tmp_path: Pa
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_what_is_not_named_does_not_run() -> None:
     async def main() -> None:
         async with served() as server:
@@ -110,6 +113,7 @@ def test_other_hosts_need_keys() -> None:
         resolve("tcp://nowhere")
 
 
+@pytest.mark.slow
 def test_a_restarted_server_is_found_again(folders: dict[str, Path]) -> None:
     async def main() -> None:
         async with served(keys=folders["server"]) as first:
@@ -127,6 +131,7 @@ def test_a_restarted_server_is_found_again(folders: dict[str, Path]) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_objects_go_with_their_connection() -> None:
     async def main() -> None:
         async with served() as server:
@@ -142,6 +147,7 @@ def test_objects_go_with_their_connection() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_large_arrays_cross_in_both_directions() -> None:
     async def main() -> None:
         async with served() as server:
@@ -211,6 +217,7 @@ HOSTILE: dict[str, Callable[[], bytes]] = {
 }
 
 
+@pytest.mark.slow
 def test_hostile_bytes_end_their_link_and_are_counted() -> None:
     async def main() -> None:
         async with served() as server:
@@ -281,6 +288,7 @@ def test_fuzzed_frames_are_read_or_refused() -> None:
     assert outcome.median < fuzz.MEDIAN
 
 
+@pytest.mark.slow
 def test_a_fuzzed_server_refuses_each_bad_connection_once_and_serves_the_honest(
     capfd: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -292,6 +300,7 @@ def test_a_fuzzed_server_refuses_each_bad_connection_once_and_serves_the_honest(
     assert outcome.honest > 10
 
 
+@pytest.mark.slow
 def test_wrong_keys_and_none_are_refused_and_counted() -> None:
     outcome = asyncio.run(fuzz.without_a_right_key(20))
     assert not outcome.faults

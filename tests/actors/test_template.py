@@ -46,6 +46,7 @@ def templates() -> set[int]:
     return {pid for pid in children if b"byzflow.actors.template" in Path(f"/proc/{pid}/cmdline").read_bytes()}
 
 
+@pytest.mark.slow
 def test_a_worker_has_the_settings_of_the_moment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     answers(os.getpid)  # the template has started
     monkeypatch.setenv("BYZFLOW_OF_NOW", "yes")
@@ -58,12 +59,14 @@ def test_a_worker_has_the_settings_of_the_moment(monkeypatch: pytest.MonkeyPatch
     ]
 
 
+@pytest.mark.slow
 def test_an_environment_may_be_longer_than_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
     for k in range(300):
         monkeypatch.setenv(f"BYZFLOW_LONG_{k}", "x" * 1000)
     assert answers(lambda: len(os.environ["BYZFLOW_LONG_299"])) == [1000]
 
 
+@pytest.mark.slow
 def test_workers_do_not_draw_the_same_numbers() -> None:
     def drawn() -> tuple[float, float]:
         return random.random(), np.random.rand()
@@ -72,6 +75,7 @@ def test_workers_do_not_draw_the_same_numbers() -> None:
     assert not set(one) & set(other)
 
 
+@pytest.mark.slow
 def test_a_killed_template_is_replaced() -> None:
     answers(os.getpid)
     for pid in templates():
@@ -82,6 +86,7 @@ def test_a_killed_template_is_replaced() -> None:
     assert not forked()
 
 
+@pytest.mark.slow
 def test_files_that_a_library_left_open_are_not_kept_open(monkeypatch: pytest.MonkeyPatch) -> None:
     here, there = socket.socketpair()
     there.set_inheritable(True)
@@ -93,6 +98,7 @@ def test_files_that_a_library_left_open_are_not_kept_open(monkeypatch: pytest.Mo
     here.close()
 
 
+@pytest.mark.slow
 def test_a_process_that_ends_at_once_tells_its_code() -> None:
     process, end = fork("builtins:exit", socket.SOCK_STREAM)
     assert process.started()
@@ -101,6 +107,7 @@ def test_a_process_that_ends_at_once_tells_its_code() -> None:
     end.close()
 
 
+@pytest.mark.slow
 def test_a_template_that_cannot_load_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/false")
     _template.cache_clear()

@@ -149,6 +149,7 @@ async def made_there(pool: ActorPool) -> None:
             torch.testing.assert_close(got, here_too(normal(9, 90), spec), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["thread", "process", "tcp", "mixed"])
 @pytest.mark.parametrize("work", [all_rules, hostile_rows, made_there], ids=lambda work: work.__name__)
 def test_on_every_pool(work: Any, kind: str) -> None:
@@ -159,12 +160,14 @@ def test_on_every_pool(work: Any, kind: str) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["thread", "tcp"])
 @pytest.mark.parametrize("work", [all_sizes, state_comes_back, attackers_own_rows], ids=lambda work: work.__name__)
 def test_where_values_are_shared_and_where_they_cross(work: Any, kind: str) -> None:
     test_on_every_pool(work, kind)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["median", "nnm(f=2) | trimmed_mean(f=2)"])
 def test_rows_of_every_kind(spec: str) -> None:
     x = normal(9, 62)
@@ -223,6 +226,7 @@ def test_what_cannot_run_on_tiles_is_refused() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_an_error_of_the_rows_has_its_type_also_over_tcp() -> None:
     async def main() -> None:
         x = torch.full((5, 8), torch.nan)
@@ -252,6 +256,7 @@ class Halting(Tile):
         return part
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "error", "words"),
     [
@@ -307,6 +312,7 @@ def _together(held: HeldRows, more: HeldRows) -> Any:
     return places, Rows.of(torch.ones(9, 40)).layout, 9
 
 
+@pytest.mark.slow
 def test_a_worker_killed_from_outside_in_the_middle() -> None:
     async def main() -> None:
         async with asyncio.timeout(300), ActorPool([ActorPoolConfig("process:", 2)]) as pool:
@@ -332,6 +338,7 @@ class Slow(Made):
         return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["thread", "process"])
 def test_a_cancelled_call_leaves_nothing_waiting(kind: str) -> None:
     async def main() -> None:
@@ -364,6 +371,7 @@ def waiting_for_a_sum() -> int:
     )
 
 
+@pytest.mark.slow
 def test_an_owner_that_goes_leaves_no_thread_behind() -> None:
     async def main() -> None:
         async with ActorServer("tcp://127.0.0.1:0", allow=[waiting_for_a_sum]) as server:
@@ -390,6 +398,7 @@ def test_an_owner_that_goes_leaves_no_thread_behind() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_tiles_that_do_not_fit_are_refused() -> None:
     async def main() -> None:
         async with pool_of("thread") as pool:
@@ -421,6 +430,7 @@ class Lowest(CoordinateWise):
         return x.amin(0)
 
 
+@pytest.mark.slow
 def test_operators_of_no_plugin_run_where_objects_may_go() -> None:
     async def main() -> None:
         x = normal(5, 40)
@@ -433,6 +443,7 @@ def test_operators_of_no_plugin_run_where_objects_may_go() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_step_of_a_graph_may_be_spread() -> None:
     async def main() -> None:
         x = normal(9, 40)

@@ -113,6 +113,7 @@ def test_a_server_that_was_not_told_to_has_no_ucx() -> None:
 # ------------------------------------------------------------------------------------------------- it works
 
 
+@pytest.mark.slow
 @needs_ucxx
 def test_contract(folders: dict[str, Path]) -> None:
     async def main() -> None:
@@ -126,6 +127,7 @@ def test_contract(folders: dict[str, Path]) -> None:
     assert not forked()
 
 
+@pytest.mark.slow
 @needs_ucxx
 def test_large_tensors_of_all_dtypes_cross_without_encryption_too() -> None:
     async def main() -> None:
@@ -150,6 +152,7 @@ def test_large_tensors_of_all_dtypes_cross_without_encryption_too() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @needs_ucxx
 def test_several_workers_of_a_pool_work_at_once() -> None:
     async def main() -> None:
@@ -165,6 +168,7 @@ def test_several_workers_of_a_pool_work_at_once() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @needs_ucxx
 def test_nothing_is_left_behind() -> None:
     def open_files() -> int:
@@ -188,6 +192,7 @@ def test_nothing_is_left_behind() -> None:
 # ----------------------------------------------------------------------------------- who and what is let in
 
 
+@pytest.mark.slow
 @needs_ucxx
 def test_only_the_token_opens_and_only_once() -> None:
     async def main() -> None:
@@ -231,6 +236,7 @@ HOSTILE = {
 }
 
 
+@pytest.mark.slow
 @needs_ucxx
 def test_hostile_frames_end_their_own_worker_alone() -> None:
     async def main() -> None:
@@ -257,6 +263,7 @@ def link_of(worker: LinkBackend) -> UcxLink:
     return worker._rpc.link
 
 
+@pytest.mark.slow
 @needs_ucxx
 def test_a_body_that_is_shorter_than_announced_shows_nothing_of_the_receiver() -> None:
     async def main() -> None:
@@ -280,6 +287,7 @@ def test_a_body_that_is_shorter_than_announced_shows_nothing_of_the_receiver() -
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @needs_ucxx
 def test_the_death_of_a_process_leaves_the_server_and_the_others() -> None:
     async def main() -> None:
@@ -312,6 +320,7 @@ def test_the_death_of_a_process_leaves_the_server_and_the_others() -> None:
     assert not forked()
 
 
+@pytest.mark.slow
 @needs_ucxx
 def test_a_call_that_is_cancelled_while_its_arrays_are_sent_leaves_the_link_whole() -> None:
     async def main() -> None:
@@ -329,6 +338,7 @@ def test_a_call_that_is_cancelled_while_its_arrays_are_sent_leaves_the_link_whol
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @needs_ucxx
 def test_frames_arrive_whole_and_in_order() -> None:
     async def main() -> None:

@@ -38,6 +38,7 @@ def record(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return json.loads((folder / "run.json").read_text())
 
 
+@pytest.mark.slow
 def test_every_sample_is_kept_and_says_where_it_is_from(record: dict[str, Any]) -> None:
     assert record["machine"]["threads"] == 1
     assert {"byzflow", "torch", "byzfl", "byzpy"} <= record["machine"]["versions"].keys()
@@ -60,6 +61,7 @@ def _fields(workload: dict[str, Any]) -> dict[str, Any]:
     return {name: workload[name] for name in names}
 
 
+@pytest.mark.slow
 def test_a_flower_round_is_measured_alone(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "benchmarks.flower_round", "--shapes", "9x300", "--rounds", "2", "--leaves", "3"]
     command += ["--only", "mean", "--only", "nnm | trimmed_mean", "--json", str(tmp_path / "run.json")]
@@ -72,6 +74,7 @@ def test_a_flower_round_is_measured_alone(tmp_path: Path) -> None:
     assert "flower" not in chain["contestants"]
 
 
+@pytest.mark.slow
 def test_peers_that_compute_something_else_are_marked(record: dict[str, Any]) -> None:
     for workload in record["workloads"]:
         for result in workload["contestants"].values():
@@ -82,6 +85,7 @@ def test_peers_that_compute_something_else_are_marked(record: dict[str, Any]) ->
         assert all(krum[name]["agrees"] for name in ("byzfl", "byzpy", "flower", "flower app"))
 
 
+@pytest.mark.slow
 def test_the_reports_are_made_of_it(record: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "run.json"
     file.write_text(json.dumps(record))
@@ -93,6 +97,7 @@ def test_the_reports_are_made_of_it(record: dict[str, Any], tmp_path: Path, caps
     assert goals["the audit: of a tenth of the rule, or of 0.3 ms"][2] != "not measured"
 
 
+@pytest.mark.slow
 def test_the_pages_get_their_figures(record: dict[str, Any], tmp_path: Path) -> None:
     times = {"median": 0.004, "q1": 0.004, "q3": 0.004}
     rule = {"group": "operators", "name": "trimmed_mean", "n": 10, "d": 1_000_000, "kind": "column", "input_bytes": 1}
@@ -115,6 +120,7 @@ def test_the_pages_get_their_figures(record: dict[str, Any], tmp_path: Path) -> 
         report.write([record], tmp_path)
 
 
+@pytest.mark.slow
 def test_a_goal_that_is_missed_has_its_limit(record: dict[str, Any]) -> None:
     rule = {"group": "operators", "name": "multi_krum", "n": 100, "d": 100_000, "kind": "span", "input_bytes": 1}
     rule["contestants"] = {"peak": {"samples": [0.7, 0.65]}, "gram": {"samples": [1.0, 2.0]}}
@@ -124,12 +130,14 @@ def test_a_goal_that_is_missed_has_its_limit(record: dict[str, Any]) -> None:
     assert "converted to float64" in missed[5]
 
 
+@pytest.mark.slow
 def test_the_peak_does_its_multiply_adds() -> None:
     if (run := multiply_adds()) is None:
         pytest.skip("no C compiler")
     assert run(1) > run(1000) > run(100_000) >= 24  # each sum falls towards 1
 
 
+@pytest.mark.slow
 def test_records_of_different_kernels_are_not_compared(
     record: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -181,6 +189,7 @@ def test_peak_memory_sees_what_a_call_allocates() -> None:
     assert extra is None or extra > 30 << 20
 
 
+@pytest.mark.slow
 def test_what_takes_too_long_or_too_much_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in THREAD_VARIABLES:
         monkeypatch.setenv(name, "1")

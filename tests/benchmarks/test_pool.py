@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from benchmarks.pool import main
 
 
+@pytest.mark.slow
 def test_every_way_is_timed(tmp_path: Path) -> None:
     path = tmp_path / "pool.json"
     options = ["--shapes", "9x300", "--only", "nnm | trimmed_mean", "--rounds", "2", "--json", str(path)]

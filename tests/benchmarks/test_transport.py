@@ -13,6 +13,7 @@ from benchmarks.echo import ROOT
 from benchmarks.transport import CONTESTANTS, SIZES, figures, goals, table
 
 
+@pytest.mark.slow
 def test_it_runs(tmp_path: Path) -> None:
     file, names = tmp_path / "out.json", ["byzflow thread:", "byzflow tcp:, link alone, plain"]
     command = [sys.executable, "-m", "benchmarks.transport", "--rounds", "1", "--json", str(file), "--only", *names]

@@ -9,6 +9,7 @@ import pytest
 from tests.campaigns import attackers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("surface", "needs"), [("flower", "flwr"), ("ddp", "lightning")])
 def test_an_attacker_breaks_no_promise(surface: str, needs: str) -> None:
     pytest.importorskip(needs)

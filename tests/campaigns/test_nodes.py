@@ -11,6 +11,7 @@ from tests.campaigns import nodes
 from tests.namespaces import unavailable
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(unavailable()), reason=unavailable() or "available")
 @pytest.mark.parametrize("campaign", [nodes.partitions, nodes.checkpoints])
 def test_after_each_fault_all_goes_on(campaign: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -35,6 +35,7 @@ def application(pool: Any = None, kind: type[NodeApplication] = NodeApplication)
     return app
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", [None, POOL, [ActorPoolConfig("process:")]])
 def test_fifty_runs_at_once(pool: Any) -> None:
     """Concurrent runs of the original corrupted each other."""

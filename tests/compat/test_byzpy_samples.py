@@ -469,6 +469,7 @@ class Counter:
         return self.value
 
 
+@pytest.mark.slow
 def test_actors_and_their_channels() -> None:
     """examples/actor_demo/actor_demo.py."""
 
@@ -490,6 +491,7 @@ def test_actors_and_their_channels() -> None:
     asyncio.run(page())
 
 
+@pytest.mark.slow
 def test_an_actor_server_runs_what_it_allows() -> None:
     """examples/distributed/server.py."""
 

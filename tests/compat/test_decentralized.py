@@ -51,6 +51,7 @@ def told(node: DecentralizedNode, name: str, value: Any) -> Any:
     return ask
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", WHERE)
 def test_every_message_arrives_once_and_in_order(where: Any) -> None:
     """The original lost up to all 200, and gave others to several waiters."""
@@ -98,6 +99,7 @@ def test_a_message_is_either_handled_or_waited_for_and_only_once() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", WHERE)
 def test_a_handler_that_raises_is_reported_and_the_node_goes_on(where: Any) -> None:
     """One exception ended the original's loop, while the node still said that it ran."""
@@ -185,6 +187,7 @@ def sum_pipeline() -> ComputationGraph:
     return ComputationGraph([GraphNode("sum", lambda a, b: a + b, both)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", WHERE)
 def test_a_graph_runs_when_its_messages_have_come(where: Any) -> None:
     async def main() -> None:
@@ -285,6 +288,7 @@ def test_any_node_may_stop_and_the_others_finish() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_node_in_a_process_runs_all_that_is_its_own_there() -> None:
     async def main() -> None:
         cluster = await cluster_of(2, "full", ProcessContext)

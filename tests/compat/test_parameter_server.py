@@ -45,6 +45,7 @@ async def one_round(rule: str, pool: ActorPool | None, dtype: torch.dtype) -> Te
         return await server.round()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1, 2])
 @pytest.mark.parametrize("kind", ["thread:", "process:"])
 def test_every_rule_gives_a_tensor_on_every_pool(kind: str, workers: int) -> None:
@@ -65,6 +66,7 @@ def test_every_rule_gives_a_tensor_on_every_pool(kind: str, workers: int) -> Non
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_the_pool_computes_the_rule() -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig("process:", 1)) as pool:
@@ -262,6 +264,7 @@ def test_rules_and_steps_of_ones_own() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["thread", "process"])
 def test_nodes_on_workers(backend: str) -> None:
     async def main() -> None:

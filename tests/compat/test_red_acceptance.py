@@ -74,6 +74,7 @@ TOPOLOGIES: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", SIZES)
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_every_topology_trains_at_every_size(name: str, n: int, digits: Split) -> None:
@@ -469,6 +470,7 @@ def test_the_proximal_term_holds_local_steps_back(digits: Split) -> None:
     assert 0 < near < far
 
 
+@pytest.mark.slow
 def test_models_circulate_in_a_ring_of_threads() -> None:
     for n in (2, 3, 10, 100):
 

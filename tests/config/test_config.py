@@ -364,6 +364,7 @@ def Net():
 """
 
 
+@pytest.mark.slow
 def test_a_run_takes_data_model_and_graph_of_the_user_s_own(tmp_path: Path) -> None:
     """The program finds modules in the working folder, and the graph beside the file."""
     (tmp_path / "own.py").write_text(OWN)

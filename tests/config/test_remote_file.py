@@ -107,6 +107,7 @@ def test_json_needs_no_yaml_and_yaml_names_the_package(tmp_path: Path, monkeypat
         config.load(tmp_path / "torn.json")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [

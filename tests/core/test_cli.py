@@ -112,6 +112,7 @@ def test_wrong_input_is_one_line_and_exit_code_2(args: list[str], words: str) ->
     assert not result.stdout
 
 
+@pytest.mark.slow
 def test_a_warning_is_one_line_without_a_place_in_the_source() -> None:
     command = [sys.executable, "-c", "from byzflow.cli import main; main()"]
     options = ["actor-server", "--listen", "tcp://192.0.2.1:7001", "--plain"]
@@ -122,6 +123,7 @@ def test_a_warning_is_one_line_without_a_place_in_the_source() -> None:
     assert error.startswith("byzflow: cannot listen")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="this system has no file that is always full")
 def test_a_full_disk_is_one_line() -> None:
     command = [sys.executable, "-c", "from byzflow.cli import main; main()", "list"]
@@ -139,6 +141,7 @@ def test_a_group_alone_shows_its_help(args: list[str]) -> None:
     assert "..." not in result.stderr.partition(first)[2]  # every line is a whole one
 
 
+@pytest.mark.slow
 def test_doctor_finds_this_installation_whole() -> None:
     result = run("doctor", "--json")
     report = json.loads(result.stdout)
@@ -147,6 +150,7 @@ def test_doctor_finds_this_installation_whole() -> None:
     assert run("doctor").exit_code == 0
 
 
+@pytest.mark.slow
 def test_doctor_exits_1_on_a_broken_installation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "__version__", "0.0.0")
     result = run("doctor", "--json")

@@ -135,12 +135,14 @@ finally:
 """
 
 
+@pytest.mark.slow
 def test_help_imports_nothing_heavy() -> None:
     done = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True, timeout=900)
     assert "doctor" in done.stdout, done.stderr
     assert done.stdout.endswith("HEAVY []\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["byzflow", "byzflow_flower", "byzflow_lightning"])
 def test_importing_a_package_imports_nothing_heavy(name: str) -> None:
     script = f"import {name}, sys; print(sorted({{'torch', 'numpy', 'flwr', 'ray', 'lightning'}} & set(sys.modules)))"

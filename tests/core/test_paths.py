@@ -141,6 +141,7 @@ def test_threads_and_where_they_cut_do_not_matter(dtype: torch.dtype, monkeypatc
         torch.testing.assert_close(inner_again, inner, rtol=1e-12, atol=1e-12 * float(inner.max()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [*kernels.families(), "torch"])
 def test_each_path_gives_the_same(path: str, tmp_path: Path) -> None:
     """Forced by the environment, in a process of its own, as a user would."""

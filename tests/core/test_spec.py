@@ -116,6 +116,7 @@ def test_aggregate_and_attack_do_not_mix() -> None:
         byzflow.attack("median", torch.ones(3, 2), f=1)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=60))
 def test_any_text_reads_or_raises_a_byzflow_error(text: str) -> None:
     try:

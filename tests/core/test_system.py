@@ -64,6 +64,7 @@ def test_a_container_may_allow_less(
     assert system.memory() == memory if memory else system.memory() >= total
 
 
+@pytest.mark.slow
 def test_without_proc_a_process_still_has_a_limit_of_memory() -> None:
     code = """
 import sys, time

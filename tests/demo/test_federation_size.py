@@ -10,6 +10,7 @@ from byzflow_flower.digits.server_app import federate
 from byzflow_flower.digits.settings import Settings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("clients", "f", "attack"), [(2, 0, "none"), (300, 75, "alie")])
 def test_the_digits_app_with_few_and_many_clients(clients: int, f: int, attack: str) -> None:
     settings = Settings(aggregator="median", f=f, malicious=f, attack=attack, num_server_rounds=1, local_epochs=1)

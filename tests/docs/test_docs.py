@@ -24,6 +24,7 @@ def test_examples(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     run_python(page)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", sorted(COMMANDS))
 def test_commands(command: str, tmp_path: Path) -> None:
     done = run_shell(command, tmp_path, preloaded=True)

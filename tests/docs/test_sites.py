@@ -31,6 +31,7 @@ def data(folder: Path, count: int, mixture: tuple[float, ...], seed: int) -> Non
     np.savez(folder / "data.npz", train_x=x[:count], train_y=y[:count], test_x=x[count:], test_y=y[count:])
 
 
+@pytest.mark.slow
 def test_three_sites_train_a_model_that_plain_pytorch_loads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = (ROOT / "docs" / "federation_remote.md").read_text().partition("## Try it on one machine")[0]
     module, script = (block.text for block in blocks(page, "python"))

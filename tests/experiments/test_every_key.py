@@ -69,6 +69,7 @@ def figures(config: Config) -> dict[Any, Any]:
     return {(round, name): value for round, name, value in metrics}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchanged", [{}, GRADIENTS], ids=["updates", "gradients"])
 def test_every_way_to_train_knows_every_key(exchanged: Mapping[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     tried, fleets = set(), set()

@@ -36,6 +36,7 @@ def figures(told: Sequence[Any], names: Sequence[str] = ("accuracy", "validation
     return sorted(value for value in told if value[1] in names)
 
 
+@pytest.mark.slow
 def test_every_aggregator_has_the_accuracies_of_a_federation() -> None:
     configs = []
     for entry in installed().of_kind("aggregator"):

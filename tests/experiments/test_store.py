@@ -204,6 +204,7 @@ def computes(configs: Any, alone: bool) -> None:
     time.sleep(3600)
 
 
+@pytest.mark.slow
 def test_a_sweep_ends_while_its_workers_compute(tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     began = tmp_path / "began"
     run = read(str(file), [f"federation.name={began}"]).runs[0]

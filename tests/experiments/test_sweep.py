@@ -112,6 +112,7 @@ def test_two_spellings_of_a_run_are_trained_once_and_both_are_in_the_report(file
     assert first == second
 
 
+@pytest.mark.slow
 def test_a_report_starts_without_torch(file: Path) -> None:
     sweep(file)
     code = "import sys; from byzflow.cli import group; group(['report', sys.argv[1]], standalone_mode=False)"
@@ -394,6 +395,7 @@ def test_the_figure_of_a_paper_embeds_its_fonts_as_truetype(file: Path) -> None:
     assert b"/Subtype /Image" not in drawn
 
 
+@pytest.mark.smoke
 def test_a_killed_sweep_goes_on_and_ends_with_the_same_figures(file: Path) -> None:
     command = [sys.executable, "-c", "from byzflow.cli import main; main()", "sweep", str(file), "--jobs", "1"]
     env = os.environ | {"OMP_NUM_THREADS": "1"}
@@ -436,6 +438,7 @@ def test_a_peer_cannot_name_files_of_this_machine(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(PRESETS.glob("*.toml")), ids=lambda path: path.stem)
 def test_presets_can_run_with_digits(path: Path) -> None:
     plan = read(f"{path.stem}-digits")
@@ -476,6 +479,7 @@ SHORT = {
 """Presets with a published result, and the settings that show it in seconds: first without the remedy, then with it."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SHORT)
 def test_a_published_result_shows_in_its_short_form(name: str) -> None:
     settings = {**SHORT[name], "federation.seed": "[0, 1]", "metrics.every": "1000"}

@@ -13,6 +13,7 @@ from tests.federation.remote_runs import free_port, in_one_process, network, nod
 from tests.federation.small import Valued
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["gradients", "updates"])
 def test_16_bits_halve_the_traffic_and_all_models_stay_equal(exchange: str) -> None:
     def file(**more: Any) -> dict[str, Any]:

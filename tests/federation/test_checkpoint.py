@@ -236,6 +236,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["star", "ring"])
 def test_kill_9_of_the_whole_run_and_a_new_start_end_as_an_undisturbed_run(tmp_path, graph):
     def run(deaths):
@@ -290,6 +291,7 @@ memory.save(sys.argv[1], {"x": torch.zeros(1000)})
 """
 
 
+@pytest.mark.slow
 def test_what_a_killed_process_left_is_gone_after_the_next_checkpoint(tmp_path):
     """Each kill left a file of full size for ever."""
     file = tmp_path / "state"

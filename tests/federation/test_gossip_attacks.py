@@ -53,6 +53,7 @@ def test_other_attacks_are_made_once_for_all_who_hear_the_same() -> None:
     assert nodes[4].shown == [([0.0, 1.0, 2.0, 3.0], 0, 2, {})]  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aggregator", ["cs_plus", "ios"])
 @pytest.mark.parametrize("attack", ["dissensus", "isolation", "spectral", "sparse_alie", "sparse_ipm", "opt_alie"])
 def test_each_attack_takes_place_and_moves_nobody_out_of_bounds(attack: str, aggregator: str) -> None:
@@ -89,6 +90,7 @@ def test_label_flip_is_an_attack_by_name(graph: str, tmp_path: Path) -> None:
     assert not torch.equal(poisoned.model.get(), before), "it follows the others"
 
 
+@pytest.mark.slow
 def test_clipped_gossip_joins_two_groups_that_attackers_tear_apart() -> None:
     """The order of the curves of He, Karimireddy and Jaggi, 2022."""
     example = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "two_cliques.py"))

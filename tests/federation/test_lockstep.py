@@ -323,6 +323,7 @@ def test_a_network_in_two_parts_stays_so_for_five_rounds_and_spares_malicious_no
 UNHURRIED = {"staleness": 2, "latency": 0.7, "stragglers": 0.05, "loss": 0.1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["ios", "cs_plus", "trimmed_mean"])
 @pytest.mark.parametrize("graph", ["random_regular:6", "random_senders:8"])
 def test_old_models_are_the_same_for_nodes_that_run_alone(graph: str, rule: str) -> None:
@@ -356,6 +357,7 @@ def test_nodes_that_wait_for_nobody_hear_the_newest_models_and_weigh_them_by_age
     assert 0.1 < away < 0.5, "a slow step keeps a node away for 9 rounds: on average 0.45 / 1.45"
 
 
+@pytest.mark.slow
 def test_without_waiting_nodes_learn_in_less_than_half_of_the_time(tmp_path: Path) -> None:
     def time(rounds: int, staleness: int) -> float:
         """Return the virtual seconds after which the nodes read 80 % of the digits."""

@@ -84,6 +84,7 @@ def test_the_server_tells_how_often_a_backdoor_works() -> None:
     assert server.history[-1].metrics["accuracy"] > 0.7
 
 
+@pytest.mark.slow
 def test_workers_may_come_before_their_server_and_one_may_come_late() -> None:
     async def main() -> None:
         made = setup(nodes(free_port(), honest=3, federation={"rounds": 200, "quorum": 2}))

@@ -41,6 +41,7 @@ from tests.namespaces import hosts, unavailable
 from tests.preloaded import preloaded_python
 
 
+@pytest.mark.smoke
 @pytest.mark.slow
 def test_the_local_script_runs_over_tls_and_exits_with_0() -> None:
     done = subprocess.run(
@@ -226,6 +227,7 @@ def test_a_checkpoint_of_another_run_is_not_gone_on_from(tmp_path: Path) -> None
     assert Server(setup(nodes(free_port(), federation=kept | {"resume": False}))).next == 0
 
 
+@pytest.mark.slow
 def test_a_worker_whose_settings_cannot_work_ends_at_once(tmp_path: Path) -> None:
     """It said "10.1.2.3 is not this host: give keys=" and tried again, for ever."""
     plain = nodes(free_port(), federation={"patience": 1e6})
@@ -238,6 +240,7 @@ def test_a_worker_whose_settings_cannot_work_ends_at_once(tmp_path: Path) -> Non
     assert "Traceback" not in told
 
 
+@pytest.mark.slow
 def test_a_worker_without_a_server_says_where_it_looked_and_gives_up(tmp_path: Path) -> None:
     port = free_port()
     config = write(nodes(port, federation={"patience": 1.0}), tmp_path / "nodes.json")

@@ -71,6 +71,7 @@ def test_the_example_learns_though_three_of_ten_lie() -> None:
     assert found["byzantine_weight"] < 0.2
 
 
+@pytest.mark.slow
 def test_the_gossip_example_learns_only_with_protection() -> None:
     file = str(EXAMPLE.with_name("gossip.toml"))
     safe, open_to_all = (
@@ -149,6 +150,7 @@ def test_a_node_that_was_away_is_not_drawn_as_ignored() -> None:
     assert graph([*rounds, *[{"0": ignored, "1": ignored}] * 9], ()).count(IGNORED) == 1
 
 
+@pytest.mark.slow
 def test_nodes_live_on_workers_if_the_file_says_so(file: str) -> None:
     here = json.loads(run(file, "--json").stdout)
     away = run(file, "--json", *(f"--set={each}" for each in ("nodes.backend=process:", "nodes.workers=2")), DIGESTS)
@@ -266,6 +268,7 @@ run.command(sys.argv[1:])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["star", "ring"])
 def test_a_killed_run_goes_on_and_ends_as_one_without_a_break(tmp_path: Path, graph: str) -> None:
     def written(name: str) -> str:

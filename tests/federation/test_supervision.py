@@ -55,6 +55,7 @@ def same(one: list[dict[str, Any]], other: list[dict[str, Any]]) -> bool:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "moment",
     ["honest_gradient:2", "apply_server_gradient:2", "evaluate:2", "digest:2", "state:3"],
@@ -73,6 +74,7 @@ def test_a_killed_worker_of_a_star_leaves_no_trace_in_the_models(tmp_path: Any, 
     assert not forked()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["honest_gradient:2", "set_parameters:2", "state:3"])
 def test_a_killed_peer_leaves_no_trace_in_the_models(tmp_path: Any, moment: str) -> None:
     async def main() -> None:
@@ -86,6 +88,7 @@ def test_a_killed_peer_leaves_no_trace_in_the_models(tmp_path: Any, moment: str)
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_kill_9_of_one_of_five_process_nodes(tmp_path: Any) -> None:
     """By somebody else, in the middle of a round: noticed, made again, and the models are those of a quiet run."""
 
@@ -110,6 +113,7 @@ def test_kill_9_of_one_of_five_process_nodes(tmp_path: Any) -> None:
     assert not forked()
 
 
+@pytest.mark.slow
 def test_a_death_between_rounds_is_noticed_before_the_next(tmp_path: Any) -> None:
     async def main() -> None:
         nodes = virtual(2, "inline", tmp_path, {}) + virtual(3, "process:", tmp_path, {})[2:]
@@ -127,6 +131,7 @@ def test_a_death_between_rounds_is_noticed_before_the_next(tmp_path: Any) -> Non
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_frozen_worker_counts_as_dead(tmp_path: Any) -> None:
     async def main() -> None:
         nodes = virtual(2, "inline", tmp_path, {}) + virtual(3, "process:", tmp_path, {})[2:]
@@ -142,6 +147,7 @@ def test_a_frozen_worker_counts_as_dead(tmp_path: Any) -> None:
     assert not forked()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["process:", "thread:"])
 def test_a_call_that_never_returns_counts_as_a_death(tmp_path: Any, backend: str) -> None:
     async def main() -> None:
@@ -172,6 +178,7 @@ class Sleeper(Mortal):
         await asyncio.sleep(3600)
 
 
+@pytest.mark.slow
 def test_a_star_without_kept_versions_takes_the_majoritys_model(tmp_path: Any) -> None:
     async def main() -> None:
         nodes = virtual(3, "inline", tmp_path, {})
@@ -187,6 +194,7 @@ def test_a_star_without_kept_versions_takes_the_majoritys_model(tmp_path: Any) -
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_two_of_five_peers_are_lost_and_the_others_go_on(tmp_path: Any) -> None:
     async def main() -> None:
         nodes = virtual(3, "inline", tmp_path, {})
@@ -204,6 +212,7 @@ def test_two_of_five_peers_are_lost_and_the_others_go_on(tmp_path: Any) -> None:
     assert not forked()
 
 
+@pytest.mark.slow
 def test_below_min_nodes_the_run_stops_and_says_so(tmp_path: Any) -> None:
     async def main() -> None:
         nodes = virtual(2, "inline", tmp_path, {})
@@ -224,6 +233,7 @@ def test_below_min_nodes_the_run_stops_and_says_so(tmp_path: Any) -> None:
     assert not forked()
 
 
+@pytest.mark.slow
 def test_one_that_dies_again_and_again_is_lost(tmp_path: Any) -> None:
     async def main() -> None:
         moments = tuple(f"honest_gradient:{k}" for k in range(1, 9))
@@ -243,6 +253,7 @@ def test_one_that_dies_again_and_again_is_lost(tmp_path: Any) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_nodes_that_share_a_worker_die_and_come_back_together(tmp_path: Any) -> None:
     async def main() -> None:
         nodes = [VirtualNode(Mortal, k, "train-eval") for k in range(6)]
@@ -345,6 +356,7 @@ def test_a_federations_state_in_all_its_states() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_frozen_worker_does_not_hold_up_the_end(tmp_path: Any) -> None:
     async def main() -> None:
         federation = Federation(virtual(2, "process:", tmp_path, {}), supervision=NO_BEATS, f=0)
@@ -363,6 +375,7 @@ def test_a_frozen_worker_does_not_hold_up_the_end(tmp_path: Any) -> None:
     assert not forked()
 
 
+@pytest.mark.slow
 def test_if_one_node_cannot_be_built_none_stays(tmp_path: Any) -> None:
     async def main() -> None:
         nodes = [*virtual(2, "process:", tmp_path, {}), VirtualNode(Unborn, 2, backend="process:")]

@@ -85,6 +85,7 @@ def test_what_fails_can_be_tried_again():
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["thread:", "process:"])
 def test_a_worker_of_its_own(backend):
     async def main():
@@ -101,6 +102,7 @@ def test_a_worker_of_its_own(backend):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_many_nodes_share_few_workers():
     async def main():
         async with Workers("process:", 2) as workers:

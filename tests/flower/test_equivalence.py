@@ -32,6 +32,7 @@ STRATEGIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_mean_without_attack_is_the_strategy_alone(name: str) -> None:
     rounds = 1 if name == "qfedavg" else ROUNDS  # Flower's calls the garbage collector for every reply: 0.1 s each

@@ -40,6 +40,7 @@ def test_one_malformed_reply_ends_every_strategy_of_flowers(flowers) -> None:
     assert distance(train(Robust(FedAvg(), OURS[flowers]), grid(hostile=hostile)).arrays) < 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flowers", OURS)
 def test_one_claim_owns_the_loss_that_every_strategy_of_flowers_reports(flowers) -> None:
     inlier = chosen_by_flower({}, initial())  # one that every rule takes in

@@ -41,6 +41,7 @@ def test_multi_krum_of_flowers_weighs_by_what_clients_claim() -> None:
     assert weights == pytest.approx([1 / len(weights)] * len(weights))
 
 
+@pytest.mark.slow
 def test_bulyan_of_flowers_selects_once() -> None:
     """The paper's Bulyan runs Krum again and again, each time without the one that was chosen before."""
     calls = []

@@ -5,9 +5,12 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 import byzflow_flower
 
 
+@pytest.mark.slow
 def test_importing_the_package_imports_neither_flower_nor_torch() -> None:
     code = "import byzflow_flower, sys; dir(byzflow_flower); print({'torch', 'flwr', 'numpy'} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

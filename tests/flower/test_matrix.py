@@ -7,6 +7,7 @@ import pytest
 from benchmarks import flower_matrix
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", flower_matrix.ROWS)
 def test_with_the_mean_and_no_attack_it_is_the_strategy_alone(name: str) -> None:
     row = flower_matrix.ROWS[name]

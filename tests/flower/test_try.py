@@ -76,6 +76,7 @@ def test_a_false_privacy_guarantee_is_a_warning_in_a_trial(app: Path) -> None:
     assert done.exit_code == 0, done.output
 
 
+@pytest.mark.smoke
 def test_an_app_is_attacked_unprotected_and_protected(app: Path, tmp_path: Path) -> None:
     """Also if it has a `Robust` of its own."""
     server = app / "tried_app" / "server_app.py"

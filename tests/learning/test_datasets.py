@@ -79,6 +79,7 @@ def test_mnist_in_every_layout(tmp_path: Path, where: str, packed: bool, end: st
     np.testing.assert_array_equal(split.test_y.numpy(), arrays[MNIST[3]])
 
 
+@pytest.mark.slow
 def test_one_dimensional_digits_are_the_published_ones_and_leave_random_numbers_alone() -> None:
     np.random.seed(7)
     expected = np.random.rand(2)[1]

@@ -34,6 +34,7 @@ def metrics(aggregator: str) -> dict[str, float]:
     return {name: float(value) for name, value in trainer.callback_metrics.items()}
 
 
+@pytest.mark.slow
 def test_the_trigger_works_with_the_mean_alone() -> None:
     free, robust = metrics("mean"), metrics("median")
     assert free["attack_success"] > 0.8

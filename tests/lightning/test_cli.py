@@ -41,6 +41,7 @@ trainer:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("package", "strategy", "aggregator", "attack", "built"),
     [

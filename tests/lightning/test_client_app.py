@@ -208,6 +208,7 @@ def flipped(batch: Any) -> Any:
     return batch[0], 2 - batch[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("attack", "poison"), [("sign_flip(scale=30)", None), ("label-flip", flipped), ("nan", None)])
 def test_liars_among_honest_clients_in_a_robust_round(attack: str, poison: Any) -> None:
     app = client_app(

@@ -22,6 +22,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_lightning"
 IGNORED = shutil.ignore_patterns(".*", "__pycache__")
 
 
+@pytest.mark.slow
 def test_it_learns_while_three_of_ten_lie(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.syspath_prepend(EXAMPLE)
     monkeypatch.chdir(tmp_path)

@@ -27,6 +27,7 @@ def accuracy(training: GossipTraining) -> list[float]:
     return [float((module.net(x).argmax(1) == y).float().mean()) for module in modules]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", PACKAGES)
 def test_peers_learn_beside_an_attacker(package: str) -> None:
     pytest.importorskip(package)

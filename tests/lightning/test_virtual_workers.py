@@ -299,6 +299,7 @@ def test_layers_that_thaw_begin_with_no_momentum() -> None:
     assert not torch.equal(module.net[0].weight, before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "attack", ["opt_alie", "opt_ipm", "dyn_opt", "hidden_vulnerability", "fang_krum", "rop", "mimic_adaptive"]
 )
@@ -471,6 +472,7 @@ def test_a_mapping_without_a_loss() -> None:
 # Checkpoints
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", PACKAGES)
 @pytest.mark.parametrize(
     ("rule", "attack"),

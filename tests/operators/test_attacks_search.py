@@ -53,6 +53,7 @@ def damage(defence: Operator, x: Tensor, row: Tensor, f: int, **state: Any) -> f
     return float(torch.linalg.vector_norm(result - x.mean(0)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["opt_alie", "opt_ipm"])
 @pytest.mark.parametrize("spec", DEFENCES)
 def test_as_strong_as_a_dense_grid_of_both_signs(spec: str, attack: str) -> None:
@@ -132,6 +133,7 @@ def test_large_d_column_rules_are_judged_on_a_sample_that_tells_the_same() -> No
     assert damage(defence, x, sent[0], f) >= 0.95 * max(grid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["nnm | trimmed_mean", "geometric_median", "caf", "bulyan"])
 def test_searches_side_by_side_send_what_each_sends_alone(spec: str) -> None:
     problems = [honest(seed=seed).float() for seed in range(5)]

@@ -52,12 +52,14 @@ def files(wheel: Path) -> set[str]:
     return {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
 
 
+@pytest.mark.slow
 def test_packages_stand_under_their_import_names(files: set[str]) -> None:
     top = {name.split("/")[0] for name in files}
     assert top >= PACKAGES
     assert all(name == "byzflow" or name.startswith("byzflow_") for name in top), top
 
 
+@pytest.mark.slow
 def test_every_source_file_is_in_the_wheel_and_typed(files: set[str]) -> None:
     homes = (ROOT / "byzflow", *(ROOT / "plugins").iterdir(), *(ROOT / "strategies").iterdir())
     packages = [home for home in homes if (home / "__init__.py").exists()]
@@ -70,6 +72,7 @@ def test_every_source_file_is_in_the_wheel_and_typed(files: set[str]) -> None:
     assert {name.split("/")[0] for name in files if name.endswith("/py.typed")} == {p.name for p in packages}
 
 
+@pytest.mark.slow
 def test_entry_points_name_things_that_are_there(wheel: Path, files: set[str]) -> None:
     archive = zipfile.ZipFile(wheel)
     (listing,) = (name for name in archive.namelist() if name.endswith(".dist-info/entry_points.txt"))
@@ -84,6 +87,7 @@ def test_entry_points_name_things_that_are_there(wheel: Path, files: set[str]) -
             assert {f"{module}.py", f"{module}/__init__.py"} & files, target
 
 
+@pytest.mark.slow
 def test_the_unpacked_wheel_works(wheel: Path, tmp_path: Path) -> None:
     zipfile.ZipFile(wheel).extractall(tmp_path)
     script = "import byzflow, torch; print(byzflow.__file__, byzflow.aggregate('median', torch.ones(3, 2)).tolist())"
@@ -91,6 +95,7 @@ def test_the_unpacked_wheel_works(wheel: Path, tmp_path: Path) -> None:
     assert (done.returncode, done.stdout) == (0, f"{tmp_path / 'byzflow' / '__init__.py'} [1.0, 1.0]\n"), done.stderr
 
 
+@pytest.mark.slow
 def test_the_source_archive_installs_without_a_compiler(
     files: set[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -161,6 +161,7 @@ def test_workers_and_schemas_of_a_broken_plugin(site: Path) -> None:
         Schemas(lambda: byzflow.installed().schemas).find("acme")
 
 
+@pytest.mark.slow
 def test_in_a_terminal(tmp_path: Path) -> None:
     install(tmp_path, "acme-rules", "import no_such_module")
     done = stranger.byzflow("list", path=tmp_path)

@@ -19,6 +19,7 @@ def new(*arguments: str) -> Result:
     return CliRunner().invoke(group, ["new", "plugin", *arguments])
 
 
+@pytest.mark.slow
 def test_it_passes_its_own_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     done = new("My-aggregator")

@@ -24,6 +24,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return site
 
 
+@pytest.mark.slow
 def test_it_is_listed_with_its_package(site: Path) -> None:
     done = byzflow("list", "aggregators", "--json", path=site)
     assert done.returncode == 0, done.stderr
@@ -33,12 +34,14 @@ def test_it_is_listed_with_its_package(site: Path) -> None:
     assert found["krum"]["package"] == "byzflow"
 
 
+@pytest.mark.slow
 def test_it_is_not_there_when_not_installed(tmp_path: Path) -> None:
     done = byzflow("show", "hodges_lehmann", path=tmp_path)
     assert (done.returncode, done.stdout) == (2, "")
     assert "hodges_lehmann" in done.stderr
 
 
+@pytest.mark.slow
 def test_it_runs_by_name_in_a_spec(site: Path) -> None:
     script = (
         "import byzflow, torch; rows = [torch.ones(4)] * 6 + [torch.full((4,), 1e30)]; "
@@ -48,6 +51,7 @@ def test_it_runs_by_name_in_a_spec(site: Path) -> None:
     assert (done.returncode, done.stdout) == (0, "[1.0, 1.0, 1.0, 1.0]\n"), done.stderr
 
 
+@pytest.mark.slow
 def test_its_own_tests_pass(site: Path) -> None:
     tests = site / "tests"
     tests.mkdir()

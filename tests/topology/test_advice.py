@@ -60,6 +60,7 @@ def test_verdicts(graph: str, n: int, aggregator: str | None, byzantine: int, ve
     assert advise(topology(graph, n), aggregator, byzantine, rounds=500).verdict == verdict
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["dissensus(epsilon=20)", "spectral", "sparse_ipm"])
 def test_nodes_agree_on_a_graph_that_is_certified(attack: str) -> None:
     graph = topology("full", 9)

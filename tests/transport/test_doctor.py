@@ -50,6 +50,7 @@ def two(server: Keys, client: Keys) -> tuple[Path, Path]:
     return server.folder, client.folder
 
 
+@pytest.mark.slow
 def test_all_is_well(folders: Folders) -> None:  # noqa: F811
     found = looked(None, folders["one"], keys=folders["server"])
     assert found.state == "ok", found
@@ -110,6 +111,7 @@ def test_versions_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "install the same byzflow on both sides" in found.detail
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "words"), [(3600.0, "3600 s ahead"), (-120.0, "120 s behind"), (30.0, "")])
 def test_clocks_differ(seconds: float, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
     real = handshake.welcome

@@ -399,6 +399,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_strangers_that_hold_connections_keep_no_member_out(folders: dict[str, Path], tmp_path: Path) -> None:
     """At 128 descriptors 0 of 6 members came in, and the log grew by 9 MB of tracebacks."""
 
