@@ -27,7 +27,6 @@ def main(steps: int = 100, fault: str = "garbage") -> tuple[float, str]:
         optimizer.zero_grad()
         loss = net(**batch).loss
         accelerator.backward(loss)
-        reducer.reduce(optimizer)  # after the backward pass, before clipping and the step
         accelerator.clip_grad_norm_(net.parameters(), 1.0)
         optimizer.step()
         losses.append(loss.item())

@@ -22,9 +22,6 @@ class Robust(TrainerCallback):
         self.reducer.attach(self.trainer.model_wrapped, overlap=True)
         self.watch.attach(self.trainer.model_wrapped)
 
-    def on_pre_optimizer_step(self, args, state, control, optimizer=None, **kwargs):
-        self.reducer.reduce(optimizer)
-
 
 def main(steps: int = 100, fault: str = "garbage") -> tuple[float, str]:
     """Train, and return the mean loss, and the record's summary."""

@@ -1,60 +1,74 @@
-"""Agreement of ranks on metrics and on the buffers of the model."""
+"""Agreement of ranks on numbers, although up to f ranks may send anything and others nothing."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
+from enum import IntEnum
 
-import msgspec
 import torch
 import torch.distributed as dist
-from torch import Tensor
 
-from byzflow.errors import RowsError
-from byzflow.participation import aggregate_round, aggregator_for, votes_for_no_change
-from byzflow.rows import Shifted
-from byzflow_lightning.exchange import from_all
+from byzflow.participation import aggregator_for, votes_for_no_change
+from byzflow_lightning.messages import exchange_messages
 
-FIRST = 1 << 10  # bytes of the first message, which is usually enough
-LONGEST = 1 << 20  # bytes that a rank may send at most
 Numbers = dict[str, float]
+MAX_MAGNITUDE_RATIO = 1000.0
+"""How much larger than those of the others a rank's sum or count may be."""
+MAX_SPREAD_RATIO, MAX_RELATIVE_GAP = 10.0, 0.5
+"""A rank's mean is an outlier if its gap to the median exceeds both: in spreads of the others, and in medians."""
+
+
+class Topic(IntEnum):
+    """What a rank wants to agree on. A lower topic is settled first, while ranks with a higher one wait."""
+
+    METRIC = 0
+    """The state of a metric of torchmetrics, which this rank computes."""
+    EVALUATION_STEP = 1
+    """Values of a validation or test step. Ranks may make different numbers of them."""
+    ALL = 2
+    """Anything at a point that every rank reaches."""
 
 
 class Agreement:
-    """Agreement of all ranks on numbers, although up to f ranks may send anything and others nothing.
+    """Exchange of numbers between ranks that need not all ask for it at the same time.
 
-    The name of each number begins with the way to combine it: "mean loss", "sum errors", "max stop", "min lr".
+    A rank whose step has failed skips the collective operations within that step. It joins them at its next exchange,
+    so that no rank waits for ever. `serve_metric(name)` is called on all ranks when any rank asks for a metric.
     """
 
-    def __init__(self, f: int, group: dist.ProcessGroup, device: torch.device) -> None:
-        self.f, self.group, self.device = f, group, device
-        self.last: Numbers = {}
+    def __init__(
+        self, f: int, group: dist.ProcessGroup, device: torch.device, serve_metric: Callable[[str], None]
+    ) -> None:
+        self.f, self.group, self.device, self._serve_metric = f, group, device, serve_metric
 
-    def on(self, mine: Mapping[str, float]) -> Numbers:
-        """Return the agreed numbers, the same on every rank. Every rank must call this.
+    def exchange(self, numbers: Mapping[str, float], topic: Topic = Topic.ALL, metric: str = "") -> list[Numbers]:
+        """Return the numbers of each rank, {} for a rank that has none on this topic or cannot be understood."""
+        while True:
+            kind = tuple[Topic, str, Numbers]
+            messages = exchange_messages((topic, metric, numbers), kind, self.f, self.group, self.device)
+            messages = [message or (Topic.ALL, "", {}) for message in messages]
+            first = min(message[:2] for message in messages)
+            if first[0] == Topic.METRIC:
+                self._serve_metric(first[1])
+            if first >= (topic, metric):
+                return [message[2] if message[:2] == first else {} for message in messages]
 
-        A name that at most f ranks send is ignored, because attackers may have invented it.
-        """
-        everyone = exchange(mine, self.group, self.device)
-        found = {}
-        for name in sorted(set().union(*everyone)):
-            values = [each[name] for each in everyone if name in each]
-            if len(values) > self.f:
-                found[name] = agreed(values, len(everyone), self.f, name.partition(" ")[0], self.last.get(name))
-        self.last.update((name, value) for name, value in found.items() if math.isfinite(value))
-        return found
+    def gather(self, number: float) -> list[float]:
+        """Return one number of each rank, NaN for a rank that cannot be understood. Every rank must call this."""
+        return [numbers.get("", math.nan) for numbers in self.exchange({"": float(number)})]
 
 
 def agreed(values: Sequence[float], n: int, f: int, how: str = "mean", last: float | None = None) -> float:
     """Return one number for the values of n ranks, within the range of the honest values and the last agreed one.
 
     The f largest and the f smallest values are ignored, and so are NaN and Inf. If n - f values or more are NaN or Inf,
-    the model has diverged, and the result is NaN.
+    the model has diverged, and the result is NaN, or their common infinity.
     """
     finite = [value for value in values if math.isfinite(value)]
     if len(values) - len(finite) >= max(1, n - f):
-        return math.nan
+        infinite = max((math.inf, -math.inf), key=values.count)
+        return infinite if values.count(infinite) > max(f, sum(map(math.isnan, values))) else math.nan
     if last is not None:
         finite += votes_for_no_change(aggregator_for("trimmed_mean", f), f, len(finite), n - len(finite)) * [last]
     if not finite:
@@ -67,58 +81,27 @@ def agreed(values: Sequence[float], n: int, f: int, how: str = "mean", last: flo
     return math.fsum(kept) / len(kept) * (n if how == "sum" else 1)
 
 
-def exchange(mine: Mapping[str, float], group: dist.ProcessGroup, device: torch.device) -> list[Numbers]:
-    """Return the numbers of each rank, {} for a rank whose bytes cannot be decoded. Decoding never runs code."""
-    data = msgspec.msgpack.encode(mine)[:LONGEST]
-    message = len(data).to_bytes(4, "little") + data
-    told = _from_all(message[:FIRST], FIRST, group, device)
-    sizes = [min(LONGEST, int.from_bytes(each[:4], "little")) for each in told]
-    if max(sizes) > FIRST - 4:
-        told = _from_all(message, max(sizes) + 4, group, device)
-    return [_read(each[4 : 4 + size]) for each, size in zip(told, sizes, strict=True)]
+def plausible(magnitudes: Sequence[float], f: int) -> list[bool]:
+    """Return for each sum or count whether it is finite, and not far larger than any honest rank's."""
+    finite = sorted(abs(magnitude) for magnitude in magnitudes if math.isfinite(magnitude))
+    limit = MAX_MAGNITUDE_RATIO * max(1.0, finite[-1 - f]) if len(finite) > f else math.inf
+    return [math.isfinite(magnitude) and abs(magnitude) <= limit for magnitude in magnitudes]
 
 
-def _from_all(mine: bytes, size: int, group: dist.ProcessGroup, device: torch.device) -> list[bytes]:
-    room = torch.frombuffer(bytearray(mine.ljust(size, b"\0")), dtype=torch.uint8).to(device)
-    return [each.numpy().tobytes() for each in from_all(room, group).cpu()]
+def total(values: Sequence[float], n: int, f: int) -> float:
+    """Return the sum of the ranks' values. One that is not plausible counts as a typical one."""
+    kept = [value for value, is_plausible in zip(values, plausible(values, f), strict=True) if is_plausible]
+    if len(kept) == len(values):
+        return math.fsum(kept)
+    return math.fsum(kept) + (len(values) - len(kept)) * agreed(values, n, f)
 
 
-def _read(data: bytes) -> Numbers:
-    try:
-        return msgspec.msgpack.decode(data, type=Numbers)
-    except (msgspec.MsgspecError, RecursionError):
-        return {}
-
-
-class Buffers:
-    """Floating-point buffers of a model, such as BatchNorm's statistics, set to their median over the ranks.
-
-    DDP alone would take those of rank 0. A rank whose buffers hold NaN or Inf does not count.
-    """
-
-    def __init__(self, module: torch.nn.Module, f: int, group: dist.ProcessGroup) -> None:
-        self.module, self.group = module, group
-        self.median = aggregator_for("median", f)
-        self.last = self._mine()  # the last agreed values; at first those of rank 0, which DDP has sent to all
-
-    def agree(self) -> None:
-        """Set the buffers to the same values on all ranks. Every rank must call this."""
-        mine = self._mine()
-        if not len(mine):
-            return
-        rows = from_all(mine, self.group)
-        if len(self.last) != len(mine):
-            self.last = rows.nanmedian(0).values
-        with suppress(RowsError):  # no usable values: keep the last agreed ones
-            self.last += aggregate_round(self.median, Shifted(rows, self.last), audit=False).value
-        with torch.no_grad():
-            parts = self.last.split_with_sizes([each.numel() for each in self._floating()])
-            for each, values in zip(self._floating(), parts, strict=True):
-                each.copy_(values.view(each.shape))
-
-    def _floating(self) -> list[Tensor]:
-        return [each for each in self.module.buffers() if each.is_floating_point() and each.numel()]
-
-    def _mine(self) -> Tensor:
-        parts = [each.detach().double().flatten() for each in self._floating()]
-        return torch.cat(parts) if parts else torch.empty(0)
+def has_outlier(values: Sequence[float], f: int) -> bool:
+    """Return whether one of the ranks' means is not finite, or lies far from those of the others."""
+    if not all(map(math.isfinite, values)):
+        return True
+    if not f or len(values) <= 2 * f:
+        return False
+    median = sorted(values)[len(values) // 2]
+    gaps = sorted(abs(value - median) for value in values)
+    return gaps[-1] > max(MAX_SPREAD_RATIO * gaps[-1 - f], MAX_RELATIVE_GAP * abs(median))

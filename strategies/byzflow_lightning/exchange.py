@@ -41,16 +41,16 @@ def held(d: int, n: int, rank: int) -> int:
 def sharded(
     aggregate: Aggregate, row: Tensor, room: Tensor, leaves: int | Sequence[int], group: dist.ProcessGroup
 ) -> Aggregation:
-    """Replace this rank's gradient, in place, by the aggregate of all ranks. Every rank must call this.
+    """Write the aggregate of the rows of all ranks to `room`. Every rank must call this.
 
-    `row` is flat and has `padded(d, n)` elements; `room` is a buffer of the same size. An error of `aggregate` is the
-    same on every rank, and leaves `row` unchanged. The value in the result is this rank's shard.
+    `row` is flat, has `padded(d, n)` elements, and stays as it is; `room` is a buffer of the same size. An error of
+    `aggregate` is the same on every rank. The value in the result is this rank's shard.
 
     `leaves` is d, or the sizes of the layers if the aggregator must see them. Their sum is d.
     """
     n, rank = group.size(), group.rank()
     dist.all_to_all_single(room, row, group=group)
-    parts, mine = room.view(n, -1), row.view(n, -1)[rank]
+    parts, mine = room.view(n, -1), room.view(n, -1)[rank]
     here = [held(leaves, n, rank)] if isinstance(leaves, int) else _within(leaves, rank * len(mine), len(mine))
     pieces = parts[:, : sum(here)]
     if isinstance(leaves, int):
@@ -58,8 +58,8 @@ def sharded(
         mine[: sum(here)] = result.value
     else:
         result = aggregate(shard([each.split_with_sizes(here) for each in pieces], group))
-        torch.cat(result.value, out=mine[: sum(here)])
-    for work in start_gather(row, mine, group):
+        mine[: sum(here)] = torch.cat(result.value)
+    for work in start_gather(room, mine, group):
         work.wait()
     return result
 
@@ -70,17 +70,19 @@ def _within(leaves: Sequence[int], start: int, width: int) -> list[int]:
     return [end - begin for begin, end in pairwise(ends)]
 
 
-def gathered(aggregate: Aggregate, row: Tensor, leaves: int | Sequence[int], group: dist.ProcessGroup) -> Aggregation:
+def gathered(
+    aggregate: Aggregate, row: Tensor, room: Tensor, leaves: int | Sequence[int], group: dist.ProcessGroup
+) -> Aggregation:
     """Do the same as `sharded`, with whole gradients on every rank."""
     d = leaves if isinstance(leaves, int) else sum(leaves)
     gradients = from_all(row, group)[:, :d]
     if isinstance(leaves, int) or len(leaves) == 1:
         result = aggregate(gradients)
-        row[:d] = result.value
+        room[:d] = result.value
         return result
     names = [str(k) for k in range(len(leaves))]
     result = aggregate([dict(zip(names, each.split_with_sizes(list(leaves)), strict=True)) for each in gradients])
-    torch.cat([result.value[name] for name in names], out=row[:d])
+    torch.cat([result.value[name] for name in names], out=room[:d])
     return result
 
 

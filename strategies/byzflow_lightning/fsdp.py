@@ -27,13 +27,28 @@ def is_sharded(model: nn.Module) -> bool:
     return bool(wrapped(model, "FSDPModule") or wrapped(model, "FullyShardedDataParallel"))
 
 
-def mesh_of(module: Any) -> Any:
-    """Return the mesh of an FSDPModule: one dimension of shards, after one of replicas if it is hybrid.
+def mesh_of(model: nn.Module) -> Any:
+    """Return the mesh over which FSDP2 shards a model: one dimension of shards, after one of replicas if it is hybrid.
 
-    Raises SpecError for tensor parallelism, where the ranks have gradients of different parts of a layer.
+    Raises SpecError if any parameter is spread in another way, as by tensor parallelism.
     """
-    parameter = next(p for p in module.parameters() if hasattr(p, "device_mesh"))  # FSDP may ignore others
-    mesh, placements = parameter.device_mesh, parameter.placements
-    if mesh.ndim > 2 or (mesh.ndim == 2 and not placements[0].is_replicate()):
-        raise SpecError("tensor parallelism splits each layer, so that no two ranks have gradients to compare")
+    modules = wrapped(model, "FSDPModule")
+    for module in modules:
+        module.reshard()  # after a forward pass, parameters may be whole
+    inside = {id(p) for module in modules for p in module.parameters()}
+    meshes = {}
+    for name, parameter in model.named_parameters():
+        if not hasattr(parameter, "device_mesh"):
+            continue
+        kinds = [type(placement).__name__ for placement in parameter.placements]  # type: ignore[attr-defined]
+        if kinds not in (["Shard"], ["Replicate", "Shard"]) or id(parameter) not in inside:
+            why = "tensor parallelism splits each layer, so that no two ranks have gradients to compare"
+            raise SpecError(f"{why}: shard {name} by FSDP alone")
+        meshes[name] = parameter.device_mesh
+    if not meshes:
+        raise SpecError("FSDP has sharded no parameter: call fully_shard on modules that have some")
+    (first, mesh), *others = meshes.items()
+    for name, other in others:
+        if other.mesh.tolist() != mesh.mesh.tolist():
+            raise SpecError(f"{first} and {name} are sharded over different meshes: give one mesh to all fully_shard")
     return mesh

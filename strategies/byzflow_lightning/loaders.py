@@ -1,20 +1,34 @@
-"""Data loaders with the same number of batches on every rank, even if the data of one rank fail."""
+"""Data loaders that go on when the data of one rank fail or end."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Any
 
+MAX_FAILED_BATCHES = 100  # in a row, of a loader whose end is not known
+
 
 class Missing(Exception):
     """Placeholder for a batch that this rank cannot read or does not have."""
 
+    @property
+    def is_filler(self) -> bool:
+        """Whether the data have ended, and nothing has failed."""
+        return self.__cause__ is None
+
+    @classmethod
+    def by(cls, error: Exception) -> Missing:
+        """Return the placeholder for a batch that an error has cost."""
+        missing = cls(repr(error))
+        missing.__cause__ = error
+        return missing
+
 
 class EvenLoader:
-    """Loader with the same number of batches on every rank; a missing batch is a `Missing`.
+    """Loader that gives a `Missing` in the place of each batch that it cannot give.
 
-    With a `length`, it gives that many batches. Without one, it calls `go_on` on all ranks before each batch. `go_on`
-    gets whether this rank has another batch, and returns whether to continue.
+    With a `length`, it gives that many batches. Without one, it calls `go_on` before each batch. `go_on` gets whether
+    this rank has another batch, and returns whether to continue.
     """
 
     def __init__(self, loader: Any, length: int | None, go_on: Callable[[bool], bool]) -> None:
@@ -29,18 +43,22 @@ class EvenLoader:
         setattr(vars(self)["loader"], name, value)  # for example worker_init_fn
 
     def __iter__(self) -> Iterator[Any]:
-        batches, given = iter(self.loader), 0
-        while self.length is None or given < self.length:
-            problem: Exception | None = None
+        return self._batches(iter(self.loader))  # at once, as without this wrapper: it draws random numbers
+
+    def _batches(self, batches: Iterator[Any]) -> Iterator[Any]:
+        count = failures = 0
+        while self.length is None or count < self.length:
             try:
-                batch = next(batches)
+                batch, failures = next(batches), 0
+            except StopIteration:
+                batch = Missing("no more data")
             except Exception as error:
-                problem = error
-            ended = isinstance(problem, StopIteration)
+                batch, failures = Missing.by(error), failures + 1
+            ended = (isinstance(batch, Missing) and batch.is_filler) or failures > MAX_FAILED_BATCHES
             if self.length is None and not self.go_on(not ended):
                 return
-            yield batch if problem is None else Missing("no more data" if ended else repr(problem))
-            given += 1
+            yield batch
+            count += 1
 
 
 class SizedLoader(EvenLoader):
@@ -49,3 +67,11 @@ class SizedLoader(EvenLoader):
     def __len__(self) -> int:
         length: int = self.length
         return length
+
+
+def length_of(loader: Any) -> int:
+    """Return the number of batches of a loader, or -1 if it is not known."""
+    try:
+        return len(loader)
+    except (TypeError, NotImplementedError):
+        return -1

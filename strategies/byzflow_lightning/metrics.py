@@ -1,4 +1,4 @@
-"""The metrics of a Trainer as tensors on which ranks can agree. Only this file uses Lightning's private names.
+"""The logged metrics of a Trainer as numbers on which ranks can agree. Only this file uses Lightning's results.
 
 Lightning reduces a metric over the ranks when it is logged or first read. A rank whose step failed has no such metric,
 and would miss that collective operation. So metrics do not communicate; the ranks agree on all of them at once.
@@ -6,12 +6,21 @@ and would miss that collective operation. So metrics do not communicate; the ran
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+import re
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
+
+from byzflow_lightning.agreement import Numbers, agreed, has_outlier, plausible, total
+from byzflow_lightning.metric_states import MetricStates
+
+REDUCTIONS = ("own", "mean", "sum", "max", "min")
+"""How a logged value is combined: as its `reduce_fx` with `sync_dist=True`, else "own"."""
 
 
 def synced(value: Tensor, *_: Any, **__: Any) -> Tensor:
@@ -19,54 +28,131 @@ def synced(value: Tensor, *_: Any, **__: Any) -> Tensor:
     return value
 
 
-def each_ranks_own(value: Tensor, *_: Any, **__: Any) -> Tensor:
+def unsynced(value: Tensor, *_: Any, **__: Any) -> Tensor:
     """Return the value unchanged. This function marks a metric that was logged without `sync_dist=True`."""
     return value
 
 
-def collections(trainer: Any) -> list[Any]:
-    """Return the result collections of all loops that log metrics."""
-    fit = trainer.fit_loop.epoch_loop
-    return [each._results for each in (fit, fit.val_loop, trainer.validate_loop, trainer.test_loop)]
+class LoggedMetrics:
+    """The values that a module logs, and how those of the ranks become one. They do not communicate until `release`.
 
-
-def stay_silent(trainer: Any) -> None:
-    """Stop metrics from communicating when they are logged or read."""
-    for results in collections(trainer):
-        results.log = partial(_log, type(results).log.__get__(results))
-    for each in trainer.lightning_module.modules():
-        if hasattr(each, "sync_on_compute"):  # a metric of torchmetrics
-            each.sync_on_compute = each.dist_sync_on_step = False
-
-
-def speak_again(trainer: Any) -> None:
-    """Undo `stay_silent` for metrics that are logged later."""
-    for results in collections(trainer):
-        vars(results).pop("log", None)
-
-
-def _log(log: Any, *args: Any, sync_dist: bool = False, sync_dist_fn: Any = None, **options: Any) -> None:
-    log(*args, sync_dist=True, sync_dist_fn=synced if sync_dist else each_ranks_own, **options)
-
-
-def told(trainer: Any, on_step: bool) -> Iterator[tuple[str, tuple[str, ...], Tensor]]:
-    """Yield each newly logged metric as the way to combine it, its names and its tensor.
-
-    Callbacks, schedulers and loggers all hold this tensor, so they see any value that is written into it.
+    With f = 0 the result is Lightning's, but for ranks with NaN or without a value. With f > 0, a value that may steer
+    the run is a trimmed mean over the ranks: a mean during `fit`, and anything that is monitored. Other values stay
+    exact unless a rank is far off.
     """
-    results = trainer._results
-    for each in results.values():
-        if each.has_reset or each.meta.sync.rank_zero_only:
-            continue
-        value = results._get_cache(each, on_step)
-        kept = each._forward_cache if on_step else each._computed
-        if not isinstance(value, Tensor) or value.numel() != 1 or vars(each).get("agreed") is kept:
-            continue
-        vars(each)["agreed"] = kept  # a sum that is summed again would grow
-        how = each.meta.reduce_fx.__name__ if each.meta.sync.fn is synced and each.is_tensor else "mean"
-        yield how, tuple(dict.fromkeys(results._forked_name(each, on_step))), value
+
+    def __init__(self, trainer: Any, states: MetricStates) -> None:
+        self.trainer, self.states = trainer, states
+        self.f, self.n = states.agreement.f, states.agreement.group.size()
+        self.muted = False  # whether `log` does nothing
+        self._tensors: dict[str, Tensor] = {}
+        self._last: Numbers = {}
+        for results in self._collections():
+            results.log = partial(self._log, type(results).log.__get__(results))
+
+    def release(self) -> None:
+        """Let metrics that are logged later communicate by themselves."""
+        for results in self._collections():
+            vars(results).pop("log", None)
+
+    def _collections(self) -> list[Any]:
+        fit = self.trainer.fit_loop.epoch_loop
+        return [loop._results for loop in (fit, fit.val_loop, self.trainer.validate_loop, self.trainer.test_loop)]
+
+    def _log(self, log: Any, *args: Any, sync_dist: bool = False, **options: Any) -> None:
+        if sync_dist and options.get("sync_dist_group") not in (None, dist.group.WORLD):
+            log(*args, sync_dist=True, **options)
+        elif not self.muted:
+            log(*args, **options | {"sync_dist": True, "sync_dist_fn": synced if sync_dist else unsynced})
+
+    def collect(self, on_step: bool, synced_only: bool = False) -> Numbers:
+        """Return the newly logged values as "reduction name", some with a "weight name" or an "estimate name"."""
+        numbers, self._tensors = {}, {}
+        for entry, names, tensor in self._new_values(on_step, synced_only):
+            value, meta = float(tensor.detach()), entry.meta
+            reduction = meta.reduce_fx.__name__ if meta.sync.fn is synced and entry.is_tensor else "own"
+            details = {}
+            if reduction == "mean" and not on_step:
+                details["weight"] = float(entry.cumulated_batch_size)
+            estimate = None if entry.is_tensor else self.states.estimate_of(value, entry.value)
+            if estimate is None and reduction in ("own", "mean") and not (on_step and not entry.is_tensor):
+                estimate = self.states.estimate_of(value)
+            if estimate is not None:
+                details["score" if estimate.is_score else "estimate"] = estimate.value
+            for name in names:
+                self._tensors[name] = tensor
+                numbers |= {f"{kind} {name}": number for kind, number in {reduction: value, **details}.items()}
+        return numbers
+
+    def _new_values(self, on_step: bool, synced_only: bool) -> Iterator[tuple[Any, Sequence[str], Tensor]]:
+        """Yield each result with its names, and the tensor that callbacks, schedulers and loggers all hold."""
+        results = self.trainer._results
+        for entry in list((results or {}).values()):
+            wanted = (synced,) if synced_only else (synced, unsynced)
+            if entry.has_reset or entry.meta.sync.rank_zero_only or entry.meta.sync.fn not in wanted:
+                continue
+            tensor = results._get_cache(entry, on_step)
+            cache = entry._forward_cache if on_step else entry._computed
+            mark = f"agreed on_step={on_step}"  # a sum that is summed again would grow
+            if isinstance(tensor, Tensor) and tensor.numel() == 1 and vars(entry).get(mark) is not cache:
+                vars(entry)[mark] = cache
+                yield entry, tuple(dict.fromkeys(results._forked_name(entry, on_step))), tensor
+
+    def settle(self, everyone: list[Numbers], has_failed: bool) -> None:
+        """Write the agreed values into the collected tensors, and add those that this rank could not log.
+
+        A name that at most f ranks send is ignored, because attackers may have invented it.
+        """
+        monitored = self._monitored()
+        for key in sorted(set().union(*everyone)):
+            reduction, _, name = key.partition(" ")
+            senders = [numbers for numbers in everyone if key in numbers]
+            if reduction not in REDUCTIONS or len(senders) <= self.f:
+                continue
+            value = self._combine(reduction, name, senders, _unforked(name) in monitored)
+            if math.isfinite(value):
+                self._last[key] = value
+            stays_own = reduction == "own" and not self.f
+            tensor = self._tensors.get(name)
+            if tensor is None:
+                if has_failed or not stays_own:
+                    self.trainer.callback_metrics[name] = torch.tensor(value)
+            elif not (stays_own and tensor.isfinite()) and (tensor.is_floating_point() or math.isfinite(value)):
+                with torch.inference_mode(tensor.is_inference()):
+                    tensor.data.fill_(value if tensor.is_floating_point() else round(value))
+
+    def _combine(self, reduction: str, name: str, senders: list[Numbers], is_monitored: bool) -> float:
+        n, f, key = self.n, self.f, f"{reduction} {name}"
+        values = [numbers[key] for numbers in senders]
+        trimmed = partial(agreed, n=n, f=f, last=self._last.get(key))
+        for kind in ("score", "estimate"):
+            estimates = [numbers[f"{kind} {name}"] for numbers in senders if f"{kind} {name}" in numbers]
+            if len(estimates) > f:
+                estimates = [estimate for estimate in estimates if not math.isnan(estimate)]
+                doubtful = is_monitored or (kind == "score" and has_outlier(estimates, f))
+                return trimmed(estimates if doubtful and estimates else values)
+        if is_monitored and self.states.estimates and max(map(values.count, values)) >= n - f:
+            self.states.estimates_only = True  # it seems to be derived from a result over all ranks
+        if reduction == "sum" and not (f and is_monitored):
+            return total(values, n, f)
+        if reduction == "mean" and not (f and self.trainer.state.fn == "fit") and not has_outlier(values, f):
+            weights = [numbers.get(f"weight {name}", 1.0) for numbers in senders]
+            if all(plausible(weights, f)) and min(weights) > 0:
+                return math.fsum(w * value for w, value in zip(weights, values, strict=True)) / math.fsum(weights)
+        if reduction == "sum":
+            last = self._last.get(key)
+            return agreed(values, n, f, "sum", None if last is None else last / n)
+        return trimmed(values, how=reduction)
+
+    def _monitored(self) -> set[str]:
+        """Return the names by which callbacks and schedulers steer a training."""
+        if not self.f or self.trainer.state.fn != "fit":
+            return set()
+        deciders = (*self.trainer.callbacks, *self.trainer.lr_scheduler_configs)
+        monitors = (getattr(decider, "monitor", None) for decider in deciders)
+        return {_unforked(monitor) for monitor in monitors if isinstance(monitor, str)}
 
 
-def add(trainer: Any, name: str, value: float) -> None:
-    """Add a metric that this rank could not log."""
-    trainer.callback_metrics[name] = torch.tensor(value)
+def _unforked(name: str) -> str:
+    """Return the name under which a metric was logged, without the ending that Lightning may add."""
+    return re.sub(r"_(step|epoch)(?=$|/dataloader_idx_)", "", name)

@@ -70,6 +70,8 @@ class Overlap:
             self.audit = StepAudit.of(self._aggregate(sent), time.perf_counter() - start)
         except RowsError:
             self.audit = StepAudit.of_none(self.group.size())
+            for each in sent:
+                each.buffer.fill_(torch.inf)
         for each in sent:
             each.result.set_result(each.buffer)
 

@@ -17,6 +17,7 @@ from byzflow.participation import Repeats
 from byzflow_lightning.comparison import Comparison
 from byzflow_lightning.exchange import from_all
 from byzflow_lightning.fsdp import mesh_of, wrapped
+from byzflow_lightning.replica import wrapped_by_fabric
 
 if TYPE_CHECKING:
     from byzflow_lightning.packages import Callback
@@ -36,6 +37,7 @@ class RankWatch(Callback):
     """Name the rank whose gradients do not fit, such as that of a GPU that computes wrong.
 
         Trainer(strategy="ddp", devices=8, callbacks=[RankWatch()])     # or "fsdp", or ModelParallelStrategy
+        Fabric(strategy="ddp", devices=8, callbacks=[RankWatch()])
         watch = RankWatch(); watch.attach(model)                        # in a loop of your own; then watch.suspects()
 
     Gradients stay as they are, to the last bit. Each rank looks at its own gradient before it is reduced. In every
@@ -95,6 +97,14 @@ class RankWatch(Callback):
         self._compare()
         return dict(self._comparison.suspects)
 
+    def on_after_setup(self, fabric: Any, module: Any) -> None:
+        """Attach to a model that Fabric has set up, beside the earlier ones."""
+        model = wrapped_by_fabric(module)
+        if self._hooks:
+            self._hook(model)
+        else:
+            self.attach(model)
+
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         """Attach to the model that the Trainer's strategy has wrapped."""
         if getattr(
@@ -118,13 +128,14 @@ class RankWatch(Callback):
     def _hook(self, model: nn.Module) -> None:
         """Look at each gradient that this rank computes, before DDP or FSDP gets it."""
         if sharded := wrapped(model, "FSDPModule"):
+            mesh_of(model)
             for module in sharded:
-                mesh_of(module)
                 self._hooks.append(module.register_forward_pre_hook(self._whole))
         elif sharded := wrapped(model, "FullyShardedDataParallel"):
             self._watch([module._handle.flat_param for module in sharded if module._handle is not None])
         else:
-            self._watch(model.parameters())
+            known = set(map(id, self._leaves))
+            self._watch(p for p in model.parameters() if id(p) not in known)
 
     def _whole(self, module: nn.Module, _: Any) -> None:
         """Watch the whole parameters that FSDP2 has just made, for good, from the shards of all ranks."""

@@ -40,10 +40,30 @@ def check_model(model: DistributedDataParallel) -> None:
         raise SpecError(f"DDP's own mixed_precision reduces gradients past the aggregator: {hint}")
     if getattr(model, "_delay_all_reduce_params", None):
         raise SpecError("DDP's delay_all_reduce_named_params reduces gradients past the aggregator: leave it out")
+    if getattr(model, "_use_python_reducer", False):
+        hint = "leave torch._dynamo.config.optimize_ddp at its default"
+        raise SpecError(f"DDP's python_reducer reduces gradients past the aggregator: {hint}")
+    if getattr(model, "skip_all_reduce_unused_params", False):
+        raise SpecError("DDP's skip_all_reduce_unused_params lets ranks skip messages: leave it out")
+    if hasattr(model, "buffer_hook"):
+        raise SpecError("the reducer agrees on the buffers itself: leave DDP's buffer hook out")
     for name, parameter in model.module.named_parameters():
+        if hasattr(parameter, "device_mesh") or hasattr(parameter, "_st_info"):
+            raise SpecError(f"{name} is split over ranks, as by tensor parallelism: use DDP alone, or FSDP alone")
+        if hasattr(parameter, "_in_backward_optimizers"):
+            raise SpecError(f"{name} has an optimizer within the backward pass: step after backward() instead")
         if parameter.requires_grad and name in model.parameters_to_ignore:
             raise SpecError(f"{name} is ignored by DDP: its replicas differ, so there is nothing to aggregate")
     check_layers(model.module)
+
+
+def check_reduced(model: nn.Module, reduced: Iterable[torch.Tensor]) -> None:
+    """Raise SpecError if a model trains a parameter that is not among those that DDP or FSDP reduces."""
+    ids = set(map(id, reduced))
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and id(parameter) not in ids:
+            hint = "wrap the whole model, or set requires_grad=False"
+            raise SpecError(f"{name} is outside of DDP and FSDP, so each rank would train its own copy: {hint}")
 
 
 def check_layers(model: nn.Module) -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Collection, Iterable, Mapping
+from copy import deepcopy
 from functools import partial
 from logging import getLogger
 from typing import Any
@@ -18,15 +18,20 @@ from torch.optim import Optimizer
 from byzflow import Aggregation, Operator, earlier, formats
 from byzflow.errors import ByzflowError, NotEnoughSenders, RowsError, SpecError
 from byzflow.participation import aggregate_round, aggregator_for
-from byzflow_lightning.agreement import Buffers
-from byzflow_lightning.exchange import Trust, from_all, gathered, sharded
+from byzflow_lightning.buffers import Buffers
+from byzflow_lightning.exchange import Trust, gathered, sharded
+from byzflow_lightning.fsdp import is_sharded
+from byzflow_lightning.loss_scale import ScalerWatch
 from byzflow_lightning.overlap import Overlap
-from byzflow_lightning.refusals import check_layers, check_model, check_optimizers
+from byzflow_lightning.refusals import check_layers, check_model, check_optimizers, check_reduced
+from byzflow_lightning.replica import Replica, find_replicated, wrapped_by_fabric
 from byzflow_lightning.shard_reducer import ShardReducer
 from byzflow_lightning.slot import Slot, trained
 from byzflow_lightning.step_audit import Record, StepAudit
+from byzflow_lightning.step_guard import StepGuard
 
 log = getLogger("byzflow_lightning")
+NO_SCALE_WITH_FSDP = "with FSDP, robust reduction knows no loss scale: train in bfloat16"
 
 
 class RobustReducer(earlier.RobustReducer):
@@ -35,12 +40,11 @@ class RobustReducer(earlier.RobustReducer):
         reducer = RobustReducer(f=1)
         fabric = Fabric(strategy="ddp", devices=4, callbacks=[reducer])      # or reducer.attach(ddp_model)
         ...
-        fabric.backward(loss)
-        reducer.reduce(optimizer)                # on every rank, before clipping and optimizer.step()
+        fabric.backward(loss)                    # the gradients are now the aggregate, on every rank
+        optimizer.step()
 
-    `attach` makes DDP leave each rank its own gradient. `reduce` then aggregates the whole gradients of an optimizer,
-    never bucket by bucket, because DDP changes its buckets after each start. With FSDP, each of its modules is
-    aggregated during the backward pass, and `reduce` returns the audit.
+    The loop stays as it is for DDP, with its accumulation, clipping and GradScaler. If no rank has a usable gradient,
+    the next step of the optimizer changes nothing. One reducer serves several models.
 
     A rank without a usable gradient is rejected. This never lowers f. If too few ranks are left for the aggregator, the
     rejected ones count as gradients of zero. So the step gets smaller, and no attack gets stronger.
@@ -58,7 +62,8 @@ class RobustReducer(earlier.RobustReducer):
     f : as declared; else, once attached, as many as the aggregator withstands.
     audit : the `StepAudit` of the last reduction.
     record : the `Record` of all reductions, by rank.
-    sound : False if this rank's gradient must not count, whatever it is; True again after each reduction.
+    sound : False if this rank's gradient must not count, whatever it is; set it before `backward`. It is True
+        again after each reduction.
     weigh : whether to find each rank's weight, also if that takes another pass over the gradients.
 
     Raises
@@ -89,52 +94,86 @@ class RobustReducer(earlier.RobustReducer):
         self.f = self.aggregator.made_for if f is None else f
         self.trust = trust
         self.audit = StepAudit(str(self.aggregator))
-        self.record = Record()
         self.sound = self.weigh = True
         self._audits = audit
-        self._model: DistributedDataParallel | None = None
-        self._shards: ShardReducer | None = None  # in the place of a model, with FSDP
         self._remembers: frozenset[str] = frozenset()
-        self._overlap: Overlap | None = None
-        self._slots: dict[int, Slot] = {}  # by optimizer
+        self._record = Record()
+        self._guard = StepGuard()
+        self._scalers: ScalerWatch | None = None
+        self._loss_scale: float | None = None  # of a GradScaler in the last backward pass
+        self._own_scale = 1.0  # that `reduce` got last, where there is no GradScaler
         self._waiting: list[Any] = []  # memories of a checkpoint, for the optimizers to come
+        self._waiting_models: list[Any] = []  # the same for models whose optimizers the reducer never saw
         self._saved_by = ""
+        self._model: DistributedDataParallel | None = None
+        self._replicas: list[Replica] = []
+        self._shards: ShardReducer | None = None  # of the last model that FSDP shards
+        self._slots: dict[Optimizer, Slot] = {}
+        self._model_slots: dict[Replica, Slot] = {}  # for the parameters of no known optimizer
+        self._last_slot: Slot | None = None  # that `reduce` was called for
+        self._active: list[Replica | ShardReducer] = []  # models that communicate in this backward pass
 
     @property
     def model(self) -> DistributedDataParallel:
-        """The model whose gradients are reduced."""
+        """The DistributedDataParallel that was attached last."""
         if self._model is None:
             raise ByzflowError("the reducer has no model yet: call attach(ddp_model), or give it to Fabric's callbacks")
         return self._model
 
+    @property
+    def record(self) -> Record:
+        """The counts of all reductions, by rank."""
+        pending = [slot.pending for slot in self._all_slots() if slot.pending is not None and not slot.unwanted]
+        record = deepcopy(self._record) if pending else self._record  # another backward pass may replace them
+        for audit in pending:
+            record.add(audit)
+        return record
+
+    @record.setter
+    def record(self, record: Record) -> None:
+        for slot in self._all_slots():
+            slot.end_step()
+        self._record = record
+
+    # Before training
+
     def attach(self, model: nn.Module, overlap: bool = False) -> None:
         """Replace the reduction of DDP or FSDP, after a trial of the aggregator. Every rank must call this.
 
-        With `overlap`, gradients are exchanged during the backward pass, which takes less memory and time. They are
-        then aggregated when `backward` returns. This needs one optimizer for all parameters, and no loss scale. It has
-        no effect with trust="gather", or if the aggregator keeps a state or is `layerwise`. FSDP always does so.
+        The model may be compiled, or wrapped by Fabric or Accelerate. Raises SpecError unless DDP or FSDP reduces all
+        of its gradients in a way that is known to work.
+
+        With `overlap`, gradients are exchanged during the backward pass and not at its end, which takes less memory and
+        time. A rank then has one weight for the whole model, whatever its optimizers are. It has no effect with a
+        GradScaler or trust="gather", or if the aggregator keeps a state or is `layerwise`. FSDP always does so.
         """
-        if not isinstance(model, DistributedDataParallel):
+        model = wrapped_by_fabric(model)
+        replicated = find_replicated(model)
+        if not replicated and not is_sharded(model):
+            kind = type(getattr(model, "_orig_mod", model)).__name__
+            raise SpecError(f"{kind} is not distributed: wrap it in DistributedDataParallel, or shard it by FSDP")
+        check_layers(model)
+        self._forget_models(set(map(id, model.parameters())))
+        self._scalers, self._loss_scale = ScalerWatch(), None
+        if is_sharded(model):
             self._attach_shards(model)
             return
-        check_model(model)
-        self._shards = None
-        self.f = self.withstands(model.process_group.size())
-        self._try(model.process_group, next(model.parameters()).device)
-        overlap = overlap and not self._remembers and not self._layers and self.trust == "shard"
-        self._overlap = Overlap(partial(self._aggregate, extras={}), model.process_group) if overlap else None
-        # without annotations: torch reads them, and not as strings
-        model.register_comm_hook(None, lambda _, bucket: self._hook(bucket))
-        model.broadcast_buffers = False  # of rank 0; `reduce` takes the median
-        self._buffers = Buffers(model.module, self.f, model.process_group)
-        self._reduced_by_ddp = {id(p) for p in model.parameters() if p.requires_grad}
-        self._model, self._slots = model, {}
-        for memory in self._waiting:
+        for ddp, _ in replicated:
+            check_model(ddp)
+        check_reduced(model, [p for ddp, _ in replicated for p in ddp.parameters()])
+        for ddp, module in replicated:
+            group = ddp.process_group
+            self.f = self.withstands(group.size())
+            self._try(group, next(ddp.parameters()).device)
+            overlaps = overlap and not self._remembers and not self._layers and self.trust == "shard"
+            hook = Overlap(partial(self._aggregate, extras={}), group) if overlaps else None
+            self._replicas.append(Replica(ddp, module, self.f, hook, lambda: self.sound, self._on_backward))
+            self._model = ddp
+        for memory in (*self._waiting, *self._waiting_models):
             self._check_memory(memory)
 
     def _attach_shards(self, model: nn.Module) -> None:
         """Replace the reduction of FSDP."""
-        check_layers(model)
         shards = ShardReducer(model)
         if self.trust == "gather":
             raise SpecError("trust='gather' needs whole gradients on each rank, and FSDP keeps shards: leave it out")
@@ -144,11 +183,21 @@ class RobustReducer(earlier.RobustReducer):
         self._try(shards.group, next(model.parameters()).device)
         if self._remembers:
             raise SpecError(f"{self.aggregator} remembers earlier steps, which is not possible with FSDP: take another")
-        shards.start(partial(self._aggregate, extras={}), str(self.aggregator), lambda: self.sound)
-        self._buffers = Buffers(model, self.f, shards.group)
+        aggregate = partial(self._aggregate, extras={})
+        shards.start(aggregate, str(self.aggregator), self.f, lambda: self.sound, self._on_backward)
         self._shards = shards
         if dist.get_rank() == 0:
             log.warning("FSDP: ranks that compute wrong are harmless, but not ranks that hand out wrong parameters")
+
+    def _forget_models(self, ids: set[int]) -> None:
+        """Forget the models that are gone, and those with any of these parameters, which are wrapped anew."""
+        for slot in self._all_slots():
+            slot.end_step()
+        self._model, self._last_slot, self._active = None, None, []
+        self._replicas = [each for each in self._replicas if each.ddp() is not None and ids.isdisjoint(each.ids)]
+        kept = set().union(*(replica.ids for replica in self._replicas))
+        self._slots = {key: slot for key, slot in self._slots.items() if not kept.isdisjoint(map(id, slot.parameters))}
+        self._model_slots = {key: slot for key, slot in self._model_slots.items() if key in self._replicas}
 
     def withstands(self, n: int) -> int:
         """Return f as given, or else the number of ranks out of n that the aggregator withstands."""
@@ -157,91 +206,197 @@ class RobustReducer(earlier.RobustReducer):
         return max(0, math.ceil((self.aggregator.bounds(n, 0, None).breakdown or 0) * n) - 1)
 
     def on_after_setup(self, fabric: Any, module: Any) -> None:
-        """Attach to the model that Fabric has set up."""
-        model = getattr(module, "_forward_module", module)
-        if not isinstance(model, DistributedDataParallel):
+        """Attach to a model that Fabric has set up."""
+        model = wrapped_by_fabric(module)
+        if not find_replicated(model) and not is_sharded(model):
             raise SpecError(f"robust reduction needs Fabric(strategy='ddp'), got {type(model).__name__} as the model")
-        if getattr(fabric.strategy.precision, "scaler", None) is not None:
-            raise SpecError("with Fabric, robust reduction knows no loss scale: use precision='bf16-mixed'")
         self.attach(model)
 
     def slot(self, optimizer: Optimizer) -> Slot:
-        """Return the buffers for an optimizer's gradient, with the aggregator's state."""
-        optimizer = getattr(optimizer, "optimizer", optimizer)  # Fabric's and Lightning's wrappers
-        if id(optimizer) not in self._slots:
-            self._slots[id(optimizer)] = Slot(optimizer, self.aggregator, self.trust, self.model.process_group)
-            if self._waiting:
-                self._slots[id(optimizer)].load(self._waiting.pop(0))
-        return self._slots[id(optimizer)]
+        """Return the buffers for an optimizer's gradient, with the aggregator's state.
+
+        From then on its parameters are aggregated apart from the others, in the optimizer's order.
+        """
+        optimizer = _plain(optimizer)
+        if optimizer not in self._slots:
+            parameters = trained(optimizer)
+            ids = list(map(id, parameters))
+            groups = [replica.group for replica in self._replicas if not replica.ids.isdisjoint(ids)]
+            slot = self._new_slot(groups[0] if groups else self.model.process_group, parameters, self._waiting)
+            for other in self._model_slots.values():
+                if not slot.state and list(map(id, other.parameters)) == ids:
+                    slot.state = other.state
+            self._slots[optimizer] = slot
+        return self._slots[optimizer]
 
     def load_slots(self, optimizers: Iterable[Optimizer]) -> None:
         """Load the aggregator's state from a checkpoint now, so that an error is raised before the first step."""
-        if self._overlap is None and self._shards is None:
+        if any(replica.overlap is None for replica in self._replicas):
             for optimizer in optimizers:
                 self.slot(optimizer)
 
-    def reduce(self, optimizer: Optimizer, scale: float = 1.0) -> StepAudit:
-        """Replace the gradients of an optimizer's parameters by the aggregate. Every rank must call this.
+    def _new_slot(self, group: dist.ProcessGroup, parameters: list[Tensor], memories: list[Any]) -> Slot:
+        slot = Slot(self.aggregator, self._aggregate, self._count, self.trust, self._layers, group)
+        slot.hold(parameters)
+        if memories:
+            slot.load(memories.pop(0))
+        return slot
 
-        `scale` is the loss scale by which the gradients are still multiplied. If no rank has a usable gradient, all
-        gradients become None, so that the step changes nothing.
-        """
-        check_optimizers([optimizer])
-        if self._shards is not None:
-            if scale != 1.0:
-                raise SpecError("with FSDP, robust reduction knows no loss scale: train in bfloat16")
-            self.audit = self._shards.finish()
-            return self._reduced_all(optimizer)
-        if self._overlap is not None and not self._reduced_by_ddp.issuperset(map(id, trained(optimizer))):
-            self._overlap = None  # parameters train that DDP does not know
-        self.audit = self._reduced(self.slot(optimizer), scale) if self._overlap is None else self._overlap.audit
-        return self._reduced_all(optimizer)
+    def _all_slots(self) -> list[Slot]:
+        return [*self._slots.values(), *self._model_slots.values()]
 
-    def _reduced_all(self, optimizer: Optimizer) -> StepAudit:
-        """End a reduction: count it, and agree on the buffers."""
+    def _count(self, audit: StepAudit) -> None:
+        self._record.add(audit)
+
+    # Each backward pass that communicates
+
+    def _on_backward(self, model: Replica | ShardReducer, is_last: bool) -> None:
+        """Note that a model communicates in the running backward pass, and have `_end_backward` called at its end."""
+        assert self._scalers is not None
+        if self._scalers.scaler is not None:
+            if isinstance(model, ShardReducer):
+                raise SpecError(NO_SCALE_WITH_FSDP)
+            model.overlap = None
+        if not is_last:
+            return
+        if model not in self._active:
+            self._active.append(model)
+        # Queued from a callback, it runs after those by which DDP and FSDP write the gradients.
+        engine = torch.autograd.Variable._execution_engine
+        engine.queue_callback(partial(engine.queue_callback, self._end_backward))
+
+    def _end_backward(self) -> None:
+        """Aggregate what was not aggregated during the backward pass, count the step, and agree on the buffers."""
+        models, self._active = self._active, []
+        if not models:
+            return
+        assert self._scalers is not None
+        self._loss_scale = self._scalers.pop_scale()
+        late = [model for model in models if isinstance(model, Replica) and model.overlap is None]
+        self._aggregate_slots(late)
+        for model in models:
+            if isinstance(model, ShardReducer):
+                self.audit = model.finish()
+                self._count(self.audit)
+                if self.audit.skipped:  # until the step: a later pass would add to an incomplete gradient
+                    self._guard.block(model.model.parameters())
+            elif model.overlap is not None:
+                self.audit = model.overlap.audit
+                self._count(self.audit)
+                (self._guard.block if self.audit.skipped else self._guard.unblock)(model.parameters)
+            model.buffers.agree(self.sound, self.audit.skipped)
         self.sound = True
-        self.record.add(self.audit)
-        if self.audit.skipped:
-            optimizer.zero_grad(set_to_none=True)  # optimizers leave such parameters alone
-        self._buffers.agree()
-        return self.audit
+
+    def _aggregate_slots(self, replicas: list[Replica], done: Collection[Tensor] = ()) -> None:
+        """Aggregate the new gradients of models, except those that are `done`: each known optimizer's, and the rest."""
+        if not replicas:
+            return
+        remaining = set().union(*(replica.ids for replica in replicas)) - set(map(id, done))
+        candidates = [(slot, trained(optimizer)) for optimizer, slot in self._slots.items()]
+        candidates.sort(key=lambda pair: (-len(pair[1]), pair[0] is not self._last_slot))  # they may share parameters
+        known = {id(p) for optimizer in self._slots for group in optimizer.param_groups for p in group["params"]}
+        for replica in replicas:
+            if rest := [p for p in replica.trained() if id(p) not in known]:
+                if replica not in self._model_slots:
+                    self._model_slots[replica] = self._new_slot(replica.group, rest, self._waiting_models)
+                candidates.append((self._model_slots[replica], rest))
+            else:
+                self._model_slots.pop(replica, None)
+        for slot, parameters in candidates:
+            if not remaining.isdisjoint(map(id, parameters)):
+                slot.hold(parameters)
+                if self._aggregate_slot(slot, self._loss_scale or self._own_scale, always=bool(done)):
+                    remaining.difference_update(map(id, parameters))
+
+    def _aggregate_slot(self, slot: Slot, scale: float, always: bool) -> bool:
+        """Aggregate the gradient of a slot, and return whether there was a new one."""
+        audit = slot.aggregate(self.sound, scale, always)
+        if audit is None:
+            return False
+        self.audit = audit
+        has_scaler = self._loss_scale is not None
+        # Where more than f ranks overflow, the scale may be too large; below 1 it is not the scale.
+        if has_scaler and scale > 1 and len(audit.rejected) > self.withstands(slot.group.size()):
+            slot.write_inf()  # every rank's scaler skips the step and lowers the scale
+        (self._guard.block if audit.skipped and not has_scaler else self._guard.unblock)(slot.parameters)
+        return True
 
     def _aggregate(self, rows: Any, extras: Mapping[str, Any], absent: Collection[int] = ()) -> Aggregation:
         """Aggregate one row per rank; with the audit where it is wanted or costs nothing."""
         explains = self._audits and (self.weigh or self.aggregator.kind == "span")
         return aggregate_round(self.aggregator, rows, absent=absent, f=self.f, audit=explains, extras=extras)
 
-    def _reduced(self, slot: Slot, scale: float) -> StepAudit:
-        start, group = time.perf_counter(), self.model.process_group
-        slot.update()
-        present = from_all(slot.present(self.sound), group).cpu().bool()  # (n, parameters)
-        absent = frozenset((~present.any(1)).nonzero().flatten().tolist())
-        if len(absent) == group.size():
-            return StepAudit.of_none(group.size())
-        slot.fill(scale, absent=group.rank() in absent)
-        aggregate = partial(self._aggregate, extras=slot.state, absent=absent)
-        leaves = slot.leaves if self._layers else slot.d
-        try:
-            if self.trust == "shard":
-                result = sharded(aggregate, slot.row, slot.room, leaves, group)
-            else:
-                result = gathered(aggregate, slot.row, leaves, group)
-        except RowsError:  # no row is left
-            return StepAudit.of_none(group.size())
-        slot.state = result.state
-        slot.spread(present.any(0).tolist(), scale)
-        return StepAudit.of(result, time.perf_counter() - start)
+    def buffers(self) -> list[Buffers]:
+        """Return the buffers of the attached models, for agreements outside of a backward pass."""
+        return [model.buffers for model in (*self._replicas, self._shards) if model is not None]
+
+    # Each step, if the loop likes
+
+    def reduce(self, optimizer: Optimizer, scale: float = 1.0) -> StepAudit:
+        """End the step of an optimizer, and return its audit. A loop need not call this; if one rank does, all must.
+
+        `backward` has aggregated the gradients already. With DDP and without `overlap`, this aggregates them again if
+        they differ between the ranks by now, or if a rank is no longer `sound`. `scale` is the loss scale by which they
+        are still multiplied; that of a GradScaler is known anyway.
+
+        If no rank has a usable gradient, all gradients become None; with a loss scale they stay Inf.
+        """
+        optimizer = _plain(optimizer)
+        check_optimizers([optimizer])
+        ids = set(map(id, trained(optimizer)))
+        replicas = [replica for replica in self._replicas if not ids.isdisjoint(replica.ids)]
+        if self._shards is not None and not replicas:
+            if scale != 1.0:
+                raise SpecError(NO_SCALE_WITH_FSDP)
+        elif not _overlap_covers(replicas, ids):
+            for replica in replicas:
+                replica.overlap = None
+            self._end_step(self.slot(optimizer), optimizer, replicas, scale)
+        self.sound = True
+        if scale == 1.0 and self._guard.clear_gradients(optimizer) and not self.audit.skipped:
+            self.audit = StepAudit.of_none(dist.get_world_size())  # by an earlier pass
+        return self.audit
+
+    def _end_step(self, slot: Slot, optimizer: Optimizer, replicas: list[Replica], scale: float) -> None:
+        """Make sure that the gradients of a slot are an aggregate, and count it."""
+        assert self._scalers is not None
+        self._loss_scale = self._scalers.pop_scale() or self._loss_scale  # of passes that did not communicate
+        if self._loss_scale is None:
+            self._own_scale = scale
+        elif scale == 1.0:
+            scale = self._loss_scale
+        slot.hold(trained(optimizer))
+        if slot.pending is None or slot.scale != scale or not slot.is_agreed(self.sound):
+            ids = set(map(id, slot.parameters))
+            others = [
+                each for each in self._all_slots() if each.pending and not ids.isdisjoint(map(id, each.parameters))
+            ]
+            for other in others:
+                other.undo()
+            self._aggregate_slot(slot, scale, always=True)
+            if any(other is not slot for other in others):
+                self._aggregate_slots(replicas, done=slot.parameters)
+            for replica in replicas:
+                replica.buffers.agree(self.sound, self.audit.skipped)
+        for other in self._all_slots():
+            other.unwanted = other is not slot  # as the gradient that a generator's loss leaves in a discriminator
+        self.audit, self._last_slot = slot.pending or self.audit, slot
+        slot.end_step()
+
+    # Checkpoints
 
     def state_dict(self) -> dict[str, Any]:
         """Return the aggregator's state, complete on rank 0, as tensors, lists and numbers.
 
         Every rank must call this.
         """
-        return {
+        state = {
             "format": formats.LIGHTNING,
             "aggregator": str(self.aggregator),
-            "memories": [slot.save() for slot in self._slots.values()] or self._waiting,
+            "memories": [slot.save() for slot in self._slots.values()] + self._waiting,
         }
+        by_model = [slot.save() for slot in self._model_slots.values()] + self._waiting_models
+        return state | {"model_memories": by_model} if any(by_model) else state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load a state that `state_dict` returned, before the first step.
@@ -251,6 +406,7 @@ class RobustReducer(earlier.RobustReducer):
         """
         formats.check("the state of the aggregator", state.get("format", 0), formats.LIGHTNING)
         self._waiting, self._saved_by = list(state["memories"]), state["aggregator"]
+        self._waiting_models = list(state.get("model_memories", ()))
 
     def _check_memory(self, memory: Mapping[str, Any]) -> None:
         """Raise SpecError if this aggregator does not keep the same kind of state."""
@@ -260,19 +416,6 @@ class RobustReducer(earlier.RobustReducer):
                 f"the checkpoint is of {self._saved_by}, and {self.aggregator} does not remember the same ({what}): "
                 "resume with the same aggregator, or load the weights alone"
             )
-
-    def _hook(self, bucket: Any) -> torch.futures.Future[Tensor]:
-        """Exchange a bucket, or leave each rank its own gradient. This is DDP's communication hook."""
-        buffer = bucket.buffer()
-        if self._overlap is not None:
-            if not self.sound:
-                buffer.fill_(torch.nan)  # costs nothing where all is well
-            return self._overlap.hook(bucket)
-        future: torch.futures.Future[Tensor] = torch.futures.Future(
-            devices=[buffer.device] if buffer.device.type == "cuda" else None
-        )
-        future.set_result(buffer)
-        return future
 
     def _try(self, group: dist.ProcessGroup, device: torch.device) -> None:
         """Reduce made-up gradients, so that errors of the first step are raised here, on all ranks."""
@@ -288,9 +431,21 @@ class RobustReducer(earlier.RobustReducer):
             if self.trust == "shard":
                 result = sharded(aggregate, row, row.clone(), [len(row)] if self._layers else len(row), group)
             else:
-                result = gathered(aggregate, row, len(row), group)
+                result = gathered(aggregate, row, row.clone(), len(row), group)
         except RowsError as error:
             raise SpecError(f"{error}; trust='gather' has whole gradients on every rank") from None
         except ByzflowError as error:
             raise SpecError(f"{self.aggregator} cannot reduce gradients: {error}") from None
         self._remembers = frozenset(result.state)
+
+
+def _plain(optimizer: Any) -> Optimizer:
+    """Return the optimizer within a wrapper of Lightning, Fabric or Accelerate."""
+    plain: Optimizer = getattr(optimizer, "optimizer", optimizer)
+    return plain
+
+
+def _overlap_covers(replicas: list[Replica], ids: set[int]) -> bool:
+    """Return whether these parameters are all aggregated during the backward pass."""
+    overlapped = [replica.ids for replica in replicas if replica.overlap is not None]
+    return bool(overlapped) and ids <= set().union(*overlapped)

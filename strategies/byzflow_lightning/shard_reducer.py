@@ -17,8 +17,10 @@ from torch import Tensor, nn
 
 from byzflow import Aggregation
 from byzflow.errors import RowsError, SpecError
+from byzflow_lightning.buffers import Buffers
 from byzflow_lightning.exchange import Aggregate, from_all, shard
 from byzflow_lightning.fsdp import mesh_of, wrapped
+from byzflow_lightning.refusals import check_reduced
 from byzflow_lightning.step_audit import StepAudit
 
 
@@ -29,29 +31,45 @@ class ShardReducer:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        """Look at a model that FSDP has wrapped. Raises SpecError for another one."""
+        """Look at a model that FSDP has wrapped. Raises SpecError if it reduces any gradient in another way."""
         self._old, self._new = (wrapped(model, name) for name in ("FullyShardedDataParallel", "FSDPModule"))
         self.replicas: Any = None  # the mesh of a hybrid model
         self.group: Any = None
         if self._new:
-            mesh, *_ = [mesh_of(module) for module in self._new]  # all of them, since any may be refused
+            mesh = mesh_of(model)
             self.group, self.replicas = mesh.get_group(mesh.ndim - 1), mesh if mesh.ndim > 1 else None
             if not hasattr(self._new[0], "set_custom_reduce_scatter"):
                 raise SpecError(f"robust FSDP needs torch 2.9 or newer, this is {torch.__version__}")
-        elif self._old:
-            self._old = self._old[0].fsdp_modules(model, root_only=True)
-            self.group = self._old[0].process_group
+            check_reduced(model, [p for p in model.parameters() if hasattr(p, "device_mesh")])
+            self._old = []
         else:
-            kind = type(model).__name__
-            raise SpecError(f"{kind} is not distributed: wrap it in DistributedDataParallel, or shard it by FSDP")
+            for module in self._old:
+                if (kind := module.sharding_strategy.name) not in ("FULL_SHARD", "SHARD_GRAD_OP"):
+                    raise SpecError(f"robust FSDP does not work with {kind}: take FULL_SHARD, DDP or fully_shard")
+            ignored = {id(p) for module in self._old for p in module._ignored_params}
+            check_reduced(model, [p for module in self._old for p in module.parameters() if id(p) not in ignored])
+            inner = {id(part) for module in self._old for part in module.modules() if part is not module}
+            self._old = [module for module in self._old if id(module) not in inner]
+            self.group = self._old[0].process_group
+        self.model = model
         self._device = next(model.parameters()).device
-        self._results: list[Aggregation | None] = []  # of each module since the last step; None without a usable row
+        self._results: list[Aggregation | None] = []  # of each module in this pass; None without a usable row
         self._seconds = 0.0
-        self._last = StepAudit.of_none(self.group.size())
 
-    def start(self, aggregate: Aggregate, aggregator: str, sound: Callable[[], bool]) -> None:
-        """Take the place of FSDP's own reduction. `sound` tells if this rank's gradient may count."""
-        self._aggregate, self._aggregator, self._sound = aggregate, aggregator, sound
+    def start(
+        self,
+        aggregate: Aggregate,
+        aggregator: str,
+        f: int,
+        sound: Callable[[], bool],
+        on_backward: Callable[[ShardReducer, bool], None],
+    ) -> None:
+        """Take the place of FSDP's own reduction. Every rank must call this.
+
+        `sound` tells if this rank's gradient may count. `on_backward` is called before each module is reduced.
+        """
+        self._aggregate, self._aggregator, self._sound, self._on_backward = aggregate, aggregator, sound, on_backward
+        self.buffers = Buffers(self.model, f, self.group, shared=f > 0)  # FSDP leaves each rank its own
         for module in self._new:
             module.set_custom_reduce_scatter(self)
         for module in self._old:
@@ -70,6 +88,7 @@ class ShardReducer:
         """Write the aggregate of this rank's shard to the output. FSDP calls this for each of its modules."""
         if op not in (dist.ReduceOp.AVG, dist.ReduceOp.SUM):
             raise SpecError("robust FSDP knows no gradient divide factor: leave set_gradient_divide_factor out")
+        self._on_backward(self, True)  # any module may be the last one
         start, n = time.perf_counter(), group.size()
         if not self._sound():
             input_tensor.fill_(torch.nan)
@@ -87,16 +106,7 @@ class ShardReducer:
         self._seconds += time.perf_counter() - start
 
     def finish(self) -> StepAudit:
-        """Return the audit of all modules since the last call, or the last one again if there was no backward pass.
-
-        Every rank must call this.
-        """
-        if not self._results:  # another optimizer takes its part of the same gradient
-            return self._last
-        self._last = self._audit()
-        return self._last
-
-    def _audit(self) -> StepAudit:
+        """Return the audit of all modules since the last call. Every rank must call this."""
         results, self._results = self._results, []
         seconds, self._seconds = self._seconds, 0.0
         usable = [each for each in results if each is not None]

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from abc import ABC
 from collections.abc import Callable
-from functools import update_wrapper, wraps
+from contextlib import nullcontext
+from functools import wraps
 from importlib import import_module
 from logging import getLogger
 from traceback import clear_frames
@@ -20,16 +21,18 @@ from torch.nn.parallel import DistributedDataParallel
 
 from byzflow import Operator
 from byzflow.errors import ByzflowError, SpecError
-from byzflow.participation import Repeats
-from byzflow_lightning import metrics, refusals
-from byzflow_lightning.agreement import Agreement, agreed
-from byzflow_lightning.exchange import Trust, from_all
+from byzflow_lightning import hooks, refusals
+from byzflow_lightning.agreement import agreed
+from byzflow_lightning.exchange import Trust
 from byzflow_lightning.failed_backward import Gradients
 from byzflow_lightning.fsdp import is_sharded
-from byzflow_lightning.loaders import EvenLoader, Missing, SizedLoader
+from byzflow_lightning.launchers import LAUNCHERS
+from byzflow_lightning.loaders import EvenLoader, Missing, SizedLoader, length_of
+from byzflow_lightning.loss_scale import note_scaler
 from byzflow_lightning.packages import INSTALLED
+from byzflow_lightning.reports import Reports
 from byzflow_lightning.robust_reducer import RobustReducer
-from byzflow_lightning.step_audit import StepAudit
+from byzflow_lightning.run_agreement import RunAgreement
 
 if TYPE_CHECKING:
     from lightning.pytorch.strategies import DDPStrategy as Base
@@ -40,11 +43,6 @@ log = getLogger("byzflow_lightning")
 MAX_ERRORS = 100
 WEIGHED = 10  # steps from one in which the ranks' weights are found to the next, where they cost something
 EPOCH_ENDS = ("on_train_epoch_end", "on_validation_epoch_end", "on_test_epoch_end")
-
-
-def group() -> Any:
-    """Return the process group of all ranks."""
-    return dist.group.WORLD
 
 
 class RobustRanks(Base):
@@ -81,6 +79,7 @@ class RobustRanks(Base):
 
     reducer: RobustReducer
     max_errors: int
+    _run_agreement: RunAgreement | None = None
 
     def __init__(
         self,
@@ -100,25 +99,23 @@ class RobustRanks(Base):
     # Before training
 
     def connect(self, model: Any) -> None:
-        """Make the ranks agree on metrics after the module's hooks, before callbacks read them."""
+        """Make the ranks agree on metrics around the module's hooks, before callbacks read them."""
         super().connect(model)
-        self._agreement: Agreement | None = None
         self._gradients: Gradients | None = None
-        self._error: Exception | None = None  # the last of this rank
+        self._error: Exception | None = None  # of this rank, since the last step of an optimizer
         self._errors = 0  # training steps with an error, in a row
         self._idle = 0  # training steps without any gradient, in a row
         self._sharded = False  # whether each step needs all ranks, as with FSDP
-        self._batches: dict[Any, Any] = {}  # the last one of each stage, with FSDP
+        self._batches: dict[Any, Any] = {}  # the last one of each stage
+        self._missing: Missing | None = None  # why the batch of this step is not a new one
         self._skips = False  # whether training_step returned None, as it may
-        self._failed = 0  # evaluation steps with an error, since the last agreement
-        self._reduced: set[int] = set()  # optimizers whose gradients were reduced before they were clipped by hand
-        self._stops = False  # whether the ranks agreed to stop, and whether this one wants to
-        self._wants_to_stop = False
-        self._repeats = Repeats()
-        metrics.stay_silent(model.trainer)
+        self._failed = 0  # evaluation steps with an error
+        self._has_stepped = False  # whether any step of an optimizer went through this strategy
+        self._reports = Reports(self.reducer, model)
         for name in EPOCH_ENDS:
-            vars(model)[name] = Hook(model, name, self._and_agree)
-        vars(model)["on_train_batch_end"] = Hook(model, "on_train_batch_end", self._and_wait)
+            hooks.wrap(model, name, self._with_epoch_agreement)
+        hooks.wrap(model, "on_train_batch_end", self._with_step_agreement)
+        hooks.wrap(model, "_on_before_batch_transfer", _unless_missing)
 
     def setup(self, trainer: Any) -> None:
         """Reject unsupported settings, and replace DDP's reduction."""
@@ -134,10 +131,11 @@ class RobustRanks(Base):
             self.reducer.load_slots(trainer.optimizers)
             if isinstance(self.model, DistributedDataParallel):
                 self._gradients = Gradients(self.model)
-            if not trainer.lightning_module.automatic_optimization:
-                vars(trainer.lightning_module)["clip_gradients"] = Hook(
-                    trainer.lightning_module, "clip_gradients", self._reduce_and_clip
-                )
+            for buffers in self.reducer.buffers():  # under manual optimization, Lightning's DDP does not send them
+                buffers.shared &= bool(self.f or trainer.lightning_module.automatic_optimization)
+        self._release_metrics()
+        world: Any = dist.group.WORLD
+        self._run_agreement = RunAgreement(trainer, self.f, world, self.root_device)
 
     def _configure_launcher(self) -> None:
         super()._configure_launcher()
@@ -150,16 +148,30 @@ class RobustRanks(Base):
         super().configure_ddp()
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        """Return a loader with the same number of batches on every rank. A missing batch gives no gradient."""
+        """Return a loader that goes on where a batch cannot be read.
+
+        In training, all ranks make as many steps, and a missing batch gives no gradient. In validation, test and
+        prediction each sample counts once.
+        """
         dataloader = super().process_dataloader(dataloader)
-        try:
-            mine = len(dataloader)
-        except (TypeError, NotImplementedError):
-            mine = -1
-        lengths = self._from_all(mine)
+        if self._run_agreement is None:  # a program that loads its data before the Trainer runs
+            return dataloader
+        trainer, gather, own = self._module.trainer, self._run.gather, length_of(dataloader)
+        if trainer.predicting and not self._sharded:
+            return dataloader
+        lengths = gather(own)
+        if trainer.predicting:
+            if len(set(lengths)) > 1:
+                raise SpecError(f"with FSDP, all ranks must predict as many batches, got {lengths}: pad the data")
+            return dataloader
+        if (trainer.evaluating or trainer.sanity_checking) and not self._sharded:
+            if own < 0:
+                return EvenLoader(dataloader, None, bool)
+            return SizedLoader(dataloader, own or int(any(lengths)), bool)  # without a batch, it would skip the hooks
+        f = 0 if trainer.evaluating or trainer.sanity_checking else self.f
         if max(lengths) < 0:
-            return EvenLoader(dataloader, None, lambda more: sum(self._from_all(more)) > self.f)
-        length = int(agreed(lengths, len(lengths), self.f, "max"))
+            return EvenLoader(dataloader, None, lambda more: sum(count > 0 for count in self._run.gather(more)) > f)
+        length = int(agreed(lengths, len(lengths), f, "max"))
         if self.is_global_zero and len(set(lengths)) > 1:
             log.warning("ranks have %s batches: all make %d steps, without a gradient where data lack", lengths, length)
         return SizedLoader(dataloader, length, bool)
@@ -167,6 +179,11 @@ class RobustRanks(Base):
     @property
     def _module(self) -> Any:
         return self.lightning_module
+
+    @property
+    def _run(self) -> RunAgreement:
+        assert self._run_agreement is not None
+        return self._run_agreement
 
     @property
     def f(self) -> int:
@@ -181,31 +198,21 @@ class RobustRanks(Base):
     # Steps
 
     def batch_to_device(self, batch: Any, *args: Any, **kwargs: Any) -> Any:
-        """Move a batch to a device. If that fails, the batch is missing on this rank."""
-        if not isinstance(batch, Missing):
-            try:
-                batch = super().batch_to_device(batch, *args, **kwargs)
-            except Exception as error:
-                missing = Missing(repr(error))
-                missing.__cause__ = error
-                batch = missing
-        return self._present(batch) if self._sharded else batch
+        """Move a batch to a device. If that fails, the batch is missing on this rank.
 
-    def _present(self, batch: Any) -> Any:
-        """Return the batch for a step that all ranks must run, since FSDP needs each of them for each layer.
-
-        In the place of a missing batch it is the last one again, as DistributedSampler does. In training it gives no
-        gradient.
+        In the place of a missing batch, hooks get the last one again. With FSDP or manual optimization the step does
+        too, since the other ranks need this one within it. It counts neither for gradients nor for metrics.
         """
         trainer = self._module.trainer
+        if trainer.predicting or self._run_agreement is None:
+            return super().batch_to_device(batch, *args, **kwargs)
         if not isinstance(batch, Missing):
-            self._batches[trainer.state.stage] = batch
-        elif trainer.state.stage not in self._batches:
-            raise batch
-        elif trainer.training:
-            self.reducer.sound = False
-            self._no_gradient(batch)
-        return self._batches[trainer.state.stage]
+            try:
+                batch = self._batches[trainer.state.stage] = super().batch_to_device(batch, *args, **kwargs)
+            except Exception as error:
+                batch = Missing.by(error)
+        self._missing = batch if isinstance(batch, Missing) else None
+        return self._batches.get(trainer.state.stage, batch)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a training step. If it fails, this rank has no gradient, and continues with the others."""
@@ -213,44 +220,62 @@ class RobustRanks(Base):
         own, step = vars(module).get("training_step"), module.training_step
         steps = module.trainer.global_step + 1
         self.reducer.weigh = steps % WEIGHED == 0 or steps % max(1, module.trainer.log_every_n_steps) == 0
+        run = self._run_whole_step if self._sharded or not module.automatic_optimization else self._try_step
 
         @wraps(step)
-        def tried(batch: Any, *rest: Any, **named: Any) -> Any:  # within DDP's forward, which prepares its backward
-            if self._sharded:
-                result = step(batch, *rest, **named)
-                if result is None and module.automatic_optimization:
-                    raise ByzflowError("training_step returned None: with FSDP, each rank must always return a loss")
-                return result
-            try:
-                if isinstance(batch, Missing):
-                    raise batch
-                result = step(batch, *rest, **named)
-                self._skips = result is None
-                if result is not None or not module.automatic_optimization:
-                    return result
-            except StopIteration:
-                raise
-            except Exception as error:
-                if not module.automatic_optimization:
-                    raise
-                self._no_gradient(error)
-            self.reducer.sound = False
-            return torch.stack([p.sum() for p in module.parameters() if p.requires_grad]).sum() * 0.0
+        def guarded(*args: Any, **kwargs: Any) -> Any:  # within DDP's forward, which prepares its backward
+            return run(step, *args, **kwargs)
 
-        vars(module)["training_step"] = tried
+        vars(module)["training_step"] = guarded
         try:
-            return super().training_step(*args, **kwargs)
+            output = super().training_step(*args, **kwargs)
         finally:
             vars(module).pop("training_step")
             if own is not None:
                 vars(module)["training_step"] = own
+        if not module.automatic_optimization:
+            self._run.agree(on_step=True)
+            if not self._has_stepped and self.reducer.record.steps:  # it steps past Lightning's wrapper
+                self._reports.log_step(self.reducer.audit)
+        return output
+
+    def _try_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Return the loss of a step, or else one that lets this rank join the backward pass without counting."""
+        try:
+            if self._missing is not None:
+                raise self._missing
+            output = step(*args, **kwargs)
+            self._skips = output is None
+            if output is not None:
+                return output
+        except StopIteration:
+            raise
+        except Exception as error:
+            self._no_gradient(error)
+        self.reducer.sound = False
+        return torch.stack([p.sum() for p in self._module.parameters() if p.requires_grad]).sum() * 0.0
+
+    def _run_whole_step(self, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
+        """Run a step that communicates within itself, so that an error must end the run."""
+        if isinstance(batch, Missing):
+            raise batch.__cause__ or batch
+        if self._missing is not None:
+            self._no_gradient(self._missing)
+        with nullcontext() if self._missing is None else self._run.unmeasured():
+            output = step(batch, *args, **kwargs)
+        if output is None and self._module.automatic_optimization:
+            raise ByzflowError("training_step returned None: with FSDP, each rank must always return a loss")
+        return output
 
     def _no_gradient(self, error: Exception) -> None:
         """Log the error, and end the run after too many in a row."""
         clear_frames(error.__traceback__)  # which hold the activations
+        self._run.note_failure()
+        if isinstance(error, Missing):
+            error = error.__cause__ if isinstance(error.__cause__, Exception) else error
         self._error = error
         self._errors += 1
-        if self._errors > self.max_errors:
+        if self._errors > self.max_errors and not isinstance(error, Missing):  # data that end are no error
             log.error("rank %d ends the run after %d errors in a row", self.global_rank, self._errors)
             raise error
         if self._errors.bit_count() == 1:  # the 1st, 2nd, 4th ... of a row
@@ -265,157 +290,119 @@ class RobustRanks(Base):
         return self._evaluated(super().test_step, *args, **kwargs)
 
     def _evaluated(self, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
-        if self._sharded:
-            return step(batch, *args, **kwargs)  # an error ends the run: the other ranks wait for this one
-        try:
+        missing, output = self._missing, None
+        if self._sharded:  # an error ends the run: the other ranks wait for this one
             if isinstance(batch, Missing):
-                raise batch
-            return step(batch, *args, **kwargs)
-        except StopIteration:
-            raise
-        except Exception as error:
-            self._error = error
+                raise batch.__cause__ or batch
+            with nullcontext() if missing is None else self._run.unmeasured():
+                return step(batch, *args, **kwargs)
+        error = missing and missing.__cause__
+        if missing is None:
+            try:
+                output = step(batch, *args, **kwargs)
+            except StopIteration:
+                raise
+            except Exception as step_error:
+                error = step_error
+        if isinstance(error, Exception):
+            self._run.note_failure(error)
             self._failed += 1
             if self._failed.bit_count() == 1:
                 log.warning("rank %d has no metrics of a batch: %r", self.global_rank, error)
-            return None
+        elif missing is not None:
+            self._run.note_failure()
+        self._run.agree_on_evaluation_step()
+        return output
 
     def pre_backward(self, closure_loss: Any) -> None:
-        """Ignore this rank's gradient if its loss is NaN.
+        """Ignore this rank's gradient if its batch is a repeated one, or its loss is NaN.
 
         The mean over an empty batch is NaN, but its gradient is zero and would count.
         """
-        if bool(closure_loss.isnan().any()):
+        if self._missing is not None or bool(closure_loss.isnan().any()):
             self.reducer.sound = False
+        note_scaler(getattr(self.precision_plugin, "scaler", None))
         super().pre_backward(closure_loss)
 
     def backward(self, closure_loss: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
         """Run a backward pass. If it fails, this rank has no gradient, and continues with the others."""
-        if self._gradients is None:
-            return super().backward(closure_loss, *args, **kwargs)
-        self._gradients.begin()
+        module, errors = self._module, self._errors
+        if module.automatic_optimization:
+            self._run.serve_metrics()
+        sound = self.reducer.sound and self._missing is None
+        if self._gradients is not None:
+            self._gradients.begin()
         try:
-            return super().backward(closure_loss, *args, **kwargs)
-        except (ByzflowError, dist.DistError):
-            raise
+            closure_loss = super().backward(closure_loss, *args, **kwargs)
         except Exception as error:
+            if self._gradients is None or isinstance(error, ByzflowError | dist.DistError):
+                raise
             self._no_gradient(error)
-        self.reducer.sound = False
-        self._gradients.complete(closure_loss)
+            self.reducer.sound = False
+            self._gradients.complete(closure_loss)
+        if sound and errors == self._errors:
+            self._errors = 0
+        if module.automatic_optimization and module.trainer.fit_loop._should_accumulate():
+            self._run.agree(on_step=True)  # callbacks read the metrics, though no optimizer steps
         return closure_loss
 
     def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **kwargs: Any) -> Any:
-        """Aggregate the gradients after the backward pass, before they are unscaled, clipped and applied."""
+        """End the reduction after the backward pass, before the gradients are unscaled, clipped and applied."""
 
         def reduced() -> Any:
             result = closure()
-            if id(optimizer) in self._reduced:
-                self._reduced.discard(id(optimizer))
-            else:
-                self._reduce(optimizer)
+            self._end_reduction(optimizer)
             return result
 
+        self._has_stepped = True
         return super().optimizer_step(optimizer, reduced, model, **kwargs)
 
-    def _reduce_and_clip(self, clip: Callable[..., Any], optimizer: Any, *args: Any, **kwargs: Any) -> Any:
-        """Aggregate the gradients before the module clips them under manual optimization."""
-        plain = getattr(optimizer, "optimizer", optimizer)
-        self._reduce(plain)
-        self._reduced.add(id(plain))
-        return clip(optimizer, *args, **kwargs)
-
-    def _reduce(self, optimizer: Any) -> None:
+    def _end_reduction(self, optimizer: Any) -> None:
         scaler = getattr(self.precision_plugin, "scaler", None)
         scale = 1.0 if scaler is None else float(scaler.get_scale())
-        if self.reducer.sound:
-            self._errors = 0
         audit = self.reducer.reduce(optimizer, scale)
-        if audit.skipped and self._errors and self._error is not None:
-            raise self._error  # no rank has a gradient: it is the program
+        error, self._error = self._error, None
+        if audit.skipped and error is not None:
+            raise error  # no rank has a gradient: it is the program
         self._idle = self._idle + 1 if audit.skipped and scale <= 1 else 0
         checked = self._idle and self._idle % self.max_errors == 0
-        if checked and self._from_all(self._skips).count(0) > self.f:  # so that f ranks alone cannot end the run
+        if checked and self._run.gather(self._skips).count(0) > self.f:  # so that f ranks alone cannot end the run
             why = "the loss or the gradient is NaN or Inf"
             raise ByzflowError(f"no rank had a usable gradient in {self._idle} steps in a row: {why}")
-        # Where more than f ranks overflow, the scale may be too large; below 1 it is not the scale.
-        if scaler is not None and (audit.skipped or (len(audit.rejected) > self.f and scale > 1)):
-            for p in (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad):
-                p.grad = torch.full_like(p, torch.inf)  # every rank's scaler skips the step and lowers the scale
-        self._agree(on_step=True)
-        self._report(optimizer, audit)
+        self._run.agree(on_step=True)
+        self._reports.log_step(audit, optimizer)
 
     # Agreement
 
-    def _and_agree(self, hook: Callable[[], Any]) -> None:
-        """Run a hook. Before and after it, agree on the metrics that were logged."""
-        self._agree(on_step=False)
+    def _with_step_agreement(self, hook: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        """Run `on_train_batch_end`, and agree on what it and the callbacks have logged and decided."""
+        hook(*args, **kwargs)
+        if self._run_agreement is not None:
+            self._run.agree(on_step=True)
+            self._run.forget_estimates()
+
+    def _with_epoch_agreement(self, hook: Callable[[], Any]) -> None:
+        """Run a hook at the end of an epoch. Before and after it, agree on the metrics that were logged."""
+        if self._run_agreement is None:
+            hook()
+            return
+        self._run.agree(on_step=False)
         hook()
-        self._agree(on_step=False)
+        self._run.agree(on_step=False)
+        self._run.forget_estimates()
         if self._module.trainer.training:
-            self._summarise()
+            self._agree_on_buffers()
+            self._reports.log_epoch(self.f)
 
-    def _and_wait(self, hook: Callable[..., Any], *args: Any) -> None:
-        """Run a hook, and delay its request to stop until the next agreement.
+    def _agree_on_buffers(self) -> None:
+        """Agree on buffers that have changed since the backward pass, before they are evaluated or saved."""
+        for buffers in self.reducer.buffers() if self._module.trainer.state.fn == "fit" else ():
+            buffers.agree()
 
-        If one rank left the epoch alone, all others would wait for it.
-        """
-        hook(*args)
-        trainer = self._module.trainer
-        if trainer.should_stop and not self._stops:
-            self._wants_to_stop, trainer.should_stop = True, False
-
-    def _agree(self, on_step: bool) -> None:
-        """Set metrics, learning rates and the decision to stop to the same values on all ranks."""
-        trainer = self._module.trainer
-        if self._agreement is None:
-            self._agreement = Agreement(self.f, group(), self.root_device)
-        tensors = {f"{how} {name}": value for how, names, value in metrics.told(trainer, on_step) for name in names}
-        rates = {
-            f"min lr/{k}/{i}": group
-            for k, optimizer in enumerate(trainer.optimizers if on_step else ())
-            for i, group in enumerate(optimizer.param_groups)
-            if isinstance(group["lr"], float)
-        }
-        found = self._agreement.on(
-            {name: float(value) for name, value in tensors.items()}
-            | {name: group["lr"] for name, group in rates.items()}
-            | {"max stop": float(trainer.should_stop or self._wants_to_stop), "min failed": float(self._failed)}
-        )
-        trainer.should_stop = self._stops = found.pop("max stop") > 0
-        if found.pop("min failed") > 0 and self._failed and self._error is not None:
-            raise self._error  # all ranks fail: it is the program
-        self._failed = 0
-        for name, value in found.items():
-            if name in rates:
-                rates[name]["lr"] = value
-            elif name in tensors:
-                tensors[name].fill_(value)
-            elif not name.startswith("min lr/"):
-                metrics.add(trainer, name.partition(" ")[2], value)
-
-    def _from_all(self, mine: int) -> list[int]:
-        return from_all(torch.tensor([int(mine)], device=self.root_device), group()).flatten().tolist()
-
-    # Reports
-
-    def _report(self, optimizer: Any, audit: StepAudit) -> None:
-        """Log the audit in steps that loggers record, and whenever a rank is rejected."""
-        module, trainer = self._module, self._module.trainer
-        index = next(k for k, each in enumerate(trainer.optimizers) if each is optimizer)
-        if audit.rejected and self.is_global_zero and self._repeats.due(audit.rejected):
-            log.warning("step %d: %s", trainer.global_step, audit.line())
-        if not audit.rejected and (trainer.global_step + 1) % max(1, trainer.log_every_n_steps):
-            return  # a call of `log` takes longer than the whole reduction of a small model
-        prefix = "robust/" if len(trainer.optimizers) == 1 else f"robust/{index}/"
-        values = {f"{prefix}weight/{rank}": weight for rank, weight in enumerate(audit.weights)}
-        values |= {f"{prefix}seconds": audit.seconds, f"{prefix}skipped": float(audit.skipped)}
-        module.log(f"{prefix}rejected", float(len(audit.rejected)), prog_bar=True, rank_zero_only=True)
-        module.log_dict(values, rank_zero_only=True)
-
-    def _summarise(self) -> None:
-        """Log at the end of an epoch which ranks were rejected or ignored."""
-        if self.is_global_zero and (line := self.reducer.record.line(self.f)):
-            log.warning("epoch %d: so far %s", self._module.trainer.current_epoch, line)
+    def on_validation_start(self) -> None:
+        """Let all ranks validate the same model."""
+        self._agree_on_buffers()
+        super().on_validation_start()
 
     # Checkpoints
 
@@ -436,56 +423,27 @@ class RobustRanks(Base):
         """Tell the weights of a training, and restore the module's own hooks."""
         if self._gradients is not None:
             self._gradients.release()
-        module = self.lightning_module
-        if module is not None:
-            for name, hook in list(vars(module).items()):
-                if isinstance(hook, Hook):
-                    del vars(module)[name]
-            metrics.speak_again(module.trainer)
-            trained = self.is_global_zero and module.trainer.state.fn == "fit"
-            if trained and (line := self.reducer.record.least_weights()):
-                log.warning(line)
+        self._release_metrics()
+        if self.lightning_module is not None:
+            self._batches.clear()
+            hooks.unwrap(self.lightning_module)
+            self._reports.log_training()
         super().teardown()
 
+    def _release_metrics(self) -> None:
+        if self._run_agreement is not None:
+            self._run_agreement.release()
+        self._run_agreement = None
 
-class Hook:
-    """Replacement for a module's hook that calls `around(hook, *args)`. Copies of the module have the plain hook."""
 
-    def __init__(self, module: Any, name: str, around: Callable[..., Any] | None = None) -> None:
-        self.module, self.name, self.around = module, name, around
-        update_wrapper(self, getattr(type(module), name))
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        plain = getattr(type(self.module), self.name).__get__(self.module)
-        return plain(*args, **kwargs) if self.around is None else self.around(plain, *args, **kwargs)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return Hook, (self.module, self.name)
+def _unless_missing(hook: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
+    return batch if isinstance(batch, Missing) else hook(batch, *args, **kwargs)
 
 
 STRATEGIES: dict[type, type] = {}
 """DDPStrategy of each installed Lightning package -> its robust version."""
-LAUNCHERS: dict[type, type] = {}
-"""Launcher of each installed Lightning package -> the version that returns the reducer's record."""
-
-
-class _BringsRecords(ABC):  # noqa: B024  # the first base of launchers too: else none could become one
-    """Launcher that returns the reducer's record from spawned ranks, as Lightning does with metrics."""
-
-    def get_extra_results(self, trainer: Any) -> dict[str, Any]:
-        extra: dict[str, Any] = super().get_extra_results(trainer)  # type: ignore[misc]
-        return extra | {"byzflow_record": trainer.strategy.reducer.record}
-
-    def update_main_process_results(self, trainer: Any, extra: dict[str, Any]) -> None:
-        trainer.strategy.reducer.record = extra.pop("byzflow_record")
-        super().update_main_process_results(trainer, extra)  # type: ignore[misc]
-
 
 for package in INSTALLED:
-    launcher = import_module(f"{package}.strategies.launchers.multiprocessing")._MultiProcessingLauncher
-    made = type("Launcher", (_BringsRecords, launcher), {})
-    made.__module__, made.__qualname__ = __name__, f"Launcher_{package.partition('.')[0]}"
-    globals()[made.__qualname__] = LAUNCHERS[launcher] = made  # spawned ranks look it up there
     strategies = import_module(f"{package}.strategies")
     made = type("RobustDDPStrategy", (RobustRanks, strategies.DDPStrategy), {"__doc__": RobustRanks.__doc__})
     made.__module__, made.__qualname__ = __name__, f"RobustDDPStrategy_{package.partition('.')[0]}"

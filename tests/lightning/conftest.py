@@ -1,12 +1,10 @@
-"""One run on each number of ranks; the tests look at what it wrote."""
+"""One start of ranks for many scenarios; the tests look at what it wrote."""
 
 from __future__ import annotations
 
 import json
 import os
-import signal
 import subprocess
-import sys
 from collections.abc import Callable
 from functools import cache
 from importlib.util import find_spec
@@ -15,57 +13,61 @@ from typing import Any
 
 import pytest
 
+from tests.preloaded import LIGHTNING, preloaded_python
+
 ROOT = Path(__file__).parents[2]
 Found = dict[str, Any]
 collect_ignore_glob = [] if find_spec("lightning") else ["test_*.py"]
 
 
-def run_ranks(folder: Path, ranks: int, module: str, *arguments: str) -> str:
-    """Run a module on some ranks, see `tests.lightning.ranks`; its output. No process is left behind."""
-    command = [sys.executable, "-m", "tests.lightning.ranks", str(ranks), module, *arguments]
+def run_python(folder: Path, *arguments: str, python: str | None = None) -> str:
+    """Run a Python that has imported Lightning already, or another one; its output."""
     paths = [str(ROOT), str(ROOT / "plugins"), str(ROOT / "strategies"), os.environ.get("PYTHONPATH", "")]
-    process = subprocess.Popen(
-        command,
-        cwd=folder,
-        env=os.environ
-        | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": os.pathsep.join(filter(None, paths))},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    )
-    try:
-        output, _ = process.communicate(timeout=900)
-    finally:
-        if process.poll() is None:
-            os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-    assert process.returncode == 0, output[-6000:]
-    return output
+    variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+    done = subprocess.run(
+        [python or preloaded_python(LIGHTNING), *arguments], cwd=folder, env=os.environ | variables,
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=900,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout[-6000:]
+    return done.stdout
+
+
+def run_ranks(folder: Path, ranks: int, module: str, *arguments: str, python: str | None = None) -> str:
+    """Run a module on some ranks, see `tests.lightning.ranks`; its output. No process is left behind."""
+    return run_python(folder, "-m", "tests.lightning.ranks", str(ranks), module, *arguments, python=python)
 
 
 @pytest.fixture(scope="session")
-def found_by(tmp_path_factory: pytest.TempPathFactory) -> Callable[[int], Found]:
-    """What `tests.lightning.matrix` finds on so many ranks; it runs once for each number."""
+def on_ranks(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Any]:
+    """`on_ranks(ranks, module, *arguments)` runs a module of this folder, and returns the JSON that it wrote.
+
+    The module gets the name of that file first. It runs once, also if it fails.
+    """
 
     @cache
-    def found(ranks: int) -> Found:
-        folder = tmp_path_factory.mktemp("ranks")
-        run_ranks(folder, ranks, "tests.lightning.matrix", str(folder / "out.json"))
-        written: Found = json.loads((folder / "out.json").read_text())
-        return written
+    def run(ranks: int, module: str, *arguments: str) -> Path | str:
+        file = tmp_path_factory.mktemp("ranks") / "out.json"
+        try:
+            run_ranks(file.parent, ranks, f"tests.lightning.{module}", str(file), *arguments)
+        except (AssertionError, subprocess.TimeoutExpired, pytest.fail.Exception) as error:
+            return str(error)
+        return file
 
-    return found
+    def written(*job: Any) -> Any:
+        file = run(*job)
+        assert isinstance(file, Path), file
+        return json.loads(file.read_text())
+
+    return written
 
 
 @pytest.fixture(scope="session", params=[2, 4], ids=["2 ranks", "4 ranks"])
-def matrix(request: pytest.FixtureRequest, found_by: Callable[[int], Found]) -> Found:
+def matrix(request: pytest.FixtureRequest, on_ranks: Callable[..., Found]) -> Found:
     """Feature / mechanism -> what came out."""
-    found: Found = found_by(request.param)["matrix"]
-    return found
+    return on_ranks(request.param, "matrix")["matrix"]
 
 
 @pytest.fixture(scope="session")
-def four(found_by: Callable[[int], Found]) -> Found:
+def four(on_ranks: Callable[..., Found]) -> Found:
     """What four ranks found; one of two cannot be outvoted."""
-    return found_by(4)
+    return on_ranks(4, "matrix")

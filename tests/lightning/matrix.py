@@ -6,9 +6,7 @@
 from __future__ import annotations
 
 import json
-import logging
 import time
-import warnings
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
@@ -20,6 +18,7 @@ import torch
 from byzflow_lightning import RobustDDP, refusals
 from tests.lightning import hull, modules, steering, uses
 from tests.lightning.model import Attacker, Manual, Net
+from tests.lightning.ranks import silence
 from tests.lightning.run import fit, flat, fresh, half, identical, rank, world
 
 # "after": the exchange begins after the backward pass, as it does for several optimizers or with a loss scale
@@ -118,9 +117,7 @@ def protection() -> dict[str, Any]:
 
 
 def main(arguments: list[str]) -> None:
-    for name in ("lightning.pytorch", "pytorch_lightning", "byzflow_lightning"):
-        logging.getLogger(name).setLevel(logging.ERROR)
-    warnings.simplefilter("ignore")
+    silence()
     parts: dict[str, Callable[[], Any]] = {"matrix": lambda: matrix(FEATURES if world() == 4 else FEW)}
     if world() == 4:
         parts |= {"protection": protection, "steering": steering.everything, "hull": hull.everything}

@@ -89,8 +89,12 @@ class Attacker(Net):
         self.attack = attack
 
     def training_step(self, batch: Any, index: int) -> Tensor:
-        loss = super().training_step(batch, index)
-        return -10 * loss if self.attack == "flipped loss" and self.global_rank == dist.get_world_size() - 1 else loss
+        loss, attacks = super().training_step(batch, index), self.global_rank == dist.get_world_size() - 1
+        if "(" in self.attack:
+            rows = gradients(loss, self)
+            if attacks:  # a loss whose gradient is the attack's vector
+                return nn.utils.parameters_to_vector(self.parameters()) @ byzflow.attack(self.attack, rows[:-1], f=1)[0]
+        return -10 * loss if self.attack == "flipped loss" and attacks else loss
 
     def on_after_backward(self) -> None:
         attacks = self.global_rank == dist.get_world_size() - 1
@@ -101,10 +105,6 @@ class Attacker(Net):
                 p.grad = None
         elif self.attack == "all nan" or (self.attack == "nan" and attacks):
             self.send(torch.full((sum(p.numel() for p in self.parameters()),), torch.nan))
-        elif "(" in self.attack:
-            rows = gradients(self)
-            if attacks:
-                self.send(byzflow.attack(self.attack, rows[:-1], f=1)[0])
 
     def send(self, row: Tensor) -> None:
         start = 0
@@ -114,9 +114,9 @@ class Attacker(Net):
             start += p.numel()
 
 
-def gradients(module: nn.Module) -> Tensor:
-    """(ranks, d): what each rank has now."""
-    mine = torch.cat([p.grad.flatten() for p in module.parameters() if p.grad is not None])
+def gradients(loss: Tensor, module: nn.Module) -> Tensor:
+    """(ranks, d): the gradient of each rank's loss."""
+    mine = nn.utils.parameters_to_vector(torch.autograd.grad(loss, list(module.parameters()), retain_graph=True))
     rows = [torch.empty_like(mine) for _ in range(dist.get_world_size())]
     dist.all_gather(rows, mine)
     return torch.stack(rows)

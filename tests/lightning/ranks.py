@@ -6,36 +6,60 @@ has imported everything already, which takes most of the time of a short test.
 
 from __future__ import annotations
 
+import gc
+import logging
 import os
+import signal
 import sys
 import tempfile
 import traceback
+import warnings
+from contextlib import suppress
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
 
+IMPORTED_LATE = ("torch._dynamo", "torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook")
+"""Modules that each rank would import by itself, in its first training."""
 
-def main() -> None:
-    """Fork the ranks, and end with the first one that fails."""
-    count, module, arguments = int(sys.argv[1]), import_module(sys.argv[2]), sys.argv[3:]
-    torch.set_num_threads(1)
-    with tempfile.TemporaryDirectory() as folder:
+
+def fork_ranks(count: int, name: str, arguments: list[str]) -> int:
+    """Run the ranks, and end them when the first one fails; the exit status."""
+    module = import_module(name)
+    prepare_forks()
+    with tempfile.TemporaryDirectory() as meeting:
         ranks = {}
         for rank in range(count):
             pid = os.fork()
             if pid == 0:
-                os._exit(run(rank, count, module, arguments, Path(folder, "group")))
+                os._exit(run(rank, count, module, arguments, Path(meeting, "group")))
             ranks[pid] = rank
+        failed = False
         while ranks:
             pid, status = os.wait()
-            rank = ranks.pop(pid)
-            if status:
+            rank = ranks.pop(pid, None)
+            if status and rank is not None and not failed:
+                failed = True
                 sys.stderr.write(f"rank {rank} ended with status {status}\n")
                 for other in ranks:
                     os.kill(other, 9)
-                raise SystemExit(1)
+    return int(failed)
+
+
+def prepare_forks() -> None:
+    """Do once what each rank, or each Trainer, would do again."""
+    torch.set_num_threads(1)
+    for name in IMPORTED_LATE:
+        import_module(name)
+    for package in ("lightning.fabric", "lightning_fabric"):
+        with suppress(KeyError):  # each Trainer reads the entry points of all installed packages
+            registry = sys.modules[f"{package}.utilities.registry"]
+            if not hasattr(registry.entry_points, "cache_info"):
+                registry.entry_points = cache(registry.entry_points)
+    gc.freeze()  # else each rank copies all pages in its first collection
 
 
 def run(rank: int, count: int, module: object, arguments: list[str], meeting: Path) -> int:
@@ -44,8 +68,9 @@ def run(rank: int, count: int, module: object, arguments: list[str], meeting: Pa
     os.environ |= {name: str(value) for name, value in names.items()}
     os.environ |= {"TORCHELASTIC_RUN_ID": "tests", "MASTER_ADDR": "localhost", "MASTER_PORT": "0"}
     try:
+        torch.multiprocessing._prctl_pr_set_pdeathsig(signal.SIGKILL)  # on Linux, a rank ends with its parent
         dist.init_process_group("gloo", init_method=f"file://{meeting}", rank=rank, world_size=count)
-        module.main(arguments)  # type: ignore[attr-defined]
+        module.main(arguments)
         dist.barrier()
         dist.destroy_process_group()
     except BaseException:
@@ -57,5 +82,12 @@ def run(rank: int, count: int, module: object, arguments: list[str], meeting: Pa
     return 0
 
 
+def silence() -> None:
+    """Keep warnings and the logs of Lightning and byzflow out of a rank's output."""
+    for name in ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "byzflow_lightning"):
+        logging.getLogger(name).setLevel(logging.ERROR)
+    warnings.simplefilter("ignore")
+
+
 if __name__ == "__main__":
-    main()
+    raise SystemExit(fork_ranks(int(sys.argv[1]), sys.argv[2], sys.argv[3:]))

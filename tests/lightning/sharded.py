@@ -6,8 +6,6 @@
 from __future__ import annotations
 
 import json
-import logging
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,6 +19,7 @@ from lightning.pytorch.strategies import DDPStrategy, FSDPStrategy, ModelParalle
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset
 
@@ -29,6 +28,7 @@ from byzflow.participation import aggregate_round, aggregator_for
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
 from byzflow_lightning.exchange import from_all
 from tests.lightning.model import CLASSES, FEATURES, blobs
+from tests.lightning.ranks import silence
 from tests.lightning.run import QUIET, rank, shared_folder, world
 
 STEPS = 60
@@ -156,7 +156,26 @@ def hybrid() -> dict[str, Any]:
     for step in range(12):
         loss_of(model, batch(step), "garbage").backward()
         audit = reducer.reduce(torch.optim.SGD(model.parameters(), lr=0.1))
-    return {"difference": difference, "weights": audit.weights, "suspects": list(reducer.record.suspects(1))}
+    return {
+        "tensor parallel": tensor_parallel(),
+        "difference": difference,
+        "weights": audit.weights,
+        "suspects": list(reducer.record.suspects(1)),
+    }
+
+
+def tensor_parallel() -> list[str]:
+    """Why a mesh of 3 x 2 is refused, though each block begins with a parameter that FSDP alone shards."""
+    mesh, errors = init_device_mesh("cpu", (3, 2), mesh_dim_names=("data", "tensor")), []
+    block = nn.Sequential(nn.LayerNorm(8), nn.Linear(8, 8), nn.Linear(8, 8))
+    parallelize_module(block, mesh["tensor"], {"1": ColwiseParallel(), "2": RowwiseParallel()})
+    fully_shard(block, mesh=mesh["data"])
+    for attach in (RobustReducer(f=1).attach, RankWatch().attach):
+        try:
+            attach(block)
+        except ByzflowError as error:
+            errors.append(str(error))
+    return errors
 
 
 # Trainings
@@ -298,8 +317,6 @@ def refused() -> dict[str, str]:
         return error(lambda: RobustReducer(*arguments, **options).attach(model))
 
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))
-    from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
-
     split = network()
     parallelize_module(split, mesh["tensor"], {"0": ColwiseParallel()})
     fully_shard(split, mesh=mesh["data"])
@@ -365,9 +382,7 @@ def watched(kind: str) -> dict[str, Any]:
 
 
 def main(arguments: list[str]) -> None:
-    for name in ("lightning.pytorch", "byzflow_lightning"):
-        logging.getLogger(name).setLevel(logging.ERROR)
-    warnings.simplefilter("ignore")
+    silence()
     if world() == 6:
         found: dict[str, Any] = hybrid()
     else:

@@ -13,13 +13,14 @@ from tests.lightning.conftest import run_ranks
 HUB = Path(sys.prefix) / "hub"  # see tests/flower/hub.txt
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not HUB.is_dir(), reason="transformers and accelerate are not there: make .venv/ready-dev")
 def test_a_broken_rank_costs_less_than_two_percent_and_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(HUB))
     monkeypatch.setenv("ACCELERATE_USE_CPU", "true")
-    run_ranks(tmp_path, 4, "tests.lightning.hugging_face", str(tmp_path / "out.json"))
+    run_ranks(tmp_path, 4, "tests.lightning.hugging_face", str(tmp_path / "out.json"), python=sys.executable)
     for name, found in json.loads((tmp_path / "out.json").read_text()).items():
         sound, told = found["none"]
         assert told == "", name

@@ -9,6 +9,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 Found = dict[str, Any]
+pytestmark = pytest.mark.slow
 
 
 def test_the_mean_is_plain_ddp_for_every_feature_and_mechanism(matrix: Found) -> None:

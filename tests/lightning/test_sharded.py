@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,19 +11,16 @@ from torch import nn
 from byzflow.errors import ByzflowError, SpecError
 from byzflow_lightning import RankWatch
 from byzflow_lightning.comparison import Comparison, unlikely
-from tests.lightning.conftest import run_ranks
 
 Found = dict[str, Any]
 
 
 @pytest.fixture(scope="module")
-def found(tmp_path_factory: pytest.TempPathFactory) -> Found:
-    folder = tmp_path_factory.mktemp("sharded")
-    run_ranks(folder, 4, "tests.lightning.sharded", str(folder / "out.json"))
-    written: Found = json.loads((folder / "out.json").read_text())
-    return written
+def found(on_ranks) -> Found:
+    return on_ranks(4, "sharded")
 
 
+@pytest.mark.slow
 def test_the_sharded_gradient_is_the_aggregate_of_whole_ones(found: Found) -> None:
     differences = found["features"]
     assert differences.pop("bfloat16") < 0.02
@@ -34,6 +29,7 @@ def test_the_sharded_gradient_is_the_aggregate_of_whole_ones(found: Found) -> No
 
 
 @pytest.mark.parametrize("way", ["plain", "ModelParallelStrategy", "FSDPStrategy"])
+@pytest.mark.slow
 def test_a_broken_rank_costs_less_than_two_percent_and_is_named(found: Found, way: str) -> None:
     sound = found[way]["none"]
     assert sound["told"] == ""
@@ -44,27 +40,38 @@ def test_a_broken_rank_costs_less_than_two_percent_and_is_named(found: Found, wa
         assert found[way][fault]["told"].startswith(line)
 
 
-def test_replicas_of_three_ranks_each_bear_a_broken_rank(tmp_path: Path) -> None:
-    run_ranks(tmp_path, 6, "tests.lightning.sharded", str(tmp_path / "out.json"))
-    found = json.loads((tmp_path / "out.json").read_text())
+@pytest.mark.slow
+def test_tensor_parallelism_is_refused_wherever_it_is_in_a_block(on_ranks) -> None:
+    errors = on_ranks(6, "sharded")["tensor parallel"]
+    assert len(errors) == 2
+    assert all(error.startswith("tensor parallelism") and "1.weight" in error for error in errors)
+
+
+@pytest.mark.slow
+def test_replicas_of_three_ranks_each_bear_a_broken_rank(on_ranks) -> None:
+    found = on_ranks(6, "sharded")
     assert found["difference"] == 0.0
     assert found["weights"][5] < 0.01
     assert 0.8 < sum(found["weights"]) < 1.01  # arc shortens long gradients
 
 
+@pytest.mark.slow
 def test_a_run_resumes_exactly_from_either_kind_of_checkpoint(found: Found) -> None:
     assert found["resumed"] == {"one file": True, "a folder": True}
 
 
+@pytest.mark.slow
 def test_a_rank_whose_data_end_early_makes_as_many_steps(found: Found) -> None:
     assert 0.5 < found["uneven"].pop("val") < 1.2
     assert found["uneven"] == {"steps": 60, "rejected": {"3": 20}}
 
 
+@pytest.mark.slow
 def test_two_optimizers_share_a_gradient(found: Found) -> None:
     assert found["shared gradient"] is True
 
 
+@pytest.mark.slow
 def test_what_fsdp_cannot_do_is_refused_in_one_line(found: Found) -> None:
     told = found["refused"]
     assert told["a plain model"].startswith("Sequential is not distributed")
@@ -80,6 +87,7 @@ def test_what_fsdp_cannot_do_is_refused_in_one_line(found: Found) -> None:
 
 
 @pytest.mark.parametrize("kind", ["DistributedDataParallel", "FullyShardedDataParallel", "fully_shard"])
+@pytest.mark.slow
 def test_the_watch_names_the_rank_and_changes_no_bit(found: Found, kind: str) -> None:
     faults = found["watched"][kind]
     assert all(each["same"] for each in faults.values())

@@ -16,6 +16,7 @@ from tests.lightning.small import fit, loader, make_module
 
 ROOT = Path(__file__).parents[2]
 Told = list[dict[str, Any]]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

@@ -281,8 +281,10 @@ def layerwise() -> dict[str, Any]:
             model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(5, 7), nn.Linear(7, 3)))
             reducer = RobustReducer(spec, f=1, trust=trust)
             reducer.attach(model, overlap=True)
-            model(torch.randn(4, 5, generator=torch.Generator().manual_seed(rank()))).square().sum().backward()
-            layers = [exchange.from_all(p.grad.flatten(), dist.group.WORLD) for p in model.parameters()]
+            x = torch.randn(4, 5, generator=torch.Generator().manual_seed(rank()))
+            own = torch.autograd.grad(model.module(x).square().sum(), list(model.parameters()))
+            layers = [exchange.from_all(gradient.flatten(), dist.group.WORLD) for gradient in own]
+            model(x).square().sum().backward()
             expected = reducer.aggregator.explain(list(zip(*layers, strict=True)))
             audit = reducer.reduce(torch.optim.SGD(model.parameters()))
             ours = torch.cat([p.grad.flatten() for p in model.parameters()])

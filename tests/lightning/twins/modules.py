@@ -11,6 +11,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
+from torchmetrics.utilities import dim_zero_cat
 
 from tests.lightning.model import CLASSES, FEATURES, blobs
 
@@ -426,11 +427,24 @@ class LogsMetricObjects(Validates):
         self.log_dict({"f1": self.f1, "errors": self.errors, "worst": self.worst})
 
 
+class Count(torchmetrics.Metric):
+    def __init__(self):
+        super().__init__()
+        self.add_state("values", [], dist_reduce_fx="cat")
+
+    def update(self, values):
+        self.values.append(values)
+
+    def compute(self):
+        return torch.tensor(float(len(dim_zero_cat(self.values))))
+
+
 class ComputesMetrics(Validates):
     """Computes torchmetrics itself: a collection with a confusion matrix, and AUROC, which keeps all scores."""
 
     def __init__(self):
         super().__init__()
+        self.never_updated = Count()
         task = {"task": "multiclass", "num_classes": CLASSES}
         self.scores = torchmetrics.MetricCollection(
             {
@@ -448,6 +462,8 @@ class ComputesMetrics(Validates):
         values = self.scores.compute()
         self.log_dict({"samples": float(values.pop("matrix").sum()), **values})
         self.scores.reset()
+        if self.trainer.world_size > 1:  # without other ranks, torchmetrics cannot concatenate nothing
+            self.log("nothing", self.never_updated.compute())
 
 
 class UnequalShards(Validates):

@@ -42,6 +42,8 @@ class Program:
     """Arguments that DDPStrategy needs."""
     fsdp: bool = True
     """Whether the program runs with plain FSDP2, and that has something to do with it."""
+    tolerance: float = 1e-5
+    """Of a twin's numbers. In half precision, another order of a sum can change how a weight is rounded."""
 
     def module(self) -> m.Classifier:
         """Return a new module, always with the same weights."""

@@ -1,0 +1,49 @@
+"""The GradScaler of a backward pass.
+
+A reducer must know whether gradients are scaled: an overflow then has to reach the scaler of every rank. PyTorch has no
+hook for this, and a loop over DDP does not name its scaler. So `GradScaler.scale` is wrapped, and takes note of its
+calls. It returns what it always does.
+"""
+
+from __future__ import annotations
+
+from functools import cache, wraps
+from typing import Any
+from weakref import WeakSet
+
+from torch.amp.grad_scaler import GradScaler
+
+_WATCHES: WeakSet[ScalerWatch] = WeakSet()
+
+
+class ScalerWatch:
+    """Tells which scaler has scaled a loss since the last reduction."""
+
+    def __init__(self) -> None:
+        self.scaler: Any = None
+        _wrap_scale()
+        _WATCHES.add(self)
+
+    def pop_scale(self) -> float | None:
+        """Return the loss scale, or None if no loss was scaled since the last call."""
+        scaler, self.scaler = self.scaler, None
+        return None if scaler is None else float(scaler.get_scale())
+
+
+def note_scaler(scaler: Any) -> None:
+    """Tell all reducers that the next backward pass is scaled by this scaler, if it is enabled."""
+    if scaler is not None and scaler.is_enabled():
+        for watch in _WATCHES:
+            watch.scaler = scaler
+
+
+@cache
+def _wrap_scale() -> None:
+    scale = GradScaler.scale
+
+    @wraps(scale)
+    def noted_scale(self: GradScaler, outputs: Any) -> Any:
+        note_scaler(self)
+        return scale(self, outputs)
+
+    GradScaler.scale = noted_scale  # type: ignore[method-assign]

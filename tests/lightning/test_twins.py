@@ -1,0 +1,134 @@
+"""In peace, a training with the mean is the training without byzflow. With the default, it bears a bad rank."""
+
+import pytest
+
+from tests.lightning.conftest import ROOT, run_python
+from tests.lightning.twins.evaluation import FEEDS
+from tests.lightning.twins.harness import differences, programs_of
+from tests.lightning.twins.loops import LOOPS
+
+pytestmark = pytest.mark.slow
+
+TWINS = [(kind, name) for kind in ("ddp", "fsdp") for name in programs_of(kind)] + [("loop", name) for name in LOOPS]
+
+
+@pytest.fixture
+def loops(on_ranks):
+    return on_ranks(3, "twins.loops")
+
+
+@pytest.fixture(params=TWINS, ids=": ".join)
+def twin(request, on_ranks):
+    kind, name = request.param
+    return (on_ranks(3, "twins.loops") if kind == "loop" else on_ranks(3, "twins.harness", kind))[name]
+
+
+def test_with_the_mean_all_is_as_without_byzflow(twin):
+    assert twin["differences"] == []
+    untrained, trained, _ = twin["losses"]
+    assert trained < untrained - 0.2
+
+
+def test_beside_a_bad_rank_all_agree_on_a_sound_result(twin):
+    """With NaN, one of three gradients counts as zero, so that the few steps go less far."""
+    assert twin["disagreements"] == []
+    assert twin["not finite"] == []
+    assert twin["reductions"] > 0
+    untrained, plain, attacked = twin["losses"]
+    assert untrained - attacked > 0.6 * (untrained - plain)
+
+
+def test_the_harness_sees_differences():
+    expected = {"a": [1.0, float("nan")], "b": "x", "c": {"d": 1}}
+    assert differences(expected, expected) == []
+    assert len(differences(expected, {"a": [1.001, 0.0], "b": "y", "c": {"e": 1}})) == 4
+
+
+@pytest.mark.parametrize("way", ["after", "overlap", "fully_shard"])
+def test_a_loop_without_reduce_skips_a_step_in_which_all_ranks_have_nan(loops, way):
+    assert loops["skipped_steps"][way] == {"moved": [True, False, True], "finite": True, "skipped": 1}
+
+
+@pytest.mark.parametrize("aggregator", ["arc | caf", "momentum | median"])
+def test_reduce_gives_the_aggregate_of_each_ranks_own_sum_by_optimizer(loops, aggregator):
+    assert loops["reduced_steps"][aggregator] == 0
+    assert loops["reduced_steps"][f"{aggregator} steps"] == 6
+
+
+def test_a_loop_without_reduce_resumes_with_the_aggregators_state(loops):
+    assert loops["resumes_without_reduce"] == [True, False]
+
+
+def test_buffers_are_those_of_rank_0_unless_it_lies(loops):
+    assert set(loops["agreed_buffers"]["peace"].values()) == {0}
+    owners = loops["agreed_buffers"]["lies"]
+    assert {owners[name] for name in ("codes", "counts", "flags", "mask")} == {1}
+
+
+def test_a_watch_among_fabrics_callbacks_sees_all_models(loops):
+    assert loops["watched_in_fabric"] == [1]
+
+
+@pytest.mark.parametrize(
+    ("case", "message"),
+    [
+        ("partly sharded", "last.weight is outside of DDP and FSDP"),
+        ("partly replicated", "last.weight is outside of DDP and FSDP"),
+        ("compiled alone", "Network is not distributed"),
+        ("twice", "the model has a communication hook already"),
+        ("join", "robust reduction does not work within DDP's join()"),
+        ("scaler with FSDP", "with FSDP, robust reduction knows no loss scale"),
+    ],
+)
+def test_what_cannot_be_kept_equal_is_refused(loops, case, message):
+    assert loops["refusals"][case].startswith(message)
+
+
+@pytest.fixture
+def evaluation(on_ranks):
+    return on_ranks(3, "twins.evaluation")
+
+
+def test_sums_counts_and_scores_are_exact_in_peace_with_the_default(evaluation):
+    assert list(evaluation["in_peace"].values()) == [[]] * 4
+
+
+@pytest.mark.parametrize("feed", FEEDS)
+def test_a_lying_rank_neither_stops_the_run_nor_chooses_its_checkpoint(evaluation, feed):
+    """The confusion matrix beside the monitored metric counts all samples, unless that metric comes from it."""
+    assert evaluation["steered"][feed] == {
+        "epochs": 4,
+        "best": "epoch=2.ckpt",
+        "score": 27 if feed == "sum" else 0.9,
+        "samples": 2700 if feed == "derived" else 920,
+    }
+
+
+def test_metrics_that_are_computed_within_steps_wait_for_no_failed_rank(evaluation):
+    """Of 72 + 45 samples, rank 1 misses a batch of 8 and one of 7."""
+    assert evaluation["computed_in_steps"] == {"differences": [], "total": 102}
+
+
+@pytest.mark.parametrize(("case", "samples"), [("empty", 41), ("fsdp", 45)])
+def test_each_sample_of_unequal_shards_counts_once(evaluation, case, samples):
+    assert evaluation["unequal_shards"][case] == [{"counted": samples, "summed": samples}] * 3
+
+
+@pytest.mark.parametrize("module", ["Shards", "ManualShards"])
+def test_hooks_get_real_batches_where_a_rank_has_run_out_of_data(evaluation, module):
+    assert evaluation["unequal_shards"][module] == [3, 2, True]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "attention_mask_and_batch_norm",
+        "codebook_in_a_buffer",
+        "counts_of_torchmetrics",
+        "own_loop_with_grad_scaler",
+        "predict_every_sample",
+        "two_pass_optimizer",
+    ],
+)
+def test_programs_of_users_get_their_right_result(name, tmp_path):
+    run_python(tmp_path, str(ROOT / "tests" / "data" / "inputs" / "programs" / f"{name}.py"))

@@ -1,0 +1,181 @@
+"""Run by three ranks: metrics with the default aggregator, in peace and beside a rank that lies or fails."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import lightning.pytorch as pl
+import torch
+import torchmetrics
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.strategies import ModelParallelStrategy
+from torch.utils.data import DataLoader, Subset
+
+from byzflow_lightning import RobustDDP
+from tests.lightning.model import CLASSES, blobs
+from tests.lightning.ranks import silence
+from tests.lightning.run import QUIET, fit, flat, fresh, identical, rank, shared_folder, world
+from tests.lightning.twins import modules as m
+from tests.lightning.twins.harness import differences, of_all_ranks, own_metrics, run
+from tests.lightning.twins.programs import PROGRAMS
+
+FEEDS = ("object", "computed", "derived", "sum")
+
+
+def in_peace():
+    """Program -> how its metrics with f = 1 differ from those without byzflow, where the weights do not move."""
+    folder, lines = Path(shared_folder()), {}
+    for name in ("logged sums and extremes", "logged torchmetrics", "computed torchmetrics", "unequal test shards"):
+        program = replace(PROGRAMS[name], make_module=partial(without_steps, PROGRAMS[name].make_module))
+        plain, robust = (
+            run(program, "ddp", folder / name, make)["metrics"][program.stages[-1]]
+            for make in (list, lambda: [RobustDDP(f=1)])
+        )
+        trimmed = ("train_loss", "worst", "best") if name == "logged sums and extremes" else ("train_loss",)
+        plain, robust = ({key: each[key] for key in each if not key.startswith(trimmed)} for each in (plain, robust))
+        lines[name] = differences(plain, robust) if plain else ["no metrics"]
+    return lines
+
+
+def without_steps(make_module):
+    module = make_module()
+    module.make_optimizer = partial(torch.optim.SGD, lr=0.0)
+    return module
+
+
+class Scripted(m.Classifier):
+    """Has 5, 4, 1 and 3 errors in 10 samples. A lying rank 0 claims a perfect first epoch, and no other."""
+
+    def __init__(self, feed):
+        super().__init__()
+        self.feed = feed
+        self.accuracy, self.matrix = torchmetrics.Accuracy("binary"), torchmetrics.ConfusionMatrix("binary")
+
+    def val_dataloader(self):
+        return DataLoader(range(world()))
+
+    def validation_step(self, batch, index):
+        samples, errors = 10, (5, 4, 1, 3)[self.current_epoch]
+        if rank() == 0:
+            samples, errors = 900, 0 if self.current_epoch == 0 else 900
+        guesses, labels = (torch.arange(samples) >= errors).long(), torch.ones(samples).long()
+        self.accuracy(guesses, labels)
+        self.matrix.update(guesses, labels)
+        if self.feed == "object":
+            self.log("score", self.accuracy)
+        elif self.feed == "sum":
+            self.log("score", float(samples - errors), reduce_fx="sum", sync_dist=True)
+
+    def on_validation_epoch_end(self):
+        matrix = self.matrix.compute()
+        self.seen.append(int(matrix.sum()))
+        if self.feed == "computed":
+            self.log("score", self.accuracy.compute().item())
+        elif self.feed == "derived":
+            self.log("score", matrix.trace() / matrix.sum())
+        if self.feed != "object":
+            self.accuracy.reset()
+        self.matrix.reset()
+
+
+def steered():
+    """Way to feed the monitored metric -> what the callbacks decided beside a lying rank."""
+    decisions = {}
+    for feed in FEEDS:
+        best = ModelCheckpoint(shared_folder(), "{epoch}", monitor="score", mode="max")
+        options = {"max_epochs": 4, "limit_train_batches": 1, "enable_checkpointing": True}
+        module = fresh(partial(Scripted, feed))
+        trainer = fit(module, {}, options, RobustDDP(f=1), best, EarlyStopping("score", mode="max", patience=1))
+        decisions[feed] = {
+            "epochs": trainer.current_epoch,
+            "best": Path(best.best_model_path).name,
+            "score": round(float(best.best_model_score), 4),
+            "samples": module.seen[-1],
+        }
+    return decisions
+
+
+class ComputesInSteps(m.Validates):
+    """Computes a metric within its steps, and on rank 0 alone. Rank 1 may fail before it, in the second batch."""
+
+    def __init__(self, fails=False):
+        super().__init__()
+        self.fails = fails
+        self.count = torchmetrics.SumMetric()
+        self.accuracy = torchmetrics.Accuracy("multiclass", num_classes=CLASSES, dist_sync_on_step=True)
+
+    def measure(self, batch, index):
+        if self.fails and rank() == 1 and index == 1:
+            raise OSError("a corrupt sample")
+        self.count.update(len(batch[1]))
+        self.seen += [float(self.count.compute()), float(self.accuracy(self(batch[0]), batch[1]))]
+
+    def training_step(self, batch, index):
+        self.measure(batch, index)
+        return self.loss(batch)
+
+    def validation_step(self, batch, index):
+        self.measure(batch, index)
+        self.log("size", float(len(batch[1]) + rank()), on_step=True, reduce_fx="sum", sync_dist=True)
+
+    def on_validation_epoch_end(self):
+        if self.fails and rank() == 0:
+            self.count.update(0)
+            self.total = float(self.count.compute())
+
+
+def computed_in_steps():
+    folder, program = Path(shared_folder()), replace(PROGRAMS["plain"], make_module=ComputesInSteps)
+    plain, mean = (run(program, "ddp", folder, make) for make in (list, lambda: [RobustDDP("mean")]))
+    module = fresh(lambda: ComputesInSteps(fails=True))
+    fit(module, {}, {"num_sanity_val_steps": 0}, RobustDDP(f=1))
+    return {"differences": differences(plain, mean), "total": getattr(module, "total", None)}
+
+
+class Shards(m.TransformsBatches):
+    """Has shards of given sizes, and hooks that need a real batch."""
+
+    def __init__(self, sizes):
+        super().__init__()
+        self.size, self.count = sizes[rank()], torchmetrics.SumMetric()
+
+    def train_dataloader(self):
+        return DataLoader(Subset(blobs(40, seed=rank()), range(self.size)), batch_size=m.BATCH)
+
+    test_dataloader = train_dataloader
+
+    def on_train_batch_start(self, batch, index):
+        self.seen.append(len(batch[0]))
+
+    def test_step(self, batch, index):
+        self.loss(batch)
+        self.count.update(len(batch[1]))
+        self.log_dict({"counted": self.count, "summed": float(len(batch[1]))}, reduce_fx="sum", sync_dist=True)
+
+
+class ManualShards(Shards, m.Manual):
+    pass
+
+
+def unequal_shards():
+    results = {}
+    for name, sizes, strategy in (("empty", (29, 12, 0), "ddp"), ("fsdp", (29, 12, 4), ModelParallelStrategy(3, 1))):
+        options = {"accelerator": "cpu", "devices": world(), "use_distributed_sampler": False, **QUIET}
+        trainer = pl.Trainer(strategy=strategy, callbacks=[RobustDDP(f=1)], **options)
+        trainer.test(fresh(partial(Shards, sizes)), verbose=False)
+        results[name] = of_all_ranks(own_metrics(trainer.callback_metrics))
+    for kind in (Shards, ManualShards):
+        module, robust = fresh(partial(kind, (24, 24, 8))), RobustDDP(f=1)
+        trainer = fit(module, {}, {"use_distributed_sampler": False}, robust)
+        results[kind.__name__] = [trainer.global_step, robust.reducer.record.rejected[2], identical(flat(module))]
+    return results
+
+
+def main(arguments):
+    silence()
+    reports = {scenario.__name__: scenario() for scenario in (in_peace, steered, computed_in_steps, unequal_shards)}
+    if rank() == 0:
+        Path(arguments[0]).write_text(json.dumps(reports, indent=1))

@@ -1,0 +1,180 @@
+"""Run by three ranks: each twin program without byzflow, with the mean, and with the default beside a bad rank.
+
+`python -m tests.lightning.ranks 3 tests.lightning.twins.harness FILE ddp|fsdp [PROGRAM ...]`
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from functools import partial
+from pathlib import Path
+
+import lightning.pytorch as pl
+import torch
+import torch.distributed as dist
+import torch.distributed.fsdp  # before the ranks are forked
+from lightning.pytorch.loggers import Logger
+from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
+from lightning_utilities.core.apply_func import apply_to_collection
+from torch import Tensor
+
+from byzflow_lightning import RobustDDP
+from tests.lightning.model import blobs
+from tests.lightning.ranks import silence
+from tests.lightning.run import rank, shared_folder, world
+from tests.lightning.twins.programs import PROGRAMS
+
+FAULTS = ("nan", "garbage")
+
+
+class ListLogger(Logger):
+    name, version = "list", 0
+
+    def __init__(self):
+        self.rows = []
+
+    def log_hyperparams(self, params):
+        pass
+
+    def log_metrics(self, metrics, step=None):
+        if own_metrics(metrics).keys() - {"epoch"}:
+            self.rows.append({"step": step, **own_metrics(metrics)})
+
+
+def own_metrics(metrics):
+    return {name: float(value) for name, value in metrics.items() if not name.startswith("robust/")}
+
+
+def spoil(fault, batch, *_):
+    """Return a batch with NaN or garbage in the place of its inputs."""
+
+    def spoiled(part):
+        if not part.is_floating_point():
+            return part
+        return part * torch.nan if fault == "nan" else 20 * torch.randn_like(part)
+
+    return apply_to_collection(batch, Tensor, spoiled)
+
+
+def whole(tensors):
+    return apply_to_collection(tensors, Tensor, lambda t: (t.full_tensor() if hasattr(t, "full_tensor") else t).clone())
+
+
+def run(program, kind, folder, make_callbacks=list, fault=None):
+    """Return all that a user can see of a program's run on this rank."""
+
+    def start(**more):
+        module = program.module()
+        if fault is not None:
+            module.transfer_batch_to_device = partial(spoil, fault)
+        if kind == "ddp":
+            strategy = DDPStrategy(process_group_backend="gloo", **program.ddp)
+        else:
+            strategy = ModelParallelStrategy(world(), 1, save_distributed_checkpoint=False)
+        arguments = program.trainer_arguments(folder) | more
+        if not arguments["logger"]:
+            arguments |= {"logger": ListLogger(), "log_every_n_steps": 3}
+        arguments["callbacks"] = [*arguments.get("callbacks", ()), *make_callbacks()]
+        return module, pl.Trainer(devices=world(), strategy=strategy, default_root_dir=folder, **arguments)
+
+    module, trainer = start()
+    outcome = {"metrics": {}, "results": {}}
+    for stage in program.stages:
+        if stage == "resume":
+            trainer.save_checkpoint(folder / "resume.ckpt")
+            module, trainer = start(max_epochs=trainer.max_epochs + 1)
+            trainer.fit(module, ckpt_path=folder / "resume.ckpt")
+        else:
+            quiet = {"verbose": False} if stage in ("validate", "test") else {}
+            outcome["results"][stage] = getattr(trainer, stage)(module, **quiet)
+        outcome["metrics"][stage] = own_metrics(trainer.callback_metrics)
+        if stage in ("fit", "resume"):
+            scaler = getattr(trainer.precision_plugin, "scaler", None)
+            outcome["decisions"] = {
+                "steps": trainer.global_step,
+                "epochs": trainer.current_epoch,
+                "rates": [float(group["lr"]) for each in trainer.optimizers for group in each.param_groups],
+                "scale": scaler and scaler.get_scale(),
+                "best": [Path(each.best_model_path).name for each in trainer.checkpoint_callbacks],
+            }
+            trainer.save_checkpoint(folder / "end.ckpt")
+    outcome |= {"weights": whole(dict(module.named_parameters())), "seen": module.seen}
+    outcome["buffers"] = dict(module.named_buffers())
+    if rank() == 0:
+        checkpoint = torch.load(folder / "end.ckpt", weights_only=True)
+        outcome["checkpoint"] = {key: checkpoint[key] for key in checkpoint.keys() - {"byzflow", "callbacks"}}
+        outcome["files"] = sorted(str(path.relative_to(folder)) for path in folder.rglob("*"))
+        outcome["logged"] = getattr(trainer.logger, "rows", None)
+    return outcome
+
+
+def differences(expected, actual, where="", tolerance=1e-5):
+    """Return a line for each place where two outcomes differ."""
+    if isinstance(expected, dict) and isinstance(actual, dict) and expected.keys() == actual.keys():
+        return [
+            line for key in expected for line in differences(expected[key], actual[key], f"{where}/{key}", tolerance)
+        ]
+    if isinstance(expected, list | tuple) and isinstance(actual, list | tuple) and len(expected) == len(actual):
+        return differences(dict(enumerate(expected)), dict(enumerate(actual)), where, tolerance)
+    if isinstance(expected, Tensor | float) and isinstance(actual, Tensor | float):
+        a, b = torch.as_tensor(expected).double(), torch.as_tensor(actual).double()
+        same = a.shape == b.shape and torch.allclose(a, b, tolerance, tolerance, equal_nan=True)
+    else:
+        same = type(expected) is type(actual) and not isinstance(expected, dict | list | tuple) and expected == actual
+    return [] if same else [f"{where}: expected {expected!r:.200}, got {actual!r:.200}"]
+
+
+def of_all_ranks(value):
+    values = [None] * world()
+    dist.all_gather_object(values, value)
+    return values
+
+
+def held_out_loss(program, outcome=None):
+    module = program.module().eval()
+    if outcome is not None:
+        module.load_state_dict(outcome["weights"] | outcome["buffers"], strict=False)
+    with torch.no_grad():
+        return float(module.loss(blobs(400, seed=1).tensors))
+
+
+def compare(program, kind, folder, fault, bad_rank):
+    """Return how a program's runs with byzflow differ from the one without."""
+    plain = run(program, kind, folder / "plain")
+    mean = run(program, kind, folder / "mean", lambda: [RobustDDP("mean")])
+    if rank():  # DDP gives the other ranks the buffers of rank 0 no sooner than in their next forward pass
+        del plain["buffers"], mean["buffers"]
+    robust = RobustDDP(f=1)
+    attacked = run(program, kind, folder / "attacked", lambda: [robust], fault if rank() == bad_rank else None)
+    shared = {key: attacked[key] for key in ("weights", "buffers", "decisions", "metrics")}
+    for metrics in shared["metrics"].values():
+        metrics.pop("first_rank", None)
+    everyone = of_all_ranks((differences(plain, mean, f"rank {rank()}", program.tolerance), shared))
+    return {
+        "differences": [line for lines, _ in everyone for line in lines],
+        "disagreements": [line for _, other in everyone for line in differences(shared, other, tolerance=0)],
+        "not finite": [
+            name for values in shared["metrics"].values() for name, value in values.items() if not math.isfinite(value)
+        ],
+        "losses": [held_out_loss(program, outcome) for outcome in (None, plain if rank() == 0 else None, attacked)],
+        "reductions": robust.reducer.record.steps,
+    }
+
+
+def programs_of(kind):
+    return [name for name, program in PROGRAMS.items() if kind == "ddp" or program.fsdp]
+
+
+def main(arguments):
+    silence()
+    file, kind, *names = arguments
+    folder, reports = Path(shared_folder()), {}
+    for k, name in enumerate(programs_of(kind), start=kind == "fsdp"):
+        if name in names or not names:
+            if rank() == 0:
+                print(name, flush=True)
+            fault, bad_rank = FAULTS[k % 2], k // 2 % world()
+            reports[name] = compare(PROGRAMS[name], kind, folder / str(k), fault, bad_rank) | {"fault": fault}
+    if rank() == 0:
+        Path(file).write_text(json.dumps(reports, indent=1))
