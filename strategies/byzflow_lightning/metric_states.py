@@ -97,7 +97,8 @@ class MetricStates:
         if metric._update_count:
             with warnings.catch_warnings():  # such as of a class that this rank has not seen
                 warnings.simplefilter("ignore")
-                estimate = _try_compute(metric, compute, [own] * (1 if is_score else len(pooled)))
+                keeps_samples = any(isinstance(default, list) for default in metric._defaults.values())
+                estimate = _try_compute(metric, compute, [own] * (1 if is_score and keeps_samples else len(pooled)))
         result = None if self.estimates_only and estimate is not None else _try_compute(metric, compute, pooled)
         if result is None:  # another rank's state must not end the run
             result = _compute_over(metric, compute, pooled) if estimate is None else estimate

@@ -46,6 +46,7 @@ class LoggedMetrics:
         self.f, self.n = states.agreement.f, states.agreement.group.size()
         self.muted = False  # whether `log` does nothing
         self._tensors: dict[str, Tensor] = {}
+        self._maybe_derived: set[str] = set()  # names that were logged after torchmetrics had computed other numbers
         self._last: Numbers = {}
         for results in self._collections():
             results.log = partial(self._log, type(results).log.__get__(results))
@@ -67,16 +68,21 @@ class LoggedMetrics:
 
     def collect(self, on_step: bool, synced_only: bool = False) -> Numbers:
         """Return the newly logged values as "reduction name", some with a "weight name" or an "estimate name"."""
-        numbers, self._tensors = {}, {}
+        numbers, self._tensors, self._maybe_derived = {}, {}, set()
         for entry, names, tensor in self._new_values(on_step, synced_only):
             value, meta = float(tensor.detach()), entry.meta
             reduction = meta.reduce_fx.__name__ if meta.sync.fn is synced and entry.is_tensor else "own"
             details = {}
             if reduction == "mean" and not on_step:
                 details["weight"] = float(entry.cumulated_batch_size)
-            estimate = None if entry.is_tensor else self.states.estimate_of(value, entry.value)
-            if estimate is None and reduction in ("own", "mean") and not (on_step and not entry.is_tensor):
+            estimate = None
+            if not entry.is_tensor:
+                if not on_step:  # a metric that is composed of others has no estimate of its own
+                    estimate = self.states.estimate_of(value, entry.value) or self.states.estimate_of(value)
+            elif reduction in ("own", "mean") and (on_step or "_epoch_end" in meta.fx) and self.states.estimates:
                 estimate = self.states.estimate_of(value)
+            if estimate is None and not on_step and self.states.estimates:
+                self._maybe_derived.update(names if "_epoch_end" in meta.fx or not entry.is_tensor else ())
             if estimate is not None:
                 details["score" if estimate.is_score else "estimate"] = estimate.value
             for name in names:
@@ -125,14 +131,14 @@ class LoggedMetrics:
         n, f, key = self.n, self.f, f"{reduction} {name}"
         values = [numbers[key] for numbers in senders]
         trimmed = partial(agreed, n=n, f=f, last=self._last.get(key))
-        for kind in ("score", "estimate"):
-            estimates = [numbers[f"{kind} {name}"] for numbers in senders if f"{kind} {name}" in numbers]
-            if len(estimates) > f:
-                estimates = [estimate for estimate in estimates if not math.isnan(estimate)]
-                doubtful = is_monitored or (kind == "score" and has_outlier(estimates, f))
-                return trimmed(estimates if doubtful and estimates else values)
-        if is_monitored and self.states.estimates and max(map(values.count, values)) >= n - f:
-            self.states.estimates_only = True  # it seems to be derived from a result over all ranks
+        if is_monitored and name in self._maybe_derived and max(map(values.count, values)) >= n - f:
+            self.states.estimates_only = True  # equal values on all ranks come from a result over all ranks
+        if reduction in ("own", "mean"):
+            estimates = [each.get(f"score {name}", each.get(f"estimate {name}", each[key])) for each in senders]
+            is_score = sum(f"score {name}" in numbers for numbers in senders) > f
+            estimates = [estimate for estimate in estimates if not math.isnan(estimate)]  # as of a rank without samples
+            if estimates and (is_monitored or (is_score and has_outlier(estimates, f))):
+                return trimmed(estimates if len(estimates) > f else values)
         if reduction == "sum" and not (f and is_monitored):
             return total(values, n, f)
         if reduction == "mean" and not (f and self.trainer.state.fn == "fit") and not has_outlier(values, f):

@@ -107,6 +107,7 @@ class RobustReducer(earlier.RobustReducer):
         self._saved_by = ""
         self._model: DistributedDataParallel | None = None
         self._replicas: list[Replica] = []
+        self._buffers: list[Buffers] = []
         self._shards: ShardReducer | None = None  # of the last model that FSDP shards
         self._slots: dict[Optimizer, Slot] = {}
         self._model_slots: dict[Replica, Slot] = {}  # for the parameters of no known optimizer
@@ -168,6 +169,7 @@ class RobustReducer(earlier.RobustReducer):
             overlaps = overlap and not self._remembers and not self._layers and self.trust == "shard"
             hook = Overlap(partial(self._aggregate, extras={}), group) if overlaps else None
             self._replicas.append(Replica(ddp, module, self.f, hook, lambda: self.sound, self._on_backward))
+            self._buffers.append(self._replicas[-1].buffers)
             self._model = ddp
         for memory in (*self._waiting, *self._waiting_models):
             self._check_memory(memory)
@@ -185,19 +187,17 @@ class RobustReducer(earlier.RobustReducer):
             raise SpecError(f"{self.aggregator} remembers earlier steps, which is not possible with FSDP: take another")
         aggregate = partial(self._aggregate, extras={})
         shards.start(aggregate, str(self.aggregator), self.f, lambda: self.sound, self._on_backward)
-        self._shards = shards
+        self._shards, self._buffers = shards, [shards.buffers]
         if dist.get_rank() == 0:
             log.warning("FSDP: ranks that compute wrong are harmless, but not ranks that hand out wrong parameters")
 
     def _forget_models(self, ids: set[int]) -> None:
-        """Forget the models that are gone, and those with any of these parameters, which are wrapped anew."""
+        """Forget the aggregator's state, the models that are gone, and those with any of these parameters."""
         for slot in self._all_slots():
             slot.end_step()
-        self._model, self._last_slot, self._active = None, None, []
+        self._slots, self._model_slots, self._last_slot = {}, {}, None
+        self._model, self._active, self._buffers = None, [], []
         self._replicas = [each for each in self._replicas if each.ddp() is not None and ids.isdisjoint(each.ids)]
-        kept = set().union(*(replica.ids for replica in self._replicas))
-        self._slots = {key: slot for key, slot in self._slots.items() if not kept.isdisjoint(map(id, slot.parameters))}
-        self._model_slots = {key: slot for key, slot in self._model_slots.items() if key in self._replicas}
 
     def withstands(self, n: int) -> int:
         """Return f as given, or else the number of ranks out of n that the aggregator withstands."""
@@ -327,8 +327,8 @@ class RobustReducer(earlier.RobustReducer):
         return aggregate_round(self.aggregator, rows, absent=absent, f=self.f, audit=explains, extras=extras)
 
     def buffers(self) -> list[Buffers]:
-        """Return the buffers of the attached models, for agreements outside of a backward pass."""
-        return [model.buffers for model in (*self._replicas, self._shards) if model is not None]
+        """Return the buffers of the model that was attached last, for agreements outside of a backward pass."""
+        return self._buffers
 
     # Each step, if the loop likes
 
@@ -375,7 +375,8 @@ class RobustReducer(earlier.RobustReducer):
                 other.undo()
             self._aggregate_slot(slot, scale, always=True)
             if any(other is not slot for other in others):
-                self._aggregate_slots(replicas, done=slot.parameters)
+                done = [p for each in self._all_slots() if each.pending for p in each.parameters]
+                self._aggregate_slots(replicas, done)
             for replica in replicas:
                 replica.buffers.agree(self.sound, self.audit.skipped)
         for other in self._all_slots():

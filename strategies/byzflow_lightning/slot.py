@@ -58,7 +58,7 @@ class Slot:
         self.scale = 1.0
         self._next_state: Mapping[str, Any] = {}
         self._had_gradient: list[bool] = []
-        self._written: list[tuple[weakref.ref[Tensor], int] | None] = []  # each aggregated gradient, and its version
+        self._written: list[bool] = []  # which parameters have a gradient in the pending aggregate
         self._has_new_gradient = self._accumulates = self._holds_inf = False
         self._hooks: list[tuple[Any, Any]] = []
 
@@ -175,19 +175,15 @@ class Slot:
                 p.grad = place.to(p.dtype, copy=True)
             elif want and p.grad is not None:
                 p.grad.detach().copy_(place)
-        self._written = [None if p.grad is None else (weakref.ref(p.grad), p.grad._version) for p in self.parameters]
+        self._written = [p.grad is not None for p in self.parameters]
 
     def _restore(self) -> bool:
         """Give this rank its own gradient back if the gradients are still the aggregate, and return whether so."""
         written, self._written = self._written, []
-        if not any(written):
+        if written != [p.grad is not None for p in self.parameters]:
             return False
-        for p, entry in zip(self.parameters, written, strict=True):
-            if (p.grad is None) != (entry is None):
-                return False
-            if p.grad is not None and entry is not None and (p.grad is not entry[0]() or p.grad._version != entry[1]):
-                return False
-        pairs = zip(self.parameters, self._places(self.room), strict=True)  # a change through `.data` has no version
+        # By value: DDP may move a gradient to another tensor, and a change through `.data` leaves no version.
+        pairs = zip(self.parameters, self._places(self.room), strict=True)
         if not all(p.grad is None or torch.equal(p.grad, place.to(p.grad.dtype)) for p, place in pairs):
             return False
         if not self.room[: self.d].any():  # the same as after `zero_grad`

@@ -80,6 +80,7 @@ class RobustRanks(Base):
     reducer: RobustReducer
     max_errors: int
     _run_agreement: RunAgreement | None = None
+    _gradients: Gradients | None = None
 
     def __init__(
         self,
@@ -101,7 +102,7 @@ class RobustRanks(Base):
     def connect(self, model: Any) -> None:
         """Make the ranks agree on metrics around the module's hooks, before callbacks read them."""
         super().connect(model)
-        self._gradients: Gradients | None = None
+        self._gradients = None
         self._error: Exception | None = None  # of this rank, since the last step of an optimizer
         self._errors = 0  # training steps with an error, in a row
         self._idle = 0  # training steps without any gradient, in a row
@@ -290,7 +291,7 @@ class RobustRanks(Base):
         return self._evaluated(super().test_step, *args, **kwargs)
 
     def _evaluated(self, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
-        missing, output = self._missing, None
+        missing, self._missing, output = self._missing, None, None
         if self._sharded:  # an error ends the run: the other ranks wait for this one
             if isinstance(batch, Missing):
                 raise batch.__cause__ or batch
@@ -376,6 +377,7 @@ class RobustRanks(Base):
 
     def _with_step_agreement(self, hook: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Run `on_train_batch_end`, and agree on what it and the callbacks have logged and decided."""
+        self._missing = None
         hook(*args, **kwargs)
         if self._run_agreement is not None:
             self._run.agree(on_step=True)
@@ -423,11 +425,12 @@ class RobustRanks(Base):
         """Tell the weights of a training, and restore the module's own hooks."""
         if self._gradients is not None:
             self._gradients.release()
+        if self._run_agreement is not None:  # not so in a process that spawns the ranks, or after a refusal
+            self._batches.clear()
+            self._reports.log_training()
         self._release_metrics()
         if self.lightning_module is not None:
-            self._batches.clear()
             hooks.unwrap(self.lightning_module)
-            self._reports.log_training()
         super().teardown()
 
     def _release_metrics(self) -> None:

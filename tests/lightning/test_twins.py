@@ -55,6 +55,10 @@ def test_reduce_gives_the_aggregate_of_each_ranks_own_sum_by_optimizer(loops, ag
     assert loops["reduced_steps"][f"{aggregator} steps"] == 6
 
 
+def test_a_gradient_that_no_optimizer_takes_is_no_step(loops):
+    assert loops["alternating_steps"] == 4
+
+
 def test_a_loop_without_reduce_resumes_with_the_aggregators_state(loops):
     assert loops["resumes_without_reduce"] == [True, False]
 

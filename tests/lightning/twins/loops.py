@@ -225,7 +225,10 @@ def reduced_steps():
     gaps = {}
     for spec in ("arc | caf", "momentum | median"):
         module, own = Network(), Network()
-        model, reducer = DistributedDataParallel(module), RobustReducer(spec, f=1, trust="gather")
+        model, reducer = (
+            DistributedDataParallel(module, gradient_as_bucket_view=True),
+            RobustReducer(spec, f=1, trust="gather"),
+        )
         reducer.attach(model)
         optimizers = {layer: sgd(getattr(module, layer)) for layer in ("last", "first")}
         states, gaps[spec] = {layer: {} for layer in optimizers}, 0.0
@@ -246,6 +249,18 @@ def reduced_steps():
                 getattr(own, layer).zero_grad()
         gaps[f"{spec} steps"] = reducer.record.steps
     return gaps
+
+
+def alternating_steps():
+    """The steps that the record counts, where each pass gives gradients to two optimizers and one of them steps."""
+    model, reducer = DistributedDataParallel(Network()), RobustReducer(f=1)
+    reducer.attach(model)
+    optimizers = sgd(model.module.last), sgd(model.module.first)
+    for step, (x, y) in enumerate(batches(4)):
+        model.zero_grad()
+        cross_entropy(model(x), y).backward()
+        reducer.reduce(optimizers[step % 2])
+    return reducer.record.steps
 
 
 def gradient_of(module):
@@ -350,7 +365,15 @@ def main(arguments):
         print(name, flush=True)
         bad_rank = 1 if "GradScaler" in name else k // 2 % world()  # which overflows there anyway
         reports[name] = compare(loop, FAULTS[k % 2], bad_rank)
-    scenarios = (skipped_steps, reduced_steps, resumes_without_reduce, agreed_buffers, watched_in_fabric, refusals)
+    scenarios = (
+        skipped_steps,
+        reduced_steps,
+        alternating_steps,
+        resumes_without_reduce,
+        agreed_buffers,
+        watched_in_fabric,
+        refusals,
+    )
     reports |= {scenario.__name__: scenario() for scenario in scenarios}
     if rank() == 0:
         Path(arguments[0]).write_text(json.dumps(reports, indent=1))
