@@ -153,7 +153,8 @@ class RobustReducer(earlier.RobustReducer):
         if not replicated and not is_sharded(model):
             kind = type(getattr(model, "_orig_mod", model)).__name__
             raise SpecError(f"{kind} is not distributed: wrap it in DistributedDataParallel, or shard it by FSDP")
-        check_layers(model)
+        for module in [module for _, module in replicated] or [model]:
+            check_layers(module)
         self._forget_models(set(map(id, model.parameters())))
         self._scalers, self._loss_scale = ScalerWatch(), None
         if is_sharded(model):
