@@ -23,20 +23,21 @@ WORK_WITHOUT_TRAINER = frozenset(
 OTHER_STAGES = ("validation", "val_dataloader", "test", "predict")
 CHANGE_THE_STEP = frozenset(
     {
-        *("on_before_batch_transfer", "on_after_batch_transfer", "backward", "on_after_backward"),
-        *("on_before_optimizer_step", "optimizer_step", "configure_gradient_clipping"),
-        *("global_step", "current_epoch", "automatic_optimization"),
+        *("on_before_batch_transfer", "on_after_batch_transfer", "backward"),
+        *("optimizer_step", "configure_gradient_clipping", "automatic_optimization"),
     }
 )
 """Members without which the steps are certainly not those that the module's author wrote."""
+COUNTERS = ("global_step", "current_epoch")
+"""They stay 0 without a Trainer. A module may only log them, so they are no reason for a refusal."""
 
 
 def trainer_needs(module: nn.Module) -> list[str]:
     """Return the names of the hooks and members for which a module needs a Trainer.
 
-    The list is empty only if that is known: the module overrides no hook of training, and the source of its
-    `training_step`, with all methods that it calls, uses `self` only for members that work without a Trainer. Code
-    that cannot be followed is listed by the name of its method.
+    The list is empty only if the module overrides no hook of training, and uses no member that needs a Trainer. The
+    source of `training_step` tells that, with all methods that it calls. Code that cannot be followed is listed by the
+    name of its method.
     """
     base = _lightning_base(module)
     if base is None:
@@ -72,18 +73,21 @@ def check_trains_without_trainer(module: nn.Module) -> None:
     trainer = vars(module).get("_trainer")
     if base is None or (trainer is not None and trainer.state.status == "running"):
         return
-    if needs := [need for need in trainer_needs(module) if need in CHANGE_THE_STEP]:
+    all_needs = trainer_needs(module)
+    if needs := [need for need in all_needs if need in CHANGE_THE_STEP]:
         raise ModelError(
             f"{name} uses {', '.join(needs)}, which needs a Trainer, and this node has none: train it with "
             "GossipTraining or client_app of byzflow_lightning, or remove that use"
         )
     if hooks := tuple(_overridden_hooks(module, base)):
-        _warn_of_hooks(name, hooks)
+        _warn_once(f"does not call {', '.join(hooks)} of {name}; GossipTraining does")
+    if counters := [need for need in all_needs if need in COUNTERS]:
+        _warn_once(f"keeps {' and '.join(counters)} of {name} at 0; if the loss depends on that, use GossipTraining")
 
 
 @lru_cache(maxsize=64)  # once, not for each node
-def _warn_of_hooks(name: str, hooks: tuple[str, ...]) -> None:
-    log.warning("this node has no Trainer, and does not call %s of %s; GossipTraining does", ", ".join(hooks), name)
+def _warn_once(effect: str) -> None:
+    log.warning("this node has no Trainer, and %s", effect)
 
 
 def _lightning_base(module: nn.Module) -> type | None:

@@ -311,8 +311,8 @@ def test_the_needs_of_a_module_are_read_from_its_code():
 
 
 def test_a_node_without_a_trainer_refuses_or_names_what_it_would_skip(caplog):
-    with pytest.raises(ModelError, match="WarmsUp uses global_step, which needs a Trainer"):
-        LearnerNode(WarmsUp(), batches())
+    LearnerNode(WarmsUp(), batches())
+    assert "keeps global_step of WarmsUp at 0" in caplog.text
     with pytest.raises(ModelError, match="on_after_batch_transfer"):
         LearnerNode(modules.TransformsBatches(), batches())
 
