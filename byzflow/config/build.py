@@ -125,11 +125,11 @@ def _check_released_run(config: Config, saving: Checkpoint, length: int) -> None
     if (stored := saving.stored_length()) not in (None, length):
         raise SpecError(
             f"federation.checkpoint: its model has {stored} numbers, and that of {config.data.name} now {length}, "
-            "so the file, its reading or the model has changed: finish the run with byzflow 0.1.0, or do not resume"
+            'so the file or its reading has changed: set data.reader = "legacy" at all nodes, or do not resume'
         )
     log.warning(
         "the checkpoint has no description of %s: if byzflow 0.1.0 misread cells such as 22,161 or images of 16 bits, "
-        "the run goes on with their correct values",
+        'the run goes on with their correct values, unless all nodes set data.reader = "legacy"',
         config.data.name,
     )
 
@@ -138,6 +138,9 @@ def build(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
     """Return the federation of a configuration, with all nodes in this process or on its workers."""
     if config.data.partition == OWN:
         raise SpecError("data.partition: own is for `byzflow node`, in which each process loads its own data: take iid")
+    if reads_files(config) and checkpoint(config).stored_metadata() == {}:
+        log.warning("the checkpoint is of byzflow 0.1: %s is read as that version did", config.data.name)
+        config = msgspec.structs.replace(config, data=msgspec.structs.replace(config.data, reader="legacy"))
     if config.nodes.backend.startswith("tcp:"):
         raise SpecError(
             f"nodes.backend: code never travels to {config.nodes.backend}: run `byzflow node` there, one process a node"

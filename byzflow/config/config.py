@@ -150,6 +150,9 @@ class DataSection(Section, frozen=True):
     description: (
         Annotated[str, Meta(description="A file that `byzflow describe` wrote. Default: found from the data.")] | None
     ) = None
+    reader: (
+        Annotated[Literal["legacy"], Meta(description="Read files as byzflow 0.1 did. Default: today's reader.")] | None
+    ) = None
     root: Annotated[str, Meta(description="the folder of mnist, fashion_mnist and cifar10")] = "./data"
     partition: Annotated[
         str, Meta(description="iid, gamma, dirichlet, label_skew, quantity_skew, own, or column:NAME of a file")

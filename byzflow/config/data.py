@@ -58,7 +58,9 @@ def loaded(config: Config, description: Description | None = None) -> datasets.S
     options = {name: value for name in sorted(keys) if (value := getattr(data, name)) is not None}
     if data.test_share in (0, 1) and data.partition != OWN:
         raise SpecError(f"data.test_share: must be > 0 and < 1 unless data.partition is own, got {data.test_share:g}")
-    if names_data(data.name) or (reads_files(config) and (description or data.description)):
+    if data.reader is not None:
+        split = _from_legacy_file(config, options)
+    elif names_data(data.name) or (reads_files(config) and (description or data.description)):
         split = _from_file(config, description or written_description(config), options)
     else:
         split = _by_name(config, options)
@@ -69,8 +71,10 @@ def loaded(config: Config, description: Description | None = None) -> datasets.S
 
 
 def reads_files(config: Config) -> bool:
-    """Return whether the data are files. Where each node has its own, this one may have none."""
+    """Return whether the data are files with a description. Where each node has its own, this one may have none."""
     data = config.data
+    if data.reader is not None:
+        return False
     if names_data(data.name) or data.partition != OWN or ":" in data.name:
         return names_data(data.name)
     if data.name == type(data)().name:  # only the sites name their files, by --set
@@ -134,10 +138,10 @@ def describe_as_released(config: Config) -> Description:
 
 
 def describe_split(config: Config, split: datasets.Split) -> Description | None:
-    """Return the description for a model's file. None if this node has too few samples to know the form of the data."""
+    """Return the description for a model's file. None for too few samples, and for the legacy reader."""
     if split.description is not None:
         return split.description
-    if not split.shape or split.classes < (1 if split.target_scale else 2):
+    if config.data.reader is not None or not split.shape or split.classes < (1 if split.target_scale else 2):
         return None
     if split.target_scale is not None:
         label = Label(centre=split.target_scale[0], scale=split.target_scale[1])
@@ -175,6 +179,19 @@ def _from_file(config: Config, description: Description | None, options: dict[st
             description=description,
             **options,
         )
+
+
+def _from_legacy_file(config: Config, options: dict[str, Any]) -> datasets.Split:
+    from byzflow.learning.legacy.data_files import read
+
+    data, reading = config.data, _read_options(config)
+    if not names_data(data.name):
+        raise SpecError(f"data.reader: is for files, and {data.name} is no file: leave it out")
+    newer = [key for key in (*FILE_KEYS, "task") if key != "label" and getattr(data, key) is not None]
+    if unused := next(iter([*newer, *sorted(options.keys() - {"test_share"})]), ""):
+        raise SpecError(f"data.{unused}: has no effect on the legacy reader of {data.name}: leave it out")
+    with at("data.name"):
+        return read(data.name, label=reading.label, column=reading.group, seed=config.federation.seed, **options)
 
 
 def _by_name(config: Config, options: dict[str, Any]) -> datasets.Split:

@@ -21,6 +21,7 @@ from byzflow.actors.backend import make_task_pool
 from byzflow.actors.thread import ThreadBackend
 from byzflow.cli import group
 from byzflow.config import config
+from byzflow.config.build import checkpoint
 from byzflow.config.deployment import deploy
 from byzflow.errors import ActorError, BrokenPlugin, SpecError
 from byzflow.gram import Gram
@@ -140,6 +141,28 @@ def test_the_refusal_of_an_old_worker_names_the_key_that_admits_it(expected) -> 
         deploy(config.load("mean.toml"), "star").contract.registered(registration)
     restored = config.load("mean.toml", ["federation.exchange=gradients"])
     assert deploy(restored, "star").contract.registered(registration) == 0
+
+
+# Tables that 085cdee misread
+
+
+@pytest.mark.parametrize("name", ["below_the_limit.csv", "ids_with_gaps.csv", "thousands.tsv"])
+def test_a_checkpoint_resumes_with_the_reading_of_its_release(name, tmp_path, monkeypatch) -> None:
+    shutil.copytree(FOLDER / "085cdee" / "misread", tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    expected = pytest.approx(json.loads(Path("expected.json").read_text())[name], rel=1e-4)
+    data, saved = f"data.name={name}", f"federation.checkpoint={Path(name).stem}"
+
+    def train_to_loss(*settings: str) -> float:
+        words = [word for setting in ("federation.rounds=6", data, *settings) for word in ("--set", setting)]
+        return json.loads(invoke("run", "run.toml", "--json", *words).splitlines()[-1])["metrics"]["loss"]
+
+    nodes = config.load("run.toml", [data, saved, "federation.resume=true", "data.reader=legacy"])
+    assert deploy(nodes, "star").contract.numbers == checkpoint(nodes).stored_length()
+    train_to_loss(saved, "federation.resume=true", "federation.rounds=4")
+    assert train_to_loss(saved, "federation.resume=true") == expected  # also from the checkpoint that was just written
+    assert train_to_loss("data.reader=legacy") == expected
+    assert train_to_loss() != expected
 
 
 # Plugins

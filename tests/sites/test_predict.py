@@ -141,11 +141,11 @@ def test_a_checkpoint_of_085cdee_keeps_its_encoding(folder: Path) -> None:
     )
 
 
-def test_a_checkpoint_of_085cdee_on_a_misread_file_is_refused(folder: Path) -> None:
+def test_a_checkpoint_of_085cdee_on_a_misread_file_names_the_key_for_nodes(folder: Path) -> None:
     (folder / "saved").mkdir()
     memory.save(folder / "saved" / "federation.safetensors", {"rounds": 1, "server": {"vector": torch.zeros(7)}})
-    result = byzflow("run", "run.toml", "--resume", code=2, federation_checkpoint="saved")
-    assert "finish the run with byzflow 0.1.0, or do not resume" in result.output
+    with pytest.raises(ByzflowError, match=r'set data\.reader = "legacy" at all nodes'):
+        plan(config.load("run.toml", ["federation.checkpoint=saved", "federation.resume=true"]), "star")
 
 
 def test_people_change_the_description(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
