@@ -4,7 +4,7 @@ import contextlib
 import shutil
 import sys
 
-from open_all import HERE, TRAININGS, byzflow, processes, train
+from open_all import DESCRIBED, HERE, TRAININGS, byzflow, processes, train
 
 if any(HERE.glob("*/*.db")):
     sys.exit("the files are there: a release's files stay as they are")
@@ -12,6 +12,9 @@ if any(HERE.glob("*/*.db")):
 parts = (["small.toml", "--part", f"{k}/2"] for k in (0, 1))
 for words in (["small.toml"], *parts, ["own.toml"], ["table.toml"]):
     byzflow(HERE / "sweep", "sweep", *words, "--on", "thread:", "--jobs", "1")
+
+byzflow(HERE / "sweep", "describe", "described.toml", "-o", "description.toml")
+byzflow(HERE / "sweep", "run", "described.toml", *DESCRIBED, "--set", "federation.rounds=3")
 
 for name in ("star", "trust", "gossip"):
     byzflow(HERE / "run", "run", f"{name}.toml", "--set", "federation.rounds=3")

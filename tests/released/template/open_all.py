@@ -29,6 +29,7 @@ import torch  # noqa: F401 (before the forks below, which then need not wait for
 
 HERE = Path(__file__).resolve().parent
 TRAININGS = ("workers", "ddp", "fsdp")
+DESCRIBED = ("--set", "data.description=description.toml")
 COUNTED = ("metrics: accuracy", "metrics: attack_success")
 """Shares of test samples that are measured anew. Another processor may put one sample on the other side."""
 
@@ -133,6 +134,11 @@ def sweep(at: Path) -> dict[str, Any]:
     found["small.*-of-2.db"] = json.loads(byzflow(at, "report", "small.toml", *parts, "--format", "json"))
     found["table.db, best rounds"] = json.loads(byzflow(at, "report", "table.toml", "--best", "--format", "json"))
     found["table.db as a page"] = "<svg" in byzflow(at, "report", "table.toml", "--format", "html")
+    predictions = byzflow(at, "predict", "described.safetensors", "sites.csv").splitlines()
+    found["described.safetensors"] = [line.split(",")[:2] for line in predictions[:6]]
+    found["described_checkpoint, resumed"] = learned(
+        byzflow(at, "run", "described.toml", *DESCRIBED, "--resume", "--json")
+    )
     return found
 
 
