@@ -20,7 +20,7 @@ MAX_SPREAD_RATIO, MAX_RELATIVE_GAP = 10.0, 0.5
 
 
 class Topic(IntEnum):
-    """What a rank wants to agree on. A lower topic is settled first, while ranks with a higher one wait."""
+    """The subject of a rank's message. A lower topic is settled first, while ranks with a higher one wait."""
 
     METRIC = 0
     """The state of a metric of torchmetrics, which this rank computes."""

@@ -2,7 +2,7 @@
 
 A reducer must know whether gradients are scaled: an overflow then has to reach the scaler of every rank. PyTorch has no
 hook for this, and a loop over DDP does not name its scaler. So `GradScaler.scale` is wrapped, and takes note of its
-calls. It returns what it always does.
+calls. Its result stays the same.
 """
 
 from __future__ import annotations

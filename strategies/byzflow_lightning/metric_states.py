@@ -1,6 +1,6 @@
 """The metrics of torchmetrics, computed over the states of all ranks.
 
-`compute` gives what it gives under DDP. But it waits for no rank whose step has failed, and it leaves out a state that
+`compute` has the same result as in DDP. But it waits for no rank whose step has failed, and it leaves out a state that
 holds NaN or is absurdly large. A rank can still shift such a result. So each rank also estimates the result from its
 own state alone. Where the result steers the run, the ranks take the trimmed mean of these estimates in its place.
 """
@@ -32,7 +32,7 @@ MAX_ESTIMATED_ELEMENTS = 1024  # of a result whose elements may be logged one by
 
 
 class Estimate(NamedTuple):
-    """What one rank takes a number to be that was computed over all ranks."""
+    """One rank's estimate of a number that was computed over all ranks."""
 
     value: float
     is_score: bool

@@ -84,7 +84,7 @@ class Replica:
         return [p for p in self.parameters if id(p) not in frozen]
 
     def _before_forward(self, ddp: DistributedDataParallel) -> None:
-        """Agree on the buffers when DDP would broadcast them. Evaluation is left out: ranks may differ in it."""
+        """Agree on the buffers when DDP would broadcast them. Not so in evaluation, where ranks may differ."""
         if ddp is self.ddp() and torch.is_grad_enabled() and self.buffers.shared:
             if self._buffers_due:
                 self.buffers.agree()

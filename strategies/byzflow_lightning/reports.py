@@ -1,4 +1,4 @@
-"""What a Trainer's log and loggers are told about the robust reductions."""
+"""Reports of the robust reductions, for a Trainer's log and loggers."""
 
 from __future__ import annotations
 

@@ -267,7 +267,7 @@ class RobustReducer(earlier.RobustReducer):
         engine.queue_callback(partial(engine.queue_callback, self._end_backward))
 
     def _end_backward(self) -> None:
-        """Aggregate what was not aggregated during the backward pass, count the step, and agree on the buffers."""
+        """Aggregate the gradients that are still this rank's own, count the step, and agree on the buffers."""
         models, self._active = self._active, []
         if not models:
             return

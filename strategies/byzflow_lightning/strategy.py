@@ -376,7 +376,7 @@ class RobustRanks(Base):
     # Agreement
 
     def _with_step_agreement(self, hook: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        """Run `on_train_batch_end`, and agree on what it and the callbacks have logged and decided."""
+        """Run `on_train_batch_end`, and agree on the metrics and decisions of it and the callbacks."""
         self._missing = None
         hook(*args, **kwargs)
         if self._run_agreement is not None:
