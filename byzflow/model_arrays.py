@@ -75,7 +75,7 @@ def _is_signed_integer(array: Array) -> bool:
     return str(array.dtype).removeprefix("torch.").startswith("int")
 
 
-def _is_variance(vectors: Sequence[Array]) -> bool:
+def _is_variance(vectors: Sequence[Any]) -> bool:
     """Return whether most vectors without NaN are positive. The variance of a dead unit may have decayed to 0."""
     votes = [bool((vector >= 0).all() and (vector > 0).any()) for vector in vectors if (vector == vector).all()]
     return 2 * sum(votes) > len(votes)

@@ -77,7 +77,7 @@ class Records:
     def find_constants(self) -> None:
         """Set aside the arrays with Inf that more than half of the rows have in common."""
         for name in self.weight_names:
-            arrays = [row[name] for row in self._rows]
+            arrays: list[Any] = [row[name] for row in self._rows]
             infinite = [array for array in arrays if (abs(array) == np.inf).any()]
             if 2 * len(infinite) > len(arrays):
                 common = _most_common(infinite)
@@ -108,7 +108,7 @@ def _matching(arrays: Arrays, patterns: Sequence[str | int]) -> list[Any]:
     return names
 
 
-def _equal(a: Leaf, b: Leaf) -> bool:
+def _equal(a: Any, b: Any) -> bool:
     return type(a) is type(b) and a.shape == b.shape and bool((a == b).all())
 
 

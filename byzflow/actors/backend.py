@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
 from inspect import iscoroutinefunction, isfunction, signature
 from typing import Any, ClassVar, Self
 
@@ -79,5 +78,5 @@ def make_task_pool(backend: Backend, size: int | None) -> Tasks | None:
     method = type(backend).tasks
     if not isfunction(method) or iscoroutinefunction(method) or len(signature(method).parameters) != 2:
         return None
-    pool = method(backend, size)
-    return pool if isinstance(pool, AbstractAsyncContextManager) else None
+    pool: Tasks | None = method(backend, size)
+    return pool if hasattr(pool, "__aenter__") else None

@@ -127,7 +127,8 @@ def describe_as_released(config: Config) -> Description:
         raise SpecError("data.description: the checkpoint was made without one: leave it out, or do not resume")
     if not names_data(data.name):
         raise SpecError(f"data.name: the checkpoint has no description, so it needs its file {data.name}")
-    options, share = _read_options(config), {} if data.test_share is None else {"test_share": data.test_share}
+    options = _read_options(config)
+    share: dict[str, Any] = {} if data.test_share is None else {"test_share": data.test_share}
     with at("data.name"):
         unused = data_files.read_raw(Path(data.name), options)[0].unused
         kinds = [(name, RELEASED_KINDS[reason]) for name, reason in unused.items() if reason in RELEASED_KINDS]

@@ -54,7 +54,7 @@ def site_test(split: Split, part: Any, test: Pair) -> Pair:
     """Return the test samples of the groups to which the training samples `part` belong; without groups, `test`."""
     if split.groups is None or split.test_groups is None:
         return test
-    rows = torch.isin(split.test_groups, split.groups[part].unique())
+    rows = torch.isin(split.test_groups, torch.unique(split.groups[part]))
     return split.test_x[rows], split.test_y[rows]
 
 
@@ -64,7 +64,7 @@ def site_names(config: Config, split: Split, parts: Mapping[int, Any]) -> dict[N
     for node in range(config.nodes.count):
         name = config.nodes.addresses[node].name if node in config.nodes.addresses else ""
         if not name and node in parts and split.groups is not None and split.group_names:
-            groups = split.groups[parts[node]].unique().tolist()
+            groups = torch.unique(split.groups[parts[node]]).tolist()
             name = "+".join(split.group_names[group] for group in groups[:3]) + "+..." * (len(groups) > 3)
         name = plain_line(name, MAX_NAME_LENGTH) or f"node-{node}"
         names[node] = f"{name} ({node})" if name in names.values() else name

@@ -134,7 +134,7 @@ class NodeAggregator:
             extras[SERVER] = server
         if self.sample_weights and "sample_weights" in self.operator.accepts:
             extras["sample_weights"] = [self.sample_weights.get(each, 1.0) for each in rows]
-        options = {"f": self.f, "neutral": neutral, "audit": self.audit, "extras": extras}
+        options: dict[str, Any] = {"f": self.f, "neutral": neutral, "audit": self.audit, "extras": extras}
         absent = [*heard.missing, *(node for node in rejected if node in heard.values)]
         if self.sizes is not None:
             options["sizes"] = [self.sizes[node] for node in (*rows, *absent)]

@@ -100,7 +100,7 @@ def as_numbers(name: str, column: Column, missing: Sequence[str] = ()) -> NDArra
     values[~np.isfinite(values) | _is_listed(column.values if isinstance(column, Numbers) else values, missing)] = (
         np.nan
     )
-    return values
+    return np.asarray(values)
 
 
 def as_words(column: Column, missing: Sequence[str] = ()) -> Words:

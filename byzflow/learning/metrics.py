@@ -138,7 +138,7 @@ def _roc_auc(y: NDArray[Any], probabilities: NDArray[np.float32], support: list[
     if len(keys) == 2:
         keys, support = keys[1:], support[1:]
     keys.sort()
-    rank_sums = (keys & 1) @ positions  # the class wins each tie
+    rank_sums: np.ndarray[Any, Any] = (keys & 1) @ positions  # the class wins each tie
     if ((keys[:, 1:] ^ keys[:, :-1]) == 1).any():
         rank_sums = (rank_sums + (~np.sort(keys ^ 1) & 1) @ positions) / 2  # and here it loses each
     pairs = zip(rank_sums.tolist(), support, strict=False)  # the last classes may have no samples

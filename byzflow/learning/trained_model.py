@@ -80,7 +80,7 @@ class TrainedModel:
     def compute_scores(self, data: Any) -> Tensor:
         """Return the outputs (n, classes) of `module`; (n, 1) for a regression."""
         inputs, outputs = self.encode(data), self.description.outputs
-        batches = inputs.split(max(1, BATCH_NUMBERS // math.prod(self.description.shape))) if len(inputs) else ()
+        batches = torch.split(inputs, max(1, BATCH_NUMBERS // math.prod(self.description.shape))) if len(inputs) else ()
         try:
             scores = [self.module(batch).reshape(len(batch), -1)[:, :outputs] for batch in batches]
             return torch.cat([torch.empty(0, outputs), *scores])
@@ -91,7 +91,7 @@ class TrainedModel:
         """Return the classes or numbers (n,) that the outputs of `module` mean."""
         if (target := self.description.target_scale) is not None:
             return scores[:, 0].double().numpy() * target[1] + target[0]
-        return np.array(self.classes, dtype=object)[scores.argmax(1).numpy()]
+        return np.array(self.classes, dtype=object).take(scores.argmax(1).numpy())
 
     def read(self, path: str | PathLike[str], header: bool | None = None, decimal: str = "") -> Samples:
         """Return all samples of a file or folder, with their labels if it has some; of an archive, its test set."""

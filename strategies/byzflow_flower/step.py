@@ -65,9 +65,9 @@ def robust_step(
             own[SERVER] = {name: own[SERVER][name] for name in names}
         absent = missing + len(replies) - len(places)
         order = [*places, *sorted(set(range(len(replies) + missing)) - set(places))]
-        declared = {} if sizes is None else {"sizes": [sizes[place] for place in order]}
+        declared = None if sizes is None else [sizes[place] for place in order]
         try:
-            result = aggregate_round(operator, rows, absent, f=f, audit=audit, extras=own, **declared)
+            result = aggregate_round(operator, rows, absent, f=f, audit=audit, extras=own, sizes=declared)
         except RowsError as error:  # this part stays as it is: a client that sends it alone must not stop the others
             failures.append(error)
             continue

@@ -176,7 +176,8 @@ def _distances(points: Tensor, point: Tensor) -> Tensor:
     size = torch.cat([points, point[None]]).nan_to_num(0, 0, 0).abs().amax(1)
     gaps = torch.where((points == point) | (points.isnan() & point.isnan()), 0, points - point)
     substitute = 1 + size[:-1, None] + size[-1]
-    return torch.where(points.isfinite() & point.isfinite() | (gaps == 0), gaps, substitute).norm(dim=1)
+    distances: Tensor = torch.where(points.isfinite() & point.isfinite() | (gaps == 0), gaps, substitute).norm(dim=1)
+    return distances
 
 
 def _without_new_nonfinite(rows: Tensor, ranks: list[int], last: Tensor | None, strict: bool) -> list[int]:

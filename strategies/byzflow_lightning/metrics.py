@@ -68,7 +68,8 @@ class LoggedMetrics:
 
     def collect(self, on_step: bool, synced_only: bool = False) -> Numbers:
         """Return the newly logged values as "reduction name", some with a "weight name" or an "estimate name"."""
-        numbers, self._tensors, self._maybe_derived = {}, {}, set()
+        numbers: dict[str, float] = {}
+        self._tensors, self._maybe_derived = {}, set()
         for entry, names, tensor in self._new_values(on_step, synced_only):
             value, meta = float(tensor.detach()), entry.meta
             reduction = meta.reduce_fx.__name__ if meta.sync.fn is synced and entry.is_tensor else "own"

@@ -72,7 +72,7 @@ class PausedFit:
             trainer.fit_loop.max_epochs, trainer.fit_loop.epoch_loop.max_steps = -1, planned_steps or -1
         loops = ((trainer.fit_loop, _FitLoop), (trainer.fit_loop.epoch_loop, _EpochLoop), (trainer, _Trainer))
         for part, mixin in loops:
-            part.__class__, part.paused_fit = _with_mixin(type(part), mixin), self
+            part.__class__, part.paused_fit = _with_mixin(part.__class__, mixin), self
         arguments = {"datamodule" if is_datamodule(data) else "train_dataloaders": data}
         if state is not None:
             trainer.strategy.load_checkpoint = lambda *path, **options: state["checkpoint"]
@@ -381,7 +381,8 @@ def generators_of(loaders: Any) -> list[torch.Generator]:
         parts = loaders.values() if isinstance(loaders, Mapping) else loaders
         return [generator for part in parts for generator in generators_of(part)]
     owners = loaders, getattr(loaders, "sampler", None)
-    return [owner.generator for owner in owners if isinstance(getattr(owner, "generator", None), torch.Generator)]
+    generators = (getattr(owner, "generator", None) for owner in owners)
+    return [generator for generator in generators if isinstance(generator, torch.Generator)]
 
 
 def _get_random_state() -> dict[str, Any]:

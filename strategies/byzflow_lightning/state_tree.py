@@ -61,7 +61,7 @@ def from_tree(tree: Any) -> Any:
     items = [from_tree(tree["items"][str(i)]) for i in range(len(tree["items"]))]
     if kind in SEQUENCES:
         return deque(items, tree["maxlen"]) if kind == "deque" else SEQUENCES[kind](items)
-    mapping = MAPPINGS[kind](dict(zip(from_tree(tree["keys"]), items, strict=True)))
+    mapping: Any = MAPPINGS[kind](dict(zip(from_tree(tree["keys"]), items, strict=True)))
     if "metadata" in tree:
         mapping._metadata = from_tree(tree["metadata"])
     return mapping

@@ -116,7 +116,7 @@ class TrainerPeer(LearnerNode):
 
     @torch.no_grad()
     def _write(self, vector: Tensor) -> None:
-        parts = vector.split([parameter.numel() for parameter in self._parameters])
+        parts = torch.split(vector, [parameter.numel() for parameter in self._parameters])
         for parameter, part in zip(self._parameters, parts, strict=True):
             parameter.copy_(part.view(parameter.shape))
 
