@@ -171,6 +171,7 @@ values = st.recursive(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @given(values, st.text(max_size=20), st.integers(0, 2**63))
 @settings(max_examples=200, deadline=None, derandomize=True, database=None)
 def test_values_come_back(value: Any, kind: str, number: int) -> None:

@@ -45,6 +45,7 @@ def imports(code: str) -> Iterator[str]:
 
 OWN_CHILDREN = CORE / "transport" / "objects.py"  # what processes of one owner pass each other
 OWN_DATA = CORE / "learning" / "image_files.py"  # CIFAR-10's files, by a reader that knows arrays alone
+DIGESTS = ROOT / "strategies" / "byzflow_flower" / "strategy_state.py"  # pickles into a hash, and loads nothing
 
 
 def roots(code: str) -> set[str]:
@@ -93,11 +94,20 @@ def test_strategies_know_plugins_by_name_only(file: Path) -> None:
 
 @pytest.mark.parametrize("file", sources(CORE, *PLUGINS, *STRATEGIES), ids=lambda file: str(file.relative_to(ROOT)))
 def test_nothing_unpickles_but_the_processes_of_one_owner(file: Path) -> None:
-    assert not unsafe(file.read_text()) or file in (OWN_CHILDREN, OWN_DATA)
+    assert not unsafe(file.read_text()) or file in (OWN_CHILDREN, OWN_DATA, DIGESTS)
     if f"byzflow.transport.{OWN_CHILDREN.stem} import" in file.read_text():
         # between a process and its child, over a socket without a name; and on a cluster of one owner
         links = {"byzflow/transport/memory_link.py", "byzflow/transport/stream_link.py"}
         assert str(file.relative_to(ROOT)) in {*links, "plugins/byzflow_ray/backend.py"}
+
+
+def test_the_digest_of_a_strategy_loads_nothing() -> None:
+    code = DIGESTS.read_text()
+    assert unsafe(code) == {"pickle"}
+    uses = {ast.unparse(node) for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Attribute)}
+    assert {name for name in uses if name.startswith("pickle.")} == {
+        f"pickle.{name}" for name in ("Pickler", "PickleBuffer", "HIGHEST_PROTOCOL")
+    }
 
 
 def test_the_reader_of_own_data_names_nothing_but_arrays() -> None:

@@ -18,6 +18,7 @@ WITH_PYTHON = [page for page in ALONE if blocks(page.read_text(), "python", "pyc
 COMMANDS = {command for page in DOCS for command in commands(page)} - set(commands(ROOT / "README.md"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", WITH_PYTHON, ids=lambda page: page.name)
 def test_examples(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)  # an example may write files

@@ -32,6 +32,7 @@ from byzflow.experiments.identity import SAME_FIGURES, code_of, ids
 from byzflow.experiments.plan import PRESETS, read
 from byzflow.experiments.store import Result, Store
 from byzflow.experiments.trainer import train_for_peer
+from tests.preloaded import preloaded_python
 
 
 def identity(config: Config) -> str:
@@ -165,7 +166,8 @@ def test_any_key_that_can_change_a_figure_changes_the_id() -> None:
     for section, table in plain.as_dict().items():
         names = SAME_FIGURES.get(section, ())
         for key, value in table.items():
-            new = {"aggregator": "median", "name": "ipm"}.get(key) or other.get(type(value), (1, 2))
+            new = {"aggregator": "median", "name": "ipm", "description": __file__}.get(key)
+            new = new or other.get(type(value), (1, 2))
             new = not value if isinstance(value, bool) else new
             changed = msgspec.structs.replace(getattr(plain, section), **{key: new})
             id = identity(msgspec.structs.replace(plain, **{section: changed}))
@@ -397,7 +399,7 @@ def test_the_figure_of_a_paper_embeds_its_fonts_as_truetype(file: Path) -> None:
 
 @pytest.mark.smoke
 def test_a_killed_sweep_goes_on_and_ends_with_the_same_figures(file: Path) -> None:
-    command = [sys.executable, "-c", "from byzflow.cli import main; main()", "sweep", str(file), "--jobs", "1"]
+    command = [preloaded_python(), "-m", "byzflow", "sweep", str(file), "--jobs", "1"]
     env = os.environ | {"OMP_NUM_THREADS": "1"}
     path = file.with_suffix(".db")
     command += ["--set", "federation.rounds=20"]

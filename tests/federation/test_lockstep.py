@@ -69,6 +69,7 @@ def check_same(*arguments: Any, **more: Any) -> None:
             assert other.weights == pytest.approx(one.weights, abs=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["cs_plus", "ios", "monna", "arc | caf", "trimmed_mean", "bridge", "balance", "dnc"])
 def test_the_models_are_those_of_nodes_that_run_alone(rule: str) -> None:
     check_same("full", rule, ("sign_flip(scale=10)",), f=None if rule == "balance" else 1)
@@ -206,6 +207,7 @@ def test_a_file_can_ask_for_it(tmp_path: Any) -> None:
     assert federation.train(1)[0].metrics
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["cs_plus", "gts", "ios", "nnm | trimmed_mean", "median"])
 def test_churn_and_loss_are_the_same_events_for_nodes_that_run_alone(rule: str) -> None:
     check_same("random_senders:8", rule, ("sign_flip",), f=3, rounds={"churn": 0.3, "loss": 0.2})

@@ -315,6 +315,7 @@ def test_a_second_registration_is_refused_and_blocks_nobody_and_a_dead_one_is_re
     assert all(0 not in report.missing for report in server.history)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("other", "reason"),
     [
@@ -396,7 +397,8 @@ def test_a_worker_whose_model_differs_is_told_of_and_sent_the_right_one() -> Non
             while len(server.history) < 5:
                 await asyncio.sleep(0.005)
             # Until the server sees it: a late worker gets the whole model, which mends a flipped bit unseen.
-            while not any("2 has another model" in line for line in said) and len(server.history) < 50:
+            # A late digest is told of too, but it is in no report.
+            while all(map(equal, server.history)) and len(server.history) < 50:
                 node.learner.model.get().add_(1.0)
                 await asyncio.sleep(0.02)
         assert any("2 has another model" in line for line in said)

@@ -276,6 +276,7 @@ def test_a_process_that_delays_its_messages_makes_the_rounds_of_seven_others_a_t
     assert sum(waits) < 0.1 * sum(seconds) + 3.0
 
 
+@pytest.mark.slow
 def test_one_that_delays_its_messages_does_not_hold_up_seven_others() -> None:
     """Each round took 90 % of the deadline."""
     given = {"rounds": 12, "deadline": DEADLINE, "program": f"{__name__}:one_delays"}

@@ -102,6 +102,7 @@ def beyond(update: Vector, span: Sequence[Vector]) -> float:
     return out / side
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("aggregator", "accident"),
     [

@@ -62,7 +62,7 @@ def send_number(client: socket.socket, number: int) -> None:
 
 
 def run_as_python(arguments: list[str], environment: dict[str, str], folder: str) -> None:
-    """Do what `python ARGUMENTS` does. The options -B, -W, -c and -m are known."""
+    """Do what `python ARGUMENTS` does. The options -B, -W, -c, -m and - are known."""
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(folder)
@@ -78,6 +78,8 @@ def run_as_python(arguments: list[str], environment: dict[str, str], folder: str
     if action := options.get("-W", environment.get("PYTHONWARNINGS")):
         warnings.simplefilter(action)
     sys.path[:0] = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
+    if rest[:1] == ["-"] and not {"-c", "-m"} & options.keys():
+        options["-c"], rest = sys.stdin.read(), rest[1:]
     if "-c" in options:
         sys.argv, sys.path[:0] = ["-c", *rest], [""]
         main = sys.modules["__main__"] = ModuleType("__main__")

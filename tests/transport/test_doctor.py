@@ -57,6 +57,7 @@ def test_all_is_well(folders: Folders) -> None:  # noqa: F811
     assert "answers in" in found.detail
 
 
+@pytest.mark.slow
 def test_nobody_is_there() -> None:
     found = looked("tcp://127.0.0.1:1", None)
     assert found.state == "broken"

@@ -288,6 +288,7 @@ def test_a_link_that_ends_within_a_frame_costs_what_a_dead_link_does(folders: di
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_side_that_was_held_up_itself_does_not_hold_it_against_the_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket_link, "BEAT", 0.1)
     monkeypatch.setattr(socket_link, "DEAD", 0.4)
