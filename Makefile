@@ -23,19 +23,19 @@ help:  ## show this list
 demo: $(VENV)/ready  ## train on real digits while clients lie; print and draw what survives (DEMO="--f 2 ...")
 	$(BIN)/byzflow demo $(DEMO)
 
-# Two files at a time: much of the suite waits for processes and clocks. A file's tests stay together, in their order.
+# A file's tests stay together, in their order. Three files run at a time where tests wait for processes and clocks.
 # One thread for each process: threads of torch that wait for each other on few cores made small models 20 times slower.
 # A process that dies ends the run with the name of its test: after a new start, pytest-xdist waits for ever.
-PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 2 --max-worker-restart 0 --dist loadfile --no-loadscope-reorder
+PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest --max-worker-restart 0 --dist loadfile --no-loadscope-reorder
 
 test: $(VENV)/ready-dev  ## run the quick tests, in about five minutes (TEST="tests/core -x" runs some)
-	$(PYTEST) -m "smoke or not slow" $(TEST)
+	$(PYTEST) -n 2 -m "smoke or not slow" $(TEST)
 
 test-slow: $(VENV)/ready-dev  ## run the other tests, which start processes or take long
-	$(PYTEST) -m "slow and not smoke" $(TEST)
+	$(PYTEST) -n 3 -m "slow and not smoke" $(TEST)
 
 test-all: $(VENV)/ready-dev  ## run the tests of both tiers
-	$(PYTEST) $(TEST)
+	$(PYTEST) -n 3 $(TEST)
 
 # What every path must agree on: the definitions, their properties, and the passes themselves.
 CORE := $(patsubst %,tests/core/test_%.py,numerics paths rows shards shifted streamed)

@@ -105,7 +105,7 @@ def test_the_digest_of_a_strategy_loads_nothing() -> None:
     code = DIGESTS.read_text()
     assert unsafe(code) == {"pickle"}
     uses = {ast.unparse(node) for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Attribute)}
-    assert {name for name in uses if name.startswith("pickle.")} == {
+    assert {name.partition("(")[0] for name in uses if name.startswith("pickle.")} == {
         f"pickle.{name}" for name in ("Pickler", "PickleBuffer", "HIGHEST_PROTOCOL")
     }
 
