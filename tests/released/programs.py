@@ -28,7 +28,8 @@ ACCEPTED = {
         "docs/from_red.md: 35": "Red's class needs its templates, and so does this one now",
         "docs/gossip.md: 62": "the report on a graph has no line for the weakest nodes any more",
         "examples/remote_tcp/test_local.sh": "all nodes train; its last line reads a key of the rounds that is gone",
-    }
+    },
+    "085cdee": {"docs/federation_remote.md: 80": "it needs the run on several hosts that the page shows before it"},
 }
 """Release -> program -> the reason why it differs."""
 TRY = "cd $(dirname {}) && byzflow try . --attack none --run-config num-server-rounds=1"
@@ -101,7 +102,7 @@ def main() -> None:
                     failed += name not in accepted
                     print(f"{release}  {name}  {accepted.get(name, 'FAILED')}  ({error})", flush=True)
             fine = sum(not error for _, error in results)
-            print(f"{release}: {fine} of {blocks} blocks and {len(results) - blocks} examples run", flush=True)
+            print(f"{release}: {fine} of {len(results)} run ({blocks} blocks, and the examples)", flush=True)
             os.chdir(ROOT)
     sys.exit(bool(failed))
 
