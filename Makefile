@@ -42,8 +42,8 @@ CORE := $(patsubst %,tests/core/test_%.py,numerics paths rows shards shifted str
 NUMBERS := tests/operators/test_golden.py tests/operators/test_golden_search.py tests/operators/test_properties.py $(CORE)
 
 test-paths: export OMP_NUM_THREADS := 1
-test-paths: $(VENV)/ready-dev  ## run the numbers' tests on the kernels of each family that this processor can run, on torch, on a GPU
-	set -e; for path in $$($(BIN)/python -c 'from byzflow.engine.kernels import families; print(*families(), "torch")'); do \
+test-paths: $(VENV)/ready-dev  ## run the numbers' tests on the kernels that `make test` does not use, on torch, on a GPU
+	set -e; for path in $$($(BIN)/python -c 'from byzflow.engine.kernels import families; print(*families()[1:], "torch")'); do \
 		BYZFLOW_KERNELS=$$path $(BIN)/python -m pytest -q -n 2 $(NUMBERS); done
 	@if $(BIN)/python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'; then \
 		BYZFLOW_TEST_DEVICE=cuda $(BIN)/python -m pytest -q $(NUMBERS); else echo "no GPU here: its path is not tested"; fi

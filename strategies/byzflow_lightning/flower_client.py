@@ -66,7 +66,7 @@ def client_app(
         message gets copies of the callbacks and plugins.
     keep_optimizer : whether to keep moments and step counts between rounds, in this node's `context.state`. Learning
         rates and schedules start again in each round.
-    proximal : whether to add FedProx's term mu / 2 * |weights - received weights|^2 to the loss, if the server's config
+    proximal : whether to add FedProx's term `mu / 2 * norm(weights - received)**2` to the loss, if the server's config
         has `proximal-mu`. Pass False if the module adds this term itself.
     deltas : whether to reply with changes instead of weights, for a server that adds them. `Robust` and Flower's own
         strategies need weights.
