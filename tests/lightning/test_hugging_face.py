@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
 from tests.lightning.conftest import run_ranks
 
@@ -21,7 +22,10 @@ def test_a_broken_rank_costs_less_than_two_percent_and_is_named(
     monkeypatch.setenv("PYTHONPATH", str(HUB))
     monkeypatch.setenv("ACCELERATE_USE_CPU", "true")
     run_ranks(tmp_path, 4, "tests.lightning.hugging_face", str(tmp_path / "out.json"), python=sys.executable)
-    for name, found in json.loads((tmp_path / "out.json").read_text()).items():
+    results = json.loads((tmp_path / "out.json").read_text())
+    plain, robust = torch.tensor(results.pop("twins"))
+    torch.testing.assert_close(robust, plain[0].expand(4, -1))  # one model, and that of plain Accelerate
+    for name, found in results.items():
         sound, told = found["none"]
         assert told == "", name
         for fault, line in {"NaN": "rank 3 was rejected in 40 of 40", "garbage": "rank 3 had weight 0 in"}.items():
