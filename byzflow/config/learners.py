@@ -138,7 +138,7 @@ class Learners:
         return {node: float(min(size, most)) for node, size in self.samples.items()}
 
     def sizes(self, resolved: Resolved) -> dict[NodeId, float] | None:
-        """Return the declared size of each node; None if there are none."""
+        """Return the declared size of each node, or None without `nodes.sizes`."""
         config, sizes = resolved.config, resolved.config.nodes.sizes
         if sizes is None:
             return None

@@ -87,7 +87,7 @@ class Agreement(NodeProcess):
         self.changed.set()  # no warning: a node also leaves when it has the description
 
     def _trouble(self, where: str, reason: str, pause: float) -> None:
-        if self._adopted() is None:
+        if self._find_running_description() is None:
             super()._trouble(where, reason, pause)
 
     def _description_came(self, node: NodeId, data: bytes) -> None:
@@ -97,7 +97,7 @@ class Agreement(NodeProcess):
             self._reported[node] = description.to_json()
             self.changed.set()
 
-    def _adopted(self) -> Description | None:
+    def _find_running_description(self) -> Description | None:
         """Return the description with which the server has begun, or more than f other nodes."""
         data = self._reported.get(SERVER)
         for candidate, count in Counter(self._reported.values()).most_common(1):
@@ -109,8 +109,10 @@ class Agreement(NodeProcess):
         nodes, patience = self._contributors, self.common.rounds.patience
         where = f"listening at {self.network.hub.url}; " if self.network.hub.port else ""
         self.say(f"{where}waiting until {', '.join(map(str, nodes))} have described their data")
-        await self._until(lambda: self._adopted() is not None or len(self._claims) == len(nodes), patience)
-        if (adopted := self._adopted()) is not None:
+        await self._until(
+            lambda: self._find_running_description() is not None or len(self._claims) == len(nodes), patience
+        )
+        if (adopted := self._find_running_description()) is not None:
             return adopted
         claims = {}
         for node, data in self._claims.items():
@@ -168,7 +170,7 @@ class WorkerAgreement(Agreement):
 
     async def _agree(self) -> Description:
         patience, url = self.common.rounds.patience, self.deployment.url(SERVER)
-        while (description := self._adopted()) is None:
+        while (description := self._find_running_description()) is None:
             if not await self._until(lambda: self._reported or self.network.lines, patience):
                 raise CutShort(f"no link to {url} for {patience:g} s: {hints(url)}")
             await self._until(lambda: self._reported or not self.network.lines, None)

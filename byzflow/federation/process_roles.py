@@ -232,7 +232,7 @@ class Server(NodeProcess):
         if not self._sites.names or not self.deployment.evaluates(self.next):
             return {}
         deadline = self.common.rounds.deadline or LONGEST
-        await self._until(lambda: not self._sites.awaited(self.next, self.network.linked), deadline)
+        await self._until(lambda: not self._sites.find_pending_sites(self.next, self.network.linked), deadline)
         return self._sites.take(self.next, self.network.linked)
 
     def _metrics_came(self, message: Message) -> None:

@@ -11,7 +11,7 @@ from byzflow.federation.site_metrics import SAMPLES
 from byzflow.metric_names import RECALL, hides_rare_classes, without_recalls
 
 MAX_RECALLS = 10
-"""Of more classes, a line has those with the lowest recall."""
+"""A line shows at most this many classes: those with the lowest recall."""
 
 
 def mean_weights(history: Sequence[RoundReport]) -> dict[NodeId, float]:

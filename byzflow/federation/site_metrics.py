@@ -70,13 +70,13 @@ class SiteInbox:
         if done >= self._taken:
             self._late.discard(node)
 
-    def awaited(self, done: int, nodes: Collection[NodeId]) -> set[NodeId]:
+    def find_pending_sites(self, done: int, nodes: Collection[NodeId]) -> set[NodeId]:
         """Return the nodes that have not reported yet, except those whose last report is still missing."""
         return {*nodes} - self._claims.get(done, {}).keys() - self._late
 
     def take(self, done: int, nodes: Collection[NodeId]) -> dict[NodeId, dict[str, float]]:
         """Return the metrics of the nodes that have some, and forget them and all earlier ones."""
-        self._late |= self.awaited(done, nodes)
+        self._late |= self.find_pending_sites(done, nodes)
         claims, self._taken = self._claims.get(done, {}), done
         self._claims = {later: values for later, values in self._claims.items() if later > done}
         sites = {

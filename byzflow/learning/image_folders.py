@@ -64,7 +64,7 @@ def decode_with_notes(images: Sequence[Any], shape: Shape | None, source: str) -
     sizes, grey, several_frames = Counter[tuple[int, int]](), True, 0
     dtypes: dict[str, str] = {}
     for place, file in enumerate(images):
-        with _opened(file, source, place) as image:
+        with _open_image(file, source, place) as image:
             sizes[image.size[::-1] if _orientation(image) in (5, 6, 7, 8) else image.size] += 1
             dtypes.setdefault(dtype := _dtype(image), _name(file, source, place))
             grey = grey and (image.mode in ("L", "1") or dtype != "uint8")
@@ -91,7 +91,7 @@ def decode_with_notes(images: Sequence[Any], shape: Shape | None, source: str) -
         )
     pixels = np.empty((len(images), *shape), np.result_type(np.uint8, *dtypes))
     for place, file in enumerate(images):
-        with _opened(file, source, place) as image:
+        with _open_image(file, source, place) as image:
             if image is not file and prod(image.size) > MAX_PIXELS:
                 image.draft(None, (2 * max(shape[1:]),) * 2)  # JPEG decodes a smaller image much faster
             values = _pixels(image, shape)
@@ -106,7 +106,7 @@ def _name(file: Any, source: str, place: int) -> str:
 
 
 @contextmanager
-def _opened(file: Any, source: str, place: int) -> Iterator[Any]:
+def _open_image(file: Any, source: str, place: int) -> Iterator[Any]:
     """Open an image, and turn the errors of the block into DataError."""
     try:
         from PIL import Image

@@ -73,10 +73,10 @@ def measure(
         if not count:
             return dict.fromkeys(metric_names(task)[:2], math.nan)
         if task.regression:
-            metrics = _regression_metrics(_joined(targets), _joined(predictions), task.scale)
+            metrics = _regression_metrics(_join_batches(targets), _join_batches(predictions), task.scale)
         elif has_labels:
-            labels, predicted = _joined(targets), _joined(predictions)
-            by_class = _joined(probabilities) if probabilities else None
+            labels, predicted = _join_batches(targets), _join_batches(predictions)
+            by_class = _join_batches(probabilities) if probabilities else None
             metrics = {"accuracy": int(np.count_nonzero(predicted == labels)) / count}
             if labels.max() < classes:  # else a loss of the user's gives the outputs another meaning
                 metrics |= _metrics_by_class(labels, predicted, by_class, task, not brief)
@@ -164,7 +164,7 @@ def _array(tensor: Tensor) -> NDArray[Any]:
     return (tensor.float() if tensor.dtype in (torch.bfloat16, torch.float16) else tensor).numpy(force=True)
 
 
-def _joined(parts: list[NDArray[Any]]) -> NDArray[Any]:
+def _join_batches(parts: list[NDArray[Any]]) -> NDArray[Any]:
     return parts[0] if len(parts) == 1 else np.concatenate(parts, -1)
 
 

@@ -100,7 +100,7 @@ def _common_name(files: Sequence[Path]) -> str:
 
 
 def _choose_files(root: Path, files: Sequence[Path], options: ReadOptions) -> tuple[str, list[Path]]:
-    """Return the format of the data in a folder, and its files. Raises DataError if there are none."""
+    """Return the format of the data in a folder, and its files. Raises DataError for a folder without data."""
     formats: dict[str, list[Path]] = {kind: [] for kind in FORMATS.values()}
     for file in files:
         cache = file.name.startswith("cache-") and file.suffix == ".arrow"  # of Hugging Face's `map`

@@ -118,7 +118,7 @@ def _group_by_form(claims: Sequence[Claims]) -> dict[tuple[Any, Hashable], list[
 
 
 def _agreed_value(reported: Sequence[Any], form: Hashable, f: int) -> Any:
-    """Return a value that an honest client reports, or that lies between honest ones; None if there is none."""
+    """Return a value that an honest client reports, or that lies between honest ones; None without such a value."""
     value, votes = _most_common(reported)
     vouched = votes > f if f else 2 * votes >= len(reported)
     if not _is_numeric(form):

@@ -79,7 +79,7 @@ def robust_step(
     if len(parts) == 1 and len(places) == len(replies):
         return result
     faulty = {place for place, reply in enumerate(replies) if failures and sent.fault(reply.arrays)}
-    return _joined(results, len(replies), faulty)
+    return _join_parts(results, len(replies), faulty)
 
 
 def server_update_of(
@@ -150,7 +150,7 @@ def _parts(sent: SentModel, replies: Sequence[Reply]) -> dict[tuple[int, ...], l
     return parts
 
 
-def _joined(found: Mapping[tuple[int, ...], Aggregation], n: int, faulty: Collection[int]) -> Aggregation:
+def _join_parts(found: Mapping[tuple[int, ...], Aggregation], n: int, faulty: Collection[int]) -> Aggregation:
     """Return one step made of several parts.
 
     Weights are means over all coordinates. Distances are scaled as if each client had sent all parts.

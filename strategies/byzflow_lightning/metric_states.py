@@ -79,7 +79,7 @@ class MetricStates:
     def estimate_of(self, result: float, metric: Any = None) -> Estimate | None:
         """Return this rank's estimate of a number, if that metric or any other has just computed it."""
         tables = self.estimates.values() if metric is None else [self.estimates.get(id(metric), {})]
-        return next((table[_rounded(result)] for table in tables if _rounded(result) in table), None)
+        return next((table[_round_as_logged(result)] for table in tables if _round_as_logged(result) in table), None)
 
     def _compute(self, name: str, compute: Callable[[], Any]) -> Any:
         metric = self.metrics[name]
@@ -105,7 +105,7 @@ class MetricStates:
         metric._computed = result if metric.compute_with_cache else None
         own_numbers = chain(_numbers(estimate), iter(lambda: math.nan, None))
         self.estimates[id(metric)] = {
-            _rounded(number): Estimate(own_number, is_score)
+            _round_as_logged(number): Estimate(own_number, is_score)
             for number, own_number in zip(_numbers(result), own_numbers, strict=False)
         }
         return result
@@ -227,7 +227,7 @@ def _numbers(result: Any) -> Iterator[float]:
         yield from map(float, values.tolist()) if len(values) <= MAX_ESTIMATED_ELEMENTS else ()
 
 
-def _rounded(number: float) -> float:
+def _round_as_logged(number: float) -> float:
     """Return a number as Lightning logs it."""
     with np.errstate(over="ignore"):
         return float(np.float32(number))

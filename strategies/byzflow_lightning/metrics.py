@@ -110,13 +110,13 @@ class LoggedMetrics:
 
         A name that at most f ranks send is ignored, because attackers may have invented it.
         """
-        monitored = self._monitored()
+        monitored = self._find_monitored_names()
         for key in sorted(set().union(*everyone)):
             reduction, _, name = key.partition(" ")
             senders = [numbers for numbers in everyone if key in numbers]
             if reduction not in REDUCTIONS or len(senders) <= self.f:
                 continue
-            value = self._combine(reduction, name, senders, _unforked(name) in monitored)
+            value = self._combine(reduction, name, senders, _strip_suffix(name) in monitored)
             if math.isfinite(value):
                 self._last[key] = value
             stays_own = reduction == "own" and not self.f
@@ -151,15 +151,15 @@ class LoggedMetrics:
             return agreed(values, n, f, "sum", None if last is None else last / n)
         return trimmed(values, how=reduction)
 
-    def _monitored(self) -> set[str]:
+    def _find_monitored_names(self) -> set[str]:
         """Return the names by which callbacks and schedulers steer a training."""
         if not self.f or self.trainer.state.fn != "fit":
             return set()
         deciders = (*self.trainer.callbacks, *self.trainer.lr_scheduler_configs)
         monitors = (getattr(decider, "monitor", None) for decider in deciders)
-        return {_unforked(monitor) for monitor in monitors if isinstance(monitor, str)}
+        return {_strip_suffix(monitor) for monitor in monitors if isinstance(monitor, str)}
 
 
-def _unforked(name: str) -> str:
+def _strip_suffix(name: str) -> str:
     """Return the name under which a metric was logged, without the ending that Lightning may add."""
     return re.sub(r"_(step|epoch)(?=$|/dataloader_idx_)", "", name)

@@ -53,17 +53,17 @@ class RunAgreement:
             | {key: float(group["lr"]) for key, group in groups.items()}
             | {"stop": float(trainer.should_stop or self._wants_to_stop), "failed": float(error is not None)}
         )
-        stops = self._agreed(everyone, "stop", "max") > 0
+        stops = self._agree_on_number(everyone, "stop", "max") > 0
         self._wants_to_stop = bool(trainer.should_stop or self._wants_to_stop) and not stops
         trainer.should_stop = stops  # if one rank left the epoch alone, all others would wait for it
-        if error is not None and self._agreed(everyone, "failed", "min") > 0:
+        if error is not None and self._agree_on_number(everyone, "failed", "min") > 0:
             raise error  # all ranks fail: it is the program
         for key, group in groups.items():
-            if math.isfinite(rate := self._agreed(everyone, key, "min")):
+            if math.isfinite(rate := self._agree_on_number(everyone, key, "min")):
                 group["lr"] = self._rates[key] = rate
         self._logged.settle(everyone, self._has_failed)
 
-    def _agreed(self, everyone: list[Numbers], key: str, how: str) -> float:
+    def _agree_on_number(self, everyone: list[Numbers], key: str, how: str) -> float:
         values = [numbers[key] for numbers in everyone if key in numbers]
         return agreed(values, self.n, self.f, how, self._rates.get(key)) if len(values) > self.f else math.nan
 

@@ -48,11 +48,11 @@ def test_a_silent_site_is_awaited_once_and_a_claim_counts_for_its_round_alone():
     inbox.put(0, 1, [0.5])
     inbox.put(0, 1, [0.9])
     inbox.put(2, 0, None)
-    assert inbox.awaited(1, [0, 1, 2]) == {1}
+    assert inbox.find_pending_sites(1, [0, 1, 2]) == {1}
     assert inbox.take(1, [0, 1, 2]) == {0: {"accuracy": 0.5}}
-    assert inbox.awaited(2, [0, 1, 2]) == {0}
+    assert inbox.find_pending_sites(2, [0, 1, 2]) == {0}
     inbox.put(1, 1, [0.7])
-    assert inbox.awaited(2, [0, 1, 2]) == {0, 1}
+    assert inbox.find_pending_sites(2, [0, 1, 2]) == {0, 1}
     assert inbox.take(2, [0, 1, 2]) == {}
 
 

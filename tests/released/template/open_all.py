@@ -210,7 +210,7 @@ PARTS = {each.__name__: each for each in (sweep, run, node, flower, lightning, c
 
 
 def differences(expected: Any, found: Any, where: str) -> list[str]:
-    """What lacks or differs. Further keys are fine, and so are small differences of rounding."""
+    """Return the missing and the different values. Further keys are fine, and so are small differences of rounding."""
     if isinstance(expected, dict) and isinstance(found, dict):
         lacking = [f"{where}: {key} is lost" for key in expected if key not in found]
         return lacking + [d for key in expected if key in found
