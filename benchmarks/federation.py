@@ -23,10 +23,10 @@ import torch
 from torch import Tensor
 
 from byzflow.federation.federation import Federation
-from byzflow.federation.members import VirtualNode
-from byzflow.federation.network import LocalNetwork
+from byzflow.federation.network.local import LocalNetwork
 from byzflow.federation.nodes import HonestNode
 from byzflow.federation.round_report import Reports
+from byzflow.federation.runtime.members import VirtualNode
 from byzflow.topology.topology import Topology, topology
 
 N, VIRTUAL = 100, 10_000

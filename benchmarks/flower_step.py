@@ -42,7 +42,7 @@ def build(workload: Workload, contestant: str, rows: Sequence[Tensor]) -> tuple[
     from flwr.serverapp.strategy import FedAvg
 
     from byzflow_flower import Robust
-    from byzflow_flower.compat import become_server
+    from byzflow_flower.grids.flwr_private import become_server
 
     become_server()
     logging.getLogger("flwr").setLevel(logging.ERROR)

@@ -26,7 +26,7 @@ from benchmarks.federation import resident
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import HonestNode, LearnerNode
 from byzflow.federation.round_report import Reports
-from byzflow.federation.rounds import Rounds
+from byzflow.federation.rounds.schedule import Rounds
 from byzflow.learning import datasets
 from byzflow.learning.models import make_model
 

@@ -18,9 +18,9 @@ from torch import Tensor
 from torch.nn.functional import one_hot, pad
 
 import byzflow
+from byzflow.aggregation.participation import aggregate_round, aggregator_for
 from byzflow.learning.datasets import digits
 from byzflow.learning.partitions import partition
-from byzflow.participation import aggregate_round, aggregator_for
 
 SITES, F, ROUNDS, LOCAL_STEPS, SAMPLE_RATE, DELTA = 10, 2, 60, 2, 0.15, 1e-5
 AGGREGATORS = ("mean", "arc | caf", "momentum | arc | caf", "momentum(beta=0.95) | arc | caf")

@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 
 from byzflow.learning.datasets import digits
 from byzflow_flower import LocalGrid, Robust
-from byzflow_flower.demo_grid import one_thread, quiet_flower
-from byzflow_flower.npy import encode
+from byzflow_flower.arrays.npy import encode
+from byzflow_flower.cli.runs import one_thread, quiet_flower
 
 CLIENTS, ROUNDS, DELTA = 200, 40, 1e-5
 LR = 3.0  # of the one local step, per unit of the clipping norm

@@ -21,8 +21,8 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 from torch.nn import functional
 
-from byzflow_lightning.comparison import Comparison
-from byzflow_lightning.rank_watch import some
+from byzflow_lightning.watch.outliers import Comparison
+from byzflow_lightning.watch.rank_watch import some
 
 CONTEXT = 8  # bytes of text from which a network tells the next one
 TRAININGS = (("digits", "shuffled", 3), ("digits", "labels", 3), ("text", "shuffled", 2), ("text", "in order", 2))

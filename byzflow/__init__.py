@@ -41,11 +41,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from byzflow.lazy import exports
+from byzflow.common.lazy import exports
 
 __version__ = "0.2.0.dev0"
 
 if TYPE_CHECKING:
+    from byzflow.aggregation.kappa_search import kappa_search as kappa_search
+    from byzflow.aggregation.theory import theory as theory
     from byzflow.api import aggregate as aggregate
     from byzflow.api import attack as attack
     from byzflow.engine.result import Aggregation as Aggregation
@@ -61,11 +63,9 @@ if TYPE_CHECKING:
     from byzflow.operators import Operator as Operator
     from byzflow.operators import PreAggregator as PreAggregator
     from byzflow.operators import RowsOperator as RowsOperator
-    from byzflow.registry import installed as installed
-    from byzflow.robustness import theory as theory
+    from byzflow.registry.plugins import installed as installed
+    from byzflow.registry.spec import parse as parse
     from byzflow.rows import Streamed as Streamed
-    from byzflow.spec import parse as parse
-    from byzflow.worst_case import kappa_search as kappa_search
 
 __all__, __getattr__, __dir__ = exports(
     __name__,
@@ -76,10 +76,10 @@ __all__, __getattr__, __dir__ = exports(
         "federation": "AttackNode Federation LearnerNode",
         "hookspecs": "hookimpl",
         "operators": "Attack Chain CoordinateWise Mixing Operator PreAggregator RowsOperator",
-        "registry": "installed",
-        "robustness": "theory",
+        "registry.plugins": "installed",
+        "aggregation.theory": "theory",
         "rows": "Streamed",
-        "spec": "parse",
-        "worst_case": "kappa_search",
+        "registry.spec": "parse",
+        "aggregation.kappa_search": "kappa_search",
     },
 )

@@ -8,13 +8,13 @@ from typing import Any, Literal
 
 import torch
 
+from byzflow.aggregation.participation import aggregate_round
+from byzflow.aggregation.state_dicts import Records, is_record
 from byzflow.earlier import arguments
 from byzflow.errors import NonFiniteRows, SpecError
 from byzflow.operators import Attack, Nonfinite, Operator, PreAggregator
-from byzflow.participation import aggregate_round
-from byzflow.records import Records, is_record
+from byzflow.registry.spec import parse, parse_attack
 from byzflow.rows import Rows
-from byzflow.spec import parse, parse_attack
 
 Policy = Nonfinite | Literal["vote"]
 

@@ -39,14 +39,14 @@ MOVED = {
     "byzflow.federation.resources": "byzflow_compat.red.resources",
     "byzflow.federation.schemas": "byzflow.config.schemas",
     "byzflow.federation.sinks": "byzflow.federation.round_report",
-    "byzflow.federation.virtual_node": "byzflow.federation.members",
+    "byzflow.federation.virtual_node": "byzflow.federation.runtime.members",
     "byzflow.gossip": "byzflow.topology",
     "byzflow.gossip.analysis": "byzflow.topology.analysis",
     "byzflow.gossip.topology": "byzflow.topology.topology",
     "byzflow.gossip.weights": "byzflow.topology.mixing_weights",
-    "byzflow_flower.audit": "byzflow_flower.round_audit",
-    "byzflow_flower.gossip": "byzflow_flower.gossip_strategy",
-    "byzflow_lightning.audit": "byzflow_lightning.step_audit",
+    "byzflow_flower.audit": "byzflow_flower.audit.round_audit",
+    "byzflow_flower.gossip": "byzflow_flower.gossip.strategy",
+    "byzflow_lightning.audit": "byzflow_lightning.reducer.step_audit",
     "byzflow_lightning.gossip": "byzflow_lightning.gossip_training",
 }
 """Old module -> the module that has its names now."""
@@ -335,7 +335,7 @@ class Federation:
         self, ids: Sequence[Any] | None = None, timeout: float | None = None
     ) -> list[dict[str, Any]]:
         """Return the current model of these nodes, or of all, each as {"model": vector}."""
-        ask = import_module("byzflow.federation.node_context").ask
+        ask = import_module("byzflow.federation.rounds.node_context").ask
         nodes: Any = _told(self, "pull_version()", "federation[id].get_parameters()")
         asked = (ask(nodes[id], "get_parameters") for id in (nodes.members if ids is None else ids))
         try:

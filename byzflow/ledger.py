@@ -25,18 +25,18 @@ import msgspec
 import numpy as np
 import torch
 
-from byzflow import formats
+from byzflow.aggregation.participation import Neutral, aggregate_round
+from byzflow.common import formats
 from byzflow.engine.kernels import CHOICE, ORDER, as_recorded, family
 from byzflow.errors import ByzflowError, NewerFormat, one_line
 from byzflow.operators import Operator
-from byzflow.participation import Neutral, aggregate_round
-from byzflow.spec import parse, parse_rule, parse_stored, stored
+from byzflow.registry.spec import parse, parse_rule, parse_stored, stored
 
 INPUTS = "inputs"
 
 
 class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One round of one node. Arrays are given by their digests, and the operator as `byzflow.spec.stored` writes it."""
+    """One round of one node. Arrays are given by their digests, and the operator as `byzflow.registry.spec.stored` writes it."""
 
     node: str
     round: int
@@ -45,7 +45,9 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     output: str
     extras: dict[str, str | int] = {}  # further arguments: a centre's digest, the round's number
     missing: int = 0  # participants that sent no usable vector
-    neutral: Neutral | None = None  # the vote of missing participants, see byzflow.participation; None for a plain call
+    neutral: Neutral | None = (
+        None  # the vote of missing participants, see byzflow.aggregation.participation; None for a plain call
+    )
     f: int = 0  # for an operator without an f of its own
     kernels: str = ""  # the family that ran; another one may round differently
     format: int = 0  # 0 in the first formats, which have no number
@@ -143,7 +145,7 @@ class Ledger:
     ) -> Entry:
         """Record that `operator` computed `output` from the rows of `inputs`, in the order of their senders' ids.
 
-        `missing`, `neutral`, `f` and `sizes` are the arguments of `byzflow.participation.aggregate_round`, if it made
+        `missing`, `neutral`, `f` and `sizes` are the arguments of `byzflow.aggregation.participation.aggregate_round`, if it made
         the output.
         """
         entry = Entry(

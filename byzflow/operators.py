@@ -84,7 +84,7 @@ class Operator:
     row_numbers: ClassVar[tuple[str, ...]] = ()
     """The names of extras that list rows by their numbers from 0. If rows are left out, the others get new numbers."""
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
-    """The parameters of other libraries' variants, by the name of the library; see `byzflow.spec.PRESETS`."""
+    """The parameters of other libraries' variants, by the name of the library; see `byzflow.registry.spec.PRESETS`."""
     kind: ClassVar[str] = ""
     shift_invariant: ClassVar[bool] = False
     """Whether an offset that is added to all rows is added to the result."""

@@ -25,9 +25,9 @@ from byzflow.engine.passes import gram_pass
 from byzflow.errors import NotEnoughSenders, RowsError
 from byzflow.gram import Gram
 from byzflow.operators import METHODS, Attack, Mixing, Operator, PreAggregator, keywords
-from byzflow.registry import installed
+from byzflow.registry.plugins import installed
+from byzflow.registry.spec import parse
 from byzflow.rows import Rows
-from byzflow.spec import parse
 
 DTYPES = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
 D = 37

@@ -17,8 +17,8 @@ from docutils.nodes import Node
 from sphinx.util.docutils import SphinxDirective
 
 import byzflow
-from byzflow.catalogue import describe
-from byzflow.registry import installed
+from byzflow.registry.catalogue import describe
+from byzflow.registry.plugins import installed
 
 N, F = 20, 4
 """The participants and the malicious ones of every example: all installed operators are valid for them."""

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from byzflow.errors import ByzflowError
 from byzflow_flower.digits.task import evaluate, load, make_model
 from byzflow_lightning import VirtualWorkers
-from byzflow_lightning.quiet import silence
+from byzflow_lightning.flower.silent_trainers import silence
 
 N, F = 10, 3
 AGGREGATORS = ("mean", "trimmed_mean", "arc | caf")

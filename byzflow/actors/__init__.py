@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from byzflow.lazy import exports
+from byzflow.common.lazy import exports
 
 if TYPE_CHECKING:
     from byzflow.actors.backend import Backend as Backend

@@ -15,7 +15,7 @@ from pkgutil import resolve_name
 from typing import NoReturn, Protocol
 from weakref import finalize
 
-from byzflow import system
+from byzflow.common import system
 
 PATIENCE = 2.0  # seconds for a process to end by itself
 NOT_STARTED = "a process could not be started; what it wrote to stderr says why"

@@ -21,12 +21,12 @@ from typing import Any
 
 import msgspec
 
-from byzflow import system
 from byzflow.actors.child_process import start
 from byzflow.actors.offers import Offers
 from byzflow.actors.remote import Worker
 from byzflow.actors.rpc import Rpc
 from byzflow.actors.sessions import Sessions
+from byzflow.common import system
 from byzflow.errors import ActorError, LinkClosed, legible
 from byzflow.transport import socket_link
 from byzflow.transport.handshake import WIRE

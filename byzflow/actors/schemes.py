@@ -33,7 +33,7 @@ def resolve(backend: str | Backend | Callable[[], Backend], **options: Any) -> B
         module, _, name = BUILT_IN[scheme].partition(":")
         kind: type[Backend] = getattr(import_module(module), name)
         return kind.from_url(url, **options)
-    from byzflow.registry import installed
+    from byzflow.registry.plugins import installed
 
     plugged = installed().backends
     if scheme not in plugged:

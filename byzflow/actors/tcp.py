@@ -14,12 +14,12 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, ClassVar, Self
 
-from byzflow import system
 from byzflow.actors.host import Route
 from byzflow.actors.offers import declared, imported, name_of
 from byzflow.actors.peer_process import PeerProcess, Terms
 from byzflow.actors.remote import LinkBackend
 from byzflow.actors.rpc import Rpc
+from byzflow.common import system
 from byzflow.errors import ActorError, WorkerDied, WorkerGone
 from byzflow.transport import socket_link
 from byzflow.transport.address import address, is_here, keys_for
@@ -167,7 +167,7 @@ class TcpBackend(LinkBackend):
 
 def _ucx_workers() -> Any:
     """Return the server side of `ucx://` from its plugin. Raises ActorError without the plugin."""
-    from byzflow.registry import installed
+    from byzflow.registry.plugins import installed
 
     backend: Any = installed().backends.get("ucx")
     if backend is None:

@@ -23,8 +23,8 @@ from pkgutil import resolve_name
 from threading import Lock
 from typing import Any
 
-from byzflow import system
 from byzflow.actors.child_process import NOT_STARTED, leave, module_path
+from byzflow.common import system
 from byzflow.errors import ActorError
 
 LOADED = ("numpy", "torch", "byzflow.actors.remote")  # what every child needs

@@ -19,8 +19,8 @@ from torch import Tensor
 from byzflow.actors.host import here
 from byzflow.errors import ActorError, RowsError
 from byzflow.operators import Nonfinite, Operator
+from byzflow.registry.spec import parse
 from byzflow.rows import Rows
-from byzflow.spec import parse
 
 ROWS = 1 << 16  # limits the memory: each row takes far more than the byte that it may have needed on the wire
 

@@ -27,8 +27,8 @@ from byzflow.engine.result import Aggregation
 from byzflow.errors import ActorError, ExtraError, RowsError, WorkerDied
 from byzflow.layout import Layout, Leaf, Span
 from byzflow.operators import Attack, Nonfinite, Operator
+from byzflow.registry.spec import parse
 from byzflow.rows import FLOATS, Rows
-from byzflow.spec import parse
 
 DTYPES = {str(dtype).removeprefix("torch."): dtype for dtype in FLOATS}
 ALIKE = ("many", "operator", "n", "weights", "distances", "rejected", "bound_exceeded", "state")

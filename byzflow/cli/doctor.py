@@ -166,7 +166,7 @@ def _plugins() -> list[_Check]:
     faults: list[str] = []
 
     def look() -> str:
-        from byzflow.registry import installed
+        from byzflow.registry.plugins import installed
 
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", BrokenPlugin)
@@ -205,7 +205,7 @@ def _gpu() -> str:
 
 
 def _processors() -> str:
-    from byzflow.system import processors
+    from byzflow.common.system import processors
 
     return f"{processors()} of {os.cpu_count()} for this process"
 
@@ -215,7 +215,7 @@ def _worker() -> str:
     import time
 
     from byzflow.actors.process import ProcessBackend
-    from byzflow.system import forks
+    from byzflow.common.system import forks
 
     async def one() -> None:
         worker = ProcessBackend()
@@ -232,8 +232,8 @@ def _worker() -> str:
 
 
 def _actor_server() -> str:
+    from byzflow.common.system import require_unix
     from byzflow.errors import ActorError
-    from byzflow.system import require_unix
 
     try:
         require_unix("it")

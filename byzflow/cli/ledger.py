@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from byzflow.json_text import json_text
+from byzflow.common.json_text import json_text
 
 
 @click.group(name="ledger")

@@ -22,9 +22,9 @@ def command(kind: str | None, as_json: bool) -> None:
     from rich.console import Console
     from rich.table import Table
 
-    from byzflow.catalogue import describe
     from byzflow.errors import UnknownOperator
-    from byzflow.registry import KINDS, installed
+    from byzflow.registry.catalogue import describe
+    from byzflow.registry.plugins import KINDS, installed
 
     plurals = {f"{one}s": one for one in KINDS}
     if kind is not None:

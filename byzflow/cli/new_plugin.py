@@ -33,7 +33,7 @@ def write(name: str, into: Path) -> list[Path]:
     an installed operator.
     """
     from byzflow.errors import ByzflowError, UnknownOperator
-    from byzflow.registry import installed
+    from byzflow.registry.plugins import installed
 
     module = module_of(name, "a plugin")
     try:

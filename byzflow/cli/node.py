@@ -15,13 +15,13 @@ import click
 
 from byzflow.cli import AGAIN, STOPPED
 from byzflow.cli.node_log import RoundLines, node_log
+from byzflow.common.json_text import json_text
+from byzflow.common.metric_names import without_recalls
 from byzflow.earlier import node_command
 from byzflow.errors import CheckpointError, CutShort
-from byzflow.json_text import json_text
-from byzflow.metric_names import without_recalls
 
 if TYPE_CHECKING:
-    from byzflow.federation.node_process import NodeProcess
+    from byzflow.federation.processes.node_process import NodeProcess
 
 Result = TypeVar("Result")
 
@@ -92,8 +92,8 @@ def _take_part(
     from byzflow.config.deployment import deploy
     from byzflow.config.typed_file import at
     from byzflow.federation import monitors
-    from byzflow.federation.agreement import Agreement
-    from byzflow.federation.process_roles import process_of
+    from byzflow.federation.processes.description_agreement import Agreement
+    from byzflow.federation.processes.process_roles import process_of
     from byzflow.federation.round_report import RoundFile
 
     found = config.load(file, overrides, note=log.warning)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from byzflow.json_text import json_text
+from byzflow.common.json_text import json_text
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -103,8 +103,8 @@ def _measure(model: TrainedModel, samples: Samples, scores: Tensor) -> tuple[int
     import torch
 
     from byzflow.errors import plain_line
-    from byzflow.learning.description import join_words
-    from byzflow.learning.encoding import encode_labels
+    from byzflow.learning.description.encoding import encode_labels
+    from byzflow.learning.description.schema import join_words
     from byzflow.learning.metrics import measure
     from byzflow.learning.task import Task
 

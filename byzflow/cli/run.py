@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from byzflow.json_text import json_text
+from byzflow.common.json_text import json_text
 
 if TYPE_CHECKING:
     from byzflow.cli.run_summary import Summary
@@ -188,7 +188,7 @@ def _told(given: Config) -> str:
     """Return one line that describes a run."""
     from byzflow.config import schemas
     from byzflow.config.resolved import Resolved
-    from byzflow.federation.rounds import SIMULATED
+    from byzflow.federation.rounds.schedule import SIMULATED
 
     found, graph = schemas.of(given), given.federation.topology or "star"
     if found.make in schemas.BUILT_IN:

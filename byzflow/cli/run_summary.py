@@ -9,11 +9,11 @@ from functools import partial
 from statistics import fmean
 from typing import Any
 
-from byzflow.federation.messages import NodeId
+from byzflow.common.metric_names import merit, without_recalls
+from byzflow.federation.network.messages import NodeId
 from byzflow.federation.result_text import mean_weights, recall_lines, regression_hints, site_results, site_table
 from byzflow.federation.round_report import NAMES, History, in_order
 from byzflow.federation.site_metrics import WeightTracker
-from byzflow.metric_names import merit, without_recalls
 
 
 @dataclass(frozen=True)

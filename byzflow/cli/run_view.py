@@ -11,11 +11,11 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from byzflow.common.metric_names import without_recalls
 from byzflow.federation.federation import Federation
-from byzflow.federation.members import Member
 from byzflow.federation.result_text import recall_lines
 from byzflow.federation.round_report import RoundReport
-from byzflow.metric_names import without_recalls
+from byzflow.federation.runtime.members import Member
 
 BARS = "▁▂▃▄▅▆▇█"
 WIDTH = 48  # characters of a curve

@@ -24,8 +24,8 @@ def command(name: str, as_json: bool) -> None:
     from rich.markup import escape
     from rich.table import Table
 
-    from byzflow.catalogue import describe
-    from byzflow.registry import installed
+    from byzflow.registry.catalogue import describe
+    from byzflow.registry.plugins import installed
 
     one = describe(installed().find(name))
     if as_json:

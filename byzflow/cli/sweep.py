@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from byzflow.cli import STOPPED
-from byzflow.json_text import json_text
+from byzflow.common.json_text import json_text
 
 if TYPE_CHECKING:
     from byzflow.experiments.plan import Planned

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from byzflow.json_text import json_text
+from byzflow.common.json_text import json_text
 
 LEGEND = """breakdown: the share of Byzantine updates up to which the result is bounded
 kappa: the result's squared distance to the honest mean, in honest variances
@@ -46,8 +46,8 @@ def command(
     from rich.console import Console
     from rich.table import Table
 
-    from byzflow.catalogue import aggregations
-    from byzflow.robustness import theory
+    from byzflow.aggregation.theory import theory
+    from byzflow.registry.catalogue import aggregations
 
     aggregators = aggregators or tuple(aggregations())
     found = [(theory(aggregator, n, f, d), theory(f"nnm | {aggregator}", n, f, d)) for aggregator in aggregators]
@@ -90,8 +90,8 @@ def _number(value: Any) -> str:
 
 def _sampled(aggregators: tuple[str, ...], n: int, byzantine: int, sample: int, rounds: int, as_json: bool) -> None:
     """Print the f of a round that draws a sample, and whether each aggregator withstands it."""
-    from byzflow.participation import DEFAULT, RISK, f_of_sample, smallest_sample
-    from byzflow.spec import parse_rule
+    from byzflow.aggregation.participation import DEFAULT, RISK, f_of_sample, smallest_sample
+    from byzflow.registry.spec import parse_rule
 
     f = f_of_sample(n, byzantine, sample, rounds)
     found = []

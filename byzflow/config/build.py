@@ -17,17 +17,17 @@ from byzflow.config.own_code import named
 from byzflow.config.resolved import Resolved, lr
 from byzflow.config.typed_file import at
 from byzflow.errors import InvalidRun, SpecError
-from byzflow.federation.adversary import Adversary
-from byzflow.federation.checkpoint import Checkpoint
 from byzflow.federation.federation import Federation
-from byzflow.federation.lifecycle import Program
-from byzflow.federation.members import INLINE, VirtualNode
-from byzflow.federation.node_context import ask, can
 from byzflow.federation.nodes import LearnerNode
 from byzflow.federation.round_report import Reports, RoundReport, Sink, check_recordable
-from byzflow.federation.rounds import SIMULATED, Rounds
-from byzflow.federation.supervision import Supervision
-from byzflow.learning.description import Description
+from byzflow.federation.rounds.adversary import Adversary
+from byzflow.federation.rounds.node_context import ask, can
+from byzflow.federation.rounds.schedule import SIMULATED, Rounds
+from byzflow.federation.runtime.checkpoint import Checkpoint
+from byzflow.federation.runtime.lifecycle import Program
+from byzflow.federation.runtime.members import INLINE, VirtualNode
+from byzflow.federation.runtime.supervision import Supervision
+from byzflow.learning.description.schema import Description
 from byzflow.learning.model_vector import ModelVector
 from byzflow.learning.partitions import OWN
 from byzflow.learning.together import SMALL, Together

@@ -16,9 +16,9 @@ from byzflow.config.own_code import named
 from byzflow.config.typed_file import at
 from byzflow.errors import DataError, SpecError, one_line
 from byzflow.learning import data_files, datasets
-from byzflow.learning.claims import merge_claims
-from byzflow.learning.describing import describe_site, keep_choices, list_codes
-from byzflow.learning.description import Array, Description, Label
+from byzflow.learning.description.claims import merge_claims
+from byzflow.learning.description.inference import describe_site, keep_choices, list_codes
+from byzflow.learning.description.schema import Array, Description, Label
 from byzflow.learning.partitions import COLUMN, OWN
 from byzflow.learning.samples import Kind, ReadOptions
 from byzflow.operators import seeded

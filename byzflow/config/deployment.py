@@ -15,18 +15,18 @@ from byzflow.config.data import describe_as_released, make_claim, reads_files, w
 from byzflow.config.learners import model
 from byzflow.config.resolved import Resolved
 from byzflow.errors import FederationError, SpecError
-from byzflow.federation.deployment import Address, Deployment, Pending
-from byzflow.federation.description_frames import TERM, make_pending_contract
 from byzflow.federation.federation import graph_of
-from byzflow.federation.members import INLINE
-from byzflow.federation.messages import SERVER, NodeId
-from byzflow.federation.node_process import LONGEST
-from byzflow.federation.protocol import Contract, Term
-from byzflow.federation.rounds import SIMULATED, Rounds, Run
-from byzflow.federation.server_model import ServerModel
+from byzflow.federation.network.description_frames import TERM, make_pending_contract
+from byzflow.federation.network.messages import SERVER, NodeId
+from byzflow.federation.network.protocol import Contract, Term
+from byzflow.federation.processes.deployment import Address, Deployment, Pending
+from byzflow.federation.processes.node_process import LONGEST
+from byzflow.federation.processes.server_model import ServerModel
+from byzflow.federation.rounds.schedule import SIMULATED, Rounds, Run
+from byzflow.federation.runtime.members import INLINE
 from byzflow.federation.site_metrics import SAMPLES
 from byzflow.learning.datasets import Split
-from byzflow.learning.description import Description
+from byzflow.learning.description.schema import Description
 from byzflow.learning.metrics import metric_names
 from byzflow.learning.model_vector import ModelVector
 from byzflow.learning.partitions import OWN

@@ -11,7 +11,7 @@ import msgspec
 
 from byzflow.config.typed_file import read, typed
 from byzflow.learning.data_files import naming
-from byzflow.learning.description import Description
+from byzflow.learning.description.schema import Description
 
 ABOUT_COLUMNS = """\
 # The kind of a column decides which of its other keys count:

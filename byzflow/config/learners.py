@@ -13,15 +13,15 @@ from typing import Any
 import torch
 from torch import nn
 
+from byzflow.aggregation.declared_sizes import check_sizes
 from byzflow.config.config import Config
 from byzflow.config.data import SERVER, VALIDATION, Pair, held_out
 from byzflow.config.own_code import named
 from byzflow.config.resolved import Resolved
 from byzflow.config.tasks import has_site_metrics, make_task, site_names, site_test
 from byzflow.config.typed_file import at
-from byzflow.declared_sizes import check_sizes
 from byzflow.errors import SpecError, one_line
-from byzflow.federation.messages import NodeId
+from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode, LearnerNode, PoisonedNode
 from byzflow.learning.datasets import Split
 from byzflow.learning.models import make_model
@@ -29,7 +29,7 @@ from byzflow.learning.partitions import OPTIONS, OWN, by_groups, hold_out, parti
 from byzflow.learning.randomness import random_numbers
 from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.operators import Attack
-from byzflow.spec import parse_attack
+from byzflow.registry.spec import parse_attack
 
 log = logging.getLogger("byzflow.data")
 SAME = ("worker_momentum", "batch_size", "server_lr", "server_momentum")

@@ -6,19 +6,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from functools import cached_property
 
+from byzflow.aggregation.participation import aggregator_for
 from byzflow.config.config import ClustersSection, Config, TrainingSection
 from byzflow.config.typed_file import at
 from byzflow.errors import SpecError
-from byzflow.federation.aggregation import tell_if_layers_are_missing
 from byzflow.federation.clusters import Clusters
-from byzflow.federation.messages import SERVER, NodeId
-from byzflow.federation.validation import check_names, check_on_graph
-from byzflow.learning.description import Description
+from byzflow.federation.network.messages import SERVER, NodeId
+from byzflow.federation.rounds.aggregation import tell_if_layers_are_missing
+from byzflow.federation.runtime.validation import check_names, check_on_graph
+from byzflow.learning.description.schema import Description
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.partitions import OWN
 from byzflow.operators import Operator
-from byzflow.participation import aggregator_for
-from byzflow.spec import parse_rule
+from byzflow.registry.spec import parse_rule
 from byzflow.topology.topology import Topology, topology
 from byzflow.topology.varying import Varying
 

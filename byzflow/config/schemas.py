@@ -21,7 +21,7 @@ from byzflow.config.typed_file import at
 from byzflow.errors import PluginError, SpecError, UnknownOperator
 from byzflow.federation.federation import Federation
 from byzflow.hookspecs import Schema
-from byzflow.registry import canonical, installed
+from byzflow.registry.plugins import canonical, installed
 
 Make = TypeVar("Make", bound=Callable[..., Any])
 

@@ -12,7 +12,7 @@ from byzflow.config.config import Config
 from byzflow.config.data import Pair
 from byzflow.config.typed_file import at
 from byzflow.errors import SpecError, plain_line
-from byzflow.federation.messages import NodeId
+from byzflow.federation.network.messages import NodeId
 from byzflow.federation.site_metrics import MAX_SITES
 from byzflow.learning.datasets import Split
 from byzflow.learning.metrics import MAX_DETAILED_CLASSES

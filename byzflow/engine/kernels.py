@@ -25,9 +25,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.common.system import processors
 from byzflow.errors import ByzflowError
 from byzflow.ranks import RankMean, network
-from byzflow.system import processors
 
 CHOICE = "BYZFLOW_KERNELS"
 FOLDER = Path(__file__).parent

@@ -28,7 +28,7 @@ class Aggregation:
     rejected: tuple[int, ...] = ()
     """Rows that held NaN or Inf."""
     votes: int = 0
-    """Missing participants that voted for no change; see `byzflow.participation`."""
+    """Missing participants that voted for no change; see `byzflow.aggregation.participation`."""
     bound_exceeded: bool = False
     """More rows were rejected than the f that was declared."""
     state: Mapping[str, Any] = field(default_factory=dict)

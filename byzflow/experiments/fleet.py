@@ -13,6 +13,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from byzflow.common.metric_names import of_site
 from byzflow.config import schemas
 from byzflow.config.config import Config, flat
 from byzflow.config.learners import TRAINING, Learners, poison
@@ -22,18 +23,17 @@ from byzflow.engine.stack import run_stack
 from byzflow.errors import ByzflowError
 from byzflow.experiments.identity import content
 from byzflow.experiments.store import Value
-from byzflow.federation.aggregation import NodeAggregator
-from byzflow.federation.members import INLINE
-from byzflow.federation.messages import Heard, NodeId
-from byzflow.federation.node_context import STEPS
+from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.nodes import UPDATE_STEPS, AttackNode, LearnerNode
+from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.federation.rounds.node_context import STEPS
+from byzflow.federation.runtime.members import INLINE
 from byzflow.learning import datasets, partitions
 from byzflow.learning.optimizer import STACKS, OptimizerStep
 from byzflow.learning.task import Task
 from byzflow.learning.together import SMALL, Layers
-from byzflow.metric_names import of_site
 from byzflow.operators import Attack, Operator
-from byzflow.spec import parse_attack
+from byzflow.registry.spec import parse_attack
 
 MOST = 24  # runs of a fleet: more save little time, and a break loses them all
 EQUAL = (

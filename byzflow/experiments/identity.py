@@ -108,8 +108,8 @@ def _over(config: Config, graph: str, told: str) -> dict[str, Any]:
     """Return the settings that count over this graph, which the result calls `told`."""
     from byzflow.config.learners import TRAINING
     from byzflow.config.resolved import Resolved
-    from byzflow.registry import GROUP, installed
-    from byzflow.spec import parse_attack, parse_rule, stored
+    from byzflow.registry.plugins import GROUP, installed
+    from byzflow.registry.spec import parse_attack, parse_rule, stored
 
     found, attack, between = content(config), config.attack.name, config.clusters.between
     operators = list(Resolved(config, graph).aggregator.parts)
@@ -174,7 +174,7 @@ def _description_content(name: str) -> str:
 @cache
 def data_content(name: str) -> str:
     """Return a digest of a file or a folder, so that data that change are other data. Images count by name and size."""
-    from byzflow.learning.image_folders import ENDINGS
+    from byzflow.learning.readers.image_folders import ENDINGS
 
     path, known = Path(name), hashlib.sha256()
     if path.is_dir():
@@ -218,7 +218,7 @@ def _of_files(files: Iterable[Path]) -> str:
 
 def _as_first(spec: str, operator: Operator) -> str:
     """Return a spec as it is written, unless a default has changed since the first release."""
-    from byzflow.spec import stored
+    from byzflow.registry.spec import stored
 
     return spec if stored(operator) == str(operator) else stored(operator)
 

@@ -258,7 +258,7 @@ def _trained_alike(config: Config) -> Config:
 @cache
 def _takes_f(aggregator: str) -> bool:
     """Return whether an aggregator withstands anybody. Others are baselines, beside which f is for the rest."""
-    from byzflow.spec import parse_rule
+    from byzflow.registry.spec import parse_rule
 
     try:
         return parse_rule(aggregator, 1).made_for is not None

@@ -14,11 +14,11 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
 
+from byzflow.common.json_text import json_text
+from byzflow.common.metric_names import RECALL, SITE, base_name, hides_rare_classes, is_higher_better, is_share, merit
 from byzflow.errors import SpecError, did_you_mean
 from byzflow.experiments.plan import Plan, Planned
 from byzflow.experiments.store import Result
-from byzflow.json_text import json_text
-from byzflow.metric_names import RECALL, SITE, base_name, hides_rare_classes, is_higher_better, is_share, merit
 
 METRIC, SUCCESS = "accuracy", "attack_success"
 LABELS = {

@@ -13,12 +13,12 @@ from typing import Any, NotRequired, TypedDict
 
 import msgspec
 
-from byzflow import formats
+from byzflow.common import formats
+from byzflow.common.json_text import json_text
+from byzflow.common.metric_names import RECALL, is_share, without_recalls
 from byzflow.errors import SpecError
 from byzflow.experiments.page import LINES, head
 from byzflow.experiments.report import has_unit, label, shade
-from byzflow.json_text import json_text
-from byzflow.metric_names import RECALL, is_share, without_recalls
 
 SIZE, ROUND, NODE = 460, 180, 13  # the picture, the circle of the nodes, and a node
 SERVER = "the model"  # the node that stands for the server's model

@@ -15,7 +15,8 @@ from tempfile import mkdtemp
 from threading import RLock
 from typing import Any, Self, TypeVar
 
-from byzflow import __version__, formats
+from byzflow import __version__
+from byzflow.common import formats
 from byzflow.config.config import Note
 from byzflow.errors import DataError
 from byzflow.experiments.identity import asked

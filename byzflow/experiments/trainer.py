@@ -19,6 +19,7 @@ from byzflow.actors.calls import task_group
 from byzflow.actors.pool import ActorPool, ActorPoolConfig
 from byzflow.actors.schemes import resolve
 from byzflow.actors.subtask import Pool, SubTask, Tasks
+from byzflow.common.system import processors
 from byzflow.config import schemas
 from byzflow.config.config import Config
 from byzflow.config.typed_file import typed
@@ -29,7 +30,6 @@ from byzflow.experiments.plan import Planned
 from byzflow.experiments.recording import record_rounds
 from byzflow.experiments.store import Result, Store, Value
 from byzflow.federation.federation import Federation
-from byzflow.system import processors
 
 T = TypeVar("T")
 log = logging.getLogger("byzflow")

@@ -38,15 +38,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from byzflow.lazy import exports
+from byzflow.common.lazy import exports
 
 if TYPE_CHECKING:
-    from byzflow.federation.adversary import Adversary as Adversary
-    from byzflow.federation.checkpoint import Checkpoint as Checkpoint
     from byzflow.federation.clusters import Clusters as Clusters
     from byzflow.federation.federation import Federation as Federation
-    from byzflow.federation.members import VirtualNode as VirtualNode
-    from byzflow.federation.node_context import NodeContext as NodeContext
     from byzflow.federation.nodes import AttackNode as AttackNode
     from byzflow.federation.nodes import ByzantineNode as ByzantineNode
     from byzflow.federation.nodes import HonestNode as HonestNode
@@ -55,21 +51,25 @@ if TYPE_CHECKING:
     from byzflow.federation.round_report import History as History
     from byzflow.federation.round_report import Reports as Reports
     from byzflow.federation.round_report import RoundReport as RoundReport
-    from byzflow.federation.rounds import Rounds as Rounds
-    from byzflow.federation.supervision import Supervision as Supervision
+    from byzflow.federation.rounds.adversary import Adversary as Adversary
+    from byzflow.federation.rounds.node_context import NodeContext as NodeContext
+    from byzflow.federation.rounds.schedule import Rounds as Rounds
+    from byzflow.federation.runtime.checkpoint import Checkpoint as Checkpoint
+    from byzflow.federation.runtime.members import VirtualNode as VirtualNode
+    from byzflow.federation.runtime.supervision import Supervision as Supervision
 
 __all__, __getattr__, __dir__ = exports(
     __name__,
     {
-        "adversary": "Adversary",
-        "checkpoint": "Checkpoint",
+        "rounds.adversary": "Adversary",
+        "runtime.checkpoint": "Checkpoint",
         "clusters": "Clusters",
         "federation": "Federation",
-        "members": "VirtualNode",
-        "node_context": "NodeContext",
+        "runtime.members": "VirtualNode",
+        "rounds.node_context": "NodeContext",
         "nodes": "AttackNode ByzantineNode HonestNode LearnerNode PoisonedNode",
         "round_report": "History Reports RoundReport",
-        "rounds": "Rounds",
-        "supervision": "Supervision",
+        "rounds.schedule": "Rounds",
+        "runtime.supervision": "Supervision",
     },
 )

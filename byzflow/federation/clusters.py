@@ -17,12 +17,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from byzflow.aggregation.participation import aggregator_for
 from byzflow.errors import SpecError
-from byzflow.federation.aggregation import NodeAggregator, fits
-from byzflow.federation.messages import Heard, NodeId
-from byzflow.federation.node_context import NodeContext
+from byzflow.federation.network.messages import Heard, NodeId
+from byzflow.federation.rounds.aggregation import NodeAggregator, fits
+from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.learning.model_vector import is_finite
-from byzflow.participation import aggregator_for
 from byzflow.ranks import middle
 from byzflow.topology.topology import Topology
 

@@ -11,25 +11,27 @@ from typing import Any, Literal, Self
 from torch import Tensor
 
 from byzflow import earlier
+from byzflow.aggregation.participation import Neutral, aggregator_for
+from byzflow.aggregation.state import load, save, understood
 from byzflow.errors import FederationError, NotWritten, Stopped, one_line
 from byzflow.federation import programs
-from byzflow.federation.adversary import Adversary, check_misconduct
-from byzflow.federation.aggregation import NodeAggregator
-from byzflow.federation.checkpoint import Checkpoint, collect, restore
 from byzflow.federation.clusters import BETWEEN, SETTING, Clusters, Grouping, cluster
-from byzflow.federation.lifecycle import GRACE, Lifecycle, Program, RunState
-from byzflow.federation.lockstep import Lockstep, SteppedContext, check_lockstep
-from byzflow.federation.members import Member, VirtualNode, Workers, numbered
-from byzflow.federation.membership import Membership, begin_alike
-from byzflow.federation.messages import SERVER, NodeId
-from byzflow.federation.model_writer import ModelWriter
-from byzflow.federation.network import AHEAD, LocalNetwork
-from byzflow.federation.node_context import STEPS, NodeContext, Participant, can
-from byzflow.federation.observer import Observer
+from byzflow.federation.network.local import AHEAD, LocalNetwork
+from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.round_report import History, Ledgers, Reports, RoundReport, check_recordable
-from byzflow.federation.rounds import Rounds, Run
-from byzflow.federation.supervision import Supervision
-from byzflow.federation.validation import (
+from byzflow.federation.rounds.adversary import Adversary, check_misconduct
+from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.federation.rounds.node_context import STEPS, NodeContext, Participant, can
+from byzflow.federation.rounds.schedule import Rounds, Run
+from byzflow.federation.runtime.checkpoint import Checkpoint, collect, restore
+from byzflow.federation.runtime.lifecycle import GRACE, Lifecycle, Program, RunState
+from byzflow.federation.runtime.lockstep import Lockstep, SteppedContext, check_lockstep
+from byzflow.federation.runtime.members import Member, VirtualNode, Workers, numbered
+from byzflow.federation.runtime.membership import Membership, begin_alike
+from byzflow.federation.runtime.model_writer import ModelWriter
+from byzflow.federation.runtime.observer import Observer
+from byzflow.federation.runtime.supervision import Supervision
+from byzflow.federation.runtime.validation import (
     believed,
     check_declared_sizes,
     check_heard,
@@ -38,9 +40,7 @@ from byzflow.federation.validation import (
     check_numbers,
     check_server,
 )
-from byzflow.memory import load, save, understood
 from byzflow.operators import Operator
-from byzflow.participation import Neutral, aggregator_for
 from byzflow.topology.topology import Source, Topology, topology
 from byzflow.topology.varying import Varying
 

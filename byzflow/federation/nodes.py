@@ -13,14 +13,14 @@ from torch import Tensor
 
 from byzflow.earlier import arguments
 from byzflow.errors import FederationError, ModelError, SpecError
-from byzflow.federation.model_file import arrays_of
 from byzflow.federation.site_metrics import SAMPLES
 from byzflow.learning.batches import TensorBatches
 from byzflow.learning.learner import Learner
+from byzflow.learning.model_file import arrays_of
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.together import Together
 from byzflow.operators import Attack
-from byzflow.spec import parse, parse_attack
+from byzflow.registry.spec import parse, parse_attack
 
 UPDATE_STEPS = 5  # a lasting attack does far less harm to updates of several steps than to single gradients
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from byzflow.federation.node_context import NodeContext
+from byzflow.federation.rounds.node_context import NodeContext
 
 
 async def peer(node: NodeContext) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
-from byzflow.federation.messages import NodeId
+from byzflow.common.metric_names import RECALL, hides_rare_classes, without_recalls
+from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.site_metrics import SAMPLES
-from byzflow.metric_names import RECALL, hides_rare_classes, without_recalls
 
 MAX_RECALLS = 10
 """A line shows at most this many classes: those with the lowest recall."""

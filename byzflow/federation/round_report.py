@@ -20,13 +20,13 @@ from urllib.parse import quote
 import msgspec
 import torch
 
-from byzflow import formats
+from byzflow.common import formats
+from byzflow.common.metric_names import of_site, without_recalls
 from byzflow.errors import FederationError, SpecError
-from byzflow.federation.aggregation import NOT_FINITE, Outcome, fits
-from byzflow.federation.messages import NodeId
-from byzflow.federation.node_context import NodeEvent
+from byzflow.federation.network.messages import NodeId
+from byzflow.federation.rounds.aggregation import NOT_FINITE, Outcome, fits
+from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.ledger import INPUTS, Ledger
-from byzflow.metric_names import of_site, without_recalls
 from byzflow.operators import Operator
 
 log = getLogger("byzflow")

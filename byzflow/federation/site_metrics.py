@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping
 from statistics import fmean, median
 from typing import Any
 
-from byzflow.federation.messages import NodeId
-from byzflow.metric_names import is_share, merit
+from byzflow.common.metric_names import is_share, merit
+from byzflow.federation.network.messages import NodeId
 
 SAMPLES = "samples"
 """Among the metrics of a site, the number of its test samples."""

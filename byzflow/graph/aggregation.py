@@ -24,7 +24,7 @@ class RobustOp(Operator):
     def __init__(self, operator: Any, *, spread: bool = False) -> None:
         """`operator` is an operator, or a spec such as "nnm(f=2) | median"."""
         if isinstance(operator, str):
-            from byzflow.spec import parse
+            from byzflow.registry.spec import parse
 
             operator = parse(operator)
         self.operator = operator

@@ -16,10 +16,10 @@ from numpy.typing import NDArray
 
 from byzflow.errors import DataError, SpecError, did_you_mean
 from byzflow.learning.datasets import Split
-from byzflow.learning.describing import Task, describe_file
-from byzflow.learning.description import Description, fold_name, join_words
-from byzflow.learning.encoding import Findings, encode_inputs, encode_labels
-from byzflow.learning.readers import read_samples
+from byzflow.learning.description.encoding import Findings, encode_inputs, encode_labels
+from byzflow.learning.description.inference import Task, describe_file
+from byzflow.learning.description.schema import Description, fold_name, join_words
+from byzflow.learning.readers.dispatch import read_samples
 from byzflow.learning.samples import Numbers, ReadOptions, Samples
 
 log = logging.getLogger("byzflow.data")

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from byzflow.errors import DataError, SpecError, did_you_mean
-from byzflow.learning.description import Description
+from byzflow.learning.description.schema import Description
 from byzflow.learning.image_files import FASHION_FOLDERS, read_cifar10, read_mnist
 from byzflow.learning.randomness import random_numbers
 

@@ -17,10 +17,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from byzflow.common.metric_names import RECALL
 from byzflow.learning.datasets import Split
 from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.learning.training import Loss, pair
-from byzflow.metric_names import RECALL
 
 BATCH_SIZE = 1024
 MAX_DETAILED_CLASSES = 100

@@ -8,8 +8,8 @@ from typing import Literal, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from byzflow.aggregation.state import digest
 from byzflow.errors import ModelError, NonFiniteRows, SpecError
-from byzflow.memory import digest
 
 Kind = Literal["parameter", "buffer", "integer"]
 ORDER: tuple[Kind, ...] = ("parameter", "buffer", "integer")

@@ -15,12 +15,12 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from byzflow.errors import DataError, ModelError, one_line
-from byzflow.learning.cells import MISSING
 from byzflow.learning.data_files import as_table, naming, read_raw
-from byzflow.learning.description import Description, format_number, join_words
-from byzflow.learning.encoding import encode_inputs
-from byzflow.learning.image_folders import decode_images
+from byzflow.learning.description.encoding import encode_inputs
+from byzflow.learning.description.schema import Description, format_number, join_words
 from byzflow.learning.layers import build_layers, describe_layers
+from byzflow.learning.readers.cells import MISSING
+from byzflow.learning.readers.image_folders import decode_images
 from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words
 
 log = logging.getLogger("byzflow.data")

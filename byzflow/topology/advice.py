@@ -8,9 +8,9 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from byzflow.aggregation.participation import DEFAULT_IN_GOSSIP, aggregator_for, f_of_sample
 from byzflow.errors import SpecError
 from byzflow.operators import Operator
-from byzflow.participation import DEFAULT_IN_GOSSIP, aggregator_for, f_of_sample
 from byzflow.topology.analysis import MOST_CUTS, analyse
 from byzflow.topology.mixing_weights import heaviest, mixing
 from byzflow.topology.topology import Edge, Node, Topology

@@ -14,7 +14,7 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
-from byzflow import text_files
+from byzflow.common import text_files
 from byzflow.errors import SpecError, one_line
 from byzflow.topology.sources import each_once, from_matrix, from_networkx, weighted
 from byzflow.topology.topology import MOST_EDGES, Node, Topology, checked_nodes

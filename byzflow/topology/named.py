@@ -17,7 +17,7 @@ from typing import Any
 import networkx as nx
 
 from byzflow.errors import SpecError, did_you_mean
-from byzflow.spec import literal
+from byzflow.registry.spec import literal
 from byzflow.topology.topology import MOST_EDGES, Node, Topology
 from byzflow.topology.varying import CHANGING, Varying
 

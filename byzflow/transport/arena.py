@@ -16,7 +16,7 @@ from weakref import finalize
 import numpy as np
 import torch
 
-from byzflow.system import memory_file
+from byzflow.common.system import memory_file
 
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 ALIGN = 64  # bytes: vector loads do not cross cache lines

@@ -14,8 +14,8 @@ from random import Random
 from types import TracebackType
 from typing import Self
 
+from byzflow.common.system import free_files
 from byzflow.errors import ActorError, LinkClosed
-from byzflow.system import free_files
 from byzflow.transport.address import address, keys_for
 from byzflow.transport.handshake import WIRE, ended, greet, not_proven, welcome
 from byzflow.transport.keys import Keys

@@ -34,8 +34,8 @@ from byzflow.operators import (
     keywords,
     seeded,
 )
+from byzflow.registry.spec import parse_rule
 from byzflow.rows import AnyRows, Mixed, Rows, saturated
-from byzflow.spec import parse_rule
 from byzflow_attacks.directions import length
 
 SAMPLE = 1 << 10  # coordinates on which column rules are judged

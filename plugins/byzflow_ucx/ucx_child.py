@@ -15,7 +15,7 @@ from byzflow import __version__
 from byzflow.actors.offers import Offers
 from byzflow.actors.peer_process import Clock
 from byzflow.actors.remote import Worker, serve
-from byzflow.system import limit_memory
+from byzflow.common.system import limit_memory
 from byzflow.transport.handshake import OPENING, WIRE
 from byzflow.transport.hub import HANDSHAKE
 from byzflow.transport.link import Frame

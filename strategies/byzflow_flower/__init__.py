@@ -30,32 +30,32 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from byzflow.lazy import exports
+from byzflow.common.lazy import exports
 
 if TYPE_CHECKING:
-    from byzflow_flower.attacked_grid import AttackedGrid as AttackedGrid
-    from byzflow_flower.attacked_grid import first_partitions as first_partitions
-    from byzflow_flower.gossip_strategy import GossipStrategy as GossipStrategy
-    from byzflow_flower.local_grid import LocalGrid as LocalGrid
-    from byzflow_flower.mixing import gossip_client as gossip_client
-    from byzflow_flower.mixing import mix as mix
+    from byzflow_flower.audit.round_audit import Rejection as Rejection
+    from byzflow_flower.audit.round_audit import RoundAudit as RoundAudit
+    from byzflow_flower.gossip.client import gossip_client as gossip_client
+    from byzflow_flower.gossip.client import mix as mix
+    from byzflow_flower.gossip.strategy import GossipStrategy as GossipStrategy
+    from byzflow_flower.grids.attacked import AttackedGrid as AttackedGrid
+    from byzflow_flower.grids.attacked import first_partitions as first_partitions
+    from byzflow_flower.grids.local import LocalGrid as LocalGrid
     from byzflow_flower.mods import byzantine as byzantine
     from byzflow_flower.mods import reveal_partition as reveal_partition
     from byzflow_flower.mods import wants_backdoor as wants_backdoor
     from byzflow_flower.mods import wants_label_flip as wants_label_flip
-    from byzflow_flower.robust import Robust as Robust
-    from byzflow_flower.round_audit import Rejection as Rejection
-    from byzflow_flower.round_audit import RoundAudit as RoundAudit
+    from byzflow_flower.robust.strategy import Robust as Robust
 
 __all__, __getattr__, __dir__ = exports(
     __name__,
     {
-        "attacked_grid": "AttackedGrid first_partitions",
-        "round_audit": "Rejection RoundAudit",
-        "gossip_strategy": "GossipStrategy",
-        "local_grid": "LocalGrid",
-        "mixing": "gossip_client mix",
+        "grids.attacked": "AttackedGrid first_partitions",
+        "audit.round_audit": "Rejection RoundAudit",
+        "gossip.strategy": "GossipStrategy",
+        "grids.local": "LocalGrid",
+        "gossip.client": "gossip_client mix",
         "mods": "byzantine mods reveal_partition wants_backdoor wants_label_flip",
-        "robust": "Robust",
+        "robust.strategy": "Robust",
     },
 )

@@ -36,11 +36,12 @@ from flwr.serverapp.strategy import Strategy
 import byzflow
 from byzflow.earlier import arguments
 from byzflow.errors import ArgumentError, FederationError
-from byzflow_flower import compat, robust
-from byzflow_flower.claims import layout_of, median_metrics
-from byzflow_flower.inside import layers_of
-from byzflow_flower.metric_functions import MetricFunction, call_with_claims, replace_functions
-from byzflow_flower.round_audit import RoundAudit
+from byzflow_flower.audit.round_audit import RoundAudit
+from byzflow_flower.grids import flwr_private as compat
+from byzflow_flower.robust import strategy as robust
+from byzflow_flower.robust.claims import layout_of, median_metrics
+from byzflow_flower.robust.metric_functions import MetricFunction, call_with_claims, replace_functions
+from byzflow_flower.robust.wrapping import layers_of
 
 Failures = list[tuple[ClientProxy, Any] | BaseException]
 Instructions = TypeVar("Instructions", FitIns, EvaluateIns)
@@ -285,7 +286,7 @@ def _record(parameters: Parameters) -> ArrayRecord:
 
 
 def _claimed(parameters: Parameters) -> ArrayRecord:
-    """Return a client's parameters as a record. `byzflow_flower.npy` checks their bytes later."""
+    """Return a client's parameters as a record. `byzflow_flower.arrays.npy` checks their bytes later."""
     tensors = enumerate(parameters.tensors)
     return ArrayRecord({str(place): Array("", (), parameters.tensor_type, data) for place, data in tensors})
 

@@ -15,27 +15,27 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from byzflow.lazy import exports
+from byzflow.common.lazy import exports
 
 if TYPE_CHECKING:
-    from byzflow_lightning.flower_client import client_app as client_app
+    from byzflow_lightning.ddp.callback import RobustDDP as RobustDDP
+    from byzflow_lightning.ddp.strategy import RobustDDPStrategy as RobustDDPStrategy
+    from byzflow_lightning.flower.client import client_app as client_app
     from byzflow_lightning.gossip_training import GossipTraining as GossipTraining
-    from byzflow_lightning.rank_watch import RankWatch as RankWatch
-    from byzflow_lightning.robust_ddp import RobustDDP as RobustDDP
-    from byzflow_lightning.robust_reducer import RobustReducer as RobustReducer
-    from byzflow_lightning.strategy import RobustDDPStrategy as RobustDDPStrategy
-    from byzflow_lightning.virtual_workers import VirtualWorkers as VirtualWorkers
+    from byzflow_lightning.reducer.robust_reducer import RobustReducer as RobustReducer
+    from byzflow_lightning.virtual_workers.callback import VirtualWorkers as VirtualWorkers
+    from byzflow_lightning.watch.rank_watch import RankWatch as RankWatch
 
 __all__, _exported, __dir__ = exports(
     __name__,
     {
-        "flower_client": "client_app",
+        "flower.client": "client_app",
         "gossip_training": "GossipTraining",
-        "rank_watch": "RankWatch",
-        "robust_ddp": "RobustDDP",
-        "robust_reducer": "RobustReducer",
-        "strategy": "RobustDDPStrategy",
-        "virtual_workers": "VirtualWorkers",
+        "watch.rank_watch": "RankWatch",
+        "ddp.callback": "RobustDDP",
+        "reducer.robust_reducer": "RobustReducer",
+        "ddp.strategy": "RobustDDPStrategy",
+        "virtual_workers.callback": "VirtualWorkers",
     },
 )
 

@@ -10,22 +10,22 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from byzflow.aggregation.state import exists, load
 from byzflow.errors import FederationError, ModelError, SpecError
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.federation import Federation
-from byzflow.federation.members import VirtualNode
-from byzflow.federation.node_context import ask
 from byzflow.federation.nodes import ByzantineNode, LearnerNode
 from byzflow.federation.round_report import History, RoundReport
+from byzflow.federation.rounds.node_context import ask
+from byzflow.federation.runtime.members import VirtualNode
 from byzflow.learning.randomness import random_numbers
 from byzflow.learning.trainer_needs import trainer_needs
 from byzflow.learning.training import is_lightning, make_optimizer
-from byzflow.memory import exists, load
 from byzflow.operators import Operator
 from byzflow.topology.topology import Source
-from byzflow_lightning.paused_fit import is_datamodule
-from byzflow_lightning.quiet import QuietTrainers, package_of
-from byzflow_lightning.trainer_peer import FIT_FAILED, FitPlan, TrainerPeer, has_several_loaders
+from byzflow_lightning.flower.silent_trainers import QuietTrainers, package_of
+from byzflow_lightning.peers.paused_fit import is_datamodule
+from byzflow_lightning.peers.trainer_peer import FIT_FAILED, FitPlan, TrainerPeer, has_several_loaders
 
 log = getLogger("byzflow")
 

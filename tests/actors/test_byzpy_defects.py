@@ -29,7 +29,7 @@ from byzflow.actors.mailbox import Message
 from byzflow.actors.process import ProcessBackend
 from byzflow.actors.tcp import ActorServer, TcpBackend
 from byzflow.errors import ActorError, MailboxFull, MessageTimeout, WireError, WorkerDied
-from byzflow.registry import installed
+from byzflow.registry.plugins import installed
 from byzflow.testing import sample_extras
 from byzflow.transport import socket_link
 from byzflow.transport.wire import PREFIX

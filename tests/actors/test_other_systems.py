@@ -57,7 +57,7 @@ PROGRAM = """
 import asyncio, os
 from click.testing import CliRunner
 import torch
-from byzflow import system
+from byzflow.common import system
 from byzflow.actors import resolve
 from byzflow.actors.tcp import ActorServer
 from byzflow.cli import group

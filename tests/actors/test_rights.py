@@ -20,7 +20,7 @@ from byzflow.actors.rpc import Rpc
 from byzflow.actors.tcp import ActorServer
 from byzflow.errors import ActorError, SpecError, WorkerDied
 from byzflow.parameters import arms, parameters
-from byzflow.registry import installed
+from byzflow.registry.plugins import installed
 from byzflow.transport.hub import Hub
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame

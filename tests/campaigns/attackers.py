@@ -23,8 +23,8 @@ from typing import Any
 import torch
 
 from byzflow.errors import ActorError, LinkClosed
-from byzflow.federation.node_process import NodeProcess
-from byzflow.federation.process_roles import Peer, Server, Worker
+from byzflow.federation.processes.node_process import NodeProcess
+from byzflow.federation.processes.process_roles import Peer, Server, Worker
 from byzflow.transport.hub import Hub
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame

@@ -25,15 +25,15 @@ from typing import Any
 
 import torch
 
-from byzflow import memory
+from byzflow.aggregation import state as memory
+from byzflow.aggregation.participation import Neutral
 from byzflow.errors import CheckpointError
-from byzflow.federation.aggregation import NodeAggregator
-from byzflow.federation.messages import SERVER, NodeId
-from byzflow.federation.node_context import NodeEvent
-from byzflow.federation.node_process import NodeProcess
-from byzflow.federation.process_roles import ANSWER, Peer, Server, Worker
+from byzflow.federation.network.messages import SERVER, NodeId
+from byzflow.federation.processes.node_process import NodeProcess
+from byzflow.federation.processes.process_roles import ANSWER, Peer, Server, Worker
+from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.ledger import digest
-from byzflow.participation import Neutral
 from tests.campaigns.fuzz import resident
 from tests.campaigns.proxy import Proxy
 from tests.federation.remote_runs import (

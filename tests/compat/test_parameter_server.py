@@ -16,7 +16,7 @@ from byzflow.actors import ActorPool, ActorPoolConfig
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.nodes import AttackNode, LearnerNode, PoisonedNode
 from byzflow.federation.round_report import Reports
-from byzflow.federation.rounds import Rounds
+from byzflow.federation.rounds.schedule import Rounds
 from byzflow_compat.byzpy.actors import ByzantineNodeActor, HonestNodeActor
 from byzflow_compat.byzpy.custom import Aggregator, PreAggregator
 from byzflow_compat.byzpy.runners import ParameterServer, train_with_progress

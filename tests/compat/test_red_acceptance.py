@@ -18,10 +18,10 @@ from torch import nn
 from byzflow.errors import ByzflowError, FederationError, MailboxFull, NotANeighbour, SpecError, Stopped
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.federation import Federation
-from byzflow.federation.network import LOOSE
+from byzflow.federation.network.local import LOOSE
 from byzflow.federation.nodes import AttackNode, LearnerNode
 from byzflow.federation.round_report import Reports
-from byzflow.federation.rounds import Rounds
+from byzflow.federation.rounds.schedule import Rounds
 from byzflow.learning import datasets
 from byzflow.learning.datasets import Split
 from byzflow.learning.models import make_model

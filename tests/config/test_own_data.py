@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from byzflow.errors import ActorError, ByzflowError
-from byzflow.federation.messages import SERVER
+from byzflow.federation.network.messages import SERVER
 from tests.federation.remote_runs import in_one_process, nodes, setup
 
 X, Y = np.random.default_rng(0).normal(size=(60, 4)).astype(np.float32), np.arange(60) % 3

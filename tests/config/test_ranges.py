@@ -12,8 +12,8 @@ from byzflow.config import config
 from byzflow.config.typed_file import fields_of
 from byzflow.errors import ByzflowError
 from byzflow.federation.clusters import Clusters
-from byzflow.federation.rounds import Rounds
-from byzflow.federation.supervision import Supervision
+from byzflow.federation.rounds.schedule import Rounds
+from byzflow.federation.runtime.supervision import Supervision
 from byzflow.learning.optimizer import OptimizerStep
 
 BOTH = {

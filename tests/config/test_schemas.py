@@ -14,7 +14,7 @@ from byzflow.config.config import Config, DataSection, FederationSection, NodesS
 from byzflow.config.schemas import Schema, Schemas
 from byzflow.errors import PluginError, UnknownOperator
 from byzflow.federation.federation import Federation
-from byzflow.registry import load
+from byzflow.registry.plugins import load
 
 
 def small(schema: str, topology: str = "", count: int = 6) -> Config:

@@ -8,10 +8,10 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.declared_sizes import check_sizes, describe_protection
+from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
+from byzflow.aggregation.participation import aggregate_round, aggregator_for
 from byzflow.errors import SpecError
 from byzflow.ledger import Ledger, check
-from byzflow.participation import aggregate_round, aggregator_for
 from byzflow.rows import Shifted
 
 SIZES = [20000, 600, 100, 40]

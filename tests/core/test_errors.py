@@ -17,7 +17,7 @@ INTERNAL = {
     "byzflow/cli/doctor.py:_aggregation",
     "byzflow/cli/doctor.py:_own_version",
     "byzflow/graph/session.py:_content",
-    "byzflow/memory.py:read",
+    "byzflow/aggregation/state.py:read",
     "byzflow/transport/wire.py:_plain",
     "strategies/byzflow_flower/mods/absent.py:crash",
 }

@@ -17,7 +17,7 @@ LAYERS = (
 # What still runs the other way; the aim is a shorter list.
 UPWARDS = {
     ("byzflow.hookspecs", "byzflow.actors.backend"),  # for types alone: plugins may provide workers
-    ("byzflow.registry", "byzflow.actors.backend"),
+    ("byzflow.registry.plugins", "byzflow.actors.backend"),
     ("byzflow.testing", "byzflow.actors.conformance"),
 }
 LARGEST = 5  # files in a circle
@@ -65,6 +65,6 @@ def test_circles_stay_small(house: nx.DiGraph) -> None:
 
 
 def test_the_search_for_imports_finds() -> None:
-    known = {"byzflow.graph.nodes", "byzflow.rows", "byzflow.spec"}
-    code = "from byzflow.graph import nodes\ndef late():\n    from byzflow.rows import Rows\nimport byzflow.spec, torch"
+    known = {"byzflow.graph.nodes", "byzflow.rows", "byzflow.registry.spec"}
+    code = "from byzflow.graph import nodes\ndef late():\n    from byzflow.rows import Rows\nimport byzflow.registry.spec, torch"
     assert set(imported(code, known)) == known

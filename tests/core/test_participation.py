@@ -10,8 +10,7 @@ import torch
 from torch import Tensor
 
 import byzflow
-from byzflow.errors import NotEnoughSenders, RowsError, SpecError
-from byzflow.participation import (
+from byzflow.aggregation.participation import (
     DEFAULT,
     Disagreement,
     Repeats,
@@ -22,6 +21,7 @@ from byzflow.participation import (
     f_of_sample,
     smallest_sample,
 )
+from byzflow.errors import NotEnoughSenders, RowsError, SpecError
 from byzflow.rows import Shifted
 
 F, N, D = 2, 11, 5

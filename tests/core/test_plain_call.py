@@ -6,8 +6,8 @@ import pytest
 import torch
 
 import byzflow
+from byzflow.aggregation.participation import aggregate_round
 from byzflow.errors import ExtraError, LoweredF, NotEnoughSenders, SpecError
-from byzflow.participation import aggregate_round
 
 ROWS = [[1], [0.9], [math.nan], [1e6], [1e6]]
 AGGREGATORS = ["arc | caf", "trimmed_mean", "median", "nnm | geometric_median", "layerwise(rule=caf)"]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from byzflow import system
+from byzflow.common import system
 
 linux = pytest.mark.skipif(sys.platform != "linux", reason="Linux alone has control groups")
 
@@ -69,7 +69,7 @@ def test_without_proc_a_process_still_has_a_limit_of_memory() -> None:
     code = """
 import sys, time
 from pathlib import Path
-from byzflow import system
+from byzflow.common import system
 system.SELF = Path("/nowhere")
 system.limit_memory(50 << 20)
 kept = [b"x" * (20 << 20)]

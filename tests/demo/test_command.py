@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from byzflow.cli import group
-from byzflow_flower.demo import command
+from byzflow_flower.cli.demo import command
 
 
 def demo(*arguments: str) -> Result:

@@ -24,7 +24,7 @@ from types import ModuleType
 from typing import Any
 from unittest import mock
 
-from byzflow.registry import GROUP, Registry, load
+from byzflow.registry.plugins import GROUP, Registry, load
 from tests.preloaded import preloaded_python
 
 ROOT = Path(__file__).parents[2]
@@ -100,7 +100,7 @@ def opened(page: Path) -> Iterator[tuple[list[Block], dict[str, Any]]]:
     shown = blocks(text, "python", "pycon")
     if any("grid" in block.text or "Robust" in block.text for block in shown):
         names.update(given())
-    with mock.patch("byzflow.spec.installed", side_effect=lambda: installed_with(module)):
+    with mock.patch("byzflow.registry.spec.installed", side_effect=lambda: installed_with(module)):
         yield shown, names
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import click
 import pytest
 
-from byzflow.registry import installed
+from byzflow.registry.plugins import installed
 from tests.docs.language import faults
 from tests.docs.pages import PAGES, ROOT
 

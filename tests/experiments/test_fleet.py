@@ -12,7 +12,7 @@ from byzflow.config.typed_file import typed
 from byzflow.errors import ByzflowError
 from byzflow.experiments import fleet
 from byzflow.experiments.trainer import _alone
-from byzflow.registry import installed
+from byzflow.registry.plugins import installed
 
 STANDARD = {
     "federation": {"rounds": 4},

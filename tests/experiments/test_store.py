@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from byzflow import formats
 from byzflow.actors.pool import ActorPool
 from byzflow.cli import group
+from byzflow.common import formats
 from byzflow.errors import DataError
 from byzflow.experiments import store, trainer
 from byzflow.experiments.plan import read

@@ -20,7 +20,6 @@ import pytest
 from click.testing import CliRunner
 
 from benchmarks.experiments import PAGES, tables, written
-from byzflow import registry
 from byzflow.cli import group
 from byzflow.cli.sweep import _progress
 from byzflow.config.config import Config, Section, TrainingSection, checked
@@ -32,6 +31,7 @@ from byzflow.experiments.identity import SAME_FIGURES, code_of, ids
 from byzflow.experiments.plan import PRESETS, read
 from byzflow.experiments.store import Result, Store
 from byzflow.experiments.trainer import train_for_peer
+from byzflow.registry import plugins as registry
 from tests.preloaded import preloaded_python
 
 
@@ -220,7 +220,7 @@ def test_another_default_aggregator_is_another_run(
     plain: dict[str, Any] = {"nodes": {"byzantine": 2}, "federation": {"topology": graph}}
     named = plain | {"aggregation": {"aggregator": usual}}
     before = identity(typed(plain, Config, ""))
-    monkeypatch.setattr(f"byzflow.participation.{default}", "median")
+    monkeypatch.setattr(f"byzflow.aggregation.participation.{default}", "median")
     assert identity(typed(plain, Config, "")) != before
     assert identity(typed(named, Config, "")) == before
 

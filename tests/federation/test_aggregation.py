@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from byzflow.federation.aggregation import NodeAggregator
-from byzflow.federation.messages import Heard
-from byzflow.memory import ByNode
-from byzflow.participation import aggregator_for
+from byzflow.aggregation.participation import aggregator_for
+from byzflow.aggregation.state import ByNode
+from byzflow.federation.network.messages import Heard
+from byzflow.federation.rounds.aggregation import NodeAggregator
 
 
 def made(aggregator: str, f: int | None = None, own: bool = False) -> NodeAggregator:

@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 import torch
 
+from byzflow.aggregation.state import FORMAT, ByNode, digest, load, previous, read, save
 from byzflow.errors import CheckpointError, FederationError
-from byzflow.federation.checkpoint import Checkpoint
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import AttackNode, LearnerNode, PoisonedNode
+from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.learning.datasets import load as load_data
 from byzflow.learning.models import make_model
-from byzflow.memory import FORMAT, ByNode, digest, load, previous, read, save
 from tests.federation.mortal import Mortal
 
 
@@ -285,7 +285,7 @@ def test_a_forged_file_falls_back_to_the_one_before(tmp_path, tree):
 
 KILLED = """
 import sys, os, torch
-from byzflow import memory
+from byzflow.aggregation import state as memory
 memory.os.fsync = lambda handle: os.kill(os.getpid(), 9)  # the file is whole, and has not its name
 memory.save(sys.argv[1], {"x": torch.zeros(1000)})
 """

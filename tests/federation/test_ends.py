@@ -18,8 +18,8 @@ from click.testing import CliRunner, Result
 
 from byzflow.cli import group
 from byzflow.errors import CutShort, FederationError
-from byzflow.federation import process_roles
-from byzflow.federation.process_roles import Server, Worker
+from byzflow.federation.processes import process_roles
+from byzflow.federation.processes.process_roles import Server, Worker
 from tests.federation.remote_runs import free_port, in_one_process, nodes, rounds_in, setup, until, write
 
 

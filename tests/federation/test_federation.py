@@ -12,12 +12,12 @@ import torch
 from torch import Tensor
 
 from byzflow.errors import FederationError, NotEnoughSenders, QuorumLost, SpecError
-from byzflow.federation.adversary import Adversary
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import AttackNode, ByzantineNode, HonestNode, LearnerNode
 from byzflow.federation.round_report import Reports
-from byzflow.federation.rounds import Rounds
-from byzflow.federation.supervision import Supervision
+from byzflow.federation.rounds.adversary import Adversary
+from byzflow.federation.rounds.schedule import Rounds
+from byzflow.federation.runtime.supervision import Supervision
 from byzflow.learning.models import make_model
 from byzflow.topology.topology import topology
 

@@ -11,10 +11,10 @@ from click.testing import CliRunner
 
 from byzflow.cli.ledger import check
 from byzflow.errors import FederationError
-from byzflow.federation.checkpoint import Checkpoint
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.round_report import Reports
+from byzflow.federation.runtime.checkpoint import Checkpoint
 from tests.federation.test_federation import Constant, Wide
 
 

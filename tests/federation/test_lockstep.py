@@ -18,10 +18,10 @@ from byzflow.config.build import build
 from byzflow.config.config import load
 from byzflow.errors import FederationError, QuorumLost
 from byzflow.federation import Checkpoint, Supervision
-from byzflow.federation.lifecycle import Program
-from byzflow.federation.node_context import NodeContext
 from byzflow.federation.nodes import HonestNode
-from byzflow.federation.rounds import Rounds
+from byzflow.federation.rounds.node_context import NodeContext
+from byzflow.federation.rounds.schedule import Rounds
+from byzflow.federation.runtime.lifecycle import Program
 from byzflow.operators import Operator
 from tests.operators.test_row_arguments import Grudge, Trusting
 
@@ -83,8 +83,8 @@ def test_one_operation_serves_all_nodes(rule: str, monkeypatch: pytest.MonkeyPat
 
 def test_nodes_that_aggregate_one_after_the_other_hear_the_same_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
     """Thousands of nodes do, a few at a time, so that not all results need memory at once."""
-    monkeypatch.setattr("byzflow.federation.lockstep.RESULTS", 1)
-    monkeypatch.setattr("byzflow.federation.lockstep.FEWEST", 5)
+    monkeypatch.setattr("byzflow.federation.runtime.lockstep.RESULTS", 1)
+    monkeypatch.setattr("byzflow.federation.runtime.lockstep.FEWEST", 5)
     check_same("random_regular:6", "ios", ("ipm", "sign_flip"))
 
 

@@ -14,7 +14,7 @@ import torch
 
 from byzflow.actors.mailbox import Message
 from byzflow.errors import MailboxFull, MessageTimeout, QuorumLost, Stopped
-from byzflow.federation.network import LOOSE, NodeMailbox, wait_until
+from byzflow.federation.network.local import LOOSE, NodeMailbox, wait_until
 
 
 def half(sender: Any, value: Any = 1, round: int | None = 0, type: str = "half") -> Message:
@@ -108,7 +108,7 @@ def test_until_when_it_waits(case: str, enough: bool, costs: list[float], comple
 def test_a_stuck_mailbox_says_for_whom_it_waits(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("byzflow.federation.network.STUCK", 0.0)
+    monkeypatch.setattr("byzflow.federation.network.local.STUCK", 0.0)
 
     async def main() -> None:
         box = NodeMailbox(owner="a")

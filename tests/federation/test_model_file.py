@@ -13,7 +13,7 @@ from torch import nn
 from byzflow import Federation, LearnerNode
 from byzflow.errors import ByzflowError, CheckpointError
 from byzflow.federation import Checkpoint, VirtualNode
-from byzflow.federation.process_roles import Peer
+from byzflow.federation.processes.process_roles import Peer
 from byzflow.learning import load
 from tests.federation.remote_runs import free_port, network, nodes, setup, star
 

@@ -24,7 +24,7 @@ from byzflow.cli import group
 from byzflow.errors import SpecError
 from byzflow.federation import monitors
 from byzflow.federation.monitors import Monitors
-from byzflow.federation.process_roles import Worker
+from byzflow.federation.processes.process_roles import Worker
 from byzflow.federation.round_report import RoundReport
 from tests.federation.remote_runs import free_port, nodes, setup, until, write
 from tests.federation.test_ends import started

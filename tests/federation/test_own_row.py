@@ -16,7 +16,7 @@ from byzflow.errors import FederationError
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import ByzantineNode
-from byzflow.federation.rounds import Rounds
+from byzflow.federation.rounds.schedule import Rounds
 from tests.federation.small import Valued
 
 RULES = ("cs_plus", "gts", "clipped_gossip(tau=1)", "monna(reference_index=0)")

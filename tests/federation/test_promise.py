@@ -15,7 +15,7 @@ from byzflow import AttackNode, Federation
 from byzflow.errors import FederationError, NotEnoughSenders, SpecError
 from byzflow.federation.nodes import ByzantineNode
 from byzflow.federation.round_report import Reports
-from byzflow.federation.rounds import Rounds
+from byzflow.federation.rounds.schedule import Rounds
 from tests.federation.small import Fixed, Valued
 
 N, F = 10, 2

@@ -14,10 +14,10 @@ import pytest
 import torch
 
 from byzflow.errors import FederationError, LinkClosed, QuorumLost, WireError
-from byzflow.federation.node_context import NodeContext
-from byzflow.federation.node_process import Deployment
 from byzflow.federation.nodes import LearnerNode
-from byzflow.federation.process_roles import Server, Worker
+from byzflow.federation.processes.node_process import Deployment
+from byzflow.federation.processes.process_roles import Server, Worker
+from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.transport.hub import Hub
 from byzflow.transport.link import Frame
 from byzflow.transport.socket_link import SocketLink

@@ -20,8 +20,8 @@ from byzflow.config import schemas
 from byzflow.config.config import Config
 from byzflow.config.typed_file import typed
 from byzflow.errors import FederationError, QuorumLost
-from byzflow.federation.node_context import NodeContext
-from byzflow.federation.process_roles import Peer
+from byzflow.federation.processes.process_roles import Peer
+from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.transport.hub import Hub
 from byzflow.transport.wire import Limits
 from tests.federation.remote_runs import network, process, rounds_in, setup, until, write

@@ -16,11 +16,11 @@ from typing import Any
 import pytest
 import torch
 
-from byzflow import memory
+from byzflow.aggregation import state as memory
 from byzflow.errors import FederationError
-from byzflow.federation import checkpoint
-from byzflow.federation.process_roles import Server, Worker
+from byzflow.federation.processes.process_roles import Server, Worker
 from byzflow.federation.round_report import RoundReport
+from byzflow.federation.runtime import checkpoint
 from byzflow.transport import socket_link
 from byzflow.transport.keys import Keys
 from tests.federation.remote_runs import (

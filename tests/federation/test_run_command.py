@@ -256,7 +256,7 @@ class Tired(nn.Sequential):
 KILLED = """
 import os, signal, sys
 from byzflow.cli import run
-from byzflow import memory
+from byzflow.aggregation import state as memory
 
 save, saved = memory.save, []
 

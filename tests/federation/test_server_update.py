@@ -14,8 +14,8 @@ from byzflow.config.config import Config
 from byzflow.config.typed_file import typed
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.federation import Federation, LearnerNode
-from byzflow.federation.adversary import Adversary
 from byzflow.federation.nodes import AttackNode
+from byzflow.federation.rounds.adversary import Adversary
 from tests.federation.remote_runs import free_port, in_one_process, nodes, setup, star
 from tests.federation.small import Fixed
 

@@ -16,8 +16,8 @@ from click.testing import CliRunner
 
 from byzflow.cli import group
 from byzflow.experiments.run_page import run_page
-from byzflow.federation.messages import SERVER
-from byzflow.federation.process_roles import Server, Worker
+from byzflow.federation.network.messages import SERVER
+from byzflow.federation.processes.process_roles import Server, Worker
 from byzflow.federation.round_report import RoundFile, RoundReport
 from byzflow.federation.site_metrics import SiteInbox, WeightTracker, encode_metrics, is_improvement, median_over_sites
 from tests.federation.remote_runs import free_port, nodes, setup

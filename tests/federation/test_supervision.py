@@ -12,10 +12,10 @@ import pytest
 
 from byzflow.errors import FederationError, Stopped
 from byzflow.federation.federation import Federation
-from byzflow.federation.members import VirtualNode
-from byzflow.federation.node_context import ask
-from byzflow.federation.rounds import Rounds
-from byzflow.federation.supervision import PhiAccrual, Supervision, Timeout
+from byzflow.federation.rounds.node_context import ask
+from byzflow.federation.rounds.schedule import Rounds
+from byzflow.federation.runtime.members import VirtualNode
+from byzflow.federation.runtime.supervision import PhiAccrual, Supervision, Timeout
 from byzflow.topology.repair import joined, without
 from byzflow.topology.topology import Topology, topology
 from tests.federation.mortal import Mortal, descriptors

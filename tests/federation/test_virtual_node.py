@@ -9,7 +9,7 @@ import pytest
 
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError, FederationError
-from byzflow.federation.members import VirtualNode, Workers
+from byzflow.federation.runtime.members import VirtualNode, Workers
 
 
 class Counted:

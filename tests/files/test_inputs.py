@@ -21,7 +21,7 @@ from byzflow.experiments import plan, report
 from byzflow.experiments.store import Result
 from byzflow.topology.advice import advise
 from byzflow.topology.topology import topology
-from byzflow_flower import audit_file
+from byzflow_flower.audit import file as audit_file
 
 INPUTS = Path(__file__).parents[1] / "data" / "inputs"
 

@@ -37,6 +37,6 @@ class Clock:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     """The clock of `LocalGrid` and of its slow clients."""
     clock = Clock()
-    monkeypatch.setattr("byzflow_flower.local_grid.time", clock)
+    monkeypatch.setattr("byzflow_flower.grids.local.time", clock)
     monkeypatch.setattr("byzflow_flower.mods.absent.time", clock)
     return clock

@@ -12,8 +12,9 @@ from flwr.serverapp.strategy import FedAvg
 
 import byzflow
 from byzflow.errors import ByzflowError
-from byzflow_flower import AttackedGrid, Rejection, Robust, RoundAudit, audit_file
-from byzflow_flower.reputation import Reputation
+from byzflow_flower import AttackedGrid, Rejection, Robust, RoundAudit
+from byzflow_flower.audit import file as audit_file
+from byzflow_flower.audit.reputation import Reputation
 from tests.flower.federation import CLIENTS, client, distance, grid, numpy, reply, train
 from tests.flower.test_robust import Losing, fails
 
@@ -40,7 +41,7 @@ def test_without_the_audit_nothing_is_computed_for_it(monkeypatch: pytest.Monkey
         raise AssertionError("computed for an audit")
 
     monkeypatch.setattr("byzflow.engine.execute.column_weights", costly)
-    monkeypatch.setattr("byzflow_flower.step.distances", costly)
+    monkeypatch.setattr("byzflow_flower.robust.step.distances", costly)
     with pytest.raises(AssertionError, match="for an audit"):
         train(Robust(FedAvg(), "median", f=2), grid(), 1)
     robust = Robust(FedAvg(), "median", f=2, audit=False)

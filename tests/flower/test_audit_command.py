@@ -10,8 +10,9 @@ from click.testing import CliRunner, Result
 from flwr.serverapp.strategy import FedAvg
 
 from byzflow.errors import ByzflowError
-from byzflow_flower import Rejection, Robust, RoundAudit, audit_file
-from byzflow_flower.audit_command import command
+from byzflow_flower import Rejection, Robust, RoundAudit
+from byzflow_flower.audit import file as audit_file
+from byzflow_flower.cli.audit import command
 from tests.flower.federation import client, grid, train
 from tests.flower.test_audit import far, wrong_keys
 from tests.flower.test_robust import Losing

@@ -24,7 +24,7 @@ from flwr.serverapp.strategy import (
     Strategy,
 )
 
-from byzflow import memory
+from byzflow.aggregation import state as memory
 from byzflow.errors import ByzflowError, CheckpointError, FederationError
 from byzflow_flower import LocalGrid, Robust
 from tests.flower.federation import BATCH_NORM, CLIENTS, grid, initial, numpy, record, train

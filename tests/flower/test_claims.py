@@ -17,7 +17,7 @@ from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, 
 
 from byzflow.errors import FederationError
 from byzflow_flower import Robust
-from byzflow_flower.claims import protect_claims
+from byzflow_flower.robust.claims import protect_claims
 from tests.flower import twins
 from tests.flower.federation import CLIENTS, client, distance, grid, initial, numpy, record, reply, train
 from tests.flower.test_robust import Losing

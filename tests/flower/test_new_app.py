@@ -16,7 +16,7 @@ from flwr.app import Context, RecordDict
 from byzflow.cli import group
 from byzflow.errors import ByzflowError
 from byzflow_flower import LocalGrid
-from byzflow_flower.new_app import write
+from byzflow_flower.cli.new_app import write
 from tests.flower_home import CAN_END, flower_home, flwr, last_run
 
 

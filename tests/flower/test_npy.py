@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from flwr.app import Array
 
-from byzflow_flower.npy import BadArray, read
+from byzflow_flower.arrays.npy import BadArray, read
 
 
 def array(data: bytes, stype: str = "numpy.ndarray") -> Array:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from byzflow.errors import SpecError
-from byzflow_flower.one_line_errors import plain_errors
+from byzflow_flower.robust.log_filter import plain_errors
 
 flower = logging.getLogger("flwr")
 

@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from byzflow.errors import FederationError, SpecError
 from byzflow_flower import LocalGrid, Robust
-from byzflow_flower.compat import become_server
+from byzflow_flower.grids.flwr_private import become_server
 from tests.flower.federation import CLIENTS, client, grid, initial, numpy, record, reply, train
 
 N, F = 10, 2

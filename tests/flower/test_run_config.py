@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.errors import ByzflowError, FederationError, SpecError
 from byzflow_flower import AttackedGrid, Robust
-from byzflow_flower.rule import Rule
+from byzflow_flower.robust.round_settings import Rule
 from tests.flower.federation import client, grid, reply, target, train
 
 

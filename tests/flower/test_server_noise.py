@@ -14,7 +14,7 @@ from flwr.server import strategy as older
 from flwr.serverapp import strategy as newer
 from flwr.serverapp.strategy import FedAvg
 
-from byzflow import memory
+from byzflow.aggregation import state as memory
 from byzflow.errors import CheckpointError, SpecError
 from byzflow_flower import LocalGrid, Robust, legacy
 from tests.flower import twins

@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, FedYogi, Strategy
 
 from byzflow.errors import SpecError
 from byzflow_flower import Robust
-from byzflow_flower.sent_model import SentModel
+from byzflow_flower.arrays.sent_model import SentModel
 from tests.flower.federation import BATCH_NORM, CLIENTS, client, distance, grid, initial, numpy, record, reply, train
 
 

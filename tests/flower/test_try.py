@@ -17,11 +17,11 @@ from flwr.serverapp.strategy import Strategy
 
 from byzflow.cli import group
 from byzflow.errors import NoPrivacy
-from byzflow_flower.demo_grid import Cell, Outcome, Plan
-from byzflow_flower.demo_page import draw
-from byzflow_flower.demo_table import figure, verdict
-from byzflow_flower.new_app import write
-from byzflow_flower.try_app import PLAIN, _changes
+from byzflow_flower.cli.new_app import write
+from byzflow_flower.cli.page import draw
+from byzflow_flower.cli.runs import Cell, Outcome, Plan
+from byzflow_flower.cli.table import figure, verdict
+from byzflow_flower.cli.try_app import PLAIN, _changes
 from tests.flower.test_server_noise import needs_accountant
 
 

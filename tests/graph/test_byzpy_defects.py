@@ -25,7 +25,7 @@ from byzflow.graph import (
     NodeScheduler,
     run_operator,
 )
-from byzflow.registry import installed
+from byzflow.registry.plugins import installed
 from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler, MessageTriggerOp
 from tests.graph.test_graphs import add
 

@@ -5,8 +5,8 @@ import pytest
 from PIL import Image
 
 from byzflow.errors import DataError
-from byzflow.learning.image_folders import decode_images
-from byzflow.learning.readers import read_samples
+from byzflow.learning.readers.dispatch import read_samples
+from byzflow.learning.readers.image_folders import decode_images
 from byzflow.learning.samples import ReadOptions
 
 GREY = np.arange(24, dtype=np.uint8).reshape(4, 6) * 10

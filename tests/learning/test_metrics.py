@@ -12,13 +12,13 @@ from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.utils.class_weight import compute_class_weight
 from torch import nn
 
+from byzflow.common.metric_names import median_metric
 from byzflow.errors import ByzflowError
 from byzflow.learning import make_model
 from byzflow.learning.learner import Learner
 from byzflow.learning.metrics import MAX_DETAILED_CLASSES, evaluate, measure, metric_names
 from byzflow.learning.task import Task, balanced_weights, weights_by_name
 from byzflow.learning.together import Layers
-from byzflow.metric_names import median_metric
 
 
 def scores_and_labels(classes, present, ties, n=1500):

@@ -17,8 +17,8 @@ import pytest
 from pyarrow import feather, parquet
 
 from byzflow.errors import DataError
-from byzflow.learning import text_rows
-from byzflow.learning.readers import read_samples
+from byzflow.learning.readers import text_rows
+from byzflow.learning.readers.dispatch import read_samples
 from byzflow.learning.samples import Numbers, ReadOptions
 
 PLAIN = "age,city,label\n34,Zürich,well\n51.5,Bern,ill\n46,Zürich,ill\n"

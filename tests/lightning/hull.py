@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from byzflow.errors import ByzflowError, NotEnoughSenders
-from byzflow.registry import installed
+from byzflow.registry.plugins import installed
 from byzflow_lightning import RobustReducer
 from tests.lightning.run import identical, rank, world
 

@@ -15,7 +15,8 @@ from unittest import mock
 import lightning.pytorch as pl
 import torch
 
-from byzflow_lightning import RobustDDP, refusals
+from byzflow_lightning import RobustDDP
+from byzflow_lightning.reducer import checks as refusals
 from tests.lightning import hull, modules, steering, uses
 from tests.lightning.model import Attacker, Manual, Net
 from tests.lightning.ranks import silence

@@ -23,10 +23,10 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset
 
+from byzflow.aggregation.participation import aggregate_round, aggregator_for
 from byzflow.errors import ByzflowError
-from byzflow.participation import aggregate_round, aggregator_for
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
-from byzflow_lightning.exchange import from_all
+from byzflow_lightning.reducer.collectives import from_all
 from tests.lightning.model import CLASSES, FEATURES, blobs
 from tests.lightning.ranks import silence
 from tests.lightning.run import QUIET, rank, shared_folder, world

@@ -11,7 +11,7 @@ import pytest
 TRAIN = """
 from {package} import LightningModule
 from {package}.cli import LightningCLI
-import byzflow_lightning.strategy
+import byzflow_lightning.ddp.strategy
 
 class Module(LightningModule):
     pass
@@ -37,7 +37,7 @@ trainer:
         n: 10
         f: 3
         attack: {attack}
-        split: byzflow_lightning.virtual_workers.split_loaders
+        split: byzflow_lightning.virtual_workers.callback.split_loaders
 """
 
 

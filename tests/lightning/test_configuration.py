@@ -15,7 +15,7 @@ from torch import nn
 import byzflow_lightning
 from byzflow.errors import ByzflowError, SpecError
 from byzflow_lightning import RobustDDP, RobustReducer
-from byzflow_lightning.refusals import check_model, check_optimizers, check_strategy
+from byzflow_lightning.reducer.checks import check_model, check_optimizers, check_strategy
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def test_a_callback_in_the_place_of_the_strategy_is_named() -> None:
 def test_a_missing_package_is_named_with_its_cure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "flwr", None)
     monkeypatch.setitem(sys.modules, "flwr.app", None)
-    monkeypatch.delitem(sys.modules, "byzflow_lightning.flower_client", raising=False)
+    monkeypatch.delitem(sys.modules, "byzflow_lightning.flower.client", raising=False)
     with pytest.raises(ModuleNotFoundError, match=r"client_app needs Flower: pip install 'flwr\[simulation\]'"):
         _ = byzflow_lightning.client_app
 

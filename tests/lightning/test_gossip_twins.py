@@ -23,7 +23,7 @@ from byzflow.learning.randomness import random_numbers
 from byzflow.learning.trainer_needs import trainer_needs
 from byzflow_lightning import GossipTraining
 from byzflow_lightning.gossip_training import Peer
-from byzflow_lightning.state_tree import from_tree, to_tree
+from byzflow_lightning.peers.state_tree import from_tree, to_tree
 from tests.lightning.model import CLASSES, FEATURES, blobs
 from tests.lightning.small import PACKAGES, lightning_as_it_is, loader, make_module
 from tests.lightning.twins import modules

@@ -10,7 +10,7 @@ from torch import nn
 
 from byzflow.errors import ByzflowError, SpecError
 from byzflow_lightning import RankWatch
-from byzflow_lightning.comparison import Comparison, unlikely
+from byzflow_lightning.watch.outliers import Comparison, unlikely
 
 Found = dict[str, Any]
 

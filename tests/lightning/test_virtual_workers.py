@@ -16,11 +16,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from byzflow import formats
+from byzflow.common import formats
 from byzflow.errors import NewerFormat, NotEnoughSenders, SpecError
 from byzflow_lightning import RobustDDP, VirtualWorkers, batches
-from byzflow_lightning.virtual_workers import split_loaders
-from byzflow_lightning.worker_refusals import check_training
+from byzflow_lightning.virtual_workers.callback import split_loaders
+from byzflow_lightning.virtual_workers.checks import check_training
 from tests.lightning.small import PACKAGES, distance, fit, lightning_as_it_is, loader, make_module, network, samples
 
 

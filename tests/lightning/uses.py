@@ -24,7 +24,9 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from byzflow.errors import ByzflowError
-from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy, RobustReducer, exchange, refusals
+from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy, RobustReducer
+from byzflow_lightning.reducer import checks as refusals
+from byzflow_lightning.reducer import collectives as exchange
 from tests.lightning.model import Attacker, Net, blobs
 from tests.lightning.run import QUIET, fit, flat, fresh, half, identical, rank, shared_folder, world
 

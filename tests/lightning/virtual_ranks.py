@@ -96,7 +96,7 @@ def trained(folder: Path) -> dict[str, Any]:
         "apart": spread(resumed),
     }
 
-    if find_spec("byzflow_lightning.robust_ddp"):
+    if find_spec("byzflow_lightning.ddp.callback"):
         from byzflow_lightning import RobustDDP
 
         module, _ = run(VirtualWorkers(WORKERS, 1, "ipm", "median"), RobustDDP("mean"))

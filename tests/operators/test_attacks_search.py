@@ -13,8 +13,8 @@ from torch import Tensor
 import byzflow
 from byzflow.errors import ExtraError, NotEnoughSenders, SpecError
 from byzflow.operators import Operator
+from byzflow.registry.spec import parse_attack
 from byzflow.rows import Rows
-from byzflow.spec import parse_attack
 from byzflow_attacks.candidates import SAMPLE, Candidates, largest, most
 from byzflow_attacks.directions import StandardDeviation, column_vector
 

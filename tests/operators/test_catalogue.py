@@ -12,7 +12,7 @@ from click.testing import CliRunner
 import byzflow
 from byzflow.cli import group
 from byzflow.operators import Mixing, Operator, PreAggregator, RowsOperator
-from byzflow.registry import canonical
+from byzflow.registry.plugins import canonical
 from tests.operators.test_contract import instance
 
 LISTED: list[dict[str, Any]] = json.loads(CliRunner().invoke(group, ["list", "--json"]).stdout)

@@ -15,9 +15,9 @@ from byzflow.errors import NotEnoughSenders
 from byzflow.gram import Gram
 from byzflow.operators import CoordinateWise, Mixing, Operator, PreAggregator, RowsOperator, Step, faults
 from byzflow.parameters import parameters
-from byzflow.registry import Entry
+from byzflow.registry.plugins import Entry
+from byzflow.registry.spec import make
 from byzflow.rows import AnyRows
-from byzflow.spec import make
 from byzflow.testing import check_operator, sample_extras
 from tests.core.test_paths import threads
 

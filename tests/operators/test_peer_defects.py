@@ -21,7 +21,7 @@ from byzflow.errors import ExtraError, LimitExceeded, NotEnoughSenders, RowsErro
 from byzflow.gram import Gram
 from byzflow.operators import Attack, Chain, Mixing, Operator, extras_of
 from byzflow.parameters import parameters
-from byzflow.registry import Entry
+from byzflow.registry.plugins import Entry
 from byzflow.rows import Rows
 from byzflow.testing import DTYPES, call, sample_extras
 from byzflow_aggregators import caf as caf_module

@@ -19,8 +19,8 @@ import byzflow
 from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow.operators import Attack, Operator, PreAggregator
 from byzflow.parameters import Parameter, arms, parameters
-from byzflow.registry import Entry
-from byzflow.spec import make
+from byzflow.registry.plugins import Entry
+from byzflow.registry.spec import make
 from byzflow.testing import sample_extras, sample_losses
 from tests.operators.test_contract import INNER, instance
 

@@ -12,14 +12,14 @@ import torch
 from torch import Tensor
 
 import byzflow
-from byzflow import memory
 from byzflow.actors import ActorPool, ActorPoolConfig
 from byzflow.actors.tiles import aggregate_over
+from byzflow.aggregation import state as memory
+from byzflow.aggregation.participation import aggregate_round
 from byzflow.engine.stack import run_stack
 from byzflow.errors import ExtraError, RowsError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Step
-from byzflow.participation import aggregate_round
 from byzflow.testing import check_operator
 
 NAN = torch.nan

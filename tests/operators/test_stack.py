@@ -15,7 +15,7 @@ from byzflow.engine import kernels, stack
 from byzflow.engine.stack import run_stack
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Operator, PreAggregator
-from byzflow.registry import Entry
+from byzflow.registry.plugins import Entry
 from byzflow.testing import check_operator, sample_extras
 from tests.operators.test_contract import instance
 

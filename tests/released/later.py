@@ -10,12 +10,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from byzflow import spec
 from byzflow.config import config as configuration
 from byzflow.config.config import Config, TrainingSection
 from byzflow.experiments import plan
 from byzflow.parameters import param
-from byzflow.registry import installed
+from byzflow.registry import spec
+from byzflow.registry.plugins import installed
 
 
 @contextmanager

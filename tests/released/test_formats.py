@@ -16,17 +16,18 @@ import torch
 from click.testing import CliRunner
 
 import byzflow
-from byzflow import formats, memory
+from byzflow.aggregation import state as memory
+from byzflow.aggregation.state import ByNode
 from byzflow.cli import group
+from byzflow.common import formats
 from byzflow.errors import NewerFormat
 from byzflow.experiments.run_page import run_page
-from byzflow.federation.checkpoint import Checkpoint
-from byzflow.federation.older_checkpoint import as_today
 from byzflow.federation.round_report import RoundFile, RoundReport
+from byzflow.federation.runtime.checkpoint import Checkpoint
+from byzflow.federation.runtime.checkpoint_v1 import as_today
 from byzflow.ledger import Ledger, check, entries
-from byzflow.memory import ByNode
-from byzflow_flower import audit_file
-from byzflow_flower.round_audit import RoundAudit
+from byzflow_flower.audit import file as audit_file
+from byzflow_flower.audit.round_audit import RoundAudit
 from tests.released import later
 from tests.released.releases import FOLDER, program
 

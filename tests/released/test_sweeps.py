@@ -17,7 +17,7 @@ from byzflow.cli import group
 from byzflow.experiments import plan, trainer
 from byzflow.experiments.identity import SAME_FIGURES
 from byzflow.parameters import ALWAYS, first_defaults, show
-from byzflow.registry import installed
+from byzflow.registry.plugins import installed
 from tests.released import later
 from tests.released.releases import FOLDER, RELEASES
 

@@ -19,6 +19,7 @@ import byzflow
 from byzflow import Federation
 from byzflow.actors.backend import make_task_pool
 from byzflow.actors.thread import ThreadBackend
+from byzflow.aggregation.participation import aggregate_round
 from byzflow.cli import group
 from byzflow.config import config
 from byzflow.config.build import checkpoint
@@ -26,9 +27,8 @@ from byzflow.config.deployment import deploy
 from byzflow.errors import ActorError, BrokenPlugin, SpecError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Step
-from byzflow.participation import aggregate_round
-from byzflow.registry import LATER_NAMES, canonical
-from byzflow.spec import parse_stored, stored
+from byzflow.registry.plugins import LATER_NAMES, canonical
+from byzflow.registry.spec import parse_stored, stored
 from byzflow.transport.link import Frame
 from byzflow_flower import Robust
 from tests.federation.test_server_update import learners

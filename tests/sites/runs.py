@@ -9,8 +9,8 @@ from typing import Any
 
 from byzflow.config import config, schemas
 from byzflow.config.deployment import deploy
-from byzflow.federation.node_process import NodeProcess, Outcome
-from byzflow.federation.process_roles import process_of
+from byzflow.federation.processes.node_process import NodeProcess, Outcome
+from byzflow.federation.processes.process_roles import process_of
 from tests.ports import free_port
 
 SITES = Path(__file__).parents[1] / "data" / "inputs" / "tables" / "sites"

@@ -13,9 +13,9 @@ from PIL import Image
 
 from byzflow.cli import group
 from byzflow.errors import ByzflowError, QuorumLost
-from byzflow.federation.agreement import Agreement
+from byzflow.federation.processes.description_agreement import Agreement
 from byzflow.learning import load_model
-from byzflow.learning.description import Description
+from byzflow.learning.description.schema import Description
 from tests.federation.remote_runs import keyring
 from tests.sites.runs import SITES, Sites, finish
 

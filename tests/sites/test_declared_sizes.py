@@ -12,9 +12,9 @@ import torch
 from byzflow import ByzflowError, Federation
 from byzflow.config import schemas
 from byzflow.config.config import checked
-from byzflow.federation.aggregation import NodeAggregator
-from byzflow.federation.messages import Heard
-from byzflow.spec import parse_rule
+from byzflow.federation.network.messages import Heard
+from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.registry.spec import parse_rule
 from tests.federation.remote_runs import nodes, star
 from tests.ports import free_port
 

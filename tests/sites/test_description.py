@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from byzflow.errors import DataError
-from byzflow.learning.claims import merge_claims
-from byzflow.learning.describing import describe_site
-from byzflow.learning.description import Array, Description, Input, Label
-from byzflow.learning.encoding import encode_inputs, encode_labels
+from byzflow.learning.description.claims import merge_claims
+from byzflow.learning.description.encoding import encode_inputs, encode_labels
+from byzflow.learning.description.inference import describe_site
+from byzflow.learning.description.schema import Array, Description, Input, Label
 from byzflow.learning.samples import Numbers, Samples, Words
 
 Row = dict[str, Any]

@@ -17,7 +17,7 @@ from click.testing import CliRunner, Result
 from safetensors.torch import save_file
 from torch import nn
 
-from byzflow import memory
+from byzflow.aggregation import state as memory
 from byzflow.cli import group
 from byzflow.config import config
 from byzflow.config.build import plan

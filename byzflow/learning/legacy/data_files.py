@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from byzflow import text_files
+from byzflow.common import text_files
 from byzflow.errors import DataError, SpecError, one_line
 from byzflow.learning.datasets import MOST_CLASSES, Split
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from byzflow import text_files
+from byzflow.common import text_files
 from byzflow.errors import DataError, did_you_mean, one_line
 
 if TYPE_CHECKING:

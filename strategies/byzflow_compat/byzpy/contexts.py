@@ -12,11 +12,11 @@ from byzflow.actors import ActorRef, here, resolve, spawn
 from byzflow.actors.backend import Backend
 from byzflow.actors.mailbox import Message
 from byzflow.errors import FederationError
-from byzflow.federation.messages import NodeId
-from byzflow.federation.network import LocalNetwork
-from byzflow.federation.node_context import NodeContext
-from byzflow.federation.protocol import Check, Contract
-from byzflow.federation.tcp_network import TcpNetwork
+from byzflow.federation.network.local import LocalNetwork
+from byzflow.federation.network.messages import NodeId
+from byzflow.federation.network.protocol import Check, Contract
+from byzflow.federation.network.tcp import TcpNetwork
+from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.transport.keys import Keys
 from byzflow.transport.wire import Limits, encode
 from byzflow_compat.messages import PATIENCE, joined, snapshot

@@ -22,8 +22,8 @@ from byzflow.errors import SpecError
 from byzflow.layout import Flat, Span
 from byzflow.operators import Chain, Operator, RowsOperator
 from byzflow.parameters import faults
+from byzflow.registry.spec import parse
 from byzflow.rows import AnyRows
-from byzflow.spec import parse
 
 Stage = str | Operator
 

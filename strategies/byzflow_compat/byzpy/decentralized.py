@@ -11,8 +11,8 @@ from typing import Any, Self
 
 from byzflow.actors.mailbox import Fits, Mailbox, Message
 from byzflow.errors import FederationError, one_line
-from byzflow.federation.messages import NodeId
-from byzflow.federation.network import LocalNetwork
+from byzflow.federation.network.local import LocalNetwork
+from byzflow.federation.network.messages import NodeId
 from byzflow.topology.repair import without
 from byzflow.topology.topology import Source, Topology, topology
 from byzflow_compat.byzpy.applications import NodeApplication

@@ -17,7 +17,7 @@ from byzflow.federation.nodes import ByzantineNode, HonestNode
 from byzflow.graph import CallableOp, make_single_operator_graph
 from byzflow.learning.model_vector import ModelVector
 from byzflow.operators import Attack, Operator
-from byzflow.spec import parse_attack
+from byzflow.registry.spec import parse_attack
 from byzflow_compat.byzpy.applications import (
     ByzantineNodeApplication,
     HonestNodeApplication,

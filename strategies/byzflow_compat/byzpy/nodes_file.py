@@ -181,7 +181,7 @@ def default_data(root: str | Path) -> list[str]:
 
 def _aggregation(given: Aggregation, n: int, note: Callable[[str], None]) -> dict[str, Any]:
     """Return the aggregation settings. ByzPy's Krum counts neighbours differently and accepts fewer vectors."""
-    from byzflow.spec import parse_rule  # imports torch, which other files do not need
+    from byzflow.registry.spec import parse_rule  # imports torch, which other files do not need
 
     declared = given.f if given.krum_f is None else given.krum_f
     f = (1 if n > 2 else 0) if declared is None else declared

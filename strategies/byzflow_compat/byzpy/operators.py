@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from byzflow.errors import SpecError
 from byzflow.operators import Operator
-from byzflow.spec import parse
+from byzflow.registry.spec import parse
 from byzflow_compat.byzpy.custom import Aggregator, Attack, PreAggregator
 
 SEEDS = 2**31

@@ -16,12 +16,12 @@ from torch import Tensor
 from byzflow.actors import ActorRef
 from byzflow.actors.subtask import Pool
 from byzflow.errors import FederationError
-from byzflow.federation.adversary import Adversary
 from byzflow.federation.federation import Federation
-from byzflow.federation.messages import NodeId
-from byzflow.federation.node_context import ask, can
+from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import History, RoundReport
-from byzflow.federation.supervision import Supervision
+from byzflow.federation.rounds.adversary import Adversary
+from byzflow.federation.rounds.node_context import ask, can
+from byzflow.federation.runtime.supervision import Supervision
 from byzflow.topology import topology as graphs
 from byzflow.topology.topology import Source
 from byzflow_compat.byzpy.custom import Stage, compose

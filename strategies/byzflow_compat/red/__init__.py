@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from importlib import import_module
 
-from byzflow.lazy import exports
+from byzflow.common.lazy import exports
 
 __all__, __getattr__, __dir__ = exports(
     __name__,

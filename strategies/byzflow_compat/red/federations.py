@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Self
 
 from byzflow.errors import FederationError
 from byzflow.federation.clusters import Clusters, Groups
-from byzflow.federation.messages import NodeId
+from byzflow.federation.network.messages import NodeId
 from byzflow_compat.red.nodes import VirtualNode, on_own_thread
 from byzflow_compat.red.resources import Resources, plan
 from byzflow_compat.red.topology_manager import STOP, TopologyManager

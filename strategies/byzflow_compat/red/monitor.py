@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from byzflow.common.system import peak_memory
 from byzflow.federation.federation import Federation
-from byzflow.system import peak_memory
 
 
 class Monitor:

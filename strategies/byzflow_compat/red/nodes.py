@@ -15,8 +15,8 @@ from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any
 
 from byzflow.errors import FederationError, Stopped
-from byzflow.federation import members
-from byzflow.federation.messages import NodeId
+from byzflow.federation.network.messages import NodeId
+from byzflow.federation.runtime import members
 from byzflow_compat.messages import PATIENCE, snapshot
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass
 from random import Random
 from typing import Any
 
+from byzflow.common.system import processors
 from byzflow.errors import FederationError
-from byzflow.system import processors
 
 UNITS = 10_000  # parts of a CPU or GPU, as in Ray
 CHOICES = {"split": ("uniform", "random"), "strategy": ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")}

@@ -12,8 +12,8 @@ import networkx as nx
 
 from byzflow.actors import mailbox
 from byzflow.errors import FederationError, GraphError, MessageTimeout, Stopped
-from byzflow.federation.messages import SUPERVISOR, NodeId
-from byzflow.federation.network import LocalNetwork
+from byzflow.federation.network.local import LocalNetwork
+from byzflow.federation.network.messages import SUPERVISOR, NodeId
 from byzflow.graph.session import ExecutionSession
 from byzflow.topology.repair import without
 from byzflow.topology.topology import Source, Topology, topology

@@ -8,10 +8,10 @@ from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
-from byzflow_flower.attacked_grid import AttackedGrid, first_partitions
 from byzflow_flower.digits.settings import Settings
 from byzflow_flower.digits.task import evaluate, load, make_model
-from byzflow_flower.robust import Robust
+from byzflow_flower.grids.attacked import AttackedGrid, first_partitions
+from byzflow_flower.robust.strategy import Robust
 
 app = ServerApp()
 

@@ -10,7 +10,7 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.errors import SpecError, UnknownOperator
 from byzflow_flower import mods
-from byzflow_flower.robust import Robust
+from byzflow_flower.robust.strategy import Robust
 
 Scalar = bool | float | int | str
 

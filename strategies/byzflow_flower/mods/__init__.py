@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from flwr.app import Context
 
 from byzflow.errors import SpecError
-from byzflow.spec import parse_attack
+from byzflow.registry.spec import parse_attack
 from byzflow_flower.mods.absent import crash, silent, slow
 from byzflow_flower.mods.broken import MALFORMED, malformed, wrong_keys
 from byzflow_flower.mods.lying import free_rider, gaussian, inflate_weight, nan, send, sends_alone, sign_flip

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from byzflow.errors import UnknownOperator
 from byzflow_flower.mods.who import ClientAppCallable, Mod, trained
-from byzflow_flower.replies import only_record
+from byzflow_flower.robust.replies import only_record
 
 
 def malformed(kind: str) -> Mod:

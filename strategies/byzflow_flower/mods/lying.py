@@ -8,10 +8,10 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord
 
 import byzflow
 from byzflow.errors import NotEnoughSenders, SpecError
-from byzflow.spec import parse_attack
+from byzflow.registry.spec import parse_attack
+from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training, partition, trained
-from byzflow_flower.replies import only_record
-from byzflow_flower.sent_model import SentModel
+from byzflow_flower.robust.replies import only_record
 
 LAST_MODEL = "byzflow-free-rider"  # the record in the client's state with the last model received
 

@@ -24,8 +24,8 @@ from torch.utils.checkpoint import checkpoint
 import byzflow
 from byzflow.errors import ByzflowError
 from byzflow_lightning import RankWatch, RobustReducer
-from byzflow_lightning.buffers import Buffers
-from byzflow_lightning.exchange import from_all
+from byzflow_lightning.reducer.buffers import Buffers
+from byzflow_lightning.reducer.collectives import from_all
 from tests.lightning.model import CLASSES, FEATURES, blobs
 from tests.lightning.ranks import silence
 from tests.lightning.run import rank, world

@@ -1,0 +1,89 @@
+"""Searches by hill climbing for rows on which an aggregator does badly: a lower bound on its kappa."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import combinations, islice
+from math import comb
+
+import torch
+from torch import Tensor
+
+from byzflow.errors import SpecError
+from byzflow.operators import Operator
+from byzflow.registry.spec import parse
+
+SUBSETS = 20_000  # honest sets that are tried
+
+
+@dataclass(frozen=True, eq=False)
+class Found:
+    """The largest ratio that the search found, with its rows."""
+
+    kappa: float
+    rows: Tensor
+    """(n, d) float64."""
+    honest: tuple[int, ...]
+    """Indices of the n - f rows that count as honest."""
+    evaluations: int
+
+
+def kappa_search(
+    spec: str | Operator, n: int, f: int, seed: int = 0, *, d: int = 2, evaluations: int = 2000, restarts: int = 8
+) -> Found:
+    """Return the largest kappa found over rows (n, d) and honest sets S.
+
+    kappa is `||F - x_S||^2` divided by the mean `||x_i - x_S||^2`. The found value is reached by the returned rows; a
+    larger one may exist. The `evaluations` calls of the aggregator are divided among `restarts` climbs. Raises
+    SpecError if there are too many honest sets.
+    """
+    operator = parse(spec, f=f)
+    operator.check(n)
+    if comb(n, f) > SUBSETS:
+        raise SpecError(f"kappa_search looks at every set of n - f rows: {comb(n, f):,} are more than {SUBSETS:,}")
+    honest = torch.tensor(list(islice(combinations(range(n), n - f), SUBSETS)))
+    generator = torch.Generator().manual_seed(seed)
+    best = Found(-1.0, torch.zeros(n, d), (), 0)
+    for start in range(restarts):
+        rows = _start(n, f, d, start, generator)
+        value, where = worst(operator, rows, honest)
+        step = 1.0
+        for _ in range(evaluations // restarts):
+            moved = torch.rand(n, 1, generator=generator) < 2 / n
+            trial = rows + step * moved * torch.randn(n, d, generator=generator, dtype=torch.float64)
+            if torch.rand(1, generator=generator) < 0.2:  # aggregators are often worst at ties, so let two rows meet
+                i, j = torch.randint(n, (2,), generator=generator)
+                trial[i] = trial[j]
+            trial_value, trial_where = worst(operator, trial, honest)
+            if trial_value > value:
+                rows, value, where, step = trial, trial_value, trial_where, step * 1.3
+            else:
+                step = max(step * 0.97, 1e-4)
+        if value > best.kappa:
+            best = Found(value, rows, tuple(honest[where].tolist()), evaluations)
+    return best
+
+
+def _start(n: int, f: int, d: int, start: int, generator: torch.Generator) -> Tensor:
+    rows = torch.randn(n, d, generator=generator, dtype=torch.float64)
+    if start % 3 == 1:  # two clusters at some distance, the smaller one of f rows
+        rows *= 0.1
+        rows[:f] += 2.0 ** (start - 1)
+    if start % 3 == 2:  # honest rows far from the origin, the others on its other side, a little nearer
+        rows += 100
+        rows[:f] *= -0.9
+    return rows
+
+
+def worst(operator: Operator, rows: Tensor, honest: Tensor) -> tuple[float, int]:
+    """Return the largest ratio over the honest sets (count, n - f), and the index of that set."""
+    value = operator(rows)
+    sets = rows[honest]
+    means = sets.mean(1)
+    variances = (sets - means[:, None]).square().sum(2).mean(1)
+    errors = (value - means).square().sum(1)
+    # where the honest rows are equal, any error is infinitely bad, but a rounding error is none
+    scale = float(rows.square().sum(1).max()) * 1e-12
+    ratios = torch.where(errors <= scale, 0.0, errors / variances.clamp(min=scale))
+    index = int(ratios.argmax())
+    return float(ratios[index]), index

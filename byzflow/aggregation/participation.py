@@ -1,0 +1,350 @@
+"""Decide which participants count in a round, and how many Byzantine ones its aggregator must withstand.
+
+As long as at most f participants are malicious, they never move the model further than the aggregator's own bound,
+whatever honest participants do. Honest participants crash, arrive late or send NaN, and none of this shows which ones
+are malicious. So f stays f. If too few vectors are left for it, the missing participants vote for no change. A bad
+round makes the step smaller, and never an attack stronger.
+
+All code that aggregates a round uses this module; none decides about f by itself. A plain call does so only with
+`nonfinite="vote"`. Otherwise it may lower f, with a warning: see `byzflow.operators.Operator.for_rows_left`.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import warnings
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from dataclasses import fields, replace
+from numbers import Integral
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from numpy.typing import ArrayLike, NDArray
+from torch import Tensor
+
+from byzflow.aggregation.declared_sizes import check_sizes, weigh_by_size
+from byzflow.engine.extras import PerRow, ask_for_declaration, spread, with_votes
+from byzflow.engine.result import Aggregation
+from byzflow.errors import NonFiniteRows, RowsError, SpecError
+from byzflow.operators import Chain, Operator
+from byzflow.registry.spec import parse_rule
+from byzflow.rows import AnyRows, Rows, Shifted
+
+DEFAULT = "arc | caf"
+"""The aggregator for a given f, if none is named."""
+DEFAULT_IN_GOSSIP = "ios"
+"""The same for a participant that has a vector of its own, and aggregates it with those of its neighbours."""
+NOTHING_USABLE = "no vector of this round can be used"
+RISK = 0.01
+"""The accepted probability, over all rounds, that some round draws more Byzantine participants than its f."""
+Neutral = Literal["zero", "own", "none"]
+DISAGREEMENT = 2.5
+"""The largest f (2 + D) / n that allows progress, with D the median of |update - result|^2 / |result|^2."""
+
+
+def aggregator_for(
+    aggregator: str | Operator | None = None, f: int | None = None, *, own: bool = False, preset: str | None = None
+) -> Operator:
+    """Return the aggregator of a training, with its f filled in.
+
+    Set `own` for gossip, where each participant has a vector of its own, the first one. Then the aggregator may start
+    from that vector. Without `aggregator` it is DEFAULT, or DEFAULT_IN_GOSSIP, or the mean for f = 0.
+
+    Raises SpecError for settings that protect nobody. These are neither argument, an f that the aggregator cannot use,
+    and a start from a vector that does not exist.
+    """
+    if f is not None and (not isinstance(f, Integral) or isinstance(f, bool) or f < 0):
+        order = "; the aggregator is the first argument" if isinstance(f, str) and not f.isdecimal() else ""
+        raise SpecError(f"f must be an int >= 0, got {f!r}{order}")
+    usual = DEFAULT_IN_GOSSIP if own else DEFAULT
+    if aggregator is None:
+        if f is None:
+            heard = "neighbours of one node" if own else "participants of one round"
+            raise SpecError(
+                f"give f, or an aggregator: f is the most {heard} that could be malicious or broken; if unsure, a "
+                "fifth, rounded up; f=0 is the plain mean"
+            )
+        aggregator = usual if f else "mean"
+    operator = _filled(parse_rule(aggregator, f, preset=preset), f)
+    if f and operator.made_for is None and operator.bounds(2 * f + 1, f, None).breakdown == 0:
+        raise SpecError(f"{operator} withstands no Byzantine participant, so f={f} has no effect: take {usual!r}")
+    if f is not None and operator.made_for not in (None, f):
+        raise SpecError(f"the aggregator {str(operator)!r} has f={operator.made_for}, and f={f} is given: drop one")
+    if operator.starts_from_own and not own:
+        raise SpecError(f"{operator} starts from a participant's own vector, and a server has none: take {usual!r}")
+    return operator.starting_from(0) if own else operator
+
+
+def _filled(operator: Operator, f: int | None) -> Operator:
+    """Return the operator with f filled in where an operator object does not set it."""
+    if isinstance(operator, Chain):
+        return replace(operator, stages=tuple(_filled(stage, f) for stage in operator.stages))
+    has_f = any(each.name == "f" for each in fields(operator))
+    if f is None or operator.made_for is not None or not has_f:
+        return operator
+    changed: dict[str, Any] = {"f": f}
+    return replace(operator, **changed)
+
+
+def participants_needed(operator: Operator, f: int) -> int:
+    """Return the smallest round for which the operator is valid. An operator without its own f needs 2f + 1."""
+    return operator.min_senders if operator.made_for is not None else max(operator.min_senders, 2 * f + 1)
+
+
+def votes_for_no_change(operator: Operator, f: int, usable: int, missing: int) -> int:
+    """Return the number of missing participants that vote for no change: the fewest that make the operator valid."""
+    return min(missing, max(0, participants_needed(operator, f) - usable))
+
+
+def aggregate_round(
+    operator: Operator,
+    rows: Any,
+    missing: int = 0,
+    *,
+    absent: Collection[int] = (),
+    f: int | None = None,
+    neutral: Neutral = "zero",
+    audit: bool = True,
+    extras: Mapping[str, Any] | None = None,
+    sizes: Sequence[float] | None = None,
+) -> Aggregation:
+    """Aggregate the vectors of one round by the rules of this module. f stays f, however many participants are missing.
+
+    Parameters
+    ----------
+    rows : the m vectors that arrived in the right form: updates, gradients or, in gossip, models.
+    missing : the number of expected participants that sent no usable vector.
+    absent : indices of rows that only hold the place of such participants.
+    f : Byzantine participants to withstand, for an operator without its own f.
+    neutral : the vector by which missing participants vote for no change. "zero" is for updates and gradients. "own" is
+        for gossip, where the first row is the node's own. With "none" nobody votes.
+    extras : further arguments of the operator. `sample_weights` are claims: the largest are cut until any f
+        participants together weigh less than half.
+    sizes : the sizes that the server's owner declares, see `byzflow.aggregation.declared_sizes`: one for each row, and then one for
+        each missing participant. They need `neutral="zero"`, and exclude `sample_weights`.
+
+    Rows with NaN or Inf count as missing. Raises RowsError if no row is left, or if the node's own row is not finite;
+    then the model has to stay as it is. Raises NotEnoughSenders if the operator is not valid for the number of expected
+    participants.
+    """
+    if not isinstance(rows, AnyRows):
+        if not len(rows):
+            raise RowsError(NOTHING_USABLE)
+        rows = Rows.of(rows)
+    f = (operator.declared if operator.made_for is not None else f) or 0
+    given = dict(extras or {})
+    if sizes is not None:
+        _check_round_sizes(sizes, operator, f, rows.n + missing, neutral, given)
+    left = [row for row in range(rows.n) if row not in absent]
+    if neutral == "own":
+        operator = operator.starting_from(0)
+    elif operator.starts_from_own:
+        raise RowsError(f"{operator} starts from the participant's own vector, and there is none")
+    while left:
+        gone = rows.n - len(left)
+        votes = 0 if neutral == "none" else votes_for_no_change(operator, f, len(left), missing + gone)
+        some, places = _with_votes(rows.take(left) if gone else rows, votes, neutral), None
+        try:
+            request = ask_for_declaration(operator, given, left, rows.n)
+            if not request or neutral == "none":
+                if request:
+                    warnings.warn(request, stacklevel=2)
+                fitted = with_votes(operator, given, left, rows.n, votes, own=neutral == "own")
+            else:  # a participant could shift the numbers, so each row keeps its place
+                warnings.warn(f"{request}. Until then, these rows vote for no change", stacklevel=2)
+                places = [*left, *sorted(set(range(rows.n)) - set(left))]
+                some = _with_votes(rows.take(left), gone, neutral).take(sorted(range(rows.n), key=places.__getitem__))
+                fitted = with_votes(operator, given, range(rows.n), rows.n)
+            if "sample_weights" in fitted:
+                fitted["sample_weights"] = torch.from_numpy(believed(fitted["sample_weights"], f))
+            result = operator.run(some, nonfinite="raise", audit=audit, **fitted)
+        except NonFiniteRows as error:
+            bad = {row for i, row in enumerate(left) if (i if places is None else row) in error.rows}
+            if not bad or (neutral == "own" and 0 in error.rows):  # without a bad row, a vote for no change is bad
+                raise
+            left = [row for row in left if row not in bad]
+            continue
+        if places is not None:
+            result = _reordered(result, places)
+        if sizes is not None:
+            others = sorted({*range(len(sizes))} - {*left})
+            result = weigh_by_size(
+                result, rows.take(left), [sizes[row] for row in left], [sizes[row] for row in others], f, audit
+            )
+        return _of_all(operator, result, left, rows.n, neutral, given)
+    raise RowsError(NOTHING_USABLE)
+
+
+def _check_round_sizes(
+    sizes: Sequence[float], operator: Operator, f: int, expected: int, neutral: Neutral, extras: Mapping[str, Any]
+) -> None:
+    if len(sizes) != expected:
+        raise SpecError(
+            f"sizes needs one number for each row and each missing participant: {expected}, got {len(sizes)}"
+        )
+    if neutral != "zero":
+        raise SpecError(f"declared sizes need a server that aggregates updates or gradients, got neutral={neutral!r}")
+    if extras.get("sample_weights") is not None:
+        raise SpecError("declared sizes replace the claimed sample_weights: give only one of them")
+    check_sizes(dict(enumerate(sizes)), operator, f)
+
+
+def _reordered(result: Aggregation, places: Sequence[int]) -> Aggregation:
+    """Return a result for the same rows in another order."""
+    state = {k: PerRow(v[i] for i in places) if isinstance(v, PerRow) else v for k, v in result.state.items()}
+    weights, distances = (None if each is None else each[list(places)] for each in (result.weights, result.distances))
+    return replace(result, weights=weights, distances=distances, state=state)
+
+
+def _with_votes(rows: AnyRows, votes: int, neutral: Neutral) -> AnyRows:
+    """Return the rows, followed by `votes` rows that stand for no change."""
+    if not votes:
+        return rows
+    if isinstance(rows, Shifted):
+        return Shifted(Rows((*rows.rows.sources, *votes * rows.origin.sources), rows.rows.layout), rows.origin)
+    if not isinstance(rows, Rows):
+        raise RowsError(f"{type(rows).__name__} rows cannot stand beside votes for no change")
+    first = rows.sources[0]
+    return Rows(
+        (*rows.sources, *votes * (first if neutral == "own" else tuple(map(torch.zeros_like, first)),)), rows.layout
+    )
+
+
+def _of_all(
+    operator: Operator,
+    result: Aggregation,
+    left: Sequence[int],
+    n: int,
+    neutral: Neutral,
+    given: Mapping[str, Any],
+) -> Aggregation:
+    """Return the result for all rows that arrived, without the votes."""
+    votes = result.n - len(left)
+    state = {k: PerRow(v[: len(left)]) if isinstance(v, PerRow) else v for k, v in result.state.items()}
+
+    def over_all(values: Tensor | None, missing: float) -> Tensor | None:
+        if values is None:
+            return None
+        full = torch.full((n,), missing, dtype=torch.float64)
+        full[list(left)] = values[: len(left)]
+        return full
+
+    weights = over_all(result.weights, 0.0)
+    if weights is not None and neutral == "own" and result.weights is not None:
+        weights[0] += result.weights[len(left) :].sum()
+    return replace(
+        result,
+        n=len(left),
+        votes=votes,
+        weights=weights,
+        distances=over_all(result.distances, math.inf),
+        rejected=tuple(sorted(set(range(n)) - set(left))),
+        state=spread(operator, state, left, n, given),
+    )
+
+
+def believed(claims: ArrayLike, f: int) -> NDArray[np.float64]:
+    """Return claimed weights, (n,) finite and >= 0, with the largest cut until any f of them are less than half.
+
+    If no cut achieves that, all weights are 1. So no claim can end a run.
+    """
+    weights: NDArray[np.float64] = np.asarray(claims, dtype=np.float64)
+    if not f:
+        return weights if weights.any() else np.ones_like(weights)
+    for cap in np.unique(weights[weights > 0])[::-1]:
+        cut: NDArray[np.float64] = np.minimum(weights, cap)
+        with np.errstate(over="ignore"):  # after an overflow a smaller cap is tried
+            if 2 * np.sort(cut)[-f:].sum() < cut.sum() * (1 - 1e-9):
+                return cut
+    return np.ones_like(weights)
+
+
+def f_of_sample(n: int, byzantine: int, sample: int, draws: int, risk: float = RISK) -> int:
+    """Return the f for rounds that draw `sample` of n participants, where `byzantine` of the n are malicious.
+
+    It is the smallest b such that samples rarely hold more than b malicious participants. The probability over all
+    `draws` is at most `risk`. `draws` counts rounds, or rounds times honest nodes if each draws its own sample. Raises
+    SpecError for numbers out of range.
+    """
+    if not (1 <= sample <= n and 0 <= byzantine <= n and draws >= 1 and 0 < risk < 1):
+        raise SpecError(
+            f"f of a sample needs 1 <= sample <= n, 0 <= byzantine <= n, draws >= 1 and 0 < risk < 1, got n={n}, "
+            f"byzantine={byzantine}, sample={sample}, draws={draws}, risk={risk}"
+        )
+
+    def log_choose(a: int, b: int) -> float:
+        return math.lgamma(a + 1) - math.lgamma(b + 1) - math.lgamma(a - b + 1)
+
+    above = 0.0  # P[more than b malicious participants]
+    for b in range(min(byzantine, sample), max(0, sample - (n - byzantine)), -1):
+        drawn = log_choose(byzantine, b) + log_choose(n - byzantine, sample - b) - log_choose(n, sample)
+        above += math.exp(drawn)
+        if draws * above > risk:
+            return b
+    return max(0, sample - (n - byzantine))
+
+
+def smallest_sample(operator_for: Any, n: int, byzantine: int, draws: int, risk: float = RISK) -> int | None:
+    """Return the smallest sample of n participants for which `operator_for(f)` is valid, or None."""
+    for sample in range(1, n + 1):
+        f = f_of_sample(n, byzantine, sample, draws, risk)
+        if participants_needed(operator_for(f), f) <= sample and 2 * f < sample:
+            return sample
+    return None
+
+
+def common_fault(reasons: Iterable[str], f: int = 0) -> str:
+    """Return the reason for which all participants but f were rejected, ignoring numbers, or "".
+
+    `reasons` has one entry for each participant, "" if it was not rejected. If a first round has such a reason, the
+    fault is in the application, not in the participants.
+    """
+    kinds: dict[str, list[str]] = {}
+    for reason in reasons:
+        kinds.setdefault(re.sub(r"\d+", "#", reason), []).append(reason)
+    usual = max(kinds.values(), key=len, default=[""])
+    return usual[-1] if len(usual) + f >= sum(map(len, kinds.values())) else ""
+
+
+class Repeats:
+    """Decides when to report a lasting condition again: in its 1st, 2nd, 4th, 8th ... round."""
+
+    def __init__(self) -> None:
+        self._seen: Counter[Hashable] = Counter()
+
+    def due(self, condition: Hashable) -> bool:
+        """Count one more round of the condition, and return whether to report it."""
+        self._seen[condition] += 1
+        return self._seen[condition].bit_count() == 1
+
+
+class Disagreement:
+    """Warns once if nobody changes the model, or if clients differ so much that no aggregator can promise progress.
+
+    The second takes three rounds.
+    """
+
+    def __init__(self) -> None:
+        self._ratios: list[float] = []
+
+    def warning(self, aggregation: Aggregation, f: int, length: float) -> str:
+        """Return the warning after this round, or "". `length` is the norm of the result."""
+        if not f or aggregation.distances is None or len(self._ratios) >= 3:
+            return ""
+        away = aggregation.distances[aggregation.distances.isfinite()]
+        if not length and not bool(away.any()):
+            self._ratios = [0.0] * 3
+            return (
+                "no participant changed the model: the step size is 0, or the steps are too small for the precision of "
+                "its numbers"
+            )
+        self._ratios.append(float(away.square().median()) / length**2 if length else math.inf)
+        if len(self._ratios) < 3 or f * (2 + sorted(self._ratios)[1]) / aggregation.n <= DISAGREEMENT:
+            return ""
+        return (
+            f"f={f} of {aggregation.n}, but these participants differ so much that no aggregator can promise progress: "
+            "more local steps, a smaller f, or more alike participants help"
+        )

@@ -1,0 +1,273 @@
+"""The state of aggregators between rounds, by node, because the nodes of a round change. And states as files.
+
+A file has the safetensors format. Its header holds the nested mapping as JSON, and a digest of everything. It is
+written as a whole or not at all.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import warnings
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from byzflow.common import formats
+from byzflow.common.system import sync_folder
+from byzflow.engine.extras import PerRow
+from byzflow.errors import ByzflowError, CheckpointError, NewerFormat, NotWritten, one_line
+
+State = Mapping[str, Any]
+FORMAT = f"byzflow checkpoint {formats.CHECKPOINT}"
+DEEPEST = 32  # mappings within mappings
+TENSOR, ARRAY, NODES = "$tensor", "$array", "$nodes"
+SEPARATOR = "\x1f"  # between the parts of a tensor's name, in the first format of an aggregator's state
+
+
+class ByNode(dict[Any, Any]):
+    """A part of a state that holds one entry for each node."""
+
+
+def extras_for(state: State, nodes: Sequence[Hashable]) -> dict[str, Any]:
+    """Return the extras of a call whose rows come from these nodes, in their order. A new node gets None."""
+    return {
+        name: PerRow(value.get(node) for node in nodes) if isinstance(value, ByNode) else value
+        for name, value in state.items()
+    }
+
+
+def by_node(
+    state: State, nodes: Sequence[Hashable], before: State, members: Collection[Hashable] | None = None
+) -> dict[str, Any]:
+    """Return the state after a call whose rows came from these nodes. Other nodes keep theirs.
+
+    With `members`, the state also keeps nodes that have left, but at most as many as there are members. The nodes heard
+    last stay, so that a node cannot clear its record by a short absence.
+    """
+    return {
+        name: _remembered(before.get(name, {}), dict(zip(nodes, value, strict=True)), members)
+        if isinstance(value, PerRow)
+        else value
+        for name, value in state.items()
+    }
+
+
+def _remembered(
+    before: Mapping[Hashable, Any], now: Mapping[Hashable, Any], members: Collection[Hashable] | None
+) -> ByNode:
+    """Return the entries by node, with the latest ones at the end."""
+    found = ByNode({node: entry for node, entry in before.items() if node not in now} | dict(now))
+    if members is not None:
+        gone = [node for node in found if node not in members]
+        for node in gone[: max(0, len(gone) - len(members))]:
+            del found[node]
+    return found
+
+
+def save(path: str | Path, state: State) -> None:
+    """Write a state to a file: tensors, arrays, numbers, strings, None, and mappings of them by name or by node.
+
+    The file that was there before is kept beside it, see `previous`.
+
+    A crash at any moment leaves a whole file under one of the two names. The new file is written under a third name,
+    and is on the disk before it is renamed. The old file moves only when the new one is in its place.
+
+    Raises CheckpointError for a value of another type, and NotWritten if the file cannot be written.
+    """
+    path = Path(path)
+    tensors: dict[str, Tensor] = {}
+    tree = json.dumps(_packed(state, tensors, (), set()))
+    try:
+        write(path, tensors, {"format": FORMAT, "tree": tree, "sha256": digest(tensors, tree)}, keep=True)
+    except Exception as error:
+        raise NotWritten(f"no checkpoint was written to {path}: {error}; the one before it still counts") from None
+
+
+def fingerprint(state: State) -> str:
+    """Return a digest of a state, by which two states can be compared."""
+    tensors: dict[str, Tensor] = {}
+    tree = json.dumps(_packed(state, tensors, (), set()))
+    return digest(tensors, tree)
+
+
+def write(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], keep: bool = False) -> None:
+    """Write a safetensors file as a whole or not at all. With `keep`, the file before it stays, see `previous`."""
+    from safetensors.torch import save_file
+
+    new = path.with_name(f".{path.name}.new")  # a fixed name: it overwrites the file of a killed process
+    path.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        new.unlink(missing_ok=True)
+        new.touch()
+        mode = new.stat().st_mode  # as the umask has it; safetensors makes files that only their owner reads
+        save_file(tensors, new, meta)
+        if not keep:  # checkpoints stay private
+            new.chmod(mode)
+        with new.open("rb+") as handle:  # Windows syncs only what may be written
+            os.fsync(handle.fileno())
+        before = _second_name(path) if keep else None
+        new.replace(path)
+        if before is not None:
+            before.replace(previous(path))
+    finally:
+        new.unlink(missing_ok=True)
+    sync_folder(path.parent)
+
+
+def load(path: str | Path) -> dict[str, Any]:
+    """Return the mapping that `save` wrote.
+
+    If the file is missing or damaged, returns the one before it, with a warning. Raises CheckpointError with the
+    reasons if neither can be read.
+    """
+    path = Path(path)
+    try:
+        return read(path)
+    except NewerFormat:
+        raise
+    except CheckpointError as fault:
+        try:
+            state = read(previous(path))
+        except CheckpointError as second:
+            more = f": {second}" if previous(path).exists() else ""
+            raise CheckpointError(f"{fault}; nor is there one before it{more}") from None
+        warnings.warn(f"{fault}; going on from the one before it, {previous(path).name}", stacklevel=2)
+        return state
+
+
+def read(path: Path) -> dict[str, Any]:
+    """Return the mapping of exactly this file. Raises CheckpointError if it is missing, damaged or no checkpoint."""
+    from safetensors import SafetensorError, safe_open
+
+    try:
+        with safe_open(path, framework="pt") as file:
+            meta = file.metadata() or {}
+            tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+    except (OSError, SafetensorError) as error:
+        raise CheckpointError(f"{path} is no checkpoint: {error}") from None
+    if not meta and any(SEPARATOR in name for name in tensors):
+        with understood(path):
+            return _of_names(tensors)
+    kind, _, number = str(meta.get("format")).rpartition(" ")
+    if kind != FORMAT.rpartition(" ")[0] or not number.isdecimal() or "tree" not in meta:
+        raise CheckpointError(f"{path} is no checkpoint of byzflow: its format is {meta.get('format')!r}")
+    formats.check(path, int(number), formats.CHECKPOINT)
+    if digest(tensors, meta["tree"]) != meta.get("sha256"):
+        raise CheckpointError(f"{path} was changed or is torn: its digest is not the one that it was written with")
+    with understood(path):
+        state = _unpacked(json.loads(meta["tree"]), tensors)
+        if not isinstance(state, dict):
+            raise TypeError(f"a {type(state).__name__} where a mapping should be")
+        return state
+
+
+@contextmanager
+def understood(what: object) -> Iterator[None]:
+    """Raise CheckpointError if values in a file are wrong. Its digest proves nothing: anybody can compute one."""
+    try:
+        yield
+    except ByzflowError:
+        raise
+    except (ValueError, TypeError, LookupError, AttributeError, RuntimeError) as error:  # also RecursionError
+        raise CheckpointError(f"{what} is no checkpoint of byzflow: {one_line(error)}") from None
+
+
+def exists(path: str | Path) -> bool:
+    """Return whether there is a checkpoint, or one before it."""
+    return Path(path).exists() or previous(Path(path)).exists()
+
+
+def previous(path: Path) -> Path:
+    """Return the path of the checkpoint before this one."""
+    return path.with_name(f"{path.name}.previous")
+
+
+def _packed(value: Any, tensors: dict[str, Tensor], where: tuple[str, ...], above: set[int]) -> Any:
+    """Return a value as JSON data, and move its tensors to `tensors`."""
+    match value:
+        case Mapping():
+            if id(value) in above or len(where) > DEEPEST:
+                raise CheckpointError(f"{'/'.join(where[:4])}...: mappings within mappings, at most {DEEPEST} deep")
+            inner = above | {id(value)}
+            if isinstance(value, ByNode):
+                return {
+                    NODES: [[key, _packed(each, tensors, (*where, str(key)), inner)] for key, each in value.items()]
+                }
+            if wrong := [key for key in value if not isinstance(key, str) or key in (TENSOR, ARRAY, NODES)]:
+                raise CheckpointError(f"{'/'.join(where) or 'the state'}: a key must be a str, got {wrong[0]!r}")
+            return {key: _packed(each, tensors, (*where, key), inner) for key, each in value.items()}
+        case None | bool() | int() | float() | str():
+            return value
+        case np.generic():
+            return value.item()
+        case Tensor() | np.ndarray():
+            name = str(len(tensors))
+            kind = TENSOR if isinstance(value, Tensor) else ARRAY
+            try:
+                tensors[name] = torch.as_tensor(value).detach().cpu().clone(memory_format=torch.contiguous_format)
+            except TypeError as error:
+                raise CheckpointError(f"{'/'.join(where)}: {error}") from None
+            return {kind: name}
+    raise CheckpointError(
+        f"{'/'.join(where)}: a checkpoint holds tensors, arrays, numbers, strings and mappings of them, "
+        f"got {type(value).__name__}"
+    )
+
+
+def _unpacked(value: Any, tensors: Mapping[str, Tensor]) -> Any:
+    match value:
+        case {"$tensor": str(name)}:
+            return tensors[name]
+        case {"$array": str(name)}:
+            return tensors[name].numpy()
+        case {"$nodes": [*entries]}:
+            return ByNode({node: _unpacked(each, tensors) for node, each in entries})
+        case dict():
+            return {key: _unpacked(each, tensors) for key, each in value.items()}
+    return value
+
+
+def _of_names(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Return the state in the first format, in which the name of a tensor says where it belongs."""
+    state: dict[str, Any] = {}
+    for key, tensor in tensors.items():
+        name, node, kind, leaf = key.split(SEPARATOR)
+        value = tensor.numpy() if kind == ARRAY[1:] else tensor if kind == TENSOR[1:] else tensor.item()
+        home: dict[Any, Any] = state.setdefault(name, ByNode()) if node else state
+        place: int | str = int(node) if node else name
+        if leaf:
+            home.setdefault(place, {})[leaf] = value
+        else:
+            home[place] = value
+    return state
+
+
+def _second_name(path: Path) -> Path | None:
+    """Give the existing file a second name, so that it survives when it is replaced. Return None without a file."""
+    name = path.with_name(f".{path.name}.before")
+    name.unlink(missing_ok=True)
+    try:
+        name.hardlink_to(path)
+    except FileNotFoundError:
+        return None
+    except OSError:  # a file system without links
+        shutil.copyfile(path, name)
+    return name
+
+
+def digest(arrays: Mapping[str, Tensor], about: str = "") -> str:
+    """Return the SHA-256 of a text and of the name, dtype, shape and bytes of every array, as 64 hex digits."""
+    total = hashlib.sha256(about.encode())
+    for name in sorted(arrays):
+        each = arrays[name].detach().cpu()
+        total.update(f"{name}\0{each.dtype}\0{tuple(each.shape)}\0".encode())
+        total.update(each.contiguous().flatten().view(torch.uint8).numpy().data)
+    return total.hexdigest()

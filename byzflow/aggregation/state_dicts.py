@@ -1,0 +1,174 @@
+"""Rows that hold more than weights: state dicts with counters and statistics, Flower's records, lists of arrays.
+
+The operator aggregates the weights, all together. The other arrays are buffers, and are part of no distance:
+
+- Statistics such as BatchNorm's would compare the scales of the participants' data. Each element is a median.
+- Each integer and boolean is the lower median, which is a value of some row.
+- An array with Inf that most rows have in common is a constant, such as an attention mask.
+
+Results have the kind of one row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from byzflow.aggregation.model_arrays import find_statistics, is_floating
+from byzflow.errors import RowsError, SpecError
+
+Leaf = Tensor | np.ndarray[Any, Any]
+Arrays = dict[Any, Leaf]
+NUMBERS = (float, int)
+
+
+def is_record(rows: Any) -> bool:
+    """Return whether the rows are a list of mappings or of lists."""
+    is_list = isinstance(rows, Sequence) and not isinstance(rows, str | bytes)
+    return is_list and len(rows) > 0 and isinstance(rows[0], Mapping | list | tuple)
+
+
+class Records:
+    """n rows with equal keys, divided into weights and buffers.
+
+    `buffer_names` are the shell patterns, or the positions in a list, of the floating-point arrays that are statistics.
+    None stands for those of BatchNorm. Raises RowsError if the rows do not fit together, and SpecError for a pattern
+    that names no array.
+    """
+
+    def __init__(self, rows: Sequence[Any], buffer_names: Sequence[str | int] | None = None) -> None:
+        self._template = rows[0]
+        self._rows = [_arrays(i, row) for i, row in enumerate(rows)]
+        first = self._rows[0]
+        if not first:
+            raise RowsError("row 0 is empty: it has nothing to aggregate")
+        for i, row in enumerate(self._rows):
+            if row.keys() != first.keys():
+                missing, extra = (sorted(map(str, a.keys() - b.keys()))[:3] for a, b in ((first, row), (row, first)))
+                raise RowsError(f"row {i} has other keys than row 0: missing {missing}, extra {extra}")
+        statistics = find_statistics(*self._rows) if buffer_names is None else _matching(first, buffer_names)
+        self._statistics = [name for name in statistics if is_floating(first[name])]
+        self._constants: Arrays = {}
+
+    @property
+    def weight_names(self) -> list[Any]:
+        """The keys of the arrays that the operator aggregates."""
+        buffers = {*self._statistics, *self._constants}
+        return [name for name, array in self._rows[0].items() if is_floating(array) and name not in buffers]
+
+    @property
+    def weights(self) -> list[Arrays]:
+        """The weights of each row."""
+        names = self.weight_names
+        return [{name: row[name] for name in names} for row in self._rows]
+
+    def weights_of(self, vector: Any) -> Any:
+        """Return one more record, such as a centre, without its buffers. Anything else stays as it is."""
+        if not isinstance(vector, Mapping | list | tuple):
+            return vector
+        buffers = self._rows[0].keys() - set(self.weight_names)
+        return {name: array for name, array in _arrays(0, vector).items() if name not in buffers}
+
+    def find_constants(self) -> None:
+        """Set aside the arrays with Inf that more than half of the rows have in common."""
+        for name in self.weight_names:
+            arrays: list[Any] = [row[name] for row in self._rows]
+            infinite = [array for array in arrays if (abs(array) == np.inf).any()]
+            if 2 * len(infinite) > len(arrays):
+                common = _most_common(infinite)
+                if 2 * sum(_equal(common, array) for array in infinite) > len(arrays):
+                    self._constants[name] = common.detach().clone() if isinstance(common, Tensor) else common.copy()
+
+    def restore(self, weights: Any, median: Callable[[list[Leaf]], Leaf]) -> Any:
+        """Return one row with these weights, or several for a list of them. `median` aggregates a statistic."""
+        buffers = dict(self._constants)
+        for name, array in self._rows[0].items():
+            if not is_floating(array):
+                buffers[name] = _lower_median([row[name] for row in self._rows], name)
+        for name in self._statistics:
+            buffers[name] = median([row[name] for row in self._rows])
+        if isinstance(weights, list):  # of a pre-aggregator
+            return [_like(self._template, row | buffers) for row in weights]
+        return _like(self._template, weights | buffers)
+
+
+def _matching(arrays: Arrays, patterns: Sequence[str | int]) -> list[Any]:
+    names = []
+    for pattern in [patterns] if isinstance(patterns, str | int) else patterns:
+        matches = [name for name in arrays if fnmatchcase(str(name), str(pattern))]
+        if not matches:
+            keys = ", ".join(map(str, list(arrays)[:5]))
+            raise SpecError(f"buffer_names: {pattern!r} matches no array; the keys begin with {keys}")
+        names += matches
+    return names
+
+
+def _equal(a: Any, b: Any) -> bool:
+    return type(a) is type(b) and a.shape == b.shape and bool((a == b).all())
+
+
+def _most_common(arrays: Sequence[Leaf]) -> Leaf:
+    """Return the array that more than half are equal to, if there is one (Boyer and Moore's majority vote)."""
+    candidate, lead = arrays[0], 0
+    for array in arrays:
+        candidate = candidate if lead else array
+        lead += 1 if _equal(candidate, array) else -1
+        lead = max(lead, 0)  # an array with NaN is not equal to itself
+    return candidate
+
+
+def _arrays(i: int, row: Any) -> Arrays:
+    if not isinstance(row, Mapping | list | tuple):
+        raise RowsError(f"row {i} is not of the same kind as row 0: it is {type(row).__name__}, not a mapping or list")
+    items = row.items() if isinstance(row, Mapping) else ((str(position), array) for position, array in enumerate(row))
+    return {name: _leaf(i, name, value) for name, value in items}
+
+
+def _leaf(i: int, name: Any, value: Any) -> Leaf:
+    """Return a tensor or array as it is, and a number, a list of numbers or a Flower array as a numpy array."""
+    if isinstance(value, Tensor | np.ndarray):
+        return value
+    if isinstance(value, np.generic):
+        return np.asarray(value)
+    if callable(numpy := getattr(value, "numpy", None)):
+        return np.asarray(numpy())
+    if isinstance(value, NUMBERS) or (isinstance(value, list) and all(isinstance(each, NUMBERS) for each in value)):
+        return np.asarray(value, np.float64)
+    raise RowsError(f"row {i}, key {name!r} is {type(value).__name__}: a row holds arrays or numbers")
+
+
+def _lower_median(values: Sequence[Leaf], name: Any) -> Leaf:
+    """Return the lower median of each element, which is a value of some row."""
+    if len({tuple(value.shape) for value in values}) > 1:
+        raise RowsError(f"key {name!r} has several shapes: {sorted({tuple(value.shape) for value in values})[:3]}")
+    if any(map(is_floating, values)):
+        raise RowsError(f"key {name!r} holds integers in some rows and floats in others: convert them to one dtype")
+    middle = (len(values) - 1) // 2
+    first = values[0]
+    if isinstance(first, Tensor):
+        stacked = torch.stack([torch.as_tensor(value) for value in values])
+        return stacked.long().sort(0).values[middle].to(first.dtype)
+    found: Leaf = np.sort(np.stack([np.asarray(value) for value in values]), axis=0)[middle].astype(first.dtype)
+    return found
+
+
+def _like(first: Any, answer: Mapping[Any, Leaf]) -> Any:
+    """Return the result in the containers and value types of the first row."""
+
+    def value(name: Any, was: Any) -> Any:
+        new = answer[name]
+        if isinstance(was, Tensor | np.ndarray):
+            return new
+        array = np.asarray(new)
+        return array.tolist() if isinstance(was, list | float | int) else type(was)(array)
+
+    if isinstance(first, Mapping):
+        whole = {name: value(name, was) for name, was in first.items()}
+        plain = all(isinstance(was, Tensor | np.ndarray) and is_floating(was) for was in first.values())
+        return whole if plain or isinstance(first, dict) else type(first)(whole)  # type: ignore[call-arg]
+    return type(first)(value(str(i), was) for i, was in enumerate(first))

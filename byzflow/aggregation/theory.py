@@ -1,0 +1,80 @@
+"""The proven bounds of an aggregator: the number of Byzantine rows it withstands, and how far they can move it.
+
+(f, kappa)-robust (Allouah et al., AISTATS 2023, https://arxiv.org/abs/2302.01772): for every set S of n - f rows with
+mean x_S, ||F - x_S||^2 <= kappa/|S| sum_S ||x_i - x_S||^2. (f, lambda)-resilient (Farhadkhani et al., ICML 2022,
+https://arxiv.org/abs/2205.12173): ||F - x_S|| <= lambda max_S ||x_i - x_j||. No rule has kappa < f/(n - 2f).
+
+Each operator returns its own bounds from `bounds`. A pre-aggregator computes in `improve` the bounds of the chain from
+those of the next stages.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any
+
+from byzflow.bounds import Bounds, ratio
+from byzflow.earlier import arguments
+from byzflow.errors import ByzflowError, SpecError
+
+if TYPE_CHECKING:
+    from byzflow.operators import Operator
+
+
+@dataclass(frozen=True)
+class Theory:
+    """The proven bounds of an aggregator for given n and f."""
+
+    aggregator: str
+    n: int
+    f: int
+    valid: bool
+    breakdown: float | None
+    kappa_upper: float | None
+    kappa_lower: float | None
+    lambda_upper: float | None
+    note: str
+    reference: str
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the fields as a dict that can be written as JSON."""
+        return asdict(self)
+
+
+@arguments(spec="aggregator")
+def theory(aggregator: str | Operator, n: int, f: int, d: int | None = None) -> Theory:
+    """Return the proven bounds of an aggregator for n updates of d coordinates (any d if None), f of them Byzantine.
+
+    >>> byzflow.theory("krum(neighbors=n-f-1)", n=20, f=4).kappa_upper
+    8.0
+    """
+    from byzflow.operators import Attack
+    from byzflow.registry.spec import parse
+
+    if n < 1 or not 0 <= f < n:
+        raise SpecError(f"theory needs n >= 1 and 0 <= f < n, got n={n}, f={f}")
+    operator = parse(aggregator, f=f, kind="aggregator")
+    if isinstance(operator, Attack):
+        raise SpecError(f"{operator} is an attack: theory is about aggregators")
+    try:
+        operator.check(n)
+    except ByzflowError as error:
+        return Theory(str(operator), n, f, False, None, None, None, None, str(error), "")
+    majority = 2 * f < n
+    bounds = operator.bounds(n, f, d) if majority else Bounds(note="no rule bears a majority of Byzantine rows")
+    lower = ratio(n, f) if majority else None
+    upper = bounds.kappa
+    if upper is None and bounds.lam is not None:  # the squared diameter is at most 2 |S| variances
+        upper = 2 * (n - f) * bounds.lam**2
+    return Theory(
+        aggregator=str(operator),
+        n=n,
+        f=f,
+        valid=True,
+        breakdown=bounds.breakdown,
+        kappa_upper=upper,
+        kappa_lower=lower,
+        lambda_upper=bounds.lam,
+        note=bounds.note,
+        reference=bounds.reference,
+    )

@@ -1,0 +1,1 @@
+"""Messages between nodes, within one process and over TCP."""

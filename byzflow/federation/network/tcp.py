@@ -1,0 +1,396 @@
+"""The network of one node whose neighbours are other processes, on one host or on many."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+
+from torch import Tensor
+
+from byzflow.actors.mailbox import Message, nbytes
+from byzflow.errors import ActorError, FederationError, LinkClosed, MailboxFull, Stopped, WireError, legible
+from byzflow.federation.network.description_frames import DESCRIBE, find_other_stage, read_description, send_description
+from byzflow.federation.network.local import LocalNetwork, NodeMailbox, Traffic
+from byzflow.federation.network.messages import NodeId
+from byzflow.federation.network.protocol import BUSY, REGISTERED, Check, Contract
+from byzflow.topology.topology import Topology
+from byzflow.topology.varying import Varying
+from byzflow.transport.hub import HANDSHAKE, Hub, OnTrouble
+from byzflow.transport.keys import Keys
+from byzflow.transport.link import Frame
+from byzflow.transport.socket_link import SocketLink
+
+OUTBOX = 8  # messages that may wait for one node; a node with more does not read them
+LAST = 3  # number of messages that are sent again to a node that connects
+FAULTS = 100  # refused messages after which a connection ends
+Handler = Callable[[Message], None]
+
+
+@dataclass
+class _Line:
+    """The connection to one node, and the messages that wait to be sent on it."""
+
+    link: SocketLink
+    waiting: asyncio.Queue[tuple[Frame, int]] = field(default_factory=lambda: asyncio.Queue(OUTBOX))
+    held: int = 0  # bytes of the waiting messages
+    faults: int = 0
+
+    def push(self, frame: Frame) -> bool:
+        """Queue a frame, and return whether the connection is still open.
+
+        A node that does not read its messages loses its connection, so that no other node has to wait.
+        """
+        size = nbytes(frame.body)
+        try:
+            self.waiting.put_nowait((frame, size))
+            self.held += size
+        except asyncio.QueueFull:
+            self.link.refuse("it does not take what it is sent")
+        return self.link.open
+
+    async def write(self) -> None:
+        """Send the queued frames for ever. Raises LinkClosed."""
+        while True:
+            frame, size = await self.waiting.get()
+            await self.link.send(frame)
+            self.held -= size
+            self.waiting.task_done()
+
+
+class TcpNetwork:
+    """The connections of one node to the others, which carry its messages. Use it with `async with`.
+
+    A message must be of this run and model, and come from a neighbour in the current graph. Its round must be near, its
+    type accepted here, and its value valid for that type. Any other message is refused and counted, by node in
+    `mailbox(me).refused` and by connection in `refused`.
+
+    With keys, the certificate proves the sender, and `names` gives the id for each name. Without keys (on one host, or
+    with `plain`) a node can claim any id. In both cases an id has one connection at a time. A second one is refused
+    until the first has ended.
+
+    Parameters
+    ----------
+    me : the id of this node.
+    graph : the graph. Its edges say which nodes may send to each other.
+    contract : see `Contract`.
+    accepts : type -> check of its value, or (check, handler), where the handler takes such messages instead of the
+        mailbox. The type "*" stands for all types that are not named.
+    listen, dial : the URL at which this node listens, and the URLs of the nodes to which it connects, by id;
+        tcp://host:port.
+    on_link, on_end : called with each node that connects, and with each node that disconnects and the reason.
+    on_trouble : called after each failed attempt to connect, see `Hub.keep`.
+    give_up : whether `run` raises FederationError when another node refuses this one.
+    resend : whether a node that connects (again) gets the last messages of rounds once more. Use it in graphs without a
+        server, where the node cannot ask for them.
+    loose : whether all messages are outside of rounds, instead of all in rounds. Up to 64 messages of each sender wait
+        until they are taken, with at most `most` bytes besides one message. The same number of bytes may wait to be
+        sent.
+    """
+
+    def __init__(
+        self,
+        me: NodeId,
+        graph: Topology | Varying,
+        contract: Contract,
+        accepts: Mapping[str, Check | tuple[Check, Handler]],
+        *,
+        listen: str | None = None,
+        dial: Mapping[NodeId, str] | None = None,
+        names: Mapping[str, NodeId] | None = None,
+        keys: str | Path | Keys | None = None,
+        plain: bool = False,
+        on_link: Callable[[NodeId], None] = lambda node: None,
+        on_end: Callable[[NodeId, str], None] = lambda node, why: None,
+        on_trouble: OnTrouble | None = None,
+        give_up: bool = False,
+        resend: bool = False,
+        loose: bool = False,
+    ) -> None:
+        self.me, self.topology, self.contract = me, graph, contract
+        self.accepts = {type: each[0] if isinstance(each, tuple) else each for type, each in accepts.items()}
+        self.handlers = {type: each[1] for type, each in accepts.items() if isinstance(each, tuple)}
+        self.traffic = Traffic()
+        self.rounds: dict[NodeId, int] = {}
+        """The latest round from which each neighbour has sent a message."""
+        self.description: bytes | None = None
+        """The description of the data, for the nodes that wait for it."""
+        self.on_description: Callable[[NodeId, bytes], None] | None = None
+        """Where this node waits for the description: called with that of each node that has one."""
+        self.lines: dict[NodeId, _Line] = {}
+        self._conversing: list[_Line] = []
+        self._carried = (0, 0)  # by connections that have ended
+        self._dial, self._names = dict(dial or {}), dict(names or {})
+        self._on_link, self._on_end, self._on_trouble = on_link, on_end, on_trouble
+        self._give_up, self._resend, self._loose = give_up, resend, loose
+        self._last: deque[tuple[frozenset[NodeId], Frame]] = deque(maxlen=LAST)
+        self._dialling: list[asyncio.Task[None]] = []
+        self.most = 2 * contract.limits.body
+        self._mailbox = NodeMailbox(
+            lambda message: message.sender in self.graph(message.round).in_neighbours(me), room=self.most, owner=me
+        )
+        self.hub = Hub(
+            listen,
+            None if listen is None else self._serve,
+            keys=keys,
+            plain=plain,
+            purpose=f"federation:{contract.run}",
+            connections=2 * len(graph.nodes) + 16,
+            each=2,
+            limits=contract.limits,
+        )
+        for url in self._dial.values():
+            self.hub.way(url)  # raises now for a URL that can never work
+        for node in graph.nodes:
+            if node != me:
+                self._mailbox.down(node)  # until it connects
+
+    @property
+    def refused(self) -> dict[str, dict[str, int]]:
+        """The number of refusals, by connection and reason."""
+        return self.hub.refused
+
+    @property
+    def linked(self) -> tuple[NodeId, ...]:
+        """The ids of the connected nodes, in the order of the nodes."""
+        return tuple(node for node in self.topology.nodes if node in self.lines)
+
+    @property
+    def carried(self) -> tuple[int, int]:
+        """The bytes that all connections so far have received and sent."""
+        links = [line.link for line in self._conversing]
+        received, sent = self._carried
+        return received + sum(link.bytes_in for link in links), sent + sum(link.bytes_out for link in links)
+
+    async def __aenter__(self) -> Self:
+        try:
+            await self.hub.__aenter__()
+        except OSError as error:
+            raise FederationError(
+                f"cannot listen at {self.hub.url}: {error.strerror or error}; "
+                "is the port in use, or the address not one of this host?"
+            ) from None
+        for node, url in self._dial.items():
+            self._dialling.append(asyncio.create_task(self._keep(node, url)))
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
+    ) -> None:
+        for task in self._dialling:
+            task.cancel()
+        await self.hub.__aexit__(kind, error, at)
+        await asyncio.gather(*self._dialling, return_exceptions=True)
+
+    async def run(self) -> None:
+        """Stay connected for ever. Raises FederationError if this node is refused and `give_up` is set."""
+        await asyncio.gather(*self._dialling)
+        await asyncio.Event().wait()
+
+    def mailbox(self, node: NodeId) -> NodeMailbox:
+        """Return the mailbox of this node. Raises FederationError for any other node."""
+        if node != self.me:
+            raise FederationError(f"{node!r} does not live here, {self.me!r} does")
+        return self._mailbox
+
+    def graph(self, round: int | None) -> Topology:
+        """Return the graph of a round; for None that of round 0."""
+        return self.topology.at(round or 0) if isinstance(self.topology, Varying) else self.topology
+
+    async def send(self, sender: NodeId, to: Sequence[NodeId], type: str, value: Any, round: int | None) -> None:
+        """Send a message to these nodes, without waiting for them. Nodes that are not connected miss it."""
+        self.post(to, type, value, round)
+
+    def post(self, to: Sequence[NodeId], type: str, value: Any, round: int | None = None) -> None:
+        """Do the same as `send`, for callers that are not coroutines. Raises NotANeighbour."""
+        graph = self.graph(round)
+        LocalNetwork.check(graph, self.me, to)
+        if isinstance(value, Tensor):
+            value = value.detach().cpu().contiguous()
+        frame = self.contract.message(type, value, round, graph.version)
+        self.traffic.serialised += 1
+        if self._resend and round is not None:
+            self._last.append((frozenset(to), frame))
+        for receiver in to:
+            self.traffic.sent += 1
+            if receiver in self.lines:
+                self.lines[receiver].push(frame)
+
+    async def room(self, sender: NodeId, receiver: NodeId, timeout: float | None = None) -> None:
+        """Wait until the connection accepts one more message. Raises MailboxFull after `timeout` seconds."""
+        line = self.lines.get(receiver)
+        try:
+            async with asyncio.timeout(timeout):
+                while line is not None and line.link.open and (line.waiting.full() or line.held >= self.most):
+                    await line.waiting.join()
+        except TimeoutError:
+            raise MailboxFull(f"{receiver} took nothing within {timeout:g} s") from None
+
+    async def flush(self, seconds: float) -> None:
+        """Wait until all queued messages are sent, or the time is over."""
+        joins = [asyncio.ensure_future(line.waiting.join()) for line in self.lines.values()]
+        if joins:
+            _, late = await asyncio.wait(joins, timeout=seconds)
+            for each in late:
+                each.cancel()
+
+    def end(self, node: NodeId, why: str) -> None:
+        """End the connection to a node, which may connect again."""
+        if node in self.lines:
+            self.lines[node].link.refuse(why)
+
+    # ------------------------------------------------------------------ links
+
+    async def _serve(self, link: SocketLink) -> None:
+        """Register the node of an incoming connection, and receive its messages. The hub counts errors."""
+        async with asyncio.timeout(HANDSHAKE):
+            registration = await link.recv()
+        other_stage = find_other_stage(self.contract, registration)
+        node = self.contract.registered(registration) if other_stage is None else other_stage
+        if self.hub.keys is not None and self._names.get(link.peer) != node:
+            wanted = next((name for name, id in self._names.items() if id == node), "")
+            raise ActorError(f"the key of {link.peer} is not that of node {node!r:.40}, which is trusted as {wanted!r}")
+        if node == self.me or node not in self.topology.nodes:
+            known = ", ".join(str(each) for each in self.topology.nodes if each != self.me)
+            raise ActorError(f"no node {node!r:.40} in this run's file; there are {known}")
+        if other_stage is not None:
+            await self._pass_description(node, link)
+            return
+        if node in self.lines:
+            if self.lines[node].link.open:
+                reason = f"{node} is registered already, over another connection that is alive"
+                self.hub.count(link.peer, reason)
+                await link.send(Frame(BUSY, 1, reason))
+                await asyncio.sleep(0.05)  # time to read the answer before the connection ends
+                return
+            del self.lines[node]
+        await self._converse(node, link, Frame(REGISTERED, 1, self.me))
+
+    async def _pass_description(self, node: NodeId, link: SocketLink) -> None:
+        """Give the description to a node that has dialled this one, or get it from there."""
+        async with asyncio.timeout(HANDSHAKE):
+            if self.description is not None:
+                await send_description(link, self.description)
+            elif self.on_description is not None:
+                await link.send(Frame(DESCRIBE, 1, None))
+                self.on_description(node, read_description(await link.recv()))
+
+    async def _keep(self, node: NodeId, url: str) -> None:
+        """Connect to a node, and again after each lost connection, while this network is open."""
+
+        async def serve(link: SocketLink) -> None:
+            if self.hub.keys is not None and self._names.get(link.peer) != node:
+                raise LinkClosed(f"{link.peer} answers there, who is not node {node}")
+            await link.send(self.contract.registration(self.me))
+            async with asyncio.timeout(HANDSHAKE):
+                answer = await link.recv()
+            match answer:
+                case Frame(kind="registered", number=1):
+                    await self._converse(node, link)
+                case Frame(kind="description") if self.on_description is not None:
+                    self.on_description(node, read_description(answer))
+                    raise LinkClosed(f"refused: {node} has begun to train, and sent its description of the data")
+                case Frame(kind="describe") if self.description is not None:
+                    await send_description(link, self.description)
+                    raise LinkClosed(f"refused: {node} still waits for the description of the data")
+                case Frame(kind="refused", body=str(reason)) if self._give_up:
+                    raise FederationError(f"{node} refuses node {self.me}: {legible(reason, 500)}")
+                case Frame(kind="refused" | "busy", body=str(reason)):
+                    raise LinkClosed(f"refused: {legible(reason, 500)}")
+                case _:
+                    raise LinkClosed(f"{node} answers what is no answer")
+
+        async def patient(link: SocketLink) -> None:
+            try:
+                await serve(link)
+            except TimeoutError:
+                raise LinkClosed(f"{node} does not answer") from None
+
+        await self.hub.keep(url, patient, str(self.me), on_trouble=self._on_trouble)
+
+    async def _converse(self, node: NodeId, link: SocketLink, first: Frame | None = None) -> None:
+        """Receive the messages of a connected node, until the connection ends."""
+        line = self.lines[node] = _Line(link)
+        self._conversing.append(line)
+        if first is not None:
+            line.push(first)
+        why = "its link ended"
+        writing = asyncio.create_task(line.write())
+        try:
+            self._mailbox.up(node)
+            self._on_link(node)
+            for receivers, frame in self._last:
+                if node in receivers:
+                    line.push(frame)
+            while True:
+                self._hear(node, line, await link.recv())
+                with suppress(Stopped):  # the links outlive the node's program
+                    await self._mailbox.until_room(node)  # a full mailbox makes the sender wait
+        except LinkClosed as error:
+            why = str(error)
+            raise
+        finally:
+            writing.cancel()
+            await asyncio.gather(writing, return_exceptions=True)
+            self._conversing = [each for each in self._conversing if each is not line]
+            received, sent = self._carried
+            self._carried = received + link.bytes_in, sent + link.bytes_out
+            if self.lines.get(node) is line:
+                del self.lines[node]
+                self._mailbox.down(node)
+                self._on_end(node, why)
+
+    # ------------------------------------------------------------------ messages
+
+    def _hear(self, node: NodeId, line: _Line, frame: Frame) -> None:
+        """Check a message, and deliver or refuse it."""
+        type, kind, round = "", "", None
+        try:
+            type, value, round, version = self.contract.opened(frame)
+            kind = type if type in self.accepts else "*"
+            if kind not in self.accepts:
+                raise WireError("of a type that is not accepted here")
+            if (round is None) != self._loose:
+                raise WireError("of no round" if round is None else "of a round, and there are none here")
+            near = round is None or self._mailbox.near(round)
+            graph = self.graph(round if near else self._mailbox.round)  # a peer must not choose which graphs are made
+            if node not in graph.in_neighbours(self.me):
+                raise WireError("not a neighbour")
+            if near and version != graph.version:
+                raise WireError("by another version of the graph")
+            if fault := self._fault(kind, value):
+                raise WireError(f"{type}: {fault}")
+        except WireError as fault:
+            self._refuse(node, line, str(fault))
+            if kind in self.accepts and kind not in self.handlers and round is not None:
+                self._mailbox.deliver(Message(type, None, node, round))  # so that no call waits for this sender
+            return
+        if round is not None:
+            self.rounds[node] = max(round, self.rounds.get(node, 0))
+        message = Message(type, value, node, round, version)
+        if kind in self.handlers:
+            self.handlers[kind](message)
+        elif not self._mailbox.deliver(message):
+            self.traffic.refused += 1
+            return
+        self.traffic.delivered += 1
+
+    def _fault(self, type: str, value: Any) -> str | None:
+        """Return the fault of a value; None if it is valid. An error in the check is a fault, too."""
+        try:
+            return self.accepts[type](self.contract, value)
+        except Exception as error:
+            return f"its check raised {error.__class__.__name__}"
+
+    def _refuse(self, node: NodeId, line: _Line, reason: str) -> None:
+        self.traffic.refused += 1
+        line.faults += 1
+        self._mailbox.refuse(node, reason)
+        self.hub.count(line.link.peer, reason)
+        if line.faults >= FAULTS:
+            line.link.refuse(f"{node} sent {FAULTS} messages that had to be refused")

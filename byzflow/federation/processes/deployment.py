@@ -1,0 +1,105 @@
+"""The settings of a run whose nodes are processes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from byzflow.errors import FederationError
+from byzflow.federation.network.messages import SERVER, NodeId
+from byzflow.federation.network.protocol import Contract
+from byzflow.federation.rounds.schedule import Run
+from byzflow.federation.runtime.checkpoint import Checkpoint
+from byzflow.federation.runtime.lifecycle import Program
+from byzflow.learning.description.schema import Description
+from byzflow.operators import Operator
+
+
+@dataclass(frozen=True)
+class Address:
+    """The address of a node, and its name and folder of keys.
+
+    The server of a star and all peers need `host` and `port`. Other nodes have the node's key under `name` in their
+    `trusted` folder; if empty, it is a name such as "node-3". `keys` is the folder of the node's own keys.
+    """
+
+    host: str | None = None
+    port: int | None = None
+    bind_host: str = "0.0.0.0"
+    name: str = ""
+    keys: str | None = None
+
+
+@dataclass(frozen=True, eq=False)
+class Pending:
+    """The part of a deployment whose nodes have not agreed on the description of their data."""
+
+    make_claim: Callable[[NodeId], Description | None]
+    """Describes the data of this process. The server may have none."""
+    deploy: Callable[[Description], Deployment]
+    """Returns the deployment that trains with the agreed description."""
+    recover: Callable[[], Description] | None = None
+    """Gives the server the description of a checkpoint that has none. The sites are then not asked."""
+
+
+@dataclass(frozen=True, eq=False)
+class Deployment:
+    """The settings of one run, the same for all its processes.
+
+    Parameters
+    ----------
+    run : the graph, f, and the rounds, as in a `Federation`.
+    operator : the aggregator of each node that aggregates.
+    contract : terms that the nodes compare when they connect.
+    node : function that returns the node of an id; for "server" the `ServerModel`.
+    total : number of rounds.
+    exchange : "gradients" or "updates" in a star, else "models".
+    byzantine : ids of the Byzantine nodes. Only these nodes use it.
+    program : a program of your own, instead of those of server, worker and peer. Its messages are vectors of the
+        model's length.
+    addresses : by id.
+    evaluate_every : rounds between two evaluations; 0 for none.
+    checkpoint : where the server saves the run, always before it sends the saved step to a worker.
+    audit : whether each aggregation finds how much each node moved the model.
+    site_metrics : the names of the metrics that workers report of their own test data. Without any, they report none.
+    description : the description of the data, for nodes that join later.
+    pending : set while the nodes must first agree on that description, see `byzflow.federation.processes.description_agreement`.
+    """
+
+    run: Run
+    operator: Operator
+    contract: Contract
+    node: Callable[[NodeId], Any]
+    total: int = 50
+    exchange: str = "models"
+    byzantine: frozenset[NodeId] = frozenset()
+    program: Program | None = None
+    addresses: Mapping[NodeId, Address] = field(default_factory=dict)
+    evaluate_every: int = 1
+    checkpoint: Checkpoint = Checkpoint()
+    audit: bool = True
+    site_metrics: tuple[str, ...] = ()
+    description: Description | None = None
+    pending: Pending | None = None
+
+    def url(self, node: NodeId) -> str:
+        """Return the URL at which others reach a node. Raises FederationError if host or port is not given."""
+        address = self.addresses.get(node, Address())
+        if address.host is None or address.port is None:
+            key = "server" if node == SERVER else f"nodes.addresses.{node}"
+            raise FederationError(f"node {node} needs host and port, where the others reach it: set {key}")
+        return format_url(address.host, address.port)
+
+    def evaluates(self, done: int) -> bool:
+        """Return whether the model is evaluated after this many rounds."""
+        return bool(self.evaluate_every) and (done % self.evaluate_every == 0 or done == self.total)
+
+    def names(self) -> dict[str, NodeId]:
+        """Return the node ids by the names that the nodes have in folders of keys."""
+        ids = self.run.at(0).nodes
+        return {self.addresses.get(id, Address()).name or (SERVER if id == SERVER else f"node-{id}"): id for id in ids}
+
+
+def format_url(host: str, port: int) -> str:
+    return f"tcp://{f'[{host}]' if ':' in host else host}:{port}"

@@ -1,0 +1,267 @@
+"""How nodes with files of their own agree on one description of the data, before their first round.
+
+In a star, each worker sends its claim, and the server sends back the description. Without a server, peers pass the
+claims on, and each finds the same description from them. A node that starts later, or again, gets the description from
+the nodes that have begun: from the server, or from f + 1 neighbours. It then sends no claim.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from byzflow.actors.mailbox import Message
+from byzflow.errors import CutShort, DataError, FederationError, QuorumLost
+from byzflow.federation.network.description_frames import MAX_BYTES, check_bytes, pack, unpack
+from byzflow.federation.network.messages import SERVER, NodeId
+from byzflow.federation.network.protocol import Check
+from byzflow.federation.network.tcp import Handler
+from byzflow.federation.processes.node_process import Deployment, NodeProcess, Outcome, hints
+from byzflow.learning.description.claims import merge_claims
+from byzflow.learning.description.schema import Description, fold_name, fold_word, join_words
+from byzflow.topology.topology import Topology
+
+FLUSH_S = 2.0
+SEND_INTERVAL_S = 0.1  # claims that arrive together are passed on together
+MAX_CLAIM_BYTES = MAX_BYTES // 4
+MakeProcess = Callable[..., NodeProcess]
+
+
+class Agreement(NodeProcess):
+    """A node until it knows the description. `successor` returns the server, worker or peer that it then becomes."""
+
+    def __init__(self, deployment: Deployment, id: NodeId, make_process: MakeProcess, **options: Any) -> None:
+        super().__init__(deployment, id, **options)
+        if self.keeps_figures:
+            deployment.checkpoint.check()
+        assert deployment.pending is not None
+        self._pending, self._make_process, self._options = deployment.pending, make_process, options
+        self._contributors = [node for node in self.common.at(0).nodes if node in self.common.contributors]
+        self._max_claim_bytes = MAX_CLAIM_BYTES if self.common.centre else MAX_BYTES // (2 * len(self._contributors))
+        self._own = None if id == SERVER and self._pending.recover else self._pending.make_claim(id)
+        if self._own is not None and id != SERVER and (size := len(self._own.to_json())) > self._max_claim_bytes:
+            raise DataError(
+                f"the description of this node's data has {size} bytes, at most {self._max_claim_bytes} are sent: "
+                "write one with `byzflow describe`, and set data.description"
+            )
+        self._claims: dict[NodeId, bytes] = {}
+        self._reported: dict[NodeId, bytes] = {}
+        """The descriptions with which other nodes have begun."""
+        self.network.on_description = self._description_came
+
+    async def run(self) -> Outcome:
+        """Agree on the description, and then take part in the run."""
+        return await (await self.successor()).run()
+
+    async def successor(self) -> NodeProcess:
+        """Agree on the description, and return the node that trains with it.
+
+        Raises QuorumLost if too few nodes describe their data, and DataError if no model can learn from these data.
+        """
+        async with self.network:
+            agreeing, refused = asyncio.create_task(self._agree()), asyncio.create_task(self.network.run())
+            try:
+                await asyncio.wait([agreeing, refused], return_when=asyncio.FIRST_COMPLETED)
+                description = await (agreeing if agreeing.done() else refused)
+            finally:
+                for task in (agreeing, refused):
+                    task.cancel()
+                await asyncio.gather(agreeing, refused, return_exceptions=True)
+            await self.network.flush(FLUSH_S)
+        assert description is not None
+        self.say(f"the description of the data is {description.digest()}")
+        return self._make_process(self._pending.deploy(description), self.id, **self._options)
+
+    async def _agree(self) -> Description:
+        raise NotImplementedError
+
+    def _came(self, node: NodeId) -> None:
+        self.changed.set()
+
+    def _left(self, node: NodeId, why: str) -> None:
+        self.changed.set()  # no warning: a node also leaves when it has the description
+
+    def _trouble(self, where: str, reason: str, pause: float) -> None:
+        if self._find_running_description() is None:
+            super()._trouble(where, reason, pause)
+
+    def _description_came(self, node: NodeId, data: bytes) -> None:
+        with suppress(DataError):
+            description = Description.from_json(data)
+            description.check()
+            self._reported[node] = description.to_json()
+            self.changed.set()
+
+    def _find_running_description(self) -> Description | None:
+        """Return the description with which the server has begun, or more than f other nodes."""
+        data = self._reported.get(SERVER)
+        for candidate, count in Counter(self._reported.values()).most_common(1):
+            data = data or (candidate if count > self.common.f else None)
+        return None if data is None else Description.from_json(data)
+
+    async def _collect(self, trusted_classes: Iterable[str] = ()) -> Description:
+        """Wait for the claims of all nodes, or until the patience ends, and return the description."""
+        nodes, patience = self._contributors, self.common.rounds.patience
+        where = f"listening at {self.network.hub.url}; " if self.network.hub.port else ""
+        self.say(f"{where}waiting until {', '.join(map(str, nodes))} have described their data")
+        await self._until(
+            lambda: self._find_running_description() is not None or len(self._claims) == len(nodes), patience
+        )
+        if (adopted := self._find_running_description()) is not None:
+            return adopted
+        claims = {}
+        for node, data in self._claims.items():
+            try:
+                claims[node] = Description.from_json(data)
+            except DataError as error:
+                self.warn(f"the claim of {node} is rejected: {error}")
+        missing = ", ".join(str(node) for node in nodes if node not in claims)
+        if len(claims) < (needed := self.common.needed(nodes)):
+            raise QuorumLost(f"{len(claims)} of {needed} needed nodes described their data; missing: {missing}")
+        if missing:
+            self.warn(f"the description is made without the data of {missing}")
+        description = merge_claims([*claims.values()], self.common.f, [*trusted_classes])
+        for node in (node for node in nodes if node in claims):
+            for difference in _list_differences(claims[node], description):
+                self.warn(f"node {node} {difference}")
+        return description
+
+
+class ServerAgreement(Agreement):
+    """The server, which may have no data. Of its own samples, only the classes count."""
+
+    def _accepts(self, vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+        return {"claim": (check_bytes, self._claim_came)}
+
+    def _claim_came(self, message: Message) -> None:
+        if message.sender in self._contributors:
+            fits = len(message.value) <= self._max_claim_bytes
+            self._claims[message.sender] = unpack(message.value) if fits else b""
+            self.changed.set()
+
+    async def _agree(self) -> Description:
+        if self._pending.recover is not None:
+            return self._pending.recover()
+        description = await self._collect(() if self._own is None else self._own.label.classes)
+        self.network.post(self.network.linked, "description", pack(description.to_json()), 0)
+        await self._until(lambda: not self.network.lines, FLUSH_S)
+        return description
+
+
+class WorkerAgreement(Agreement):
+    """A worker, which takes the server's description."""
+
+    def _accepts(self, vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+        def take(message: Message) -> None:
+            self._description_came(SERVER, unpack(message.value))
+
+        return {"description": (check_bytes, take)}
+
+    def _came(self, node: NodeId) -> None:
+        super()._came(node)
+        if self._own is not None:
+            self.network.post([SERVER], "claim", pack(self._own.to_json()), 0)
+            self.say("has described its data to the server, and waits for the other nodes")
+
+    async def _agree(self) -> Description:
+        patience, url = self.common.rounds.patience, self.deployment.url(SERVER)
+        while (description := self._find_running_description()) is None:
+            if not await self._until(lambda: self._reported or self.network.lines, patience):
+                raise CutShort(f"no link to {url} for {patience:g} s: {hints(url)}")
+            await self._until(lambda: self._reported or not self.network.lines, None)
+        return description
+
+
+class PeerAgreement(Agreement):
+    """A peer. It believes the claim of a node from that node itself, or from f + 1 neighbours that pass it on.
+
+    This is certified propagation (Koo, PODC 2004). Where the graph has too few edges for it, fewer neighbours suffice.
+    """
+
+    def __init__(self, deployment: Deployment, id: NodeId, make_process: MakeProcess, **options: Any) -> None:
+        super().__init__(deployment, id, make_process, **options)
+        graph, f = self.common.at(0), self.common.f
+        self._needed = next((count for count in range(f + 1, 0, -1) if _spreads(graph, self._contributors, count)), 0)
+        if not self._needed:
+            raise FederationError("the graph is not connected, so its nodes cannot agree: set data.description")
+        if self._needed <= f:
+            self.warn("this graph has too few edges to check the claims that peers pass on: set data.description")
+        if self._own is not None and id in self._contributors:
+            self._claims[id] = self._own.to_json()
+        self._passed_on: dict[NodeId, dict[NodeId, bytes]] = {node: {} for node in self._contributors}
+        """For each node whose claim is not certain yet, the version of each neighbour."""
+        self._sent: dict[NodeId, int] = {}
+
+    def _accepts(self, vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+        return {"claims": (check_bytes, self._claims_came)}
+
+    def _came(self, node: NodeId) -> None:
+        self._sent.pop(node, None)
+        super()._came(node)
+
+    def _claims_came(self, message: Message) -> None:
+        try:
+            claims = msgspec.msgpack.decode(unpack(message.value), type=dict[int, bytes])
+        except msgspec.MsgspecError:
+            return
+        for place, node in enumerate(self._contributors):
+            if node not in self._claims and place in claims and len(claims[place]) <= self._max_claim_bytes:
+                versions = self._passed_on[node]
+                versions[message.sender] = data = claims[place]
+                if node == message.sender or [*versions.values()].count(data) >= self._needed:
+                    self._claims[node] = data
+                    versions.clear()
+        self.changed.set()
+
+    def _pass_on(self) -> None:
+        """Send all certain claims to the neighbours that lack some."""
+        if behind := [node for node in self.network.linked if self._sent.get(node, 0) < len(self._claims)]:
+            claims = {
+                place: self._claims[node] for place, node in enumerate(self._contributors) if node in self._claims
+            }
+            self.network.post(behind, "claims", pack(msgspec.msgpack.encode(claims)), 0)
+            self._sent |= dict.fromkeys(behind, len(claims))
+
+    async def _agree(self) -> Description:
+        collecting = asyncio.create_task(self._collect())
+        try:
+            while not collecting.done():
+                await asyncio.wait([collecting], timeout=SEND_INTERVAL_S)
+                self._pass_on()
+            return collecting.result()
+        finally:
+            collecting.cancel()
+
+
+def _spreads(graph: Topology, origins: Iterable[NodeId], needed: int) -> bool:
+    """Return whether each claim reaches all nodes, if those that do not hear it directly need so many neighbours."""
+    for origin in origins:
+        reached, votes = {origin, *graph.neighbours(origin)}, Counter[NodeId]()
+        waiting = [*graph.neighbours(origin)]
+        while waiting and len(reached) < len(graph.nodes):
+            for node in graph.neighbours(waiting.pop()):
+                votes[node] += 1
+                if node not in reached and votes[node] >= needed:
+                    reached.add(node)
+                    waiting.append(node)
+        if len(reached) < len(graph.nodes):
+            return False
+    return True
+
+
+def _list_differences(claim: Description, description: Description) -> list[str]:
+    """Return how the data of a node differ from the description, where that costs it samples or columns."""
+    classes = {fold_word(name) for name in description.label.classes}
+    claimed = {fold_name(column.name) for column in claim.columns}
+    described = {fold_name(column.name) for column in description.columns}
+    names = {
+        "has classes that do not count": [name for name in claim.label.classes if fold_word(name) not in classes],
+        "has columns that too few nodes have": [c.name for c in claim.columns if fold_name(c.name) not in described],
+        "lacks the columns": [c.name for c in description.columns if c.width and fold_name(c.name) not in claimed],
+    }
+    return [f"{what}: {join_words(words)}" for what, words in names.items() if words]

@@ -1,0 +1,105 @@
+"""The model of a server that is a process of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor, nn
+
+from byzflow.errors import FederationError, ModelError
+from byzflow.learning.datasets import Split
+from byzflow.learning.metrics import evaluate
+from byzflow.learning.model_file import arrays_of
+from byzflow.learning.model_vector import ModelVector, check_finite
+from byzflow.learning.optimizer import OptimizerStep
+from byzflow.learning.task import CLASSIFICATION, Task
+
+if TYPE_CHECKING:
+    from byzflow.federation.nodes import LearnerNode
+
+
+class ServerModel:
+    """The model of a server. Its steps are equal to those of a `LearnerNode`, bit by bit.
+
+    `step` is the optimizer step of the nodes: their own for gradients, their server step for updates. `test` is the
+    data for `evaluate`, and `aim` as of a `LearnerNode`. `learner` has the server's own training data, for aggregators
+    that need them. `task` sets the metrics.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        step: OptimizerStep,
+        test: Any = None,
+        learner: LearnerNode | None = None,
+        aim: Any = None,
+        task: Task = CLASSIFICATION,
+    ) -> None:
+        self.model, self.test, self.aim, self._learner = ModelVector(module), test, aim, learner
+        self.task = task
+        self.velocity: Tensor | None = None
+        self._step, self._frozen = step, ~self.model.trainable
+
+    @property
+    def has_test_data(self) -> bool:
+        """Whether `evaluate` has samples. A loader counts as having some."""
+        test = self.test.test_y if isinstance(self.test, Split) else self.test
+        return test is not None and not (isinstance(test, Tensor) and not len(test))
+
+    def own_vector(self, round: int, updates: bool) -> Tensor:
+        """Return the update or the gradient (d,) that the server's own data give in this round."""
+        if self._learner is None:
+            raise FederationError("the server has no data of its own")
+        self._learner.rejoin(round, self.model.get(), self.velocity, updates)
+        made = self._learner.local_update() if updates else self._learner.honest_gradient_for_next_batch()
+        assert isinstance(made, Tensor)
+        return made
+
+    def after(self, gradient: Tensor) -> dict[str, Tensor]:
+        """Return the state after a step with a gradient (d,). The model itself does not change.
+
+        Raises ModelError for another length, and NonFiniteRows if the model would hold NaN or Inf.
+        """
+        x = self.model.get()
+        if gradient.shape != x.shape:
+            raise ModelError(f"the model has a gradient of {len(x)} numbers, got {tuple(gradient.shape)}")
+        new, velocity = self._step(x, gradient.to(x), self.velocity, frozen=self._frozen)
+        check_finite(new)
+        return {"vector": new} if velocity is None else {"vector": new, "velocity": velocity}
+
+    def apply_server_gradient(self, gradient: Tensor) -> None:
+        """Take the same step as all nodes, with this aggregated gradient (d,)."""
+        self.load_state(self.after(gradient))
+
+    def apply_server_update(self, update: Tensor) -> None:
+        """Take the same step as all nodes, with this aggregated update (d,)."""
+        self.load_state(self.after(-update))
+
+    def digest(self) -> str:
+        """Return the SHA-256 of the model."""
+        return self.model.digest()
+
+    def trained(self) -> dict[str, Tensor]:
+        """Return copies of the model's arrays by name, for `load_state_dict`."""
+        return arrays_of(self.model.module)
+
+    def evaluate(self) -> dict[str, float]:
+        """Return the metrics on the test data, and how often an attack gets the labels that it wants."""
+        found = {} if self.test is None else evaluate(self.model.module, self.test, task=self.task)
+        if self.aim is not None:
+            found["attack_success"] = evaluate(self.model.module, self.aim, brief=True)["accuracy"]
+        return found
+
+    def state(self) -> dict[str, Tensor]:
+        """Return a copy of the model, "vector", and of its momentum, "velocity", if there is one."""
+        state = {"vector": self.model.get().clone()}
+        return state if self.velocity is None else state | {"velocity": self.velocity.clone()}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Continue from a state that `state` returned. Raises ModelError if it is of another model."""
+        for name, each in state.items():
+            if each.shape != self.model.get().shape:
+                raise ModelError(f"the {name} has {len(each)} numbers, the model {len(self.model)}")
+        self.model.set(state["vector"], finite=True)
+        self.velocity = state.get("velocity")

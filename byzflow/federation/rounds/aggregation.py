@@ -1,0 +1,218 @@
+"""Aggregation at one node, with the aggregator's memory and the senders of the vectors."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from functools import cache
+from logging import getLogger
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from byzflow.actors.subtask import Pool, SubTask
+from byzflow.aggregation import state as memory
+from byzflow.aggregation.participation import NOTHING_USABLE, Disagreement, Neutral, aggregate_round, aggregator_for
+from byzflow.engine.extras import with_votes
+from byzflow.engine.result import Aggregation
+from byzflow.errors import NotEnoughSenders, RowsError, SpecError
+from byzflow.federation.network.messages import SERVER, Heard, NodeId
+from byzflow.learning.model_vector import is_finite
+from byzflow.operators import Operator
+
+log = getLogger("byzflow")
+Kind = tuple[int, torch.device]
+Own = tuple[NodeId, Any] | None
+Numbers = Mapping[NodeId, float] | None
+NOT_FINITE, NO_VECTOR = "NaN or Inf", "no vector of floating numbers"
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result of one aggregation, with weights and reasons by node."""
+
+    value: Any
+    """The aggregate, a flat vector (d,); None if there is none, and `problem` says why."""
+    aggregator: str
+    """The aggregator that ran, with its f."""
+    weights: Mapping[NodeId, float] = field(default_factory=dict)
+    rejected: Mapping[NodeId, str] = field(default_factory=dict)
+    missing: tuple[NodeId, ...] = ()
+    votes: int = 0
+    """Number of missing nodes that count as votes for no change, because too few vectors arrived."""
+    problem: str = ""
+    receivers: Mapping[NodeId, float] = field(default_factory=dict)
+    """Of one outcome for many nodes: how many of them heard each sender. `weights` are then means."""
+    record: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
+    """The inputs of the aggregation, as arguments of `Ledger.record`, where a ledger records them."""
+
+
+def tell_if_layers_are_missing(operator: Operator) -> None:
+    """Warn of an aggregator that works layer by layer."""
+    if getattr(operator.parts[-1], "by_leaf", False):
+        _tell_one_layer(str(operator))
+
+
+@cache  # once, and not for each node
+def _tell_one_layer(spec: str) -> None:
+    log.warning("%s sees one layer, because nodes send flat vectors: for layers, use Flower or Lightning", spec)
+
+
+class NodeAggregator:
+    """An aggregator with its memory, for the vectors that one node receives.
+
+    `neutral` is the vote of a missing node, see `byzflow.aggregation.participation.aggregate_round`. Use "zero" where nodes send
+    updates or gradients, and "own" where they send models and the node's own model comes first.
+
+    A vector of the wrong length, or with NaN or Inf, is rejected and counts as missing; f does not change. A vector of
+    another floating dtype is converted.
+    """
+
+    def __init__(self, operator: Operator, f: int = 0, neutral: Neutral = "zero", audit: bool = True) -> None:
+        self.operator, self.f, self.neutral, self.audit = operator, f, neutral, audit
+        tell_if_layers_are_missing(operator)
+        self.state: dict[str, Any] = {}
+        self.recorded = False
+        """Whether outcomes contain their inputs."""
+        self._disagreement = Disagreement()
+        self._like: Tensor | None = None  # the last result, which sets the length for later rounds
+        self.members: Collection[NodeId] | None = None
+        """The current nodes, if nodes join and leave: the memory then drops those that left long ago."""
+        self.sample_weights: Mapping[NodeId, float] = {}
+        """The weight of each node, such as its number of samples, for aggregators that use it; 1 by default."""
+        self.sizes: Mapping[NodeId, float] | None = None
+        """The declared size of each node, see `byzflow.aggregation.declared_sizes`."""
+
+    def aggregate(
+        self, heard: Heard, own: Own = None, weights: Numbers = None, losses: Numbers = None, server: Any = None
+    ) -> Outcome:
+        """Return the outcome for the received vectors.
+
+        `own` is the id and the vector of this node, which becomes the first row. `weights` are mixing weights, for an
+        aggregator that uses them. `losses` are the losses of the vectors, as models, on the node's own batch. `server`
+        is the server's own vector, for an aggregator such as `fltrust`.
+
+        The vectors need the length and device of `own` or `server`, else of the last result. Without these, more than f
+        nodes must agree on them.
+        """
+        case = self._case(heard, own, weights, losses, server)
+        try:
+            return self._outcome(case, aggregate_round(*case.args, **case.options))
+        except (NotEnoughSenders, RowsError, SpecError) as problem:
+            return self._none(case, problem)
+
+    async def aggregate_on(
+        self, pool: Pool, heard: Heard, own: Own, weights: Numbers, losses: Numbers, server: Any = None
+    ) -> Outcome:
+        """Return the outcome of `aggregate`, computed by a worker of the pool."""
+        case = self._case(heard, own, weights, losses, server)
+        task = SubTask(aggregate_round, case.args, case.options, name=str(self.operator))
+        try:
+            return self._outcome(case, await pool.run_subtask(task))
+        except (NotEnoughSenders, RowsError, SpecError) as problem:
+            return self._none(case, problem)
+
+    def _case(self, heard: Heard, own: Own, weights: Numbers, losses: Numbers, server: Any) -> _Case:
+        given = ({own[0]: own[1]} if own is not None else {}) | dict(heard.values)
+        like = own[1] if own is not None else self._like if server is None else server
+        rows, rejected = _alike(given, like, self.f)
+        if own is not None and own[0] in rows and not is_finite(rows[own[0]]):
+            del rows[own[0]]
+            rejected[own[0]] = NOT_FINITE
+        if own is not None and own[0] not in rows:
+            own = None
+        neutral: Neutral = self.neutral if own is not None or self.neutral != "own" else "none"
+        extras = memory.extras_for(self.state, list(rows))
+        if weights is not None and "weights" in self.operator.accepts:
+            extras["weights"] = torch.tensor([weights.get(each, 0.0) for each in rows], dtype=torch.float64)
+        if losses is not None:
+            extras["losses"] = [losses.get(each, math.inf) for each in rows]
+        if server is not None:
+            extras[SERVER] = server
+        if self.sample_weights and "sample_weights" in self.operator.accepts:
+            extras["sample_weights"] = [self.sample_weights.get(each, 1.0) for each in rows]
+        options: dict[str, Any] = {"f": self.f, "neutral": neutral, "audit": self.audit, "extras": extras}
+        absent = [*heard.missing, *(node for node in rejected if node in heard.values)]
+        if self.sizes is not None:
+            options["sizes"] = [self.sizes[node] for node in (*rows, *absent)]
+        return _Case((self.operator, list(rows.values()), len(absent)), options, list(rows), rejected, heard.failed)
+
+    def _outcome(self, case: _Case, result: Aggregation) -> Outcome:
+        record = self._record(case) if self.recorded else None
+        self.state = memory.by_node(result.state, case.senders, self.state, self.members)
+        rejected = case.rejected | {case.senders[place]: NOT_FINITE for place in result.rejected}
+        shares = {} if result.weights is None else dict(zip(case.senders, result.weights.tolist(), strict=True))
+        self._like = result.value
+        if self.neutral == "zero" and (told := self._disagreement.warning(result, self.f, float(result.value.norm()))):
+            log.warning(told)
+        return Outcome(result.value, result.operator, shares, rejected, case.missing, votes=result.votes, record=record)
+
+    def _record(self, case: _Case) -> dict[str, Any]:
+        operator, rows, missing = case.args
+        names = [f"{place:05d} {sender}" for place, sender in enumerate(case.senders)]  # sorted, in the order of rows
+        extras = with_votes(operator, case.options["extras"], range(len(rows)), len(rows))  # as arrays
+        given = {"neutral": case.options["neutral"], "f": case.options["f"], "extras": extras}
+        given["sizes"] = case.options.get("sizes")
+        return {"operator": operator, "inputs": dict(zip(names, rows, strict=True)), "missing": missing, **given}
+
+    def _none(self, case: _Case, problem: Exception) -> Outcome:
+        broken = dict.fromkeys(case.senders, NOT_FINITE) if str(problem) == NOTHING_USABLE else {}
+        rejected = case.rejected | broken
+        return Outcome(None, str(self.operator), rejected=rejected, missing=case.missing, problem=str(problem))
+
+
+@dataclass(frozen=True)
+class _Case:
+    """The call of one aggregation, and the senders of its rows."""
+
+    args: tuple[Operator, list[Tensor], int]
+    options: dict[str, Any]
+    senders: list[NodeId]
+    rejected: dict[NodeId, str]
+    missing: tuple[NodeId, ...]
+
+
+def _alike(given: Mapping[NodeId, Any], like: Tensor | None, f: int) -> tuple[dict[NodeId, Tensor], dict[NodeId, str]]:
+    """Return the vectors that fit together, in one dtype, and the reasons to reject the others."""
+    vectors = {node: value for node, value in given.items() if is_vector(value)}
+    rejected = {node: NO_VECTOR for node in given if node not in vectors}
+    if not vectors:
+        return {}, rejected
+    if like is None:  # more than f nodes must agree: f malicious ones may be the majority of those present
+        kind, count = Counter(map(_kind, vectors.values())).most_common(1)[0]
+        if count <= f:
+            return {}, rejected | dict.fromkeys(vectors, f"{_told(kind)}, which no more than f={f} nodes sent")
+        dtypes = Counter(value.dtype for value in vectors.values() if _kind(value) == kind)
+        like = torch.empty(0, dtype=dtypes.most_common(1)[0][0])
+    else:
+        kind = _kind(like)
+    rejected |= {n: f"{_told(_kind(v))}, not {_told(kind)}" for n, v in vectors.items() if _kind(v) != kind}
+    return {node: value.to(like.dtype) for node, value in vectors.items() if node not in rejected}, rejected
+
+
+def without_own(operator: Operator, f: int) -> Operator:
+    """Return the aggregator for a node without a vector of its own: the median, if it would start from that vector."""
+    return aggregator_for("median", f) if operator.starts_from_own else operator
+
+
+def is_vector(value: Any) -> bool:
+    """Return whether an aggregator can use a value as a row: a dense floating tensor (d,) with d > 0."""
+    dense = isinstance(value, Tensor) and value.layout == torch.strided
+    return dense and value.ndim == 1 and value.is_floating_point() and value.numel() > 0
+
+
+def fits(value: Any, like: Any) -> bool:
+    """Return whether a value is a finite vector, with the length and device of `like` if that is a vector."""
+    alike = is_vector(value) and (not is_vector(like) or _kind(value) == _kind(like))
+    return alike and is_finite(value)
+
+
+def _kind(value: Tensor) -> Kind:
+    return value.numel(), value.device
+
+
+def _told(kind: Kind) -> str:
+    return f"{kind[0]} numbers" + ("" if kind[1].type == "cpu" else f" on {kind[1]}")

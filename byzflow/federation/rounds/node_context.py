@@ -1,0 +1,429 @@
+"""The context of a node's program, through which it reaches the network, the clock and the model."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+
+from byzflow.actors.mailbox import Message
+from byzflow.actors.subtask import Pool
+from byzflow.errors import ExtraError, FederationError, SpecError, Stopped, WorkerDied, one_line
+from byzflow.federation.network.local import LocalNetwork
+from byzflow.federation.network.messages import Heard, NodeId
+from byzflow.federation.nodes import AttackNode
+from byzflow.federation.rounds.adversary import AdversaryView, Audience, Lies, messages
+from byzflow.federation.rounds.aggregation import NO_VECTOR, NodeAggregator, Outcome, fits, is_vector
+from byzflow.federation.rounds.schedule import RoundBarrier, Run
+from byzflow.ledger import Ledger
+
+if TYPE_CHECKING:
+    from byzflow.federation.network.tcp import TcpNetwork
+
+MADE_OF = {"head": "half", "mixed": "half"}
+"""Types of message that are computed from another type. Attackers see the messages of that type instead."""
+STEPS = {
+    "gradients": ("honest_gradient_for_next_batch", "apply_server_gradient"),
+    "updates": ("local_update", "apply_server_update"),
+    "models": ("half_step", "adopt"),
+}
+"""The two methods of a node, by kind of exchange: one returns the node's vector, one takes the aggregate."""
+Audiences = Sequence[tuple[tuple[NodeId, ...], Audience]]
+"""Receivers of one attack vector, and what they hear."""
+HASTE = 0.9  # share of the deadline for which attackers wait for late honest nodes
+
+
+@dataclass(slots=True)
+class Participant:
+    """One node, with the methods that each round calls.
+
+    `node` is an object here, or an `ActorRef` of one on a worker. `train` is its method that returns the vector of a
+    round. `take` is its method that takes the aggregate; with None the node gets none. `accomplices` are the ids of all
+    Byzantine nodes in their order, from which each of them knows its place.
+    """
+
+    id: NodeId
+    node: Any
+    train: str = "honest_gradient_for_next_batch"
+    take: str | None = "apply_server_gradient"
+    byzantine: bool = False
+    accomplices: Sequence[NodeId] = ()
+    knowledge: str = "omniscient"
+    misconduct: str = ""
+
+
+@dataclass(frozen=True)
+class NodeEvent:
+    """The outcome or the error of one node in one round."""
+
+    node: NodeId
+    round: int
+    outcome: Outcome | None = None
+    error: str = ""
+    heard: Heard | None = None
+    stage: str = ""
+
+
+def can(node: Any, method: str) -> bool:
+    """Return whether a node, here or on a worker, has this method."""
+    return callable(getattr(node, method, None))
+
+
+async def ask(node: Any, method: str, *arguments: Any, limit: float | None = None) -> Any:
+    """Call a method of a node, here or on a worker, and return its result.
+
+    Raises WorkerDied if a worker does not answer within `limit` seconds. The call then ends with the worker's
+    connection, which the caller has to close.
+    """
+    outcome = getattr(node, method)(*arguments)
+    if outcome is None or isinstance(outcome, Tensor) or not hasattr(type(outcome), "__await__"):
+        return outcome
+    if limit is None:
+        return await outcome
+    answer = asyncio.ensure_future(outcome)
+    try:
+        await asyncio.wait({answer}, timeout=limit)
+    except asyncio.CancelledError:
+        answer.cancel()
+        raise
+    if answer.done():
+        return answer.result()
+    answer.add_done_callback(lambda late: late.cancelled() or late.exception())
+    raise WorkerDied(f"no answer to {method} within {limit:g} s")
+
+
+@dataclass(slots=True)
+class NodeContext:
+    """The methods that a node's program may use.
+
+    Programs use no sockets, threads or clocks themselves, so they run anywhere. A program awaits one step at a time. A
+    host may thus run the same step of many nodes as one operation.
+    """
+
+    participant: Participant
+    run: Run
+    network: LocalNetwork | TcpNetwork
+    barrier: RoundBarrier
+    aggregator: NodeAggregator | None = None
+    adversary_view: AdversaryView | None = None
+    tell: Callable[[NodeEvent], None] = lambda event: None
+    """Called with each aggregation and each error."""
+    patience: float | None = None
+    """The longest time of each wait, in seconds."""
+    pool: Pool | None = None
+    """Workers that compute the aggregation; None computes it here."""
+    stages: Mapping[str, NodeAggregator] = field(default_factory=dict)
+    """The aggregators of a program that has several, by the name of the stage."""
+    ledger: Ledger | None = None
+    """The ledger that records each aggregation, if there is one."""
+    limit: float | None = None
+    """Seconds after which a worker that does not answer counts as dead."""
+    audits: Callable[[int], bool] = lambda round: True
+    """Whether the report of a round needs the weights of its aggregation."""
+    again: bool = False
+    """Whether results are kept until the next round. A node that may die needs them to repeat a round."""
+    round: int = field(default=0, init=False)
+    _made: dict[tuple[str, int], Any] = field(default_factory=dict, init=False)
+    _heard: dict[tuple[str, int], Heard] = field(default_factory=dict, init=False)
+    _informed: Any = field(default=None, init=False)
+    _needs: Sequence[str] = field(default=("vectors",), init=False)
+    _asked: Sequence[str] = field(default=(), init=False)
+    _spied: AdversaryView | None = field(default=None, init=False)
+
+    # ------------------------------------------------------------------ information for a program
+
+    @property
+    def id(self) -> NodeId:
+        """The id of this node."""
+        return self.participant.id
+
+    @property
+    def contributes(self) -> bool:
+        """Whether this node sends vectors. A node that only evaluates does not."""
+        return self.id in self.run.contributors
+
+    @property
+    def centre(self) -> NodeId:
+        """The id of the server in a star. Raises FederationError in any other graph."""
+        if self.run.centre is None:
+            raise FederationError("this federation has no centre")
+        return self.run.centre
+
+    def sampled(self, t: int) -> bool:
+        """Return whether this node's vector counts in round t."""
+        return self.id in self.run.sampled(t)
+
+    def receivers(self, t: int) -> tuple[NodeId, ...]:
+        """Return the nodes to which this one may send in round t."""
+        return self.run.receivers(self.id, t)
+
+    def senders(self, t: int) -> tuple[NodeId, ...]:
+        """Return the nodes whose vectors this one waits for in round t, in the order of the nodes."""
+        return self.run.senders(self.id, t)
+
+    # ------------------------------------------------------------------ steps of a program
+
+    async def turn(self) -> int | None:
+        """Wait until the next round may begin, and return its number, from 0; None after the last round.
+
+        Skips rounds in which the node is away.
+        """
+        while True:
+            if (view := self._watched) is not None:
+                await view.finished(self.barrier.at.get(self.id, -1), self.id)
+            turn = await self.barrier.turn(self.id)
+            if turn is None:
+                return None
+            if turn != self.round:
+                self._made.clear()
+                self._heard.clear()
+            self.round = turn
+            self.network.mailbox(self.id).begin(turn)
+            if self.id not in self.run.away(turn):
+                return turn
+
+    async def train(self, t: int) -> Any:
+        """Take a local step, and return its result, a flat vector (d,).
+
+        Returns None if the node's own code fails; the round's report then holds the error. A round that is repeated
+        after a crash returns its first result.
+        """
+        if self.participant.byzantine:
+            return None  # `send` makes the attack, from the vectors that the node sees then
+        if self.barrier.over > t and ("train", t) not in self._made:
+            return None  # too late: this node skips the round to catch up
+        try:
+            made = self._vector(await ask(self.participant.node, self.participant.train, limit=self.limit), t)
+            return self._made.setdefault(("train", t), made) if self.again else made
+        except (WorkerDied, Stopped):
+            raise
+        except Exception as error:
+            self.tell(NodeEvent(self.id, t, error=one_line(error)))
+            return None
+
+    async def send(self, to: Sequence[NodeId], type: str, value: Any, t: int) -> None:
+        """Send a message to neighbours; a Byzantine node sends its attack instead.
+
+        Raises NotANeighbour for a receiver that the round's graph does not join to this node.
+        """
+        if (f"sent {type}", t) in self._made:
+            return
+        if self.participant.byzantine:
+            lies = await self._lies(tuple(to), type, t)
+            for receivers, lie, round in await messages(self.participant.misconduct, lies, self.run, t):
+                await self.network.send(self.id, receivers, type, self.run.as_sent(lie), round)
+        else:
+            value = self.run.as_sent(value)
+            if (view := self._watched) is not None and type not in MADE_OF:
+                await view.show(type, t, self.id, value)
+            self.run.keep(self.id, to, type, t, value)
+            await self.network.send(self.id, tuple(to), type, value, t)
+        self._made[f"sent {type}", t] = True
+
+    async def recv(self, type: str, t: int, senders: Sequence[NodeId], quorum: int | None = None) -> Heard:
+        """Return one message of this type and round from each of these nodes.
+
+        Waits for all live nodes, or until the run's deadline if `quorum` of them have sent. Other messages stay in the
+        mailbox. Raises QuorumLost if the quorum does not arrive within `patience`.
+        """
+        key = (type, t)
+        if key not in self._heard:  # a round that is repeated after a crash gets the same messages
+            if (view := self._watched) is not None:
+                await view.listens(type, t, self.id)
+            over = self.barrier.skips and self.barrier.over > t
+            lost = self.run.lost(self.id, t)
+            there = tuple(sender for sender in senders if sender not in lost)
+            needed = self.run.needed(there) if quorum is None else min(quorum, len(there))
+            needed, deadline = (0, 0.0) if over else (needed, self.run.rounds.real_deadline)
+            mailbox = self.network.mailbox(self.id)
+            heard = await mailbox.collect(*key, there, needed, deadline, self.patience, self.run.f)
+            if len(there) < len(senders):
+                ages = self.run.ages(self.id, t)
+                came = {**heard.values} | {each: self.run.kept(each, type, t - age) for each, age in ages.items()}
+                values = {each: came[each] for each in senders if came.get(each) is not None}
+                missing = tuple(each for each in senders if each not in values)
+                heard = replace(heard, values=values, missing=missing, ages=ages, lost=lost)
+            self._heard[key] = heard
+        return self._heard[key]
+
+    async def aggregate(self, t: int, heard: Heard, own: Any = None, stage: str = "") -> Any:
+        """Return the aggregate of the received vectors and the node's own one; None if the aggregation fails.
+
+        It is recorded in the ledger and in the round's report. `stage` names the aggregator if the program has several.
+        """
+        aggregator = self.stages.get(stage, self.aggregator)
+        if aggregator is None:
+            raise FederationError(f"node {self.id} has no aggregator")
+        aggregator.audit = self.audits(t)
+        key = (f"aggregated {stage}", t)
+        if key in self._made:  # the aggregator's memory contains this round already
+            return self._result(self._made[key])
+        if aggregator.neutral == "own" and not self.participant.byzantine and not fits(own, None):
+            own = await self.model()
+        mine = None if own is None else (self.id, own)
+        weights = self.run.mixing(t).around(self.id) if self.run.centre is None else None
+        if weights is not None and heard.ages:
+            weights = {node: weight / (1 + heard.ages.get(node, 0)) for node, weight in weights.items()}
+        losses = await self._losses(heard, own) if "losses" in aggregator.operator.accepts else None
+        compares = self.run.server_trains or aggregator.operator.needs_server_update
+        server = await self.train(t) if compares else None
+        if compares and server is None:
+            why = "the server made no update of its own"
+            outcome = Outcome(None, str(aggregator.operator), missing=heard.missing, problem=why)
+        elif self.pool is None:
+            outcome = aggregator.aggregate(heard, mine, weights, losses, server)
+        else:
+            outcome = await aggregator.aggregate_on(self.pool, heard, mine, weights, losses, server)
+        if self.again:
+            self._made[key] = outcome
+        if self.ledger is not None and outcome.record is not None:
+            self.ledger.record(t, output=outcome.value, **outcome.record)
+        self.tell(NodeEvent(self.id, t, outcome, heard=heard, stage=stage))
+        return self._result(outcome)
+
+    async def apply(self, step: Any, t: int) -> None:
+        """Take the round's step, a flat vector (d,) that all nodes get; None changes nothing.
+
+        An error in the node's own code is reported, and the run goes on.
+        """
+        if step is None or self.participant.take is None:
+            return
+        try:
+            await ask(self.participant.node, self.participant.take, step, limit=self.limit)
+        except (WorkerDied, Stopped):
+            raise
+        except Exception as error:
+            self.tell(NodeEvent(self.id, t, error=one_line(error)))
+
+    def adopt(self, model: Any, t: int) -> Coroutine[Any, Any, None]:
+        """Continue from this model, a flat vector (d,); None keeps the node's own model."""
+        return self.apply(model, t)
+
+    async def post(self, to: Sequence[NodeId], type: str, value: Any, timeout: float | None = None) -> None:
+        """Send a message outside of rounds, once its receivers have room for it.
+
+        Raises NotANeighbour, and MailboxFull for a receiver that has no room within `timeout` seconds.
+        """
+        for receiver in to:
+            await self.network.room(self.id, receiver, timeout)
+        await self.network.send(self.id, tuple(to), type, value, None)
+
+    async def take(
+        self,
+        type: str | None = None,
+        timeout: float | None = None,
+        fits: Callable[[Message], bool] = lambda message: True,
+    ) -> Message:
+        """Take the oldest message outside of rounds for which `fits` is true, of this type if one is given.
+
+        Each message is taken once. Raises MessageTimeout after `timeout` seconds, and Stopped at the end of the run.
+        """
+        return await self.network.mailbox(self.id).take(type, timeout, fits)
+
+    async def sample_peers(self, t: int, count: int) -> tuple[NodeId, ...]:
+        """Return `count` other nodes, drawn for this round from the node's own random numbers."""
+        others = [node for node in self.run.at(t).nodes if node != self.id]
+        return tuple(Random(f"{self.run.seed}/peers/{self.id}/{t}").sample(others, count))
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for a time. To wait for other nodes, use `recv`."""
+        await asyncio.sleep(seconds)
+
+    def now(self) -> float:
+        """Return the time on the runtime's clock, in seconds."""
+        return asyncio.get_running_loop().time()
+
+    # ------------------------------------------------------------------ internals
+
+    def _result(self, outcome: Outcome) -> Any:
+        """Return the aggregate; at the server as the workers get it, because all take the same step."""
+        return self.run.as_sent(outcome.value) if self.id == self.run.centre else outcome.value
+
+    @property
+    def _watched(self) -> AdversaryView | None:
+        """The view of the attackers that wait for this honest node's vectors, if there are any."""
+        own = self.participant
+        return self.adversary_view if own.accomplices and not own.byzantine and self.id != self.run.centre else None
+
+    async def _lies(self, to: Sequence[NodeId], type: str, t: int) -> Lies:
+        """Return the attack vectors of this Byzantine node, each with its receivers."""
+        lies = []
+        for receivers, audience in await self.audiences(to, t):
+            seen, about = await self.known(audience, type, t)
+            place, f = audience.attackers.index(self.id), len(audience.attackers)
+            method = "half_lie" if self.participant.train == "half_step" else "lie"
+            node = self.participant.node
+            try:
+                if self._spied is not None and seen and not about and node.__class__ is AttackNode and node.steady:
+                    key = type, str(node.attack), audience.honest, f
+                    rows = self._spied.shared(t, key, partial(node.lies, seen, f))
+                    lie = rows[place if len(rows) > place else 0]
+                else:
+                    lie = await self._ask(method, seen, place, f, *about)
+            except (WorkerDied, Stopped, ExtraError, SpecError):  # wrong settings of the attack end the run
+                raise
+            except Exception as error:
+                self.tell(NodeEvent(self.id, t, error=one_line(error)))
+                lie = None
+            lies.append((receivers, lie))
+        return lies
+
+    async def audiences(self, to: Sequence[NodeId], t: int) -> Audiences:
+        """Return the receivers of an attack, each group with its audience.
+
+        Receivers that get the same honest vectors get the same attack, unless it needs more about each.
+        """
+        if self._informed is not (node := self.participant.node) and can(node, "attack_against"):
+            self._needs = await self._ask("attack_against", self.run.aggregator, self.participant.train)
+            self._informed = node
+        sees = self.participant.knowledge == "omniscient" and "vectors" in self._needs
+        self._spied = self.adversary_view if sees else None
+        self._asked = self._needs[1:] if self._spied is not None else ()
+        attackers, away = set(self.participant.accomplices), self.run.away(t)
+        told: dict[Any, tuple[list[NodeId], Audience]] = {}
+        for receiver in (each for each in to if each not in away):
+            audience = Audience.of(self.run, t, receiver, attackers, self._asked)
+            same = () if self._spied is None else (audience.honest, audience.attackers)
+            told.setdefault(receiver if self._asked else same, ([], audience))[0].append(receiver)
+        return [(tuple(receivers), audience) for receivers, audience in told.values()]
+
+    async def known(self, audience: Audience, type: str, t: int) -> tuple[list[Any], list[dict[str, list[float]]]]:
+        """Return the honest vectors that an attack is made from, and the numbers about them that it asks for."""
+        seen: dict[NodeId, Any] = {}
+        if self._spied is not None and audience.honest:
+            deadline = self.run.rounds.real_deadline
+            patience = self.patience if deadline is None else HASTE * deadline
+            seen = await self._spied.honest(MADE_OF.get(type, type), t, audience.honest, patience)
+        return list(seen.values()), [audience.about(self.run, t, seen, self._asked)] if self._asked else []
+
+    def _vector(self, own: Any, t: int) -> Any:
+        """Return the node's vector if an aggregator can use it; else report the error and return None."""
+        if own is None or is_vector(own):
+            return own
+        self.tell(NodeEvent(self.id, t, error=f"what it made is {NO_VECTOR}, but {type(own).__name__}"))
+        return None
+
+    async def _losses(self, heard: Heard, own: Any) -> dict[NodeId, float] | None:
+        """Return the losses of the own and the received models on the node's batch; None without a method `loss_of`."""
+        if not can(self.participant.node, "loss_of"):
+            return None
+        models = {self.id: own, **heard.values}
+        return {id: float(await self._ask("loss_of", each)) for id, each in models.items() if fits(each, own)}
+
+    async def model(self) -> Any:
+        """Return the node's model, a flat vector (d,); None if the node has none or does not return it."""
+        try:
+            model = await self._ask("get_parameters")
+        except (WorkerDied, Stopped):
+            raise
+        except Exception:
+            return None  # `train` has already reported the error
+        return model if fits(model, None) else None
+
+    def _ask(self, method: str, *arguments: Any) -> Coroutine[Any, Any, Any]:
+        return ask(self.participant.node, method, *arguments, limit=self.limit)

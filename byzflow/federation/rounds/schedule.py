@@ -1,0 +1,333 @@
+"""Rounds: the nodes that take part in one, and the barrier before the next one."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+from random import Random
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from byzflow.errors import FederationError
+from byzflow.federation.network.messages import NodeId
+from byzflow.federation.rounds.virtual_time import Clocks
+from byzflow.topology.mixing_weights import Weights, mixing
+from byzflow.topology.topology import Topology
+from byzflow.topology.varying import Varying
+
+SIMULATED = ("churn", "loss", "cuts", "latency", "bandwidth", "stragglers", "staleness")
+"""The settings of a simulated network."""
+CUT = 5  # rounds for which a network stays in two parts
+
+
+@dataclass(frozen=True)
+class Rounds:
+    """The nodes that count in a round, their weights, and how long the others wait for them.
+
+    Missing nodes never lower f, see `byzflow.aggregation.participation`.
+
+    Parameters
+    ----------
+    fraction : share of the training nodes that is sampled for each round; at least one node.
+    quorum : number of vectors that a node needs for a round; None for all but f.
+    deadline : seconds that a node waits for more vectors than its quorum; None to wait for all live nodes. Rounds in
+        which f nodes are late take at most 10 % more time in all, and one deadline for each of these nodes.
+    patience : seconds after which a node that waits for its quorum gives up, and the run ends; None to wait for ever.
+    weights : weight of each node, such as its number of samples, for aggregators that take `sample_weights`; 1 by
+        default.
+    sample_cap : also use the nodes' own claims of `samples()` as weights, but count each as at most this number. None
+        ignores these claims.
+    lockstep : run equal steps of all nodes as one operation, in this process. Use it for hundreds of nodes or more
+        without a server. The models are the same as without it.
+    churn : chance that an honest node is away in a round, without a server. It then skips the round.
+    loss : chance that a message of an honest node is lost, without a server. The same seed gives the same events.
+        Malicious nodes are never away, and all their messages arrive in time.
+    cuts : chance that a network without a server is in two parts for 5 rounds. The honest nodes of one half then
+        receive nothing from those of the other. Each cut has other halves.
+    latency : virtual seconds that a message takes on average, without a server. A step of a node takes one.
+    bandwidth : models that an honest node sends in a virtual second, one after the other, without a server; 0 for no
+        limit.
+    stragglers : chance that the step of an honest node takes 10 virtual seconds in a round, without a server. With
+        latency, bandwidth or stragglers, the deadline is virtual, too, and the reports tell the time of each round.
+    staleness : largest age, in rounds, of a model that still counts; 0 to wait for the models of each round. Above 0,
+        gossip is asynchronous: a round takes one virtual second, and each node uses the newest models that it has. The
+        mixing weight of a model is divided by 1 + age. It needs an unreliable network, see above.
+    sizes : the number of samples of each node that trains, as the owner of a star declares it. Larger nodes then count
+        more, also with the default aggregator; see `byzflow.aggregation.declared_sizes`. None counts all nodes alike.
+
+    Raises
+    ------
+    FederationError : for a value out of its range.
+    """
+
+    fraction: float = 1.0
+    quorum: int | None = None
+    deadline: float | None = None
+    patience: float | None = 60.0
+    weights: Mapping[NodeId, float] = field(default_factory=dict)
+    sample_cap: float | None = None
+    lockstep: bool = False
+    churn: float = 0.0
+    loss: float = 0.0
+    cuts: float = 0.0
+    latency: float = 0.0
+    bandwidth: float = 0.0
+    stragglers: float = 0.0
+    staleness: int = 0
+    sizes: Mapping[NodeId, float] | None = field(default=None, repr=False)
+
+    def __post_init__(self) -> None:
+        if self.sizes is not None and not isinstance(self.sizes, Mapping):
+            raise FederationError(
+                f"sizes must map node ids to numbers, such as {{0: 600, 1: 40}}, got {self.sizes!r:.60}"
+            )
+        if self.sizes is not None and (self.weights or self.sample_cap is not None):
+            raise FederationError("sizes already weigh the nodes: leave out weights and sample_cap")
+        if not 0 < self.fraction <= 1:
+            raise FederationError(f"fraction must be > 0 and <= 1, got {self.fraction!r}")
+        if self.quorum is not None and self.quorum < 1:
+            raise FederationError(f"quorum must be >= 1 vectors, or None, got {self.quorum!r}")
+        for name in ("churn", "loss", "cuts", "stragglers"):
+            if not 0 <= (value := getattr(self, name)) < 1:
+                raise FederationError(f"{name} must be >= 0 and < 1, got {value!r}")
+        for name in ("latency", "bandwidth"):
+            if not 0 <= (value := getattr(self, name)) < math.inf:
+                raise FederationError(f"{name} must be a finite number >= 0, got {value!r}")
+        for name in ("deadline", "patience"):
+            if (value := getattr(self, name)) is not None and not value > 0:
+                raise FederationError(f"{name} must be > 0 seconds, or None, got {value!r}")
+        if self.lockstep and self.real_deadline is not None:
+            raise FederationError(
+                f"in lock-step no node is late: leave out lockstep or deadline={self.deadline!r}, or set latency"
+            )
+        if self.staleness < 0:
+            raise FederationError(f"staleness must be >= 0 rounds, got {self.staleness!r}")
+        if self.staleness and self.deadline is not None:
+            raise FederationError(f"with staleness, no node waits: leave out deadline={self.deadline!r}")
+        if list(self.simulated) == ["staleness"]:
+            raise FederationError("staleness is for gossip in which models arrive late: also set latency or stragglers")
+        if self.sample_cap is not None and not 0 < self.sample_cap < math.inf:
+            raise FederationError(
+                f"sample_cap must be a finite number > 0, or None to count all nodes alike, got {self.sample_cap!r}"
+            )
+
+    @property
+    def simulated(self) -> dict[str, float]:
+        """The settings that simulate an unreliable network, by name, without those that are 0."""
+        return {name: value for name in SIMULATED if (value := getattr(self, name))}
+
+    @property
+    def virtual(self) -> bool:
+        """Whether the time of this run is simulated."""
+        return bool(self.latency or self.bandwidth or self.stragglers or self.staleness)
+
+    @property
+    def real_deadline(self) -> float | None:
+        """The deadline in real seconds. None without a deadline, and with simulated time."""
+        return None if self.virtual else self.deadline
+
+
+@dataclass(eq=False)
+class Run:
+    """The settings that all nodes of a run know. Its owner may change them between rounds.
+
+    `graph()` returns the current topology. The `contributors` send vectors; the other nodes only receive.
+    """
+
+    graph: Callable[[], Topology | Varying]
+    contributors: frozenset[NodeId]
+    f: int = 0
+    centre: NodeId | None = None
+    rounds: Rounds = Rounds()
+    seed: int = 0
+    aggregator: str = ""
+    """The aggregator as text. Attackers know it, too."""
+    settings: dict[str, Any] = field(default_factory=dict)
+    """Further settings, for programs that have some."""
+    exchange: str = ""
+    """The kind of vectors that the nodes send: "gradients", "updates" or "models"."""
+    bits: int | None = None
+    """16 if gradients and updates travel as bfloat16."""
+    byzantine: Collection[NodeId] = ()
+    """The nodes that an unreliable network spares."""
+    server_trains: bool = False
+    """Whether the server has data, and the aggregator takes its update."""
+    _mixing: tuple[Topology | Varying, int, Weights] | None = field(default=None, init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        self.clocks = Clocks(self)
+        self._sent: dict[tuple[str, int], dict[NodeId, Any]] = {}
+
+    def at(self, round: int) -> Topology:
+        """Return the graph of a round."""
+        graph = self.graph()
+        return graph.at(round) if isinstance(graph, Varying) else graph
+
+    def sampled(self, round: int) -> frozenset[NodeId]:
+        """Return the contributors whose vectors count in this round. The result is the same at every node."""
+        return _sampled(self.contributors, self.rounds.fraction, f"{self.seed}/sampled/{round}")
+
+    def mixing(self, round: int) -> Weights:
+        """Return the mixing weights of a round."""
+        graph, source = self.at(round), self.graph()
+        if self._mixing is None or self._mixing[0] is not source or self._mixing[1] != graph.version:
+            self._mixing = source, graph.version, mixing(graph)
+        return self._mixing[2]
+
+    def receivers(self, node: NodeId, round: int) -> tuple[NodeId, ...]:
+        """Return the nodes to which a node may send in a round."""
+        return self.at(round).neighbours(node)
+
+    def senders(self, node: NodeId, round: int) -> tuple[NodeId, ...]:
+        """Return the nodes whose vectors a node waits for in a round, in their order."""
+        sampled, around = self.sampled(round), self.at(round).in_neighbours(node)
+        return around if sampled.issuperset(around) else tuple(each for each in around if each in sampled)
+
+    def as_sent(self, value: Any) -> Any:
+        """Return a vector as its receiver gets it."""
+        if self.bits is None or not isinstance(value, Tensor) or not value.is_floating_point():
+            return value
+        return value.to(torch.bfloat16).to(value.dtype)
+
+    def away(self, round: int) -> frozenset[NodeId]:
+        """Return the nodes that skip a round."""
+        away = self.drawn(self.rounds.churn, f"away/{round}")
+        return _union(away, self.clocks.busy(round)) if self.rounds.staleness else away
+
+    def drawn(self, chance: float, event: str) -> frozenset[NodeId]:
+        """Return the honest nodes to which an event happens."""
+        if not chance:
+            return frozenset()
+        return _drawn(self.contributors, frozenset(self.byzantine), chance, f"{self.seed}/{event}")
+
+    def lost(self, node: NodeId, round: int) -> frozenset[NodeId]:
+        """Return the nodes whose messages do not reach this one in a round, or not in time."""
+        dropped = self.dropped(node, round)
+        return dropped.union(self.clocks.late(node, round)) if self.rounds.virtual else dropped
+
+    def ages(self, node: NodeId, round: int) -> dict[NodeId, int]:
+        """Return the ages of the vectors that count for a node in place of lost ones, in rounds, by sender."""
+        if not self.rounds.staleness:
+            return {}
+        return {sender: age for sender, age in self.clocks.late(node, round).items() if age}
+
+    def keep(self, node: NodeId, to: Collection[NodeId], type: str, round: int, value: Any) -> None:
+        """Keep the vector of an honest node for as long as it can count.
+
+        Raises FederationError if the node does not send it to all its neighbours: each may get an old vector.
+        """
+        if self.rounds.staleness:
+            if len(to) != len(self.receivers(node, round)):
+                raise FederationError("with staleness, a program sends each vector to all receivers(t)")
+            self._sent.setdefault((type, round), {})[node] = value
+            self._sent.pop((type, round - self.rounds.staleness - 1), None)
+
+    def kept(self, node: NodeId, type: str, round: int) -> Any:
+        """Return the vector that a node sent in an earlier round; None if it sent none."""
+        return self._sent.get((type, round), {}).get(node)
+
+    def dropped(self, node: NodeId, round: int) -> frozenset[NodeId]:
+        """Return the nodes whose messages never reach this one in a round."""
+        away = self.away(round)
+        if not (away or self.rounds.loss or self.rounds.cuts):
+            return frozenset()
+        draw = Random(f"{self.seed}/lost/{round}/{node}").random
+        around, half = self.at(round).in_neighbours(node), self._half(round)
+        lost = {each for each in around if draw() < self.rounds.loss or each in away}
+        lost |= {each for each in around if (each in half) != (node in half)}
+        return frozenset(lost.difference(self.byzantine))
+
+    def _half(self, round: int) -> frozenset[NodeId]:
+        """Return the nodes of one part of a network that is in two parts; none if it is whole."""
+        seed = f"{self.seed}/cut/{round // CUT}"
+        if not self.rounds.cuts or Random(seed).random() >= self.rounds.cuts:
+            return frozenset()
+        return _sampled(self.contributors, 0.5, seed)
+
+    def needed(self, senders: Collection[NodeId]) -> int:
+        """Return how many vectors of these senders a round needs."""
+        wanted = len(senders) - self.f if self.rounds.quorum is None else self.rounds.quorum
+        return max(0, min(wanted, len(senders)))
+
+
+@lru_cache(maxsize=64)
+def _sampled(contributors: frozenset[NodeId], fraction: float, seed: str) -> frozenset[NodeId]:
+    if fraction >= 1:
+        return contributors
+    order = sorted(contributors, key=str)
+    return frozenset(Random(seed).sample(order, max(1, round(fraction * len(order)))))
+
+
+@lru_cache(maxsize=64)
+def _drawn(contributors: frozenset[NodeId], spared: frozenset[NodeId], chance: float, seed: str) -> frozenset[NodeId]:
+    draw = Random(seed).random
+    return frozenset(each for each in sorted(contributors - spared, key=str) if draw() < chance)
+
+
+_union = lru_cache(maxsize=4)(frozenset[NodeId].union)
+
+
+class RoundBarrier:
+    """The barrier at which each node waits until its next round may begin. Belongs to one event loop."""
+
+    def __init__(self, allowed: int = 0, skips: bool = False) -> None:
+        """Allow rounds 0 to `allowed` - 1 at once. With `skips`, a late node skips rounds that are over."""
+        self.allowed, self.skips = allowed, skips
+        self.at: dict[NodeId, int] = {}  # the round that each node is in, or waits for
+        self.over = 0  # number of rounds for which the owner no longer waits
+        self._jumped: set[NodeId] = set()
+        self._stopped = False
+        self._changed = asyncio.Condition()
+
+    def join(self, node: NodeId) -> None:
+        """Let the owner wait for this node, even before the node's first turn."""
+        self.at.setdefault(node, -1)
+
+    async def turn(self, node: NodeId) -> int | None:
+        """Finish the node's last round, and wait until the next one may begin. Return its number; None after `stop`."""
+        async with self._changed:
+            self.at[node] = round = self.at.get(node, -1) + 1
+            if self.skips and round < self.over and node not in self._jumped:
+                self.at[node] = round = self.over
+            self._jumped.discard(node)
+            self._changed.notify_all()
+            await self._changed.wait_for(lambda: self._stopped or self.allowed > self.at[node])
+            return None if self._stopped else self.at.get(node, round)
+
+    async def jump(self, node: NodeId, round: int) -> None:
+        """Make this round the node's next turn, even if the round is over."""
+        async with self._changed:
+            self._jumped.add(node)
+            self.at[node] = round - 1
+
+    async def leave(self, nodes: Iterable[NodeId]) -> None:
+        """Stop waiting for these nodes."""
+        async with self._changed:
+            for node in nodes:
+                self.at.pop(node, None)
+            self._changed.notify_all()
+
+    async def allow(self, rounds: int) -> None:
+        """Let rounds up to `rounds` - 1 begin."""
+        async with self._changed:
+            self.allowed = max(self.allowed, rounds)
+            self._changed.notify_all()
+
+    async def stop(self) -> None:
+        """Allow no further turns. Rounds that have begun can still finish."""
+        async with self._changed:
+            self._stopped = True
+            self._changed.notify_all()
+
+    async def finished(self, round: int, waiting: Collection[NodeId]) -> None:
+        """Wait until all nodes of `waiting` have finished the round or left. `waiting` may shrink meanwhile."""
+        async with self._changed:
+            await self._changed.wait_for(
+                lambda: self._stopped or all(self.at.get(node, round + 1) > round for node in waiting)
+            )
+            self.over = max(self.over, round + 1)

@@ -1,0 +1,205 @@
+"""Checkpoints of a federation: the whole run as one state, from which it resumes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from logging import getLogger
+from pathlib import Path
+from typing import Any
+
+from byzflow.aggregation.state import ByNode, exists, load, understood
+from byzflow.errors import FederationError
+from byzflow.federation.network.messages import NodeId
+from byzflow.federation.round_report import RoundReport
+from byzflow.federation.rounds.schedule import Run
+from byzflow.federation.runtime.checkpoint_v1 import as_today
+from byzflow.federation.runtime.lifecycle import RunState
+from byzflow.learning.model_file import check_path, has_place
+from byzflow.operators import Operator
+from byzflow.registry.spec import stored
+from byzflow.topology.topology import Topology
+
+log = getLogger("byzflow")
+FILE = "federation.safetensors"
+
+
+@dataclass(frozen=True)
+class Checkpoint:
+    """Where a federation is saved, whether the run resumes from there, and the file of the trained model.
+
+    Parameters
+    ----------
+    folder : where the whole federation is saved, with the nodes' places in their data and the aggregators' memories.
+        The checkpoint before the newest is kept beside it. None saves nothing.
+    every : rounds between two checkpoints.
+    resume : continue from the checkpoint in the folder, if there is one, as if the run had never stopped. Pass the same
+        nodes, made in the same way, and the same settings.
+    model : the file "model.safetensors" for the trained model, written after the last round and at each checkpoint.
+        `module.load_state_dict(safetensors.torch.load_file(file))` loads it. Without a server, each node has a model of
+        its own, and the file holds that of the first honest node.
+    best : a metric, such as "accuracy". The model's file then keeps the round in which it was best, and not the last.
+        Where the nodes measure "validation", that decides.
+    metadata : texts by name, which the checkpoint and the model's file keep. A configuration puts the description of
+        its data there.
+
+    Raises
+    ------
+    FederationError : for `every` below 1, for `resume` without a folder, for `best` without a model, and for a `model`
+        that cannot be written.
+    """
+
+    folder: str | Path | None = None
+    every: int = 1
+    resume: bool = False
+    model: str | Path | None = None
+    best: str | None = field(default=None, repr=False)
+    metadata: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)
+
+    def __post_init__(self) -> None:
+        if self.every < 1:
+            raise FederationError(f"every must be >= 1 round, got {self.every}")
+        if self.resume and self.folder is None:
+            raise FederationError("resume=True needs the folder: Checkpoint(folder, resume=True)")
+        if self.best is not None and self.model is None:
+            raise FederationError(f'best={self.best!r} needs the file: Checkpoint(model="model.safetensors", best=...)')
+        if self.model is not None:
+            check_path(self.model)
+
+    @property
+    def file(self) -> Path | None:
+        """The path of the newest checkpoint; None without a folder. In the first format a server named the file."""
+        if self.folder is None:
+            return None
+        folder = Path(self.folder)
+        return folder if exists(folder) and not folder.is_dir() else folder / FILE
+
+    def check(self) -> None:
+        """Raise FederationError if no file can be made in the folder, so that a run ends at its start and not later."""
+        if self.file is not None and not has_place(self.file):
+            raise FederationError(f"the run cannot be saved in {self.folder}: take a folder that you may write to")
+
+    def found(self) -> Path | None:
+        """Return the file to resume from; None without `resume`, or without a checkpoint, which is logged."""
+        if not self.resume or self.file is None:
+            return None
+        if not exists(self.file):
+            log.warning("there is no checkpoint %s yet: the run starts at its first round", self.file)
+            return None
+        return self.file
+
+    def exchange(self) -> str:
+        """Return the exchange of the run that resumes; "" without one.
+
+        A checkpoint that names none is from a release that took gradients where the aggregator has no f, also under
+        attack. Such a run goes on with them.
+        """
+        if not self.resume or self.file is None or not exists(self.file):
+            return ""
+        with understood(self.file):
+            return str(as_today(load(self.file)).get("exchange", "gradients"))
+
+    def stored_metadata(self) -> dict[str, str] | None:
+        """Return the metadata of the run that resumes; None without one. Earlier releases stored none."""
+        if not self.resume or self.file is None or not exists(self.file):
+            return None
+        with understood(self.file):
+            return {name: str(text) for name, text in load(self.file).get("metadata", {}).items()}
+
+    def stored_length(self) -> int | None:
+        """Return the number of numbers in the model of the run that resumes; None if its checkpoint does not tell."""
+        if self.file is None or not exists(self.file):
+            return None
+        with understood(self.file):
+            saved = as_today(load(self.file))
+            states = (saved.get("server"), *saved.get("nodes", {}).values())
+            return next((len(state["vector"]) for state in states if state and "vector" in state), None)
+
+    def due(self, done: int) -> Path | None:
+        """Return the file to write after this many rounds; None if no checkpoint is due."""
+        return None if done % self.every else self.file
+
+
+def about(run: Run, operator: Operator, done: int) -> dict[str, Any]:
+    """Return the settings of a run without which it would go on as another one, and its number of finished rounds."""
+    return {"rounds": done, "seed": run.seed, "aggregator": stored(operator), "exchange": run.exchange}
+
+
+def check_same(run: Run, operator: Operator, saved: Mapping[str, Any]) -> None:
+    """Raise FederationError if the checkpoint comes from a run with another seed, aggregator or kind of exchange."""
+    for what, mine in about(run, operator, 0).items():
+        if what != "rounds" and saved.get(what, mine) != mine:  # older formats do not have them all
+            raise FederationError(
+                f"the checkpoint was made with {what} {saved[what]!r}, this federation has {mine!r}: set {what} to "
+                f"{saved[what]!r} to go on from it"
+            )
+
+
+async def collect(state: RunState, memory: Mapping[NodeId, Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the state of a federation for a checkpoint: nodes, aggregators' memories, graph and history."""
+    supervisor, done = state.supervisor, len(state.history)
+    nodes = ByNode()
+    for member in state.members.values():
+        version, own = supervisor.kept.get(member.id, (-1, None))
+        if version != done and supervisor.done(member, done):  # otherwise it is late, and still in another round
+            own = await supervisor.reach(member, supervisor.state_of, done - 1)
+        if own is not None and supervisor.done(member, done):
+            nodes[member.id] = own
+    graph, parts = state.network.topology, ""
+    if isinstance(graph, Topology):
+        parts = json.dumps([graph.nodes, graph.edges, graph.directed, graph.version, graph.weights])
+    return about(state.run, state.operator, done) | {
+        "lost": ByNode({member.id: member.lost for member in state.members.values()}),
+        "graph": parts,
+        "nodes": nodes,
+        "server": None if state.server is None else await supervisor.state_of(state.server),
+        "memory": ByNode(memory),
+        "history": _history(state),
+    }
+
+
+def _history(state: RunState) -> str:
+    """Return the reports of all rounds as JSON. Each is written once, and names the connected nodes if they changed."""
+    for at in range(len(state.rows), len(state.history)):
+        now, before = state.history[at], state.history[at - 1] if at else None
+        nodes = None if before is not None and before.connected == now.connected else now.connected
+        row = [now.round, now.seconds, nodes, dict(now.metrics), [*now.events.items()], now.problem]
+        state.rows.append(json.dumps(row, separators=(",", ":")))
+    return f"[{','.join(state.rows)}]"
+
+
+async def restore(state: RunState, saved: Mapping[str, Any]) -> dict[NodeId, dict[str, Any]]:
+    """Restore a started federation from a checkpoint, and return the aggregators' memories.
+
+    Raises FederationError if the checkpoint has another seed, aggregator or graph, or other nodes.
+    """
+    saved = as_today(saved)
+    check_same(state.run, state.operator, saved)
+    if differ := sorted(map(str, saved["lost"].keys() ^ state.members.keys())):
+        raise FederationError(f"the checkpoint is of other nodes: {', '.join(differ)} are in one of both only")
+    if saved["graph"]:
+        graph, now = Topology(*json.loads(saved["graph"])), state.network.topology
+        if graph.version == getattr(now, "version", None) and graph != now:  # the run began with another one
+            raise FederationError(f"the checkpoint is of another graph: {graph}, this federation's is {now}")
+        state.network.topology = graph
+    for member in state.members.values():
+        if why := saved["lost"][member.id]:
+            member.lost = why
+            if member.virtual is not None:
+                await member.virtual.aclose()
+            await state.drop(member.id)
+    for member in state.members.values():
+        if (own := saved["nodes"].get(member.id)) is not None:
+            await state.supervisor.give_state(member.node, own)
+        else:  # it was late, or has no state
+            member.away = not member.lost
+    if state.server is not None and saved["server"]:
+        await state.supervisor.give_state(state.server, saved["server"])
+    state.history.clear()
+    state.rows.clear()
+    there: tuple[NodeId, ...] = ()
+    for round, seconds, connected, metrics, events, problem in json.loads(saved["history"]):
+        there = there if connected is None else tuple(connected)
+        state.history.append(RoundReport(round, seconds, there, metrics, events=dict(events), problem=problem))
+    return dict(saved["memory"])

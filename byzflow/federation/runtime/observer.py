@@ -1,0 +1,195 @@
+"""Events, metrics and digests of the nodes, collected for the report of each round."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from logging import getLogger
+from typing import Any
+
+from byzflow.aggregation.participation import Repeats, common_fault
+from byzflow.common.metric_names import median_metric
+from byzflow.errors import FederationError
+from byzflow.federation.clusters import Grouping
+from byzflow.federation.network.messages import NodeId
+from byzflow.federation.round_report import RoundReport
+from byzflow.federation.rounds.aggregation import NOT_FINITE
+from byzflow.federation.rounds.node_context import NodeEvent, can
+from byzflow.federation.runtime.lifecycle import RunState
+from byzflow.federation.runtime.members import Member
+from byzflow.learning.learner import Learner
+
+log = getLogger("byzflow")
+BRIEFLY = "evaluate_briefly"
+HELP = "a longer deadline, more nodes or a smaller f help"
+
+
+class Observer:
+    """The collector of a round's results: events, late nodes, metrics and digests.
+
+    `every` is the number of rounds between two evaluations, 0 for none. With `digests` the models are compared, and
+    without `audit` no round needs weights.
+    """
+
+    def __init__(self, state: RunState, grouping: Grouping | None, every: int, digests: bool, audit: bool) -> None:
+        self._state, self._grouping, self.every, self._compares = state, grouping, every, digests
+        self._audit = audit
+        self.site_names: Mapping[NodeId, str] = {}
+        """The names of the nodes whose own metrics the reports get."""
+        self.brief = False
+        """Whether to save time: nodes then use `evaluate_briefly` if they have it, and sites are not evaluated."""
+        self.told: dict[int, list[NodeEvent]] = {}
+        """The events of rounds that have no report yet."""
+        self._late: dict[int, set[NodeId]] = {}
+        self._repeats = Repeats()
+        self._connected: tuple[NodeId, ...] = ()
+
+    def hear(self, told: NodeEvent) -> None:
+        """Record an event of a node, and the nodes that were late for it."""
+        if told.round < len(self._state.history):
+            if not told.error:
+                return
+            told = replace(told, round=len(self._state.history))  # errors of a late node go into the next report
+        self.told.setdefault(told.round, []).append(told)
+        if told.heard is not None and self._grouping is not None and not told.stage:
+            self._grouping.note(told.heard)
+        if told.heard is not None and told.round in self._late:
+            self._late[told.round] |= set(told.heard.silent)
+
+    def punctual(self, number: int, nodes: Collection[NodeId]) -> Collection[NodeId]:
+        """Return the nodes for which the end of the round waits. Nodes that turn out to be late drop out meanwhile."""
+        return _Punctual(nodes, self._late.setdefault(number, set()))
+
+    def late(self, number: int) -> set[NodeId]:
+        """Return the nodes that were late for a finished round, and forget them."""
+        return self._late.pop(number, set())
+
+    async def report(self, number: int, seconds: float) -> RoundReport:
+        """Return the report of a finished round."""
+        told = [each for round in sorted(self.told) if round <= number for each in self.told.pop(round)]
+        alive = [member for member in self._state.members.values() if member.here]
+        there = [member for member in alive if self._state.barrier.at.get(member.id, number + 1) > number]
+        due = bool(self.every) and self._due(number)
+        metrics = await self._evaluate(there, number) if due else {}
+        sites = await self._evaluate_sites(there, number) if due and self.site_names and not self.brief else {}
+        digests = await self.digests(number, there) if self._compares else {}
+        supervisor = self._state.supervisor
+        events, supervisor.events = supervisor.events, {}
+        away = self._state.run.away(number)
+        connected = tuple(member.id for member in alive if member.id not in away)
+        if connected != self._connected:
+            self._connected = connected  # else the history keeps the same tuple, to save memory
+        return RoundReport.of(
+            number,
+            seconds,
+            self._connected,
+            told,
+            self._state.accomplices,
+            metrics=metrics,
+            sites=sites,
+            names=self.site_names,
+            digests=digests,
+            events=events,
+            away=tuple(member.id for member in alive if member.id in away),
+            virtual_seconds=self._state.run.clocks.seconds(number) if self._state.run.rounds.virtual else None,
+        )
+
+    def audits(self, number: int) -> bool:
+        """Return whether this round needs weights: it is evaluated, or one of the first, in which warnings arise."""
+        return self._audit and (number < 3 or not self.every or self._due(number))
+
+    def _due(self, number: int) -> bool:
+        return (number + 1) % self.every == 0
+
+    def warn(self, report: RoundReport) -> None:
+        """Log missing and rejected nodes if they made a step smaller or impossible.
+
+        A warning that repeats is logged in the 1st, 2nd, 4th ... round only.
+        """
+        absent, rounds = (*report.away, *report.missing, *report.rejected), self._state.run.rounds
+        slow = report.votes and not rounds.simulated  # these settings say it already
+        if (slow or report.problem) and self._repeats.due((absent, bool(report.problem))):
+            why = report.problem or f"the step was smaller; votes of missing nodes for no change: {report.votes}"
+            names = ", ".join(map(str, absent[:10])) + (" ..." if len(absent) > 10 else "")
+            advice = f"; {HELP}" if report.missing or report.away else ""
+            log.warning("round %d: %s; missing or rejected: %s%s", report.round + 1, why, names or "nobody", advice)
+
+    def insist(self, report: RoundReport) -> None:
+        """Raise FederationError if all honest nodes fail for one reason in the first round: the app is wrong."""
+        members = [m for m in self._state.training() if not m.byzantine]
+        honest = [member.id for member in members]
+        if not report.round and honest and all(map(_learned_nothing, members)):
+            why = "the loss is NaN or Inf, or training_step returned None"
+            raise FederationError(f"none of the {len(honest)} honest nodes learned anything in the first round: {why}")
+        fault = "" if report.round else common_fault(report.errors.get(id, "") for id in honest)
+        if fault:
+            source = f", which {self._state.operator} returned" if NOT_FINITE in fault else ""
+            raise FederationError(f"all {len(honest)} honest nodes failed alike in the first round: {fault}{source}")
+
+    async def digests(self, number: int, among: Sequence[Member] | None = None) -> dict[str, tuple[NodeId, ...]]:
+        """Return the ids of the honest nodes, grouped by the digest of their model after this round."""
+        members = self._state.members.values() if among is None else among
+        holders = [m for m in members if m.here and not m.byzantine and can(m.node, "digest")]
+        asked = (self._state.supervisor.ask(member, "digest", number) for member in holders)
+        found: dict[str, tuple[NodeId, ...]] = {}
+        for member, digest in zip(holders, await asyncio.gather(*asked), strict=True):
+            if isinstance(digest, str) and digest:
+                found[digest] = (*found.get(digest, ()), member.id)
+        return found
+
+    async def _evaluate(self, alive: Sequence[Member], number: int) -> dict[str, float]:
+        """Return the median of each metric over the honest nodes that evaluate."""
+        judges = [m for m in alive if not m.byzantine and {"eval", "test"} & set(m.role.split("-"))]
+        asked = (
+            self._state.supervisor.ask(m, BRIEFLY if self.brief and can(m.node, BRIEFLY) else "evaluate", number)
+            for m in judges
+            if can(m.node, "evaluate")
+        )
+        series: dict[str, list[float]] = {}
+        for answer in await asyncio.gather(*asked):
+            for name, value in _metrics(answer).items():
+                series.setdefault(name, []).append(value)
+        return {name: median_metric(name, values) for name, values in series.items()}
+
+    async def _evaluate_sites(self, alive: Sequence[Member], number: int) -> dict[NodeId, dict[str, float]]:
+        """Return the metrics of each honest node on the test data of its site."""
+        sites = [m for m in alive if m.id in self.site_names and not m.byzantine and can(m.node, "evaluate_site")]
+        answers = await asyncio.gather(*(self._state.supervisor.ask(m, "evaluate_site", number) for m in sites))
+        return {site.id: metrics for site, metrics in zip(sites, map(_metrics, answers), strict=True) if metrics}
+
+
+def _metrics(answer: Any) -> dict[str, float]:
+    """Return the named numbers in a node's answer."""
+    pairs = answer.items() if isinstance(answer, Mapping) else ()
+    return {name: number for name, value in pairs if isinstance(name, str) and (number := _number(value)) is not None}
+
+
+def _number(value: Any) -> float | None:
+    """Return a node's metric as a number, also from a tensor with one element; None if it is no number."""
+    try:
+        return None if isinstance(value, str | bytes) else float(value)
+    except (TypeError, ValueError, OverflowError, RuntimeError):
+        return None
+
+
+class _Punctual(Collection[NodeId]):
+    """All nodes except the late ones, of which there may be more while the owner waits."""
+
+    def __init__(self, nodes: Collection[NodeId], late: Collection[NodeId]) -> None:
+        self._nodes, self._late = nodes, late
+
+    def __iter__(self) -> Iterator[NodeId]:
+        return (node for node in self._nodes if node not in self._late)
+
+    def __contains__(self, node: object) -> bool:
+        return node in self._nodes and node not in self._late
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+def _learned_nothing(member: Member) -> bool:
+    """Return whether a learner in this process skipped all its steps so far."""
+    learner = getattr(member.node, "learner", None)
+    return isinstance(learner, Learner) and learner.steps == learner.skipped > 0

@@ -1,0 +1,390 @@
+"""Supervision of workers: heartbeats and calls reveal dead workers, and new ones continue from the saved state."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from dataclasses import dataclass
+from statistics import fmean, pstdev
+from typing import Any
+
+from byzflow.actors.ref import ActorRef, answers
+from byzflow.actors.subtask import Pool
+from byzflow.errors import ActorError, CheckpointError, FederationError, Stopped, WorkerDied, one_line
+from byzflow.federation.network.messages import NodeId
+from byzflow.federation.rounds.node_context import ask, can
+from byzflow.federation.rounds.schedule import RoundBarrier
+from byzflow.federation.runtime.members import Member, VirtualNode
+
+
+class Timeout:
+    """A detector for which a worker is dead after a silence of `beats` heartbeats, one every `period` seconds.
+
+    Subclass it for another detector. Times are in seconds, on a clock that never goes back.
+    """
+
+    def __init__(self, period: float, beats: float = 2.0) -> None:
+        self._limit, self._last = beats * period, math.inf
+
+    def heard(self, at: float) -> None:
+        """Record an answer to a heartbeat."""
+        self._last = at
+
+    def suspects(self, now: float) -> bool:
+        """Return whether the worker counts as dead."""
+        return now - self._last >= self._limit * 0.99  # timers may fire a little early
+
+
+class PhiAccrual(Timeout):
+    """A detector that learns how regularly a worker answers. Hayashibara et al., SRDS 2004.
+
+    A worker is dead if so long a silence has a probability below 10^-`threshold`. The intervals between answers are
+    taken as normal, over the last `window` heartbeats, with a deviation of at least a quarter of the period.
+    """
+
+    def __init__(self, period: float, threshold: float = 8.0, window: int = 100) -> None:
+        self._period, self._threshold = period, threshold
+        self._intervals = deque([period], maxlen=window)
+        self._last = math.inf
+
+    def heard(self, at: float) -> None:
+        """Record an answer to a heartbeat."""
+        if at > self._last:
+            self._intervals.append(at - self._last)
+        self._last = at
+
+    def phi(self, now: float) -> float:
+        """Return -log10 of the probability of a silence at least this long."""
+        if now <= self._last:
+            return 0.0
+        deviation = max(pstdev(self._intervals), self._period / 4)
+        surprise = (now - self._last - fmean(self._intervals)) / (deviation * math.sqrt(2))
+        tail = 0.5 * math.erfc(surprise)
+        return math.inf if tail <= 0 else -math.log10(tail)
+
+    def suspects(self, now: float) -> bool:
+        """Return whether the worker counts as dead."""
+        return self.phi(now) > self._threshold
+
+
+TOGETHER = 8  # workers that are started at a time
+
+
+@dataclass(frozen=True)
+class Supervision:
+    """The workers on which nodes live, and how dead workers are replaced.
+
+    Parameters
+    ----------
+    min_nodes : the run stops when fewer training nodes than this are alive.
+    backend, workers : kind and number of the workers for each `VirtualNode` without a backend or pool of its own.
+        Without `workers` there is one for each node.
+    pool : computes the aggregations of the server on its workers. One host is as fast without it.
+    max_restarts : how often a node is built again; after that it is lost.
+    max_task_retries : how often a node is built again within one round.
+    period : seconds between heartbeats; 0 for none, so that only a call reveals a dead worker.
+    detector : `Timeout`, `PhiAccrual`, or another function of the period that returns a detector of silent workers.
+    call_timeout : seconds after which a worker that does not answer a call counts as dead; None to wait for ever.
+    start_timeout : seconds that a new worker may take to start.
+    keep_every : rounds between two copies of each node's state, for its restart; 0 for none. With 1, a node continues
+        in its round as if nothing had happened. Otherwise a worker of a star waits for the end of the round, and takes
+        the model of most others. A peer continues from its last copy, or from its neighbours' models.
+    """
+
+    max_restarts: int = 3
+    max_task_retries: int = 2
+    period: float = 5.0
+    detector: Callable[[float], Timeout] = Timeout
+    call_timeout: float | None = None
+    start_timeout: float = 60.0
+    keep_every: int = 1
+    min_nodes: int = 1
+    backend: str | None = None
+    workers: int | None = None
+    pool: Pool | None = None
+
+    def __post_init__(self) -> None:
+        for name, least in {"max_restarts": 0, "max_task_retries": 0, "period": 0, "keep_every": 0}.items():
+            if getattr(self, name) < least:
+                raise FederationError(f"{name} must be >= {least}, got {getattr(self, name)!r}")
+        if self.workers is not None and self.workers < 1:
+            raise FederationError(f"workers must be >= 1, got {self.workers!r}")
+        for name in ("call_timeout", "start_timeout"):
+            if (value := getattr(self, name)) is not None and value <= 0:
+                raise FederationError(f"{name} must be > 0 seconds, got {value!r}")
+
+
+class Supervisor:
+    """The supervisor of a federation's members: it finds dead workers, and builds their nodes again.
+
+    `one_model` says that all nodes have the same model. A node with an old model then cannot continue within a round.
+    """
+
+    def __init__(self, policy: Supervision, barrier: RoundBarrier, one_model: bool) -> None:
+        self.policy, self.barrier, self._one_model = policy, barrier, one_model
+        self.events: dict[NodeId, str] = {}
+        """Restarts, losses and other events of nodes since the last report."""
+        self.kept: dict[NodeId, tuple[int, Mapping[str, Any]]] = {}
+        """The number of finished rounds and the state after them, by node."""
+        self._deaths: dict[NodeId, tuple[int, int]] = {}
+        self._watching: dict[NodeId, asyncio.Task[None]] = {}
+        self._burials: set[asyncio.Task[Any]] = set()
+        self._closed = False
+
+    # ------------------------------------------------------------------ starting and replacing nodes
+
+    async def build(self, members: Collection[Member]) -> None:
+        """Build the node of each `VirtualNode`. If one fails, end all of them and raise its error."""
+        free, described = asyncio.Semaphore(TOGETHER), [(each, each.virtual) for each in members if each.virtual]
+
+        async def build(member: Member, virtual: VirtualNode) -> None:
+            async with free:
+                member.node = await virtual.build()
+
+        outcomes = await asyncio.gather(*(build(*each) for each in described), return_exceptions=True)
+        if failed := [each for each in outcomes if isinstance(each, BaseException)]:
+            await asyncio.gather(*(virtual.aclose() for _, virtual in described))
+            raise failed[0]
+
+    async def attend(self, member: Member, life: Coroutine[Any, Any, Any]) -> None:
+        """Run a node's program to its end. Raises its errors, and WorkerDied if `died` was called meanwhile."""
+        member.program = asyncio.ensure_future(life)
+        try:
+            await member.program
+        except asyncio.CancelledError:
+            if not member.died:
+                raise
+            raise WorkerDied(member.died) from None
+
+    def died(self, member: Member, node: Any, why: str) -> None:
+        """Treat the worker of a member's `node` as dead. This does nothing if the member has a new node already."""
+        if member.node is not node or member.died or not member.here or self._closed:
+            return
+        member.died = why
+        member.ready.clear()
+        self._bury(member)  # first, because a task that waits for its worker's answer cannot be cancelled
+        if member.program is not None:
+            member.program.cancel()
+
+    async def revive(self, member: Member, why: str) -> bool:
+        """Build a member's node again, and restore its state.
+
+        Returns True if the node continues in its round, and False if it has to wait for the end of the round. Raises
+        WorkerDied with the reasons if the node is lost.
+        """
+        while True:
+            member.died = why
+            member.ready.clear()
+            self._bury(member)
+            if hopeless := self._hopeless(member):
+                raise WorkerDied(f"{why}; {hopeless}")
+            assert member.virtual is not None
+            member.restarts += 1
+            try:
+                node, ready = await self._again(member)
+            except (ActorError, TimeoutError) as error:
+                why = f"{why}; then {one_line(error)}"
+                continue
+            except Exception as error:
+                raise WorkerDied(f"{why}; it could not be made again: {one_line(error)}") from None
+            self.settle(member, node)
+            self.events[member.id] = f"restarted ({member.restarts} of {self.policy.max_restarts}): {why}"
+            return ready
+
+    async def _again(self, member: Member) -> tuple[Any, bool]:
+        """Return a new node, and whether it continues in its round. Raises TimeoutError after `start_timeout`."""
+
+        async def make() -> tuple[Any, bool]:
+            assert member.virtual is not None
+            node = await member.virtual.build()
+            return node, await self._restore(member, node)
+
+        making = asyncio.ensure_future(make())
+        try:  # no asyncio.timeout: a task that waits for a worker's answer cannot be cancelled
+            await asyncio.wait({making}, timeout=self.policy.start_timeout)
+        finally:
+            if not making.done():
+                making.add_done_callback(lambda late: late.cancelled() or late.exception())
+                making.cancel()
+        if making.cancelled() or not making.done():
+            raise TimeoutError(f"no new worker came up within {self.policy.start_timeout:g} s")
+        return making.result()
+
+    def settle(self, member: Member, node: Any) -> None:
+        """Give the member its new node."""
+        member.node = node
+        if member.context is not None:
+            member.context.participant.node = node
+        member.died = ""
+        member.ready.set()
+        self.watch(member)
+
+    async def close(self, members: Collection[Member]) -> None:
+        """End the heartbeats, and all nodes that were built here."""
+        self._closed = True
+        for member in members:
+            member.ready.set()
+        for watching in self._watching.values():
+            watching.cancel()
+        await asyncio.gather(*self._watching.values(), return_exceptions=True)
+        self._watching.clear()
+        ends = [member.virtual.aclose() for member in members if member.virtual is not None and member.virtual.built]
+        await asyncio.gather(*ends, *self._burials, return_exceptions=True)
+
+    async def forget(self, member: Member) -> None:
+        """End everything that was built for a removed member."""
+        if (watching := self._watching.pop(member.id, None)) is not None:
+            watching.cancel()
+        self.kept.pop(member.id, None)
+        self._deaths.pop(member.id, None)
+        if member.virtual is not None:
+            await member.virtual.aclose()
+
+    # ------------------------------------------------------------------ calls between rounds
+
+    async def ask(self, member: Member, method: str, round: int) -> Any:
+        """Call a method of a member that has finished a round, and return the result; None if the member is lost.
+
+        If its worker dies, the new node is asked.
+        """
+
+        async def once(node: Any) -> Any:
+            return await ask(node, method, limit=self.policy.call_timeout)
+
+        return await self.reach(member, once, round)
+
+    async def reach(self, member: Member, call: Callable[[Any], Coroutine[Any, Any, Any]], round: int) -> Any:
+        """Return the result of `call` for a member's node, as `ask` does.
+
+        If the node's own code raises an error, the result is None, and the error becomes an event.
+        """
+        while member.here and not self._closed:
+            node = member.node
+            try:
+                return await call(node)
+            except WorkerDied as death:
+                self.died(member, node, str(death))
+                await member.ready.wait()
+                await self.barrier.finished(round, [member.id])
+            except (Stopped, CheckpointError):
+                raise
+            except Exception as error:  # in the node's own code: only this node's answer is missing
+                self.events[member.id] = one_line(error)
+                return None
+        return None
+
+    async def keep(self, members: Iterable[Member], done: int) -> None:
+        """Keep the state of all nodes that can die, after this many rounds. Late nodes are skipped."""
+        if not self.policy.keep_every or done % self.policy.keep_every:
+            return
+
+        async def keep(member: Member) -> None:
+            state = await self.reach(member, self.state_of, done - 1)
+            if state is not None:
+                self.kept[member.id] = done, state
+
+        mortal = [member for member in members if member.mortal and member.virtual is not None]
+        await asyncio.gather(*(keep(member) for member in mortal if self.done(member, done)))
+
+    def done(self, member: Member, rounds: int) -> bool:
+        """Return whether a member has finished this many rounds."""
+        return self.barrier.at.get(member.id, rounds) >= rounds
+
+    async def state_of(self, node: Any) -> dict[str, Any] | None:
+        """Return the state from which a node can continue; None if it has none."""
+        limit = self.policy.call_timeout
+        if can(node, "state") and can(node, "load_state"):
+            return dict(await ask(node, "state", limit=limit))
+        if can(node, "get_parameters") and can(node, "set_parameters"):
+            try:
+                return {"parameters": await ask(node, "get_parameters", limit=limit)}
+            except FederationError:  # from a base class without parameters
+                return None
+        return None
+
+    async def give_state(self, node: Any, state: Mapping[str, Any]) -> None:
+        """Give a node the state that `state_of` returned."""
+        if can(node, "load_state"):
+            await ask(node, "load_state", state, limit=self.policy.call_timeout)
+        else:
+            await ask(node, "set_parameters", state["parameters"], limit=self.policy.call_timeout)
+
+    # ------------------------------------------------------------------ heartbeats
+
+    def watch(self, member: Member) -> None:
+        """Start the heartbeats of a member that lives on a worker."""
+        if self.policy.period and member.mortal:
+            if (before := self._watching.pop(member.id, None)) is not None:
+                before.cancel()
+            self._watching[member.id] = asyncio.create_task(self._watch(member, member.node))
+
+    async def _watch(self, member: Member, node: Any) -> None:
+        """Send heartbeats to this node until it is dead or replaced."""
+        clock = asyncio.get_running_loop().time
+        period = self.policy.period
+        detector = self.policy.detector(period)
+        last = clock()
+        detector.heard(last)
+        while member.here and member.node is node:
+            await asyncio.sleep(period)
+            ping = asyncio.ensure_future(answers(node))
+            ping.add_done_callback(lambda late: late.cancelled() or late.exception())
+            while not ping.done():
+                await asyncio.wait({ping}, timeout=period)
+                if not ping.done() and detector.suspects(clock()):
+                    self.died(member, node, f"no sign of life for {clock() - last:.2g} s")
+                    return
+            try:
+                await ping
+                last = clock()
+                detector.heard(last)
+            except Exception as error:
+                self.died(member, node, one_line(error) if not isinstance(error, WorkerDied) else str(error))
+                return
+
+    # ------------------------------------------------------------------ internals
+
+    def _hopeless(self, member: Member) -> str:
+        """Count a death, and return why the node is not built again; empty if it is."""
+        if member.virtual is None:
+            return "only a VirtualNode can be made again"
+        round = member.context.round if member.context is not None else 0
+        before, deaths = self._deaths.get(member.id, (round, 0))
+        deaths = deaths + 1 if before == round else 1
+        self._deaths[member.id] = round, deaths
+        if member.restarts >= self.policy.max_restarts:
+            return f"it was restarted {member.restarts} times, which is max_restarts"
+        if deaths > self.policy.max_task_retries:
+            return f"it died {deaths} times in one round, max_task_retries is {self.policy.max_task_retries}"
+        return ""
+
+    def _bury(self, member: Member) -> None:
+        """End a dead node, without waiting for it."""
+        if member.virtual is not None:
+            handle, member.virtual.handle = member.virtual.handle, None
+            ending = member.virtual.end(handle, dead=True)
+        elif isinstance(member.node, ActorRef):
+            ending = member.node.aclose()
+        else:  # an object here, whose own worker died
+            return
+        burial = asyncio.ensure_future(ending)
+        self._burials.add(burial)
+        burial.add_done_callback(self._burials.discard)
+
+    async def _restore(self, member: Member, node: Any) -> bool:
+        """Give a new node its state, and its program the first round. Return False if it has to wait."""
+        round = 0 if member.context is None else member.context.round
+        done, state = self.kept.get(member.id, (0, None))
+        if state is not None:
+            await self.give_state(node, state)
+            if done < round and self._one_model:
+                return False
+            await self.barrier.jump(member.id, max(done, round))
+            return True
+        if await self.state_of(node) is None:  # a node without state can always continue
+            await self.barrier.jump(member.id, max(self.barrier.at.get(member.id, 0), round))
+            return True
+        await self.barrier.jump(member.id, round)
+        return round == 0  # later, its new model differs from those of the others

@@ -1,0 +1,146 @@
+"""One description from the claims of many sites, of which f may be false.
+
+The result depends on the set of claims alone, so nodes with the same claims find the same description.
+
+* A column exists if more than f sites name it. Its kind is the one that most of them give it.
+* Centre and scale are means over the sites, without the f largest and the f smallest values.
+* A word or class counts if more than f sites name it. A site may add others, but not more than an honest site has.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from statistics import median, median_low
+
+from byzflow.errors import DataError
+from byzflow.learning.description.inference import EMPTY, round_moments
+from byzflow.learning.description.schema import Array, Description, Input, Label, fold_name, fold_word, sort_words
+from byzflow.learning.samples import MAX_WORDS
+
+
+def merge_claims(claims: Sequence[Description], f: int, trusted_classes: Sequence[str] = ()) -> Description:
+    """Return the description on which the sites agree. `trusted_classes` are those of the server's own samples.
+
+    Raises DataError if no model can learn from such data.
+    """
+    claims = [claim for claim in claims if claim.label.classes or claim.label.centre is not None]  # have samples
+    if len(claims) <= f:
+        raise DataError(f"{len(claims)} sites described their data, and more than f={f} are needed")
+    label = _merge_labels([claim.label for claim in claims], f, trusted_classes)
+    arrays = [claim.array for claim in claims if claim.array is not None]
+    if 2 * len(arrays) > len(claims):
+        description = Description(label=label, array=_merge_arrays(arrays, f))
+    else:
+        description = Description(label=label, columns=_merge_tables(claims, f))
+    description.check()
+    return description
+
+
+def _merge_labels(labels: Sequence[Label], f: int, trusted_classes: Sequence[str]) -> Label:
+    name = _most_common(label.name for label in labels)
+    moments = [(label.centre, label.scale) for label in labels if label.centre is not None and label.scale is not None]
+    if 2 * len(moments) > len(labels):
+        centre, scale = _merge_moments(moments, f)
+        return Label(name=name, centre=centre, scale=scale)
+    classes = _merge_words([label.classes for label in labels], f, _fold_class, trusted_classes)
+    return Label(name=name, classes=sort_words(classes))
+
+
+def _merge_tables(claims: Sequence[Description], f: int) -> tuple[Input, ...]:
+    by_name: dict[str, list[Input]] = {}
+    for claim in claims:
+        for name, column in _by_folded_name(claim.columns).items():
+            by_name.setdefault(name, []).append(column)
+    return tuple(_merge_column(columns, f) for _, columns in sorted(by_name.items()) if len(columns) > f)
+
+
+def _by_folded_name(columns: Sequence[Input]) -> dict[str, Input]:
+    """Return a site's columns, each name once. Names that differ only in letter case, such as t and T, keep it."""
+    counts = Counter(fold_name(name) for name in {column.name for column in columns})
+    return {column.name if counts[fold_name(column.name)] > 1 else fold_name(column.name): column for column in columns}
+
+
+def _merge_column(columns: Sequence[Input], f: int) -> Input:
+    name = _most_common(column.name for column in columns)
+    moments = [
+        (column.centre, column.scale)
+        for column in columns
+        if column.kind == "number" and column.centre is not None and column.scale is not None
+    ]
+    words = [column.words for column in columns if column.kind == "word" and column.words]
+    reasons = [column.reason for column in columns if column.kind == "unused"]
+    votes = Counter(word for column in columns for word in set(column.missing))
+    missing = tuple(sorted(word for word, count in votes.items() if count > f))
+    if len(moments) > max(len(words), len(reasons)):
+        centre, scale = _merge_moments(moments, f)
+        if scale:
+            return Input(name=name, kind="number", centre=centre, scale=scale, missing=missing)
+        reason = "it has the same value everywhere"
+    elif len(words) > max(len(moments), len(reasons)):
+        if merged := _merge_words(words, f, fold_word)[:MAX_WORDS]:
+            return Input(name=name, kind="word", words=sort_words(merged), missing=missing)
+        reason = f"at most f={f} sites have values in it"
+    elif len(reasons) >= max(len(moments), len(words)):
+        reason = _most_common(reasons) if reasons else EMPTY
+    else:
+        reason = "some sites have numbers in it, and as many have words"
+    return Input(name=name, kind="unused", reason=reason)
+
+
+def _merge_moments(moments: Sequence[tuple[float, float]], f: int) -> tuple[float, float]:
+    """Return centre and scale from the mean and deviation of each site. The scale includes how the means differ.
+
+    Where too few sites have values, or a spread, to leave f out, the largest spread counts. A false claim can then
+    make this input small, but never large.
+    """
+    enough = len(moments) > 2 * f
+    means = [mean for mean, _ in moments]
+    centre = _trimmed_mean(means, f) if enough else median(means)
+    squares = [deviation**2 + (mean - centre) ** 2 for mean, deviation in moments]
+    variance = (_trimmed_mean(squares, f) if enough else 0.0) or max(squares)
+    return round_moments(centre, math.sqrt(variance))
+
+
+def _trimmed_mean(values: Sequence[float], f: int) -> float:
+    kept = sorted(values)[f : len(values) - f]
+    return kept[0] if kept[0] == kept[-1] else math.fsum(kept) / len(kept)
+
+
+def _merge_words(
+    lists: Sequence[Sequence[str]], f: int, fold: Callable[[str], str], trusted: Sequence[str] = ()
+) -> list[str]:
+    """Return the words that count, with the most widely known ones first."""
+    sites = [{fold(word): word for word in words} for words in lists]
+    votes = Counter(key for site in sites for key in site)
+    own = {fold(word): word for word in trusted}
+    confirmed = {key for key, count in votes.items() if count > f} | own.keys()
+    honest_length = sorted(map(len, sites), reverse=True)[f] if len(sites) > f else 0
+    keys = confirmed.union(*(site for site in sites if len(site.keys() - confirmed) <= honest_length))
+    spellings = {key: _most_common(site[key] for site in (*sites, own) if key in site) for key in keys}
+    return [spellings[key] for key in sorted(keys, key=lambda key: (-votes[key], key))]
+
+
+def _merge_arrays(arrays: Sequence[Array], f: int) -> Array:
+    """Return the median size of images, in colour if more than f sites have it; of other arrays the usual shape."""
+    trim = min(f, (len(arrays) - 1) // 2)
+    images = [array for array in arrays if array.images and len(array.shape) == 3]
+    if 2 * len(images) > len(arrays):
+        channels = sorted((array.shape[0] for array in images), reverse=True)[trim]
+        shape: tuple[int, ...] = (channels, *(median_low(array.shape[axis] for array in images) for axis in (1, 2)))
+    else:
+        shape = max(sorted(counts := Counter(array.shape for array in arrays)), key=counts.__getitem__)
+    low = sorted(array.low for array in arrays)[trim]
+    high = sorted((array.high for array in arrays), reverse=True)[trim]
+    return Array(shape=shape, low=low, high=high, images=2 * len(images) > len(arrays))
+
+
+def _fold_class(word: str) -> str:
+    """Return the form in which classes are compared. Small and capital letters are classes of handwriting."""
+    return word if len(word) == 1 else fold_word(word)
+
+
+def _most_common(words: Iterable[str]) -> str:
+    counts = Counter(words)
+    return max(sorted(counts), key=counts.__getitem__)

@@ -1,0 +1,1 @@
+"""Readers that turn a user's tables, arrays and image folders into raw samples."""

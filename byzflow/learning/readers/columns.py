@@ -1,0 +1,254 @@
+"""The roles of a table's columns, for files of any format: labels, groups, inputs, and those that are not used."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from byzflow.errors import DataError, did_you_mean
+from byzflow.learning.readers.cells import is_date, normalize
+from byzflow.learning.samples import MAX_WORDS, Column, Kind, Numbers, ReadOptions, Samples, Words
+
+LABEL_NAMES = ("label", "labels", "target", "class", "y")
+"""Names of the column with the classes, if `data.label` gives none."""
+MAX_WORD_CHARS = 1000
+INDEX_NAME = re.compile(r"|Unnamed: 0(\.\d+)?|__index_level_\d+__")  # as pandas saves its index
+ID_NAME = re.compile(
+    r"(?i:(^|[\W_])(id|idx|uid|uuid|mrn|key)([\W_]|$)|(patient|subject|record|row|user)id$)|[a-z]I[dD]$"
+)
+
+
+class MissingLabels(DataError):
+    """Raised when a table lacks the column with the labels, or when that column is empty."""
+
+
+class Layout:
+    """The names of a table's columns, with the options for each. Raises DataError for an unknown name."""
+
+    def __init__(self, path: Path, names: Sequence[str], options: ReadOptions, named: bool = True) -> None:
+        self.path, self.names, self.options, self.named = path, names, options, named
+        self._kinds = {name.casefold(): kind for name, kind in options.kinds} | dict(options.kinds)
+        self._missing: dict[str, frozenset[str]] = {}
+        everywhere = self._everywhere = frozenset(normalize(cell).casefold() for cell in options.missing_everywhere)
+        for name, cells in options.missing:
+            self._missing[name.casefold()] = everywhere | {normalize(cell).casefold() for cell in cells}
+        self.label = self._find(options.label or next((name for name in names if name.lower() in LABEL_NAMES), ""))
+        self.group = self._find(options.group)
+        if options.labelled and self.label is None:
+            raise MissingLabels(self._unknown("data.label", options.label))
+        if options.labelled and options.group and self.group is None:
+            raise DataError(self._unknown("data.partition", options.group))
+        self.used = [name for name in names if self.kind(name) != "unused" or name in (self.label, self.group)]
+
+    def kind(self, name: str) -> Kind | None:
+        """Return the kind of a column, if it is decided."""
+        return self._kinds.get(name) or self._kinds.get(name.casefold())
+
+    def missing(self, name: str) -> frozenset[str]:
+        """Return the further cells that are missing values in a column, in lower case."""
+        return self._missing.get(name.casefold(), self._everywhere)
+
+    def _find(self, name: str) -> str | None:
+        name = _one_line(normalize(name))
+        matches = (
+            [name] if name in self.names else [other for other in self.names if other.casefold() == name.casefold()]
+        )
+        return matches[0] if name and len(matches) == 1 else None
+
+    def _unknown(self, key: str, name: str) -> str:
+        shown = ", ".join(other[:40] for other in self.names[:12]) + ", ..." * (len(self.names) > 12)
+        if not name:
+            return f"{self.path}: which column has the classes? Set {key} to one of {shown}"
+        if name.isdecimal() and self.named:
+            step = f"it has {shown}; if its first row is a sample, set data.header = false"
+        elif not self.named:
+            step = f"its first row holds no names, so the columns are {shown}; if it does, set data.header = true"
+        else:
+            step = did_you_mean(name, [other[:80] for other in self.names])
+        return f"{self.path} has no column {name!r}, which {key} names; {step}"
+
+
+@dataclass
+class Table:
+    """The result of reading one format: each column of `layout.used`, or the reason why it cannot be used."""
+
+    layout: Layout
+    columns: Mapping[str, Column | str]
+    rows: int
+    unlabelled: Counter[str]
+    """The cells in the column of labels of those rows that the reader has dropped already."""
+    notes: list[str]
+    images: NDArray[Any] | None = None
+
+
+def rename_duplicates(names: Sequence[str]) -> list[str]:
+    """Return distinct names as pandas gives them: a, a.1, a.2, and "Unnamed: 3" for none."""
+    distinct: dict[str, None] = {}
+    repeats = Counter[str]()
+    for place, name in enumerate(names):
+        unique = name = _one_line(name) or f"Unnamed: {place}"
+        while unique in distinct:
+            repeats[name] += 1
+            unique = f"{name}.{repeats[name]}"
+        distinct[unique] = None
+    return list(distinct)
+
+
+def _one_line(name: str) -> str:
+    """Return a name without the line breaks that fit it into a cell of Excel."""
+    return " ".join(part.strip() for part in name.splitlines())
+
+
+def check_same_names(paths: Sequence[Path], names: Sequence[Sequence[str]]) -> None:
+    """Raise DataError unless all files have the same columns, in any order."""
+    for path, others in zip(paths, names, strict=True):
+        if differing := sorted(set(others) ^ set(names[0])):
+            raise DataError(
+                f"{path.parent}: its tables have different columns: only one of {paths[0].name} and {path.name} has "
+                f"{differing[0][:80]!r}: set data.name to one file"
+            )
+
+
+def as_input(column: Words, kind: Kind | None) -> Column | str:
+    """Return a column of words as an input, or the reason why it is none."""
+    words = column.words
+    if kind == "word":
+        return column
+    if not words:
+        return Numbers(np.full(len(column), np.nan, np.float32))
+    if sum(map(is_date, words[:200])) > len(words[:200]) / 2:
+        return "it holds dates or times"
+    if len(words) > MAX_WORDS:
+        return f"it has more than {MAX_WORDS} different words"
+    if max(map(len, words)) > MAX_WORD_CHARS:
+        return f"it has a text of more than {MAX_WORD_CHARS:,} characters"
+    if len(words) >= max(10, 0.9 * np.count_nonzero(column.codes >= 0)):
+        return "nearly each row has another word"
+    return column
+
+
+def to_samples(table: Table, files: int) -> Samples:
+    """Return the samples of a table that was read from so many files. Raises DataError if it has no input."""
+    layout, notes = table.layout, table.notes
+    path, columns, images = layout.path, dict(table.columns), table.images
+    labels = None if layout.label is None else _checked_classes(layout, layout.label, columns[layout.label])
+    groups = None if layout.group is None else _checked_classes(layout, layout.group, columns[layout.group])
+    for name in (layout.label, layout.group):
+        columns.pop(name or "", None)
+    unused = {name: "the settings leave it out" for name in layout.names if layout.kind(name) == "unused"}
+    unused = {name: reason for name, reason in unused.items() if name not in (layout.label, layout.group)}
+    unused |= {name: column for name, column in columns.items() if isinstance(column, str)}
+    inputs = {name: column for name, column in columns.items() if not isinstance(column, str)}
+    for name in [name for name in inputs if name.startswith("Unnamed: ") and layout.kind(name) is None]:
+        if isinstance(column := inputs[name], Numbers) and np.isnan(column.values).all():
+            del inputs[name]  # rows that end with a separator
+    ids = {
+        name: reason
+        for name, column in inputs.items()
+        if layout.kind(name) is None and (reason := _identifies_rows(name, column, files))
+    }
+    if len(ids) < len(inputs) or unused:  # else there is nothing else to learn from
+        unused |= ids
+        inputs = {name: column for name, column in inputs.items() if name not in ids}
+    if labels is not None and layout.options.labelled:
+        labelled = labels.codes >= 0 if isinstance(labels, Words) else ~np.isnan(labels.values)
+        if dropped := table.unlabelled.total() + table.rows - int(labelled.sum()):
+            if not labelled.any():
+                raise MissingLabels(
+                    f"{path}: the column {layout.label} is empty: data.label names the one with the classes"
+                )
+            cells = ", ".join(map(repr, sorted(table.unlabelled.keys() - {""})))
+            notes.append(f"{dropped:,} rows without a label are not used" + f" ({cells})" * bool(cells))
+        if not labelled.all():
+            for name, column in inputs.items():
+                inputs[name] = select_rows(column, labelled)
+            labels, groups = select_rows(labels, labelled), None if groups is None else select_rows(groups, labelled)
+            images = None if images is None else images[labelled]
+    if images is None and not inputs:
+        reasons = "".join(f"; {name} is not used, as {reason}" for name, reason in list(unused.items())[:3])
+        raise DataError(
+            f"{path} has no column of numbers or of at most {MAX_WORDS} words, beside {layout.label}{reasons}"
+        )
+    return Samples(
+        labels=labels,
+        label_name=layout.label or "",
+        columns=inputs if images is None else {},
+        unused={name: unused[name] for name in layout.names if name in unused} if images is None else {},
+        array=images,
+        images=images is not None,
+        groups=None if groups is None else _as_array(groups),
+        notes=tuple(notes),
+    )
+
+
+def select_rows(column: Column, rows: NDArray[np.bool_]) -> Column:
+    """Return some rows of a column, with only the words that they have."""
+    if isinstance(column, Numbers):
+        return Numbers(column.values[rows])
+    codes = column.codes[rows]
+    present, first = np.unique(codes[codes >= 0], return_index=True)
+    order = present[np.argsort(first)]
+    mapping = np.full(len(column.words) + 1, -1, codes.dtype)
+    mapping[order] = np.arange(len(order))
+    return Words(mapping[codes], tuple(column.words[code] for code in order))
+
+
+def _as_array(column: Column) -> NDArray[Any]:
+    """Return the value of each row. Numbers that are whole become integers."""
+    if isinstance(column, Words):
+        return np.take(np.array([*column.words, "None"], object), column.codes)
+    return column.values.astype(np.int64) if _are_whole(column.values) else column.values
+
+
+def _checked_classes(layout: Layout, name: str, column: Column | str) -> Column:
+    """Return a column of labels or groups. Raises DataError for words that differ only in case or in a full stop."""
+    if isinstance(column, str):
+        raise DataError(f"{layout.path}: column {name} cannot hold classes, as {column}: choose another column")
+    spellings: dict[str, str] = {}
+    for word in column.words if isinstance(column, Words) else ():
+        if len(word) > MAX_WORD_CHARS:
+            raise DataError(
+                f"{layout.path}: column {name} has a class of {len(word):,} characters, at most {MAX_WORD_CHARS:,}: "
+                f"correct the cell that begins with {word[:30]!r}"
+            )
+        other = spellings.setdefault(word.casefold().rstrip(".") if len(word) > 1 else word, word)
+        if other != word:
+            raise DataError(
+                f"{layout.path}: column {name} has {other!r} and {word!r}: is this one class? Write them alike"
+            )
+    return column
+
+
+def _are_whole(values: NDArray[Any]) -> bool:
+    return bool(np.isfinite(values).all() and (values == np.floor(values)).all())
+
+
+def _identifies_rows(name: str, column: Column, files: int) -> str:
+    """Return why a column is an index or an id, or "". In data that are sorted by class, it would tell the class."""
+    if INDEX_NAME.fullmatch(name):
+        return "it only numbers the rows"
+    if isinstance(column, Words) or len(column) < 3:
+        return ""
+    head = column.values[:100]
+    head, named = head[head == head], ID_NAME.search(name) is not None
+    if not len(head) or not _are_whole(head) or not (named or files > 1 or len(np.unique(head)) == len(head)):
+        return ""
+    values = column.values[column.values == column.values].astype(np.float64)
+    if not _are_whole(values):
+        return ""
+    steps, rows = np.diff(values), len(values)
+    if rows == len(column) and np.count_nonzero(steps != 1) < min(files, rows / 2):
+        return "it only numbers the rows"
+    distinct = len(np.unique(values))
+    if named and (distinct > MAX_WORDS or distinct >= max(5, 0.9 * rows)):
+        return "it holds ids"
+    # Among so many measured values in so small a range, two would be equal: the odds are e^10 to 1.
+    crowded = rows**2 / (2 * (np.ptp(values) + 1)) > 10
+    return "it holds ids" if distinct == rows and (crowded or (rows >= 30 and (steps > 0).all())) else ""

@@ -1,0 +1,168 @@
+"""Read the raw samples of a file or folder: choose its reader, and find its own test set."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from byzflow.errors import DataError, SpecError, plain_line
+from byzflow.learning.readers import image_folders
+from byzflow.learning.readers.array_files import read_archive, read_leaf
+from byzflow.learning.readers.arrow_tables import ARROW_ENDINGS, PARQUET_ENDINGS, read_arrow_tables
+from byzflow.learning.readers.columns import MissingLabels, select_rows, to_samples
+from byzflow.learning.readers.file_sets import TEST, TRAIN, list_files, set_of, split_sets
+from byzflow.learning.readers.text_rows import COMPRESSED_ENDINGS, EXCEL_ENDINGS, TEXT_ENDINGS
+from byzflow.learning.readers.text_tables import read_text_tables
+from byzflow.learning.samples import Kind, Numbers, ReadOptions, Samples
+
+FORMATS = {
+    **dict.fromkeys(ARROW_ENDINGS, "arrow"),
+    **dict.fromkeys(PARQUET_ENDINGS, "parquet"),
+    **dict.fromkeys(image_folders.ENDINGS, "image"),
+    ".json": "leaf",
+    **dict.fromkeys(TEXT_ENDINGS, "text"),
+    **dict.fromkeys(EXCEL_ENDINGS, "excel"),
+}
+"""The format of each ending. Of several formats in a folder, the first one is read."""
+SPREADSHEET_ENDINGS = (".xls", ".xlsb", ".ods", ".numbers")
+OTHER_IMAGE_ENDINGS = (".heic", ".heif", ".dcm", ".nii", ".svg", ".dng", ".cr2", ".nef")
+
+
+def read_samples(path: Path, options: ReadOptions) -> tuple[Samples, Samples | None]:
+    """Return the samples of a file or folder, and its own test set if it has one with labels.
+
+    Raises DataError, with the file and the next step, for data that cannot be read.
+    """
+    try:
+        if path.is_dir():
+            return _read_folder(path, options)
+        if path.suffix.lower() == ".npz":
+            train, test = read_archive(path, options)
+            return train, _labelled_part(test, train) if test is not None and options.labelled else test
+        return _read_files(path.parent, {Path(path.name): Path(path.name)}, _format_of_file(path), options), None
+    except (DataError, SpecError) as error:
+        raise DataError(plain_line(str(error))) from None  # it may quote a file
+    except MemoryError:
+        raise DataError(f"{path} does not fit into memory: take fewer samples or columns, or allow more") from None
+
+
+def _format(path: Path) -> str:
+    if path.suffix.lower() in COMPRESSED_ENDINGS:
+        return "text" if path.with_suffix("").suffix.lower() in TEXT_ENDINGS else ""
+    return FORMATS.get(path.suffix.lower(), "")
+
+
+def _format_of_file(path: Path) -> str:
+    """Return the format of a file that the user has named. Raises DataError if it has none."""
+    ending = path.suffix.lower()
+    if kind := _format(path) or ("text" if ending in COMPRESSED_ENDINGS and not path.with_suffix("").suffix else ""):
+        return kind
+    if ending in SPREADSHEET_ENDINGS:
+        raise DataError(f'{path}: {ending} cannot be read: save it as .xlsx, or as "CSV UTF-8"')
+    if ending in (*COMPRESSED_ENDINGS, ".tar", ".tgz", ".7z", ".rar"):
+        raise DataError(f"{path} is an archive: unpack it, and name the table or folder")
+    raise DataError(
+        f"{path}: data are read from .csv, .tsv, .txt, .csv.gz, .xlsx, .parquet, .arrow, .npz, .json of LEAF, and "
+        "folders of images: save the data as one of these"
+    )
+
+
+def _read_folder(root: Path, options: ReadOptions) -> tuple[Samples, Samples | None]:
+    everything = list_files(root)
+    kind, files = _choose_files(root, everything, options)
+    sets = split_sets(files, by_file_name=kind != "image") if options.labelled else {}
+    train = _read_files(root, sets.get(TRAIN) or {file: file for file in files}, kind, options)
+    notes, test, used = [], None, set(sets.get(TRAIN) or files)
+    for name in (name for name in TEST if name in sets):
+        if (test := _read_test_set(root, sets[name], kind, options, train)) is not None:
+            used |= sets[name].keys()
+            break
+        notes.append(f"{_common_name(list(sets[name]))} has no labels, so it is not the test set")
+        used |= sets[name].keys()
+    if skipped := [file for file in files if file not in used]:
+        notes.append(f"not used: {', '.join(list(dict.fromkeys(file.parts[0] for file in skipped))[:5])}")
+    if kind == "image" and (
+        others := Counter(_ending(file) for file in everything if _ending(file) in OTHER_IMAGE_ENDINGS)
+    ):
+        notes += [f"{count:,} {ending} files are not used: convert them to PNG" for ending, count in others.items()]
+    return replace(train, notes=(*train.notes, *notes)), test
+
+
+def _ending(path: Path) -> str:
+    return Path(path.name.lower().removesuffix(".gz")).suffix
+
+
+def _common_name(files: Sequence[Path]) -> str:
+    """Return the first folder or file in the path that names a set."""
+    return next(part for part in files[0].parts if set_of(part)[0])
+
+
+def _choose_files(root: Path, files: Sequence[Path], options: ReadOptions) -> tuple[str, list[Path]]:
+    """Return the format of the data in a folder, and its files. Raises DataError for a folder without data."""
+    formats: dict[str, list[Path]] = {kind: [] for kind in FORMATS.values()}
+    for file in files:
+        cache = file.name.startswith("cache-") and file.suffix == ".arrow"  # of Hugging Face's `map`
+        remark = file.suffix.lower() == ".txt" and not any(set_of(part)[0] for part in file.parts)
+        if _format(file) and not cache and not remark:
+            formats[_format(file)].append(file)
+    if formats["text"] or formats["excel"]:  # plots and metadata lie beside tables
+        if options.labelled and len({file.parent for file in formats["image"]}) < 2:
+            formats["image"] = []
+        if any(set_of(file.name)[0] for file in formats["text"] + formats["excel"]) or options.label:
+            formats["leaf"] = []
+    for kind, chosen in formats.items():
+        top = [file for file in chosen if len(file.parts) == 1]
+        if chosen:
+            return kind, top if top and kind != "image" and not split_sets(chosen, by_file_name=False) else chosen
+    if ending := next((_ending(file) for file in files if _ending(file) in OTHER_IMAGE_ENDINGS), ""):
+        raise DataError(f"{root}: {ending} images cannot be read: convert them to PNG or JPEG")
+    raise DataError(f"{root} holds no images, table or data of LEAF: set data.name to a file or another folder")
+
+
+def _read_files(root: Path, files: Mapping[Path, Path], kind: str, options: ReadOptions) -> Samples:
+    """Return the samples in files of one format. `files` are as `split_sets` returns them."""
+    if kind == "image":
+        return image_folders.read_images(root, files, options)
+    paths = [root / file for file in files]
+    if kind == "leaf":
+        return read_leaf(paths, options)
+    read = read_text_tables if kind in ("text", "excel") else read_arrow_tables
+    return to_samples(read(paths, options), len(paths))
+
+
+def _read_test_set(
+    root: Path, files: Mapping[Path, Path], kind: str, options: ReadOptions, train: Samples
+) -> Samples | None:
+    """Return a test set whose columns and images have the form of the training set's; None if it has no labels."""
+    kinds: dict[str, Kind] = dict.fromkeys(train.unused, "unused")
+    kinds |= {name: "number" if isinstance(column, Numbers) else "word" for name, column in train.columns.items()}
+    options = replace(options, label=train.label_name, kinds=(*options.kinds, *kinds.items()))
+    if train.array is not None and train.images:
+        channels, height, width = train.array.shape[1:]
+        options = replace(options, image_shape=(channels, height, width))
+    try:
+        return _labelled_part(_read_files(root, files, kind, options), train)
+    except MissingLabels:
+        return None
+
+
+def _labelled_part(test: Samples, train: Samples) -> Samples | None:
+    """Return a test set without the label -1, which hides the class if the training set has no such label."""
+    if not isinstance(test.labels, Numbers) or not isinstance(train.labels, Numbers) or not len(test):
+        return test if len(test) else None
+    known = train.labels.values
+    rows = test.labels.values != -1
+    if rows.all() or (known < 0).any() or (known != known.round()).any():
+        return test
+    if not rows.any():
+        return None
+    return replace(
+        test,
+        labels=select_rows(test.labels, rows),
+        columns={name: select_rows(column, rows) for name, column in test.columns.items()},
+        array=None if test.array is None else test.array[rows],
+        groups=None if test.groups is None else test.groups[rows],
+        notes=(*test.notes, f"{len(rows) - rows.sum():,} test samples with the label -1 are not used"),
+    )

@@ -1,0 +1,347 @@
+"""The rows of a CSV file or an Excel sheet, read as a stream: encoding, separator, title, names and footer."""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import csv
+import gzip
+import io
+import lzma
+import re
+import warnings
+import zipfile
+import zlib
+from collections import Counter
+from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from itertools import chain, islice
+from pathlib import Path
+from typing import IO, Any
+
+from byzflow.errors import DataError, one_line
+from byzflow.learning.readers.cells import MISSING, is_date, normalize, parse_number
+
+TEXT_ENDINGS = (".csv", ".tsv", ".txt", ".tab", ".psv", ".data", ".dat")
+EXCEL_ENDINGS = (".xlsx", ".xlsm")
+COMPRESSED_ENDINGS = (".gz", ".bz2", ".xz", ".zip")
+SEPARATORS = "\t;,|"  # of two that fit equally well, the first one is taken
+SAMPLE_ROWS, SAMPLE_CHARS = 200, 1 << 18  # in which the separator and the names are found
+MIN_SAMPLE_ROWS = 8
+CHUNK_CHARS, MIN_CHUNK_ROWS = 1 << 17, 16
+MAX_LINE_CHARS = 1 << 26
+MAX_FOOTER_ROWS = 20
+SAVE_AS_UTF8 = 'save the file as UTF-8, in Excel as "CSV UTF-8"'
+_BYTE_ORDER_MARKS = {
+    codecs.BOM_UTF32_LE: "utf-32", codecs.BOM_UTF32_BE: "utf-32", codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}  # fmt: skip
+_YEAR = re.compile(r"(19|20)\d\d$")
+_END = "\x1f\x1eend"  # a last line, which an open quote would swallow
+Row = tuple[int, list[str]]
+"""The number of a line, from 1, and its cells."""
+
+
+class TextTable:
+    """A table of text cells. It finds the layout when it is made, and can then be read several times.
+
+    `header` says whether the first row names the columns. If it is None, a cell in `known_names`, which are in lower
+    case, shows that it does. Without names the columns are called 1, 2, 3 and so on. Raises DataError.
+    """
+
+    def __init__(self, path: Path, header: bool | None, known_names: Collection[str]) -> None:
+        self.path, self._known_names = path, known_names
+        self.notes: dict[str, None] = {}
+        """Notes on skipped lines and on guesses, each once and in order."""
+        self.excel = path.suffix.lower() in EXCEL_ENDINGS
+        self.separator = ""
+        if not self.excel:
+            with _read_errors(path):
+                self._encoding = self._detect_encoding()
+                with closing(self._lines()) as lines:
+                    self.separator = _detect_separator(list(_sample(lines, len)))
+        with closing(self._rows()) as rows:
+            sample = list(_sample(rows, lambda row: sum(map(len, row[1]))))
+        if not sample:
+            raise DataError(f"{path} is empty: it needs a row with the names of its columns")
+        self._chunk_rows = max(MIN_CHUNK_ROWS, CHUNK_CHARS // max(sum(map(len, row)) + len(row) for _, row in sample))
+        first, self._header, self.named = _find_header([row for _, row in sample], header, known_names)
+        self._first_line = sample[first][0] + bool(self._header)
+        if first:
+            self.notes[f"the text above line {sample[first][0]} is not used"] = None
+        width = len(self._header or sample[first][1])
+        self.names = [normalize(name) for name in self._header] if self.named else [str(n + 1) for n in range(width)]
+
+    def count_lines(self) -> int:
+        """Return about the number of lines, quickly; 0 for a workbook."""
+        if self.excel:
+            return 0
+        with _read_errors(self.path), _open_bytes(self.path) as file:
+            blocks = iter(lambda: file.read(1 << 18), b"")
+            return 1 + sum(block.count(b"\n") or block.count(b"\r") for block in blocks)
+
+    def chunks(self) -> Iterator[list[Row]]:
+        """Yield the rows of data, some at a time. Raises DataError for a row with another number of cells."""
+        width, chunk, footer = len(self.names), list[Row](), list[Row]()
+        named_width = max((place + 1 for place, name in enumerate(self.names) if name), default=width)
+        with closing(self._rows()) as rows:
+            for line, row in rows:
+                if line < self._first_line or row == self._header:  # files that were joined repeat their names
+                    continue
+                if len(row) != width:
+                    if row[0].startswith("#"):
+                        continue
+                    if len(row) >= named_width and not "".join(row[width:]).strip():
+                        row = (row + [""] * width)[:width]
+                    elif len(footer) < MAX_FOOTER_ROWS and len(row) < width and _is_text(row):
+                        footer.append((line, row))
+                        continue
+                if footer or len(row) != width:
+                    line, row = footer[0] if footer else (line, row)
+                    raise DataError(
+                        f"{self.path}, line {line}: expected {width} cells, got {len(row)}: correct or delete this "
+                        "line, and put quotes around a cell that holds the separator"
+                    )
+                chunk.append((line, row))
+                if len(chunk) == self._chunk_rows:
+                    yield chunk
+                    chunk = []
+        if footer:
+            self.notes[f"the text from line {footer[0][0]} on is not used: {footer[0][1][0][:40]!r}"] = None
+        if chunk:
+            yield chunk
+
+    def _rows(self) -> Generator[Row, None, None]:
+        """Yield the rows that are not empty."""
+        with _read_errors(self.path), closing(self._sheet_rows() if self.excel else self._csv_rows()) as rows:
+            yield from (row for row in rows if row[1] and (row[1][0].strip() or "".join(row[1]).strip()))
+
+    def _csv_rows(self) -> Generator[Row, None, None]:
+        with closing(self._lines()) as lines:
+            reader, line = _split(chain(lines, [_END]), self.separator), 1
+            for row in reader:
+                if row and row[-1].endswith(_END):
+                    if row != [_END]:
+                        raise DataError(f'{self.path}, line {line}: a quote (") is never closed: close or delete it')
+                    return
+                if line > 1 or not (row and row[0].startswith("sep=")):
+                    yield line, row
+                line = reader.line_num + 1
+
+    def _lines(self) -> Generator[str, None, None]:
+        with _open_bytes(self.path) as file, io.TextIOWrapper(file, self._encoding) as text:
+            while line := text.readline(MAX_LINE_CHARS):
+                if len(line) == MAX_LINE_CHARS:
+                    raise DataError(f"{self.path} has a line of over {MAX_LINE_CHARS:,} characters: shorten it")
+                if line[0] != "\x1a":  # the end of a file under DOS
+                    yield line.lstrip("\ufeff")
+
+    def _detect_encoding(self) -> str:
+        """Return the encoding: one of Unicode, or Windows-1252 for text in which accented letters stand alone."""
+        with _open_bytes(self.path) as file:
+            block, decoder, line, ascii_only = file.read(1 << 18), codecs.getincrementaldecoder("utf-8")(), 1, True
+            check_not_pointer(self.path, block)
+            for mark, encoding in _BYTE_ORDER_MARKS.items():
+                if block.startswith(mark):
+                    return encoding
+            for encoding, high_bytes in (("utf-16-le", block[1:200:2]), ("utf-16-be", block[:200:2])):
+                if high_bytes.count(0) > 0.8 * len(high_bytes):
+                    return encoding
+            while block:
+                if b"\0" in block:
+                    line += block.count(b"\n", 0, block.index(0))
+                    raise DataError(f"{self.path}, line {line}: a zero byte is no text: {SAVE_AS_UTF8}")
+                try:
+                    ascii_only &= decoder.decode(block).isascii()
+                except UnicodeDecodeError as error:
+                    line += block.count(b"\n", 0, error.start)
+                    runs = re.findall(rb"[\x80-\xff]+", block)
+                    ascii_only &= block.decode("utf-8", "ignore").isascii()
+                    if not ascii_only or sum(map(len, runs)) > 1.5 * len(runs):
+                        raise DataError(f"{self.path}, line {line}: is not UTF-8: {SAVE_AS_UTF8}") from None
+                    word = re.findall(rb"\w{0,20}[\x80-\xff]+\w{0,20}", block)[:1] or [b""]
+                    mac = b"\r" in block and b"\n" not in block  # so ends Excel's "CSV (Macintosh)" its lines
+                    encoding, name = ("mac-roman", "Mac Roman") if mac else ("cp1252", "Windows-1252")
+                    self.notes[f"read as {name}, as in {word[0].decode(encoding)!r}"] = None
+                    return encoding
+                line += block.count(b"\n")
+                block = file.read(1 << 18)
+        return "utf-8"
+
+    def _sheet_rows(self) -> Generator[Row, None, None]:
+        """Yield the rows of one visible sheet: the first that has a known name, or else several columns."""
+        try:
+            import openpyxl  # type: ignore[import-untyped, unused-ignore]
+        except ImportError:
+            raise DataError(
+                f'{self.path} needs openpyxl: pip install openpyxl, or save it in Excel as "CSV UTF-8"'
+            ) from None
+
+        def rank(sheet: Any) -> tuple[bool, int]:
+            rows = [row for _, row in islice(_cells_of_sheet(sheet), SAMPLE_ROWS)]
+            names = {normalize(cell).casefold() for row in rows[:MIN_SAMPLE_ROWS] for cell in row if cell}
+            return not names.isdisjoint(self._known_names), min(2, max(map(len, rows), default=0))
+
+        try:
+            with self.path.open("rb") as file:
+                with warnings.catch_warnings(action="ignore"):  # about styles and extensions
+                    book = openpyxl.load_workbook(file, read_only=True, data_only=True)
+                sheets = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
+                sheet = max(sheets, key=rank)
+                if len(sheets) > 1:
+                    self.notes[f"of {len(sheets)} sheets, only {sheet.title!r} is read"] = None
+                yield from _cells_of_sheet(sheet)
+        except MemoryError:
+            raise
+        except Exception as error:  # a broken workbook raises almost any
+            raise DataError(
+                f'{self.path} cannot be read as a workbook ({one_line(error)}): save it in Excel as "CSV UTF-8"'
+            ) from None
+
+
+def check_not_pointer(path: Path, start: bytes) -> None:
+    """Raise DataError if a file that begins with these bytes only stands for one that Git LFS has not fetched."""
+    if start.startswith(b"version https://git-lfs."):
+        raise DataError(f"{path} is only a pointer to a file of Git LFS: run `git lfs pull`")
+
+
+def _cells_of_sheet(sheet: Any) -> Iterator[Row]:
+    """Yield the rows of a sheet as text, each as wide as the widest one so far."""
+    sheet.reset_dimensions()  # some programs write a wrong size
+    rows, width = enumerate(sheet.iter_rows(values_only=True), 1), 0
+    while True:
+        with warnings.catch_warnings(action="ignore"):  # about extensions, such as lists to choose from
+            block = list(islice(rows, SAMPLE_ROWS))
+        if not block:
+            return
+        for line, values in block:
+            row = ["" if value is None else str(value) for value in values]
+            while row and not row[-1]:
+                row.pop()
+            width = max(width, len(row))
+            yield line, row + [""] * (width - len(row))
+
+
+@contextmanager
+def _read_errors(path: Path) -> Iterator[None]:
+    """Turn the errors of reading, unpacking and decoding a file into DataError."""
+    try:
+        yield
+    except UnicodeError:
+        raise DataError(f"{path} has an unknown encoding: {SAVE_AS_UTF8}") from None
+    except (OSError, EOFError, csv.Error, zlib.error, lzma.LZMAError, zipfile.BadZipFile, RuntimeError) as error:
+        raise DataError(f"{path} cannot be read ({one_line(error)}): check it, or copy it again") from None
+
+
+@contextmanager
+def _open_bytes(path: Path) -> Iterator[IO[bytes]]:
+    """Open a file. Its first bytes tell whether it is compressed."""
+    with ExitStack() as stack:
+        file: Any = stack.enter_context(path.open("rb"))
+        start = file.peek(10)
+        if start.startswith(b"PK\x03\x04"):
+            archive = stack.enter_context(zipfile.ZipFile(file))
+            names = [name for name in archive.namelist() if not re.search(r"/$|(^|/)\.", name)]
+            if "[Content_Types].xml" in names:
+                raise DataError(f"{path} is a workbook of Excel: give it the ending .xlsx")
+            if len(names) != 1:
+                raise DataError(f"{path} holds {len(names)} files, and not one table: unpack it")
+            file = stack.enter_context(archive.open(names[0]))
+        for magic, module in ((rb"\x1f\x8b", gzip), (rb"BZh\d1AY", bz2), (rb"\xfd7zXZ", lzma)):
+            if re.match(magic, start):
+                file = stack.enter_context(module.open(file))
+        yield file
+
+
+def _split(lines: Iterable[str], separator: str) -> Any:
+    """Return a CSV reader. The separator " " stands for any run of spaces and tabs."""
+    csv.field_size_limit(max(csv.field_size_limit(), MAX_LINE_CHARS))
+    if separator == " ":
+        lines = (line.replace("\t", " ").strip(" \n") for line in lines)
+    return csv.reader(lines, delimiter=separator, skipinitialspace=True)
+
+
+def _sample(items: Iterable[Any], size_of: Any) -> Iterator[Any]:
+    """Yield the first lines or rows."""
+    size = 0
+    for count, item in enumerate(islice(items, SAMPLE_ROWS), 1):
+        yield item
+        size += size_of(item)
+        if size > SAMPLE_CHARS and count >= MIN_SAMPLE_ROWS:
+            return
+
+
+def _detect_separator(lines: Sequence[str]) -> str:
+    """Return the separator that gives the most rows of one width."""
+    if lines and (declared := re.match(r'"?sep=(.)', lines[0])):
+        return declared[1]
+    counts = {mark: _usual_width(list(_split(lines, mark)))[1] for mark in SEPARATORS}
+    separator, filled = max(counts, key=counts.__getitem__), sum(bool(line.strip()) for line in lines)
+    if counts[separator] < filled / 2 and _usual_width(list(_split(lines, " ")))[1] > 0.8 * filled:
+        return " "
+    return separator
+
+
+def _usual_width(rows: Sequence[Sequence[str]]) -> tuple[int, int]:
+    """Return the most frequent width above 1, and the number of rows that have it."""
+    widths = Counter(len(row) for row in rows if len(row) > 1)
+    return max(widths.items(), key=lambda item: item[::-1], default=(1, 0))
+
+
+def _is_value(cell: str) -> bool:
+    """Return whether a cell holds a number or a date, as a name of a column rarely does."""
+    number = parse_number(cell := normalize(cell))
+    return (number is not None and not number.unit.isalpha()) or is_date(cell)
+
+
+def _is_text(row: Sequence[str]) -> bool:
+    """Return whether a row looks like a remark, and not like data that were cut."""
+    return not _is_value(row[0]) and (len(row) == 1 or not any(map(_is_value, row[2:])))
+
+
+def _find_header(
+    rows: Sequence[list[str]], header: bool | None, known_names: Collection[str]
+) -> tuple[int, list[str], bool]:
+    """Return the index of the table's first row, its cells unless they are data, and whether they are names."""
+    width, _ = _usual_width(rows)
+    used = sum(any(row[place] for row in rows if len(row) == width) for place in range(width))
+    full = (place for place, row in enumerate(rows) if len(row) == width and used < 2 * sum(map(bool, row)))
+    first = next(full, 0)
+    if first + 1 < len(rows) and rows[first][0].startswith("#") and rows[first + 1][0].startswith("#"):
+        first = next((place for place in range(first, len(rows)) if not rows[place][0].startswith("#")), first)
+    cells, body = rows[first], [row for row in rows[first + 1 :] if len(row) == len(rows[first])]
+    if header is False:
+        return first, [], False
+    named = _holds_names(cells, body, known_names)
+    if not named and first and len(above := rows[first - 1]) > 1 and _holds_names(above, [], known_names):
+        if len(above) == width - 1:  # R has no name for its row names; other programs end rows with a separator
+            return first - 1, ["", *above] if any(row[-1] for row in [cells, *body]) else [*above, ""], True
+        if all(above):  # the names have a separator too many, or the rows lack cells
+            return first - 1, above, True
+        if len(above) > width and all(above[:width]):
+            return first - 1, above, True
+    if named or header:
+        return first, cells, True
+    numbered = width > 3 and cells == [str(place) for place in range(width)]  # as pandas saves an array
+    return first, cells if numbered and not all(cell.isdigit() for row in body for cell in row) else [], False
+
+
+def _holds_names(row: Sequence[str], body: Sequence[Sequence[str]], known_names: Collection[str]) -> bool:
+    """Return whether a row names the columns, some of which may have numbers for names."""
+    cells = [normalize(cell) for cell in row]
+    values = [cell for cell in cells if _is_value(cell)]
+    no_words = MISSING | set(values)
+    words = [(place, cell) for place, cell in enumerate(cells) if cell not in no_words]
+    repeated = 0
+    for place, word in words:
+        below = {line[place].strip() for line in body if line != row} - MISSING
+        repeated += word in below
+        if word not in below and (word.casefold() in known_names or (below and all(map(_is_value, below)))):
+            return True
+    if not values:
+        return 2 * repeated < len(words)
+    years = [place for place, cell in enumerate(cells) if _YEAR.fullmatch(cell)]
+    if body and len(years) == len(values) and not any(_YEAR.match(line[at]) for line in body for at in years):
+        return len(words) > repeated
+    counts = any(values == [str(place) for place in range(start, start + len(values))] for start in (0, 1))
+    return counts and len(values) > 2 and len(words) > repeated

@@ -1,0 +1,1 @@
+"""Plugins, their operators by name, and chains of operators as text."""

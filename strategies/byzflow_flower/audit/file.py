@@ -1,0 +1,96 @@
+"""The audit as JSON lines, one per round: written during the run, read by `byzflow audit`.
+
+Importing this file imports neither flwr nor torch.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from mmap import ACCESS_READ, mmap
+from os import SEEK_END
+from pathlib import Path
+from typing import BinaryIO
+
+from byzflow.common import formats, text_files
+from byzflow.errors import ByzflowError
+from byzflow_flower.audit.round_audit import RoundAudit
+
+LONGEST = 2**31  # bytes
+
+
+def check(file: str | Path) -> Path:
+    """Return the absolute path of a file that can be written.
+
+    Raises ByzflowError if it cannot, so that a run fails at its start and not later.
+    """
+    path = Path(file).absolute()
+    try:
+        with path.open("ab+") as written:
+            _end_last_line(written)
+    except OSError as error:
+        raise ByzflowError(f"cannot write the audit to {path}: {error.strerror}") from None
+    return path
+
+
+def _end_last_line(file: BinaryIO) -> None:
+    """Let the next line begin on its own: a file may end without a line end, or with half a line after a crash."""
+    size = file.seek(0, SEEK_END)
+    if not size:
+        return
+    with mmap(file.fileno(), 0, access=ACCESS_READ) as text:
+        start = text.rfind(b"\n") + 1
+        last = text[start:]
+    if last and _whole(last):
+        file.write(b"\n")
+    elif last:
+        file.truncate(start)
+
+
+def _whole(line: str | bytes) -> bool:
+    try:
+        return isinstance(json.loads(line), dict)
+    except (ValueError, RecursionError):
+        return False
+
+
+def append(path: Path, audit: RoundAudit) -> None:
+    """Append the audit of one round to the file."""
+    with path.open("a", encoding="utf-8") as file:
+        file.write(json.dumps({"format": formats.AUDIT, **audit.as_dict()}, allow_nan=False) + "\n")
+
+
+def read(path: str | Path) -> list[RoundAudit]:
+    """Return all rounds of the file, in order.
+
+    An incomplete last line, as a crash leaves it, is ignored. Raises ByzflowError, with the line, if the file is no
+    audit.
+    """
+    *lines, last = text_files.text(path, LONGEST).split("\n")
+    if _whole(last):
+        lines.append(last)
+    audits = []
+    for number, line in enumerate(lines, 1):
+        if not line.strip():
+            continue
+        formats.check_line(f"{path}, line {number}", line, formats.AUDIT)
+        try:
+            audits.append(RoundAudit.of_dict(json.loads(line)))
+        except (KeyError, TypeError, ValueError, AttributeError, RecursionError):
+            raise ByzflowError(f"{path}, line {number} is no round of an audit, as audit_file= writes") from None
+    if not audits:
+        raise ByzflowError(f"{path} holds no round of an audit")
+    return audits
+
+
+def runs(audits: Sequence[RoundAudit]) -> list[list[RoundAudit]]:
+    """Return the rounds of each run. A new run begins where the round number does not grow."""
+    found: list[list[RoundAudit]] = []
+    last: dict[str, int] = {}
+    for audit in audits:
+        if not found or audit.server_round <= last.get(audit.step, 0):
+            found.append([])
+            last = {}
+        last[audit.step] = audit.server_round
+        found[-1].append(audit)
+    return found

@@ -1,0 +1,102 @@
+"""The reputation of each node: a running suspicion, and the number of its malformed replies."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from statistics import median_low
+
+import numpy as np
+
+from byzflow.aggregation.state import ByNode
+from byzflow_flower.audit.round_audit import Rejection
+
+FAR = 2.5  # times the median distance; honest clients with data of their own reach up to twice the median
+MEMORY = 0.8  # largest share of a suspicion that is kept in a round; half is forgotten in about three rounds
+STATE = SUSPICION, STRIKES, JUDGED = "node suspicion", "node strikes", "node judged"
+"""The names in a saved state. No other name has a space."""
+
+
+@dataclass(frozen=True)
+class Reputation:
+    """The suspicion of each node, from 0 to 1, and its strikes.
+
+    Each round judges the nodes that replied. The judgement is 1 for a malformed reply, and far x light for a reply that
+    counted:
+
+        far = (distance to the result / median distance - 1) / 1.5, cut to 0..1
+        light = 1 - n x weight, cut to 0..1
+
+    So `far` is 1 from 2.5 times the median distance on. `light` is 1 for weight 0, and 0 for an equal share or more.
+    Both are needed: honest clients with rare data are far from the result, and Krum gives weight to one client only.
+    Errors and missing replies are not judged. The suspicion is the mean of the first five judgements, so that short
+    runs show it too, and then their exponential average: s <- 0.8 s + 0.2 judgement.
+
+    An attacker that hides among the honest updates (ALIE, mimic) is not suspect. The plain mean gives all clients the
+    same weight, so no client is suspect. Therefore suspicion is only shown to users, and no decision depends on it.
+
+    A strike is a reply that is malformed compared with the model that was sent. So no other client can cause it.
+    """
+
+    suspicion: Mapping[int, float] = field(default_factory=dict)
+    strikes: Mapping[int, int] = field(default_factory=dict)
+    judged: Mapping[int, int] = field(default_factory=dict)
+    """The number of judgements of each node."""
+
+    def after(
+        self, weights: Mapping[int, float], distances: Mapping[int, float], rejected: Sequence[Rejection], f: int
+    ) -> Reputation:
+        """Return the reputation after one more round.
+
+        If the round has more than f malformed replies, no node gets a strike. Then the app is at fault or f is wrong,
+        and excluding the nodes would end the training.
+        """
+        judgements = _judged(weights, distances)
+        malformed = {each.node_id for each in rejected if each.malformed}
+        judgements |= dict.fromkeys(malformed, 1.0)
+        suspicion, judged = {**self.suspicion}, {**self.judged}
+        for node, judgement in judgements.items():
+            judged[node] = judged.get(node, 0) + 1
+            kept = min(MEMORY, 1 - 1 / judged[node])
+            suspicion[node] = kept * suspicion.get(node, 0.0) + (1 - kept) * judgement
+        strikes = {**self.strikes}
+        if len(malformed) <= f:
+            for node in {each.node_id for each in rejected if each.malformed and not each.by_comparison}:
+                strikes[node] = strikes.get(node, 0) + 1
+        return Reputation(dict(sorted(suspicion.items())), strikes, judged)
+
+    def excluded(self, after: int | None) -> tuple[int, ...]:
+        """Return the ids of the nodes with at least `after` strikes; none if `after` is None."""
+        return tuple(sorted(node for node, count in self.strikes.items() if after is not None and count >= after))
+
+    def as_state(self) -> dict[str, ByNode]:
+        """Return the reputation as a state for `memory.save`."""
+        return {
+            SUSPICION: ByNode({node: np.float64(score) for node, score in self.suspicion.items()}),
+            STRIKES: ByNode(self.strikes),
+            JUDGED: ByNode(self.judged),
+        }
+
+    @classmethod
+    def of_state(cls, state: Mapping[str, Mapping[int, float]]) -> Reputation:
+        """Return the reputation in a state of `memory.load`; an empty one if there is none."""
+        suspicion = {node: float(score) for node, score in state.get(SUSPICION, {}).items()}
+        strikes, judged = (
+            {node: int(count) for node, count in state.get(name, {}).items()} for name in (STRIKES, JUDGED)
+        )
+        settled = dict.fromkeys(suspicion, round(1 / (1 - MEMORY)))  # earlier releases counted no judgements
+        return cls(suspicion, strikes, settled | judged)
+
+
+def _judged(weights: Mapping[int, float], distances: Mapping[int, float]) -> dict[int, float]:
+    """Return far x light for each node whose reply counted."""
+    if not distances:
+        return {}
+    middle, n = median_low(distances.values()), len(distances)
+    judged = {}
+    for node, distance in distances.items():
+        over = distance - middle
+        far = 0.0 if over <= 0 else min(1.0, over / ((FAR - 1) * middle)) if middle > 0 else 1.0
+        light = min(1.0, max(0.0, 1 - n * weights.get(node, 0.0))) if weights else 1.0
+        judged[node] = far * light
+    return judged

@@ -1,0 +1,1 @@
+"""The commands that need Flower: `demo`, `try`, `audit` and `new flower-app`."""

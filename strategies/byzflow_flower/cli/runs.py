@@ -1,0 +1,192 @@
+"""The demo's runs, one for each attack and aggregator, and their results."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Protocol
+
+import torch
+
+from byzflow.errors import SpecError
+from byzflow_flower.audit.round_audit import RoundAudit
+from byzflow_flower.digits.client_app import app
+from byzflow_flower.digits.server_app import federate
+from byzflow_flower.digits.settings import Settings
+from byzflow_flower.grids.local import LocalGrid
+
+# Some strengths are set, because the default is too weak for three attackers among ten clients.
+ATTACKS = ("none", "sign_flip(scale=4)", "ipm", "alie(z=1.5)", "label_flip")
+AGGREGATORS = ("mean", "median", "nnm | trimmed_mean", "arc | caf")
+MOST_CLIENTS = 200  # each needs some of the 1,348 training digits
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The attacks and aggregators to run: every attack against every aggregator."""
+
+    attacks: tuple[str, ...]
+    aggregators: tuple[str, ...]
+    f: int
+    rounds: int
+    clients: int
+    seed: int
+    title: str = "Test accuracy on handwritten digits"
+    undefended: str = "mean"
+    """The name of the column without protection, usually an aggregator."""
+    share: bool = True
+    """Whether results are accuracies from 0 to 1. Others are printed as they are and not judged."""
+
+    def settings(self, attack: str, aggregator: str) -> Settings:
+        """Return the settings of one run: those of the example app, with the values of this plan."""
+        return Settings(
+            aggregator=aggregator,
+            f=0 if aggregator == self.undefended else self.f,
+            attack=attack,
+            malicious=self.f,
+            num_server_rounds=self.rounds,
+            seed=self.seed,
+        )
+
+    def check(self) -> None:
+        """Raise SpecError for settings that cannot run, before the first run."""
+        if not 2 <= self.clients <= MOST_CLIENTS:
+            raise SpecError(f"clients must be 2 to {MOST_CLIENTS}, got {self.clients}")
+        if self.f < 0:
+            raise SpecError(f"f must be an integer >= 0, got {self.f}")
+        if self.rounds < 1:
+            raise SpecError(f"rounds must be at least 1, got {self.rounds}")
+        for attack in self.attacks:
+            for aggregator in self.aggregators:
+                self.settings(attack, aggregator).check(self.clients)
+
+
+@dataclass(frozen=True)
+class Cell:
+    """One run: the accuracy before the first round and after each round, and the audit of each round."""
+
+    attack: str
+    aggregator: str
+    accuracies: tuple[float, ...]
+    audit: tuple[RoundAudit, ...]
+    failure: str = ""
+    """The error that ended the run; empty if it ended well."""
+    success: float = math.nan
+    """The share of samples with a trigger that get the attacker's label; NaN without a trigger or such a metric."""
+
+    @property
+    def final(self) -> float:
+        """The accuracy after the last round; NaN for a run that failed."""
+        return self.accuracies[-1]
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The results of a plan's runs; while they last, of those that are done."""
+
+    plan: Plan
+    cells: tuple[Cell, ...]
+    seconds: float
+
+    @classmethod
+    def of(cls, plan: Plan, cells: Iterable[Cell], started: float) -> Outcome:
+        """Return the results in the order of the plan. `started` is the time of `perf_counter` at the start."""
+
+        def place(cell: Cell) -> tuple[int, int]:
+            return plan.attacks.index(cell.attack), plan.aggregators.index(cell.aggregator)
+
+        return cls(plan, tuple(sorted(cells, key=place)), time.perf_counter() - started)
+
+    def find(self, attack: str, aggregator: str) -> Cell | None:
+        """Return the run of one attack against one aggregator; None if it is not done."""
+        return next((each for each in self.cells if (each.attack, each.aggregator) == (attack, aggregator)), None)
+
+    def cell(self, attack: str, aggregator: str) -> Cell:
+        """Return the run of one attack against one aggregator, which is done."""
+        found = self.find(attack, aggregator)
+        assert found is not None
+        return found
+
+    @property
+    def attack_free(self) -> float | None:
+        """The accuracy without attack and without protection; None if there is no such run."""
+        found = self.find("none", self.plan.undefended) if self.plan.share else None
+        return None if found is None else found.final
+
+    @property
+    def audited(self) -> Cell:
+        """The run whose audit is shown: the last aggregator, under the attack where the first one differs most from it.
+
+        So it does not matter whether the metric rises or falls in training.
+        """
+        first, last = self.plan.aggregators[0], self.plan.aggregators[-1]
+
+        def difference(attack: str) -> float:
+            found = abs(self.cell(attack, first).final - self.cell(attack, last).final)
+            return math.inf if math.isnan(found) else found
+
+        return self.cell(max(self.plan.attacks, key=difference), last)
+
+
+class Watcher(Protocol):
+    """Is told how far the runs are."""
+
+    def round(self, attack: str, aggregator: str, number: int, rounds: int) -> None:
+        """Tell that a run has finished this round."""
+
+    def result(self, outcome: Outcome, cell: Cell) -> None:
+        """Tell that a run has ended. `outcome` has all results so far."""
+
+
+def run(plan: Plan, watcher: Watcher) -> Outcome:
+    """Run all cells."""
+    started = time.perf_counter()
+    outcome = Outcome(plan, (), 0.0)
+    with quiet_flower(), one_thread():
+        for attack in plan.attacks:
+            for aggregator in plan.aggregators:
+                cell = _run_cell(plan, attack, aggregator, watcher)
+                outcome = Outcome.of(plan, (*outcome.cells, cell), started)
+                watcher.result(outcome, cell)
+    return outcome
+
+
+def _run_cell(plan: Plan, attack: str, aggregator: str, watcher: Watcher) -> Cell:
+    settings = plan.settings(attack, aggregator)
+    accuracies: list[float] = []
+
+    def after_round(accuracy: float) -> None:
+        accuracies.append(accuracy)
+        if len(accuracies) > 1:  # the first is the accuracy of the untrained model
+            watcher.round(attack, aggregator, len(accuracies) - 1, plan.rounds)
+
+    grid = LocalGrid(dict.fromkeys(range(plan.clients), app), run_config=settings.run_config())
+    strategy = federate(grid, settings, after_round)
+    return Cell(attack, aggregator, tuple(accuracies), tuple(strategy.audit))
+
+
+@contextmanager
+def quiet_flower() -> Iterator[None]:
+    """Silence Flower, which logs about thirty lines per round. The demo shows a progress bar instead."""
+    logger = logging.getLogger("flwr")
+    before = logger.level
+    logger.setLevel(logging.CRITICAL)
+    try:
+        yield
+    finally:
+        logger.setLevel(before)
+
+
+@contextmanager
+def one_thread() -> Iterator[None]:
+    """Use one thread, because the network is so small that a second one costs more than it saves."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)

@@ -1,0 +1,376 @@
+"""A user's unchanged Flower app, run in this process with attackers, with and without a robust aggregator."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import math
+import os
+import random
+import re
+import shutil
+import sys
+import tempfile
+import time
+import tomllib
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, redirect_stdout, suppress
+from dataclasses import dataclass, replace
+from functools import partial, wraps
+from importlib import import_module
+from inspect import signature
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from flwr.app import Context, Message, MetricRecord, RecordDict, UserConfigValue
+from flwr.clientapp import ClientApp
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import Result, Strategy
+
+from byzflow.aggregation.participation import aggregator_for, participants_needed
+from byzflow.errors import ByzflowError, NoPrivacy, SpecError, did_you_mean, one_line
+from byzflow.registry.spec import parse_attack
+from byzflow_flower.audit.round_audit import RoundAudit
+from byzflow_flower.cli.runs import Cell, Outcome, Plan, Watcher, one_thread, quiet_flower
+from byzflow_flower.grids.attacked import AttackedGrid
+from byzflow_flower.grids.local import LocalGrid
+from byzflow_flower.mods.poisoning import BACKDOOR, HEARD
+from byzflow_flower.robust import privacy
+from byzflow_flower.robust.strategy import Robust
+
+PLAIN = "unprotected"  # the app without `Robust`, also where it has one
+LARGEST = 500 * 2**20  # bytes of an app's folder that is copied
+NEVER_COPIED = ("__pycache__", "venv", "node_modules", "try-out")
+SUCCESS = "attack_success"
+"""The metric in which an app reports how often a backdoor works."""
+SETTING = re.compile(r"""\S+?=('[^']*'|"[^"]*"|\S+)""")
+
+
+@dataclass(frozen=True)
+class App:
+    """The parts of an app that its pyproject.toml names."""
+
+    name: str
+    folder: Path
+    server: ServerApp
+    client: ClientApp
+    config: Mapping[str, UserConfigValue]
+
+
+def load(folder: Path, run_config: str = "") -> App:
+    """Return an app imported from its folder. `run_config` changes its settings, as with `flwr run`.
+
+    Raises ByzflowError if the folder holds no Flower app, or the app cannot be imported.
+    """
+    try:
+        project = tomllib.loads((folder / "pyproject.toml").read_text(encoding="utf-8"))
+        described = project["tool"]["flwr"]["app"]
+        components = {name: str(described["components"][name]) for name in ("serverapp", "clientapp")}
+    except (OSError, ValueError) as problem:
+        raise ByzflowError(f"{folder} holds no Flower app: {one_line(problem)}") from None
+    except (KeyError, TypeError):
+        what = "its pyproject.toml has no [tool.flwr.app.components]"
+        raise ByzflowError(f"{folder} holds no Flower app: {what}") from None
+    config = dict(_flat(described.get("config", {})))
+    for name, value in _changes(run_config).items():
+        if name not in config:
+            raise SpecError(f"the app has no setting {name!r}; {did_you_mean(name, config)}")
+        config[name] = value
+    sys.path.insert(0, str(folder.absolute()))
+    try:
+        server, client = (_named(path) for path in components.values())
+    except Exception as problem:
+        raise ByzflowError(f"the app cannot be imported: {one_line(problem)}") from problem
+    return App(str(project.get("project", {}).get("name", folder.name)), folder.absolute(), server, client, config)
+
+
+def run(app: App, plan: Plan, metric: str | None, watcher: Watcher) -> Outcome:
+    """Run the app under each attack, without `Robust` and with each aggregator.
+
+    Without a `metric`, the app's accuracy is used, or else its loss. Raises ByzflowError if the app reports none.
+    """
+    _check(plan)
+    started = time.perf_counter()
+    outcome = Outcome(plan, (), 0.0)
+    for attack in plan.attacks:
+        for aggregator in reversed(plan.aggregators):  # first those that may need more clients than the app samples
+            try:
+                result, audit = _run(app, plan, attack, aggregator, watcher)
+            except ByzflowError as problem:
+                if attack == "none" or aggregator != PLAIN:
+                    raise
+                why = one_line(problem.__cause__ or problem)
+                cell = Cell(attack, aggregator, (math.nan,), (), why)  # it ran well with `Robust`
+            else:
+                curves = _curves(result)
+                if metric is None:
+                    metric = next((name for word in ("acc", "loss") for name in curves if word in name.lower()), None)
+                if metric not in curves:
+                    raise ByzflowError(_no_metric(metric, curves))
+                if len(curves[metric]) < 2:
+                    raise ByzflowError("the app trained for no round: set more in its run-config")
+                poisons = attack != "none" and parse_attack(attack).poisons
+                success = curves[SUCCESS][-1] if poisons and SUCCESS in curves else math.nan
+                cell = Cell(attack, aggregator, curves[metric], audit, success=success)
+            cells = (*outcome.cells, cell)
+            best = max((value for each in cells for value in each.accuracies[1:] if not math.isnan(value)), default=0.0)
+            shown = replace(
+                plan,
+                title=f"{plan.title}: {metric}",
+                rounds=max(len(each.accuracies) for each in cells) - 1,
+                share="loss" not in str(metric) and best <= 1,
+            )
+            outcome = Outcome.of(shown, cells, started)
+            watcher.result(outcome, cell)
+    return outcome
+
+
+def _no_metric(metric: str | None, reported: Iterable[str]) -> str:
+    """Return the message for a metric that the app lacks. The metrics that `Robust` adds are not the app's."""
+    names = ", ".join(name for name in reported if not name.startswith("robust-"))
+    if not names:
+        return (
+            "the app reports no metric: pass evaluate_fn to the strategy's start(), "
+            "or let the clients evaluate, with fraction_evaluate above 0"
+        )
+    missing = "no accuracy and no loss: set --metric" if metric is None else f"no metric {metric!r}"
+    return f"the app reports {missing}; it has: {names}"
+
+
+def _check(plan: Plan) -> None:
+    """Raise ByzflowError for attacks or aggregators that cannot run, before the app trains for minutes."""
+    for attack in plan.attacks:
+        if attack != "none":
+            parse_attack(attack)
+    for aggregator in plan.aggregators[1:]:
+        operator = aggregator_for(aggregator, plan.f)
+        needed = participants_needed(operator, plan.f)
+        if plan.clients < needed:
+            raise SpecError(f"{operator} needs {needed} clients, got {plan.clients}: take --clients {needed}")
+
+
+def _run(app: App, plan: Plan, attack: str, aggregator: str, watcher: Watcher) -> tuple[Result, tuple[RoundAudit, ...]]:
+    random.seed(plan.seed)
+    np.random.seed(plan.seed)
+    torch.manual_seed(plan.seed)
+    client = _Watched(app.client)
+    grid: Any = LocalGrid(dict.fromkeys(range(plan.clients), client), run_config=app.config)
+    if attack != "none":
+        grid = AttackedGrid(grid, attack, f=plan.f, against="mean")
+    ended: list[tuple[Strategy, Result]] = []
+    heard = HEARD[BACKDOOR]
+
+    def start(own: Strategy, *args: Any, **kwargs: Any) -> Result:
+        strategy = own.strategy if isinstance(own, Robust) else own
+        _average_metrics(strategy)
+        if aggregator != PLAIN:
+            strategy = _TrialRobust(strategy, aggregator, f=plan.f)
+            if isinstance(grid, AttackedGrid):
+                grid.against = strategy
+        given = signature(strategy.start).bind(*args, **kwargs)
+        given.apply_defaults()
+        rounds = given.arguments.get("num_rounds", 0)
+        _count_rounds(strategy, lambda number: watcher.round(attack, aggregator, number, max(number, rounds)))
+        result = strategy.start(*args, **kwargs)
+        if isinstance(own, Robust) and isinstance(strategy, Robust):
+            own.audit[:] = strategy.audit  # the app may read it
+        ended.append((strategy, result))
+        return result
+
+    context = Context(run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=dict(app.config))
+    with _in_a_copy_of(app.folder), quiet_flower(), one_thread(), redirect_stdout(io.StringIO()), _starting(start):
+        try:
+            app.server(grid, context)
+        except Exception as problem:
+            client.check()  # without replies, most apps fail too
+            if isinstance(problem, ByzflowError):
+                raise
+            if not ended:  # what the app does after its training does not matter here
+                raise ByzflowError(
+                    f"the app fails with {aggregator!r}, attack {attack!r}: {one_line(problem)}"
+                ) from problem
+        client.check()
+    if not ended:
+        raise ByzflowError(
+            "the app starts no strategy of flwr.serverapp.strategy. Apps of Flower's older API cannot be tried"
+        )
+    if isinstance(grid, AttackedGrid) and grid.attack.poisons and HEARD[BACKDOOR] == heard:
+        raise ByzflowError(
+            f"the app's clients train on their own data under {attack!r}: their train function must check "
+            "wants_backdoor(message) of byzflow_flower.mods"
+        )
+    strategy, result = ended[-1]
+    return result, tuple(strategy.audit if isinstance(strategy, Robust) else ())
+
+
+def _average_metrics(strategy: Any) -> None:
+    """Let the strategy average metrics with `Robust`, too, which replaces Flower's own function by medians.
+
+    Here nobody lies about metrics, and results must compare.
+    """
+    while isinstance(inside := getattr(strategy, "strategy", None), Strategy):
+        strategy = inside
+    for name in ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn"):
+        function: Any = getattr(strategy, name, None)
+        if getattr(function, "__module__", "").startswith("flwr."):
+            setattr(strategy, name, partial(function))  # so it is no function of Flower's module
+
+
+def _count_rounds(strategy: Any, finished: Callable[[int], None]) -> None:
+    """Call `finished` with the number of rounds that are over, when the next one begins."""
+    configure, begun = strategy.configure_train, itertools.count()
+
+    def configure_train(*args: Any, **kwargs: Any) -> Any:
+        if over := next(begun):
+            finished(over)
+        return configure(*args, **kwargs)
+
+    strategy.configure_train = configure_train
+
+
+class _TrialRobust(Robust):
+    """`Robust` for a trial, which publishes no model: a false privacy guarantee is a warning and no error."""
+
+    def _find_server_noise(self, strategy: Strategy, conflicts: Sequence[str]) -> privacy.ServerNoise | None:
+        noise = None
+        with suppress(SpecError):
+            noise = super()._find_server_noise(strategy, conflicts)
+        for wrapper in privacy.wrappers_in(strategy):
+            if wrapper.noise_multiplier and (noise is None or wrapper is not noise.wrapper):  # Flower's log is off
+                warnings.warn(privacy.describe_false_guarantee(wrapper, self.operator), NoPrivacy, stacklevel=1)
+        return noise
+
+
+class _Watched(ClientApp):
+    """The app's ClientApp, with the errors that Flower only logs."""
+
+    def __init__(self, app: ClientApp) -> None:
+        super().__init__()
+        self._app = app
+        self._outcomes: dict[str, list[Exception | None]] = {}
+
+    def __call__(self, message: Message, context: Context) -> Message:
+        outcomes = self._outcomes.setdefault(message.metadata.message_type, [])
+        try:
+            reply = self._app(message, context)
+        except Exception as problem:
+            outcomes.append(problem)
+            raise
+        outcomes.append(None)
+        return reply
+
+    def check(self) -> None:
+        """Raise ByzflowError if every message of one type failed."""
+        for kind, outcomes in self._outcomes.items():
+            problems = [each for each in outcomes if each is not None]
+            if len(problems) == len(outcomes):
+                raise ByzflowError(f"all clients of the app fail in {kind!r}: {one_line(problems[0])}") from problems[0]
+
+
+def _curves(result: Result) -> dict[str, tuple[float, ...]]:
+    """Return each metric after each round, first those that were measured last. Rounds without a value have NaN.
+
+    If server and clients report the same name, the server's values are used. The metrics of training count only if the
+    app evaluates nothing.
+    """
+    curves: dict[str, tuple[float, ...]] = {}
+    evaluated = (result.evaluate_metrics_serverapp, result.evaluate_metrics_clientapp)
+    for records in evaluated if any(map(_numbers, evaluated)) else (result.train_metrics_clientapp,):
+        for name in _numbers(records):
+            values = {key: float(record[name]) for key, record in records.items() if name in record}  # type: ignore[arg-type]
+            curves.setdefault(name, tuple(values.get(number, math.nan) for number in range(max(values) + 1)))
+    return dict(sorted(curves.items(), key=lambda each: -len(each[1])))
+
+
+def _numbers(records: Mapping[int, MetricRecord]) -> list[str]:
+    return [name for record in records.values() for name, value in record.items() if not isinstance(value, list)]
+
+
+@contextmanager
+def _starting(start: Callable[..., Result]) -> Iterator[None]:
+    """Call `start(strategy, ...)` in place of every strategy's own `start`, except for calls inside `start`."""
+    kinds = [Strategy]
+    for kind in kinds:
+        kinds += [each for each in kind.__subclasses__() if each not in kinds]
+    own = {kind: vars(kind)["start"] for kind in kinds if "start" in vars(kind)}
+    within = False
+
+    def replaced(method: Callable[..., Result]) -> Callable[..., Result]:
+        @wraps(method)
+        def starting(self: Strategy, *args: Any, **kwargs: Any) -> Result:
+            nonlocal within
+            if within:
+                return method(self, *args, **kwargs)
+            within = True
+            try:
+                return start(self, *args, **kwargs)
+            finally:
+                within = False
+
+        return starting
+
+    for kind, method in own.items():
+        kind.start = replaced(method)  # type: ignore[method-assign]
+    try:
+        yield
+    finally:
+        for kind, method in own.items():
+            kind.start = method  # type: ignore[method-assign]
+
+
+@contextmanager
+def _in_a_copy_of(folder: Path) -> Iterator[None]:
+    """Change to a copy of the app's folder, because apps save their models in the working folder.
+
+    Links lead to the same places. A folder that is too large is not copied, and the app starts in an empty one.
+    """
+    before, found = os.getcwd(), list[Path]()
+    for at, folders, files in os.walk(folder):
+        folders[:] = [each for each in folders if not each.startswith(".") and each not in NEVER_COPIED]
+        found += (Path(at, each) for each in (*folders, *files) if not each.startswith("."))
+    with tempfile.TemporaryDirectory() as copy:
+        if sum(each.lstat().st_size for each in found) <= LARGEST:
+            for each in found:
+                new = Path(copy, each.relative_to(folder))
+                with suppress(OSError):  # a file that cannot be read is left out
+                    if each.is_symlink():
+                        new.symlink_to(each.resolve())
+                    elif each.is_dir():
+                        new.mkdir()
+                    elif each.is_file():
+                        shutil.copy2(each, new)
+        os.chdir(copy)
+        try:
+            yield
+        finally:
+            os.chdir(before)
+
+
+def _named(path: str) -> Any:
+    module, _, name = path.partition(":")
+    return getattr(import_module(module), name)
+
+
+def _flat(config: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield nested settings as Flower names them, with dots."""
+    for name, value in config.items():
+        if isinstance(value, Mapping):
+            yield from _flat(value, f"{before}{name}.")
+        else:
+            yield f"{before}{name}", value
+
+
+def _changes(run_config: str) -> dict[str, Any]:
+    """Return the settings of a text or a TOML file, as `flwr run` reads them."""
+    try:
+        if run_config.endswith(".toml"):
+            return dict(_flat(tomllib.loads(Path(run_config).read_text(encoding="utf-8"))))
+        if SETTING.sub("", run_config).strip():
+            raise ValueError
+        return dict(_flat(tomllib.loads("\n".join(each[0] for each in SETTING.finditer(run_config)))))
+    except (OSError, ValueError):
+        told = "\"key=value key='word'\" or a TOML file"
+        raise SpecError(f"--run-config is {told}, got {run_config[:100]!r}") from None

@@ -1,0 +1,131 @@
+"""The client's part of relayed gossip: robust mixing of its own model with its neighbours' models."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
+from flwr.clientapp import ClientApp
+
+import byzflow
+from byzflow.aggregation.model_arrays import BATCH_NORM
+from byzflow.aggregation.participation import aggregate_round, aggregator_for
+from byzflow.earlier import arguments
+from byzflow.errors import NotEnoughSenders, RowsError
+from byzflow_flower.arrays.buffers import median_buffers
+from byzflow_flower.arrays.npy import BadArray
+from byzflow_flower.arrays.sent_model import Arrays, SentModel, not_finite
+from byzflow_flower.audit.round_audit import Rejection
+
+OWN = "arrays"  # the record with the client's own model, in the message and in the reply
+PEER = "peer/"  # prefix of records with a neighbour's model; the neighbour's node id follows
+CONFIG = "config"
+NEIGHBOURS = "neighbours"  # the number of neighbours, with or without a model
+REPORT = "gossip"  # the record with dropped neighbours and reasons
+DROPPED, KEPT_MODEL = "dropped", "kept-model"
+
+
+@arguments(spec="aggregator")
+def gossip_client(app: ClientApp, aggregator: str | byzflow.Operator | None = None, f: int | None = None) -> None:
+    """Let an app take part in `GossipStrategy`: answer its messages with `mix`. The app's `train` stays as it is.
+
+        app = ClientApp()
+        gossip_client(app, f=1)
+
+    f is the number of malicious neighbours to withstand, among all neighbours of a node. Raises ValueError if the app
+    answers these messages already.
+    """
+
+    @app.query("mix")
+    def mix_neighbours(message: Message, context: Context) -> Message:
+        return mix(message, aggregator, f)  # parsed only here: importing an app must not load every plugin
+
+
+@arguments(operator="aggregator")
+def mix(
+    message: Message,
+    aggregator: str | byzflow.Operator | None = None,
+    f: int | None = None,
+    buffer_names: Sequence[str] = BATCH_NORM,
+) -> Message:
+    """Return the reply to a message with a client's own model and its neighbours' models: the mixed model.
+
+    The aggregator gets n = 1 + neighbours vectors, each a model minus the client's own. So the own vector is zero, and
+    norms are distances from the own model.
+
+    A neighbour's model is dropped and reported if it is unreadable, holds NaN or Inf, or has other keys, shapes or
+    kinds of number. If too few models are left for the aggregator, copies of the own one replace the missing ones. If
+    nothing can be mixed, the own model stays, and the reply says why. Aggregators with a state start anew at each call.
+
+    Raises SpecError for settings that are not valid, and NotEnoughSenders if the node has too few neighbours. Raises
+    RowsError if the own model holds NaN or Inf. The server logs these as error replies.
+    """
+    operator = aggregator_for(aggregator, f, own=True)
+    own = SentModel.of(message.content.array_records[OWN], buffer_names)
+    arrays = own.read(own.record)
+    if problem := not_finite(arrays):
+        raise RowsError(f"the own model cannot be mixed: {problem}")
+    claimed = message.content.config_records[CONFIG][NEIGHBOURS]
+    heard = {
+        int(name.removeprefix(PEER)): record
+        for name, record in message.content.array_records.items()
+        if name.startswith(PEER)
+    }
+    neighbours = max(len(heard), int(claimed)) if isinstance(claimed, int) else len(heard)
+    operator.check(1 + neighbours)
+    peers, dropped = read_models(own, heard)
+    itself = Model(arrays, {name: np.zeros_like(arrays[name]) for name in own.weights})
+    models = [itself, *peers.values()]
+    kept_model = ""
+    try:
+        rows = [each.update for each in models]
+        update = aggregate_round(operator, rows, 1 + neighbours - len(models), f=f, neutral="own", audit=False).value
+    except (NotEnoughSenders, RowsError) as problem_:
+        models, update, kept_model = [itself], itself.update, str(problem_)
+    report = ConfigRecord({DROPPED: [f"{each.node_id} {each.reason}" for each in dropped], KEPT_MODEL: kept_model})
+    mixed = own.changed_by(update, median_buffers(own, models))
+    return Message(RecordDict({OWN: mixed, REPORT: report}), reply_to=message)
+
+
+@dataclass(frozen=True)
+class Model:
+    """The arrays of a model, and the difference between its weights and those of a reference."""
+
+    arrays: Arrays
+    update: Arrays
+
+
+def read_models(reference: SentModel, records: Mapping[int, ArrayRecord]) -> tuple[dict[int, Model], list[Rejection]]:
+    """Return the models by node id, and the nodes whose models are malformed or hold NaN or Inf."""
+    models: dict[int, Model] = {}
+    bad: list[Rejection] = []
+    for node, record in sorted(records.items()):
+        try:
+            arrays = reference.read(record)
+        except BadArray as problem:
+            bad.append(Rejection(node, str(problem)))
+            continue
+        model = Model(arrays, reference.update(arrays))
+        if fault := not_finite(model.update) or not_finite(arrays):
+            bad.append(Rejection(node, fault))
+        else:
+            models[node] = model
+    return models, bad
+
+
+def dropped_by(message: Message, neighbours: Sequence[int]) -> tuple[list[Rejection], str]:
+    """Return the neighbours that a client dropped, and the reason why it kept its own model, if it did.
+
+    The reply of `mix` only claims this, so neighbours count once, and other nodes are ignored.
+    """
+    report: Any = message.content.config_records.get(REPORT, {})
+    lines, kept_model = report.get(DROPPED, []), report.get(KEPT_MODEL, "")
+    named: dict[int, Rejection] = {}
+    for line in lines[: len(neighbours)] if isinstance(lines, list) else []:
+        node, _, reason = str(line)[:1000].partition(" ")
+        if node.isdecimal() and len(node) <= 20 and int(node) in neighbours:
+            named[int(node)] = Rejection(int(node), reason)
+    return list(named.values()), Rejection(0, str(kept_model)[:1000]).reason  # one printable line

@@ -1,0 +1,68 @@
+"""Audit of one gossip round, and the distance between the nodes' models."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from flwr.app import ArrayRecord, MetricRecord
+
+import byzflow
+from byzflow_flower.arrays.buffers import median_buffers
+from byzflow_flower.arrays.sent_model import SentModel
+from byzflow_flower.audit.round_audit import Rejection
+from byzflow_flower.gossip.client import Model
+
+Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
+
+
+@dataclass(frozen=True)
+class GossipRound:
+    """Rejected nodes, dropped neighbours and distance between models in one round.
+
+    `rejected` has the nodes whose replies the server could not relay or keep: errors, silence, or a model that is
+    missing, too large or unreadable. `dropped` has the neighbours that each node dropped, with reasons. `kept` has the
+    reasons why nodes kept their own models. Both are claims of the nodes.
+
+    `consensus_distance` is the median distance between a node's model and the coordinate-wise median of all models. A
+    minority of malicious nodes cannot move it beyond the values of honest nodes.
+    """
+
+    server_round: int
+    rejected: tuple[Rejection, ...]
+    dropped: Mapping[int, Sequence[Rejection]]
+    kept: Mapping[int, str]
+    consensus_distance: float
+
+    def lines(self) -> list[str]:
+        """Return the audit as lines for a log."""
+        told = [f"round {self.server_round}: consensus distance {self.consensus_distance:.4g}"]
+        told += [f"node {each.node_id} rejected: {each.reason}" for each in self.rejected]
+        for node, dropped in self.dropped.items():
+            told += [f"node {node} dropped its neighbour {each.node_id}: {each.reason}" for each in dropped]
+        return told + [f"node {node} kept its own model: {why}" for node, why in self.kept.items()]
+
+
+def consensus(initial: SentModel, models: Sequence[Model]) -> tuple[ArrayRecord, float]:
+    """Return the coordinate-wise median of all models, and the median of their distances from it."""
+    centre = byzflow.aggregate("median", [each.update for each in models])
+    squares = [
+        sum(float(np.square(np.subtract(each.update[k], centre[k], dtype=np.float64)).sum()) for k in centre)
+        for each in models
+    ]
+    return initial.changed_by(centre, median_buffers(initial, models)), math.sqrt(np.median(squares))
+
+
+def evaluated(evaluate: Evaluate, server_round: int, models: Iterable[ArrayRecord]) -> MetricRecord | None:
+    """Return the median of each metric over the models; None without a metric.
+
+    Lists, NaN and Inf are ignored.
+    """
+    values: dict[str, list[float]] = {}
+    for model in models:
+        for name, value in (evaluate(server_round, model) or {}).items():
+            if not isinstance(value, list) and math.isfinite(value):
+                values.setdefault(name, []).append(value)
+    return MetricRecord({name: float(np.median(each)) for name, each in values.items()}) if values else None

@@ -1,0 +1,225 @@
+"""Gossip relayed by the server: each node has its own model and mixes it with its neighbours' models.
+
+Flower's nodes can only talk to the SuperLink. So a ServerApp sends each model to the neighbours that the graph gives.
+It averages nothing and judges no model, but it still sees all of them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from logging import INFO, WARNING, getLogger
+
+import networkx as nx
+from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, MetricRecord, RecordDict
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import Result
+
+from byzflow.aggregation.model_arrays import BATCH_NORM
+from byzflow.errors import ByzflowError, SpecError
+from byzflow.topology.topology import Topology, topology
+from byzflow_flower.arrays.sent_model import SentModel
+from byzflow_flower.audit.round_audit import Rejection
+from byzflow_flower.gossip.client import CONFIG, NEIGHBOURS, OWN, PEER, dropped_by, read_models
+from byzflow_flower.gossip.round_audit import Evaluate, GossipRound, consensus, evaluated
+from byzflow_flower.robust.log_filter import plain_errors
+from byzflow_flower.robust.replies import BadReply, only_record
+
+log = getLogger("flwr").log  # Flower's own logger
+SLACK = 4096  # bytes by which a model may exceed the one sent, because headers of .npy files may differ
+MIX = "query.mix"  # not train.*, so that mods for training ignore it
+Answers = dict[int, tuple[ArrayRecord, Message]]  # by node: its model, and the reply with it
+
+
+class GossipStrategy:
+    """Training of one model per node: a local step on each, then mixing with the neighbours' models.
+
+        GossipStrategy("k_regular:4", nodes=8).start(grid, initial_arrays, num_rounds=10)
+
+    A round has two exchanges. First, `train` sends each node its own model, as other strategies do. Then `query.mix`
+    sends it the trained model and those of its neighbours, as `peer/<node id>`. The app answers this message after
+    `byzflow_flower.gossip_client(app, f=1)`, which also sets the aggregator and f for each neighbourhood. This class is
+    no `Strategy`, because there is no global model, but `start` has the same arguments and result.
+
+    The server does not judge models for the nodes. It relays replies with one ArrayRecord that is no larger than the
+    initial model, and reports all others. If a node fails, is silent or sends an unreadable model, it continues from
+    its last good model. Its neighbours mix without it. So a round is bounded: 2 n messages, each of at most 1 + degree
+    models, and two timeouts.
+
+    Parameters
+    ----------
+    graph : "ring", "k_regular:K", "complete" or another name, an undirected and connected networkx graph, or a
+        `Topology`.
+    nodes : number of nodes, for a graph given by name.
+    patience : seconds to wait until enough nodes are connected.
+    buffer_names : shell patterns of floating-point arrays that are buffers, as for `Robust`.
+
+    Attributes
+    ----------
+    graph : the `Topology`, on places 0 to n - 1. Place i is the i-th smallest node id.
+    models : each node's latest good model, by node id. It is finite, with the keys, shapes and dtypes of the initial
+        model.
+    audit : a `GossipRound` for each round.
+
+    Raises
+    ------
+    SpecError : the graph is not valid, is directed, changes, is not connected, or joins a node to itself.
+    """
+
+    def __init__(
+        self,
+        graph: str | nx.Graph | Topology,
+        nodes: int | None = None,
+        *,
+        patience: float = 60,
+        buffer_names: Sequence[str] = BATCH_NORM,
+    ) -> None:
+        plain_errors()
+        if isinstance(graph, str) and nodes is None:
+            raise SpecError(f"how many nodes take part? Write GossipStrategy({graph!r}, nodes=...)")
+        if not isinstance(graph, str) and nodes not in (None, len(graph)):
+            raise SpecError(f"nodes={nodes}, but the graph has {len(graph)}")
+        if isinstance(graph, nx.Graph) and (
+            graph.is_directed() or len(graph) < 2 or any(set(graph[node]) <= {node} for node in graph)
+        ):
+            raise SpecError("a gossip graph is undirected, and each of its nodes has a neighbour")
+        read = topology(graph, nodes)
+        if not isinstance(read, Topology) or read.directed:
+            raise SpecError(f"a gossip graph that the server relays is undirected and does not change, got {graph!r}")
+        self.graph = read.renamed(range(len(read)))
+        self.patience = patience
+        self.buffer_names = tuple(buffer_names)
+        self.models: dict[int, ArrayRecord] = {}
+        self.audit: list[GossipRound] = []
+
+    def start(
+        self,
+        grid: Grid,
+        initial_arrays: ArrayRecord,
+        num_rounds: int = 3,
+        timeout: float = 3600,
+        train_config: ConfigRecord | None = None,
+        evaluate_fn: Evaluate | None = None,
+    ) -> Result:
+        """Run the rounds, as `start` of a Flower strategy does.
+
+        `evaluate_fn` is called with each node's model, so n times per round, and the median of each metric is reported.
+        The result's arrays are the coordinate-wise median of all models.
+
+        Raises ByzflowError if too few nodes connect, or if no node can train or mix in the first round.
+        """
+        initial = SentModel.of(initial_arrays, self.buffer_names)
+        neighbours = self._neighbours(self._connected(grid))
+        self.models = dict.fromkeys(neighbours, initial_arrays)
+        result = Result(arrays=initial_arrays)
+        for server_round in range(1, num_rounds + 1):
+            log(INFO, "[ROUND %s/%s]", server_round, num_rounds)
+            config = ConfigRecord({**(train_config or {}), "server-round": server_round})
+            messages = [
+                Message(RecordDict({OWN: model, CONFIG: config}), node, MessageType.TRAIN)
+                for node, model in self.models.items()
+            ]
+            stepped, rejected = self._exchange(grid, messages, timeout, initial)
+            self._insist(stepped, rejected, "no node trained")
+            messages = [_with_neighbours(node, neighbours[node], stepped) for node in stepped]
+            mixed, silent = self._exchange(grid, messages, timeout, initial)
+            self._insist(mixed, silent, "no node could mix its neighbours' models")
+
+            good, bad = read_models(initial, _models(mixed))
+            fallback, _ = read_models(initial, {n: model for n, model in _models(stepped).items() if n not in good})
+            self.models |= {node: stepped[node][0] for node in fallback} | {node: mixed[node][0] for node in good}
+            result.arrays, distance = consensus(initial, list(read_models(initial, self.models)[0].values()))
+
+            said = {node: dropped_by(reply, neighbours[node]) for node, (_, reply) in mixed.items()}
+            self.audit.append(
+                GossipRound(
+                    server_round,
+                    tuple(rejected + silent + bad),
+                    {node: dropped for node, (dropped, _) in said.items() if dropped},
+                    {node: why for node, (_, why) in said.items() if why},
+                    distance,
+                )
+            )
+            for number, line in enumerate(self.audit[-1].lines()):
+                log(INFO, "gossip: %s" if not number else "\t> %s", line)
+            named = {f"gossip-rejected/{each.node_id}": 1 for each in self.audit[-1].rejected}
+            result.train_metrics_clientapp[server_round] = MetricRecord({"consensus-distance": distance, **named})
+            if evaluate_fn is not None and (metrics := evaluated(evaluate_fn, server_round, self.models.values())):
+                log(INFO, "\t└──> Median over the nodes: %s", metrics)
+                result.evaluate_metrics_serverapp[server_round] = metrics
+        return result
+
+    def _connected(self, grid: Grid) -> list[int]:
+        """Wait until enough nodes are connected, and return their ids."""
+        deadline = time.monotonic() + self.patience
+        while len(nodes := sorted(set(grid.get_node_ids()))) < len(self.graph):
+            if time.monotonic() > deadline:
+                raise ByzflowError(
+                    f"the graph has {len(self.graph)} nodes, but {len(nodes)} are connected after "
+                    f"{self.patience:g} s; start more, or make the graph smaller"
+                )
+            time.sleep(min(1, self.patience / 10))
+        return nodes[: len(self.graph)]
+
+    def _neighbours(self, nodes: Sequence[int]) -> dict[int, list[int]]:
+        """Return the neighbours of each node."""
+        named = self.graph.renamed(nodes)
+        return {node: [int(other) for other in named.neighbours(node)] for node in nodes}
+
+    def _exchange(
+        self, grid: Grid, messages: Sequence[Message], timeout: float, initial: SentModel
+    ) -> tuple[Answers, list[Rejection]]:
+        """Send messages, and return each node's model with its reply, and the nodes whose replies cannot be relayed."""
+        replies = list(grid.send_and_receive(messages, timeout=timeout))
+        asked = {message.metadata.message_id: message.metadata.dst_node_id for message in messages}
+        unanswered = set(asked.values())
+        answers: Answers = {}
+        rejected: list[Rejection] = []
+        bound = _size(initial.record)
+        for reply in replies:
+            node = reply.metadata.src_node_id
+            if reply.has_error():  # the SuperLink reports lost nodes in its own name
+                node = asked.get(reply.metadata.reply_to_message_id, node)
+            if node not in unanswered:
+                rejected.append(Rejection(node, "it was not asked, or has answered already", malformed=False))
+                continue
+            unanswered.remove(node)
+            if reply.has_error():
+                rejected.append(Rejection(node, f"error {reply.error.code}: {reply.error.reason}", malformed=False))
+                continue
+            try:
+                record = only_record(reply, ArrayRecord)[1]
+            except BadReply as bad:
+                rejected.append(Rejection(node, str(bad)))
+                continue
+            if (size := _size(record)) > bound + SLACK:
+                rejected.append(Rejection(node, f"its model has {size} bytes, {bound} were sent"))
+                continue
+            answers[node] = record, reply
+        return answers, rejected + [Rejection(node, "no reply", malformed=False) for node in sorted(unanswered)]
+
+    def _insist(self, answers: Mapping[int, object], rejected: Sequence[Rejection], what: str) -> None:
+        """Raise ByzflowError if no node answers in the first round, since the app is at fault. Later, log a warning."""
+        if answers:
+            return
+        first = f"node {rejected[0].node_id}: {rejected[0].reason}"
+        if not self.audit:
+            raise ByzflowError(f"{what}; {first}")
+        log(WARNING, "gossip: %s; %s", what, first)
+
+
+def _size(record: ArrayRecord) -> int:
+    """Return the size of names and arrays in bytes."""
+    return sum(len(name.encode()) + len(array.data) for name, array in record.items())
+
+
+def _models(answers: Answers) -> dict[int, ArrayRecord]:
+    return {node: model for node, (model, _) in answers.items()}
+
+
+def _with_neighbours(node: int, neighbours: Sequence[int], stepped: Answers) -> Message:
+    """Return the message for mixing: the node's model, and those of its neighbours that trained in this round."""
+    records: dict[str, ArrayRecord | ConfigRecord] = {OWN: stepped[node][0]}
+    records |= {f"{PEER}{other}": stepped[other][0] for other in neighbours if other in stepped}
+    records[CONFIG] = ConfigRecord({NEIGHBOURS: len(neighbours)})
+    return Message(RecordDict(records), node, MIX)  # type: ignore[arg-type]

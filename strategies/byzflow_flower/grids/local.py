@@ -1,0 +1,141 @@
+"""Flower grid inside one process: real ClientApps and real messages, without SuperLink and Ray."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from flwr.app import ArrayRecord, Context, Error, Message, RecordDict, UserConfigValue
+from flwr.clientapp import ClientApp
+from flwr.serverapp import Grid
+
+from byzflow.errors import ArgumentError, SpecError
+from byzflow_flower.grids import flwr_private as compat
+
+CLIENT_APP_RAISED_EXCEPTION = 2  # Flower's own code for this error
+
+
+class LocalGrid(Grid):
+    """Grid that runs the ClientApp of each node in this process, one after the other.
+
+    It is made for tests and small studies: a round of ten small clients takes milliseconds. As in Flower, each node
+    keeps its `Context.state` between messages, and gets a copy of each message. If its app raises an error, the node
+    replies with that error, and its state does not change.
+
+    The timeout holds as if all clients ran in parallel: if one client takes longer, its reply does not arrive. But the
+    client is not interrupted, and the grid waits for it.
+
+    Parameters
+    ----------
+    apps : the ClientApp of each node, by node id. The same app may serve many nodes.
+    run_config : the `context.run_config` of every node.
+    node_configs : the `context.node_config` by node id. Other nodes get `partition-id` (their place among the sorted
+        node ids, from 0) and `num-partitions` (the number of nodes).
+
+    Raises
+    ------
+    SpecError : a message is for a node that is not in `apps`.
+    """
+
+    def __init__(
+        self,
+        apps: Mapping[int, ClientApp],
+        *,
+        run_config: Mapping[str, UserConfigValue] | None = None,
+        node_configs: Mapping[int, Mapping[str, UserConfigValue]] | None = None,
+    ) -> None:
+        compat.become_server()
+        self._apps = dict(apps)
+        self._run: Any = compat.empty_run(compat.RUN_ID)
+        self._replies: dict[str, Message] = {}
+        self._message_ids = (f"local-{number}" for number in itertools.count())
+        self.contexts = {
+            node: Context(
+                run_id=compat.RUN_ID,
+                node_id=node,
+                node_config=dict((node_configs or {}).get(node, {"partition-id": place, "num-partitions": len(apps)})),
+                state=RecordDict(),
+                run_config=dict(run_config or {}),
+            )
+            for place, node in enumerate(sorted(apps))
+        }
+
+    def set_run(self, run: Any) -> None:
+        """Set the run that `run` returns."""
+        self._run = run
+
+    @property
+    def run(self) -> Any:
+        """The run set by `set_run`, or else an empty one."""
+        return self._run
+
+    def create_message(
+        self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None
+    ) -> Message:
+        """Return a message from the server to one node."""
+        return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
+
+    def get_node_ids(self) -> list[int]:
+        """Return the ids of all nodes, in the order of `apps`."""
+        return list(self._apps)
+
+    def push_messages(self, messages: Iterable[Message]) -> list[str]:
+        """Run the client of each message, keep its reply, and return the ids for `pull_messages`."""
+        return self._push(messages, None)
+
+    def _push(self, messages: Iterable[Message], timeout: float | None) -> list[str]:
+        sent = []
+        for message in messages:
+            node = message.metadata.dst_node_id
+            if node not in self._apps:
+                raise SpecError(f"no node {node} in this grid; it has {sorted(self._apps)}")
+            message_id = next(self._message_ids)
+            compat.address(message, message_id)
+            started = time.monotonic()
+            reply = self._answer(node, message)
+            if timeout is None or time.monotonic() - started <= timeout:
+                self._replies[message_id] = reply
+            sent.append(message_id)
+        return sent
+
+    def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
+        """Return the replies to these messages. Each can be pulled once."""
+        return [self._replies.pop(each) for each in message_ids if each in self._replies]
+
+    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
+        """Send the messages and return the replies that are in time, in the order of the messages."""
+        return self.pull_messages(self._push(messages, timeout))
+
+    def _answer(self, node: int, message: Message) -> Message:
+        context = copy.copy(self.contexts[node])
+        context.state = _own_copy(context.state)
+        try:
+            reply = self._apps[node](_delivered(message), context)
+            if not isinstance(reply, Message):
+                raise ArgumentError(f"a ClientApp must return a Message, not {type(reply).__name__}")
+        except Exception as problem:  # every error in a client is the client's, as in Flower
+            reason = f"{type(problem).__name__}: {problem}"
+            return Message(Error(CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)
+        self.contexts[node] = context
+        return _delivered(reply)
+
+
+def _delivered(message: Message) -> Message:
+    """Return a copy of the message for the other side, so that later changes on one side do not reach the other."""
+    arrived = copy.copy(message)
+    if arrived.has_content():
+        arrived.content = _own_copy(arrived.content)
+    return arrived
+
+
+def _own_copy(content: RecordDict) -> RecordDict:
+    # The bytes of an array cannot change, so only their containers are copied.
+    return RecordDict(
+        {
+            name: ArrayRecord(dict(record)) if isinstance(record, ArrayRecord) else copy.deepcopy(record)
+            for name, record in content.items()
+        }
+    )

@@ -1,0 +1,62 @@
+"""Checks of the options of `Robust` besides the aggregator and f, so that mistakes show before the first round."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from numbers import Real
+from typing import Any
+
+import byzflow
+from byzflow.errors import ArgumentError, SpecError
+from byzflow_flower.robust.step import SERVER
+
+
+class _Default(str):
+    """A default that is equal to its text, and can be told from the same text as an argument."""
+
+
+DEFAULT_BUFFERS: Any = _Default("median")
+
+
+def check_options(
+    operator: byzflow.Operator,
+    f: int,
+    examples_cap: Any,
+    sizes: object,
+    buffers: object,
+    exclude_after: Any,
+    server_update: object,
+) -> None:
+    """Raise SpecError for an option that is out of range or would be ignored, and ArgumentError for a wrong type."""
+    for name, value in (("examples_cap", examples_cap), ("exclude_after", exclude_after)):
+        if value is not None and not isinstance(value, Real):
+            raise ArgumentError(f"{name} must be a number or None, got {value!r}")
+    if examples_cap is not None:
+        if not 0 < examples_cap < math.inf:
+            raise SpecError(f"examples_cap must be a finite number > 0, got {examples_cap}")
+        if sizes is not None:
+            raise SpecError("give sizes, which you declare, or examples_cap for those that clients claim, not both")
+        if "sample_weights" not in operator.accepts:
+            raise SpecError(f"{operator} takes no sample weights; leave examples_cap out")
+    if buffers not in ("median", "server"):
+        raise SpecError(f"buffers must be 'median' or 'server', got {buffers!r}")
+    if exclude_after is not None and not exclude_after >= 1:
+        raise SpecError(f"exclude_after must be an integer >= 1, got {exclude_after}")
+    if exclude_after is not None and not f:
+        raise SpecError("exclude_after needs f, how many clients of a round may be malicious, and f is 0")
+    if server_update is None:
+        if operator.needs_server_update:
+            raise SpecError(f"{operator} needs an update of the server: pass server_update=train_on_my_data")
+    elif SERVER not in operator.vector_names:
+        raise SpecError(f"{operator} does not use an update of the server: leave server_update out")
+    elif not callable(server_update):
+        raise ArgumentError(f"server_update must be a function that trains a model, got {type(server_update).__name__}")
+
+
+def as_patterns(name: str, patterns: object) -> tuple[str, ...]:
+    """Return one shell pattern or several as a tuple. Raises ArgumentError for anything else."""
+    several = tuple(patterns) if isinstance(patterns, Iterable) and not isinstance(patterns, str) else (patterns,)
+    if not all(isinstance(pattern, str) for pattern in several):
+        raise ArgumentError(f"{name} must be patterns of names, such as ('head.*', '0'), got {patterns!r:.80}")
+    return tuple(map(str, several))

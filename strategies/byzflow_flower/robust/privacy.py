@@ -1,0 +1,146 @@
+"""Flower's wrappers for differential privacy: the one combination whose epsilon is true, and warnings for all others.
+
+Flower's noise is made for a mean that one of n clients moves by at most the clipping norm / n. Only "clipping | mean"
+with a fixed divisor is such a mean. byzflow draws no noise and counts no epsilon itself.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from logging import getLogger
+from typing import Any
+
+import numpy as np
+
+import byzflow
+from byzflow.engine.result import Aggregation
+from byzflow.errors import CheckpointError, SpecError
+from byzflow_flower.robust.metric_functions import is_flowers
+from byzflow_flower.robust.wrapping import layers_of
+
+logger = getLogger("flwr")  # Flower's own
+DOES_NOT_HOLD = "Flower's privacy guarantee does not hold"
+WRAPPER_NAMES = ("DifferentialPrivacy", "DPFedAvg")
+
+
+def is_wrapper(strategy: object) -> bool:
+    """Return whether a strategy is one of Flower's wrappers for differential privacy, of either API."""
+    return any(is_flowers(kind) and kind.__name__.startswith(WRAPPER_NAMES) for kind in type(strategy).__mro__)
+
+
+def wrappers_in(strategy: object) -> list[Any]:
+    """Return the wrappers among a strategy and those inside it."""
+    return [layer for layer in layers_of(strategy) if is_wrapper(layer)]
+
+
+@dataclass(frozen=True)
+class ServerNoise:
+    """A wrapper with fixed clipping and an accountant, whose guarantee `Robust` keeps true."""
+
+    wrapper: Any
+
+    @property
+    def clients(self) -> int:
+        """The divisor of each round's sum."""
+        return int(self.wrapper.num_sampled_clients)
+
+    def check(self, operator: byzflow.Operator, options: Sequence[str] = ()) -> None:
+        """Raise SpecError unless the aggregator is the proven one. `options` are settings that would change it."""
+        if options or operator.parts != byzflow.parse(_proven_aggregator(self.wrapper)).parts:
+            raise SpecError(f"{DOES_NOT_HOLD} with {' and '.join(options) or operator}: {_both_ways(self.wrapper)}")
+
+    def divide_by_all(self, step: Aggregation, replies: int) -> Aggregation:
+        """Return the mean of these replies as a mean of all sampled clients, in which the others count as zero."""
+        share = (replies - len(step.rejected)) / self.clients
+        update = {name: np.asarray(values * share, values.dtype) for name, values in step.value.items()}
+        return replace(step, value=update, weights=None if step.weights is None else step.weights * share)
+
+    def state(self) -> str:
+        """Return the accountant's state for a checkpoint."""
+        return json.dumps(self.wrapper.accountant.state_dict())
+
+    def restore(self, state: str | None, file: object) -> None:
+        """Give the accountant the state of a checkpoint. Raises CheckpointError if it has none, or another one's."""
+        if not state:
+            raise CheckpointError(
+                f"{file} holds no privacy accountant, so the epsilon of its rounds is unknown: take another folder"
+            )
+        try:
+            self.wrapper.accountant.load_state_dict(json.loads(state))
+        except ValueError as error:
+            raise CheckpointError(
+                f"{file} holds another privacy accountant ({error}): use its PrivacyConfig, or take another folder"
+            ) from None
+
+
+def find_server_noise(strategy: object, operator: byzflow.Operator, options: Sequence[str]) -> ServerNoise | None:
+    """Return the wrapper in a strategy whose guarantee holds, or None. Warn of each other one that adds noise.
+
+    `options` are the settings of `Robust` under which no guarantee holds. Raises SpecError if an accountant would print
+    a false epsilon.
+    """
+    noise = None
+    for wrapper in wrappers_in(strategy):
+        if getattr(wrapper, "accountant", None) is not None:
+            noise = ServerNoise(wrapper)
+            noise.check(operator, options)
+            logger.info("The noise covers the model alone: metrics, the log and the audit tell about single clients")
+            logger.info(
+                "Each malicious client moves a step by up to %g / %d. The default aggregator protects better",
+                *(wrapper.clipping_norm, noise.clients),
+            )
+        elif wrapper.noise_multiplier:
+            logger.warning("%s", describe_false_guarantee(wrapper, operator))
+    return noise
+
+
+def describe_false_guarantee(wrapper: Any, operator: byzflow.Operator) -> str:
+    """Return the warning for a wrapper inside `Robust` whose guarantee does not hold."""
+    return f"{DOES_NOT_HOLD} with {operator} around {type(wrapper).__name__}: {_both_ways(wrapper)}"
+
+
+def warn_of_outer_wrapper(strategy: object) -> None:
+    """Warn if a wrapper with noise is among the callers, and is not inside `strategy`."""
+    inner = [vars(wrapper) for wrapper in wrappers_in(strategy)]  # a loop runs on another object with the same state
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        caller: Any = frame.f_locals.get("self") if "self" in frame.f_code.co_varnames else None
+        if is_wrapper(caller) and caller.noise_multiplier and not any(vars(caller) is state for state in inner):
+            name = type(caller).__name__
+            logger.warning(
+                "%s with Robust inside %s: put Robust outside, and %s", DOES_NOT_HOLD, name, _both_ways(caller)
+            )
+            return
+
+
+@contextmanager
+def allow_zero_step(wrappers: Sequence[Any]) -> Iterator[None]:
+    """Let the wrappers take a step of exactly zero, without any change to the step.
+
+    Flower scales it by min(1, clipping norm / its norm). For a NumPy number, that division gives Inf and no error.
+    """
+    clipping = [wrapper for wrapper in wrappers if hasattr(wrapper, "clipping_norm")]
+    for wrapper in clipping:
+        wrapper.clipping_norm = np.float64(wrapper.clipping_norm)
+    try:
+        with np.errstate(divide="ignore" if clipping else None):
+            yield
+    finally:
+        for wrapper in clipping:
+            wrapper.clipping_norm = float(wrapper.clipping_norm)
+
+
+def _proven_aggregator(wrapper: Any) -> str:
+    norm = wrapper.clipping_norm if hasattr(wrapper, "clipping_norm") else wrapper.clip_norm  # as in DPFedAvgFixed
+    return f"clipping(c={float(norm)}) | mean"
+
+
+def _both_ways(wrapper: Any) -> str:
+    aggregator = f"{_proven_aggregator(wrapper)!r} alone"
+    if getattr(wrapper, "accountant", None) is None:
+        aggregator = f"fixed clipping of flwr.serverapp with an accountant, and {aggregator}"
+    return f"take {aggregator}, or add the noise at the sites with Opacus"

@@ -1,0 +1,133 @@
+"""The aggregator of each round, and a check that enough clients take part before anything is sent."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from logging import WARNING, getLogger
+from typing import Literal
+
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import Strategy
+
+import byzflow
+from byzflow.aggregation.participation import DEFAULT, aggregator_for, f_of_sample, participants_needed, smallest_sample
+from byzflow.errors import SpecError, TooFewClients
+
+log = getLogger("flwr").log  # Flower's own logger
+FRACTION = 0.2  # of all nodes may be malicious, if f="auto" and no fraction is given
+ROUNDS = 100  # assumed number of rounds, if it is not given
+
+
+@dataclass(frozen=True)
+class Rule:
+    """An aggregator and its f: a number for each round, or "auto", which follows from the fraction of malicious nodes.
+
+    With "auto", ceil(fraction x connected) nodes may be malicious. f is chosen so that, with a probability of 99 %, no
+    sample of the run holds more than f of them. `per_layer` applies the aggregator to every array of the model
+    separately. Raises SpecError for settings that are not valid, or that withstand no malicious client.
+    """
+
+    aggregator: str | byzflow.Operator | None = None
+    f: int | Literal["auto"] | None = None
+    fraction: float | None = None
+    per_layer: bool = False
+
+    def __post_init__(self) -> None:
+        """Check all settings, so that mistakes are reported before the first round."""
+        if self.f is None and self.fraction is not None:
+            object.__setattr__(self, "f", "auto")
+        if self.f == "auto" and self.fraction is None:
+            object.__setattr__(self, "fraction", FRACTION)
+        if self.f != "auto":
+            if self.f is not None and (isinstance(self.f, bool) or not isinstance(self.f, int) or self.f < 0):
+                hint = f": write f={self.f}, without quotes" if str(self.f).isdecimal() else ""
+                raise SpecError(f"f must be an integer >= 0 or 'auto', got {self.f!r}{hint}")
+            if self.fraction is not None:
+                raise SpecError(f"give f={self.f!r} or fraction={self.fraction}, not both")
+            self.operator(self.f)
+            return
+        if not _is_number(self.fraction) or not 0 <= self.fraction < 0.5:  # type: ignore[operator]
+            raise SpecError(f"fraction must be a number >= 0 and < 0.5, got {self.fraction!r}")
+        for f in (1, 2) if self.fraction else (0,):  # an aggregator that sets its own f fails for one of the two
+            self.operator(f)
+
+    def operator(self, f: int | None) -> byzflow.Operator:
+        """Return the aggregator with this f."""
+        operator = aggregator_for(self.aggregator, f)
+        if not self.per_layer:
+            return operator
+        layerwise = byzflow.installed().find("layerwise").operator
+        return operator if isinstance(operator, layerwise) else layerwise(rule=operator)  # type: ignore[call-arg]
+
+    def malicious(self, connected: int) -> int:
+        """Return how many of all connected nodes may be malicious with f="auto"."""
+        assert self.fraction is not None
+        return math.ceil(self.fraction * connected - 1e-9)  # 0.1 * 30 is slightly more than 3
+
+    def f_of_round(self, sampled: int, connected: int, rounds: int) -> int | None:
+        """Return the f of a round, or None if none was given."""
+        if self.f != "auto":
+            return self.f
+        return f_of_sample(connected, self.malicious(connected), sampled, rounds)
+
+    def check(self, sampled: int, connected: int, rounds: int) -> None:
+        """Raise TooFewClients, with the next step, if a round has too few clients for the aggregator."""
+        f = self.f_of_round(sampled, connected, rounds)
+        operator = self.operator(f)
+        needed = participants_needed(operator, operator.declared or f or 0)
+        if sampled >= needed:
+            operator.check(sampled)
+            return
+        sample = smallest_sample(self.operator, connected, self.malicious(connected), rounds) if self.f == "auto" else 0
+        why = (
+            f"a round has {sampled} clients, {operator} needs {needed}: sample more (fraction_train, min_train_nodes) "
+            "or lower f"
+        )
+        if connected < needed:
+            why = (
+                f"{connected} nodes are connected, {operator} needs {needed}: start more, in a simulation with "
+                f'flwr run . --federation-config "num-supernodes={max(10, needed)}"'
+            )
+        if sample:
+            why = (
+                f"{self.malicious(connected)} of {connected} nodes may be malicious, so up to {f} in a sample of "
+                f"{sampled}, and {operator} needs {needed} clients then: sample at least {sample} (fraction_train)"
+            )
+        raise TooFewClients(str(operator), needed, sampled, why)
+
+    def __str__(self) -> str:
+        """Return the aggregator, and its f as it was given."""
+        if self.f != "auto":
+            return str(self.operator(self.f))
+        return f"{self.aggregator or DEFAULT}, f for {self.fraction:.0%} malicious nodes"
+
+
+def clients_of_a_round(strategy: Strategy, grid: Grid) -> int | None:
+    """Return how many of the connected nodes a strategy of Flower will sample, or None if that is not known."""
+    fraction, least = getattr(strategy, "fraction_train", None), getattr(strategy, "min_train_nodes", None)
+    own = not type(strategy).configure_train.__module__.startswith("flwr.")
+    if own or not fraction or least is None:
+        return None
+    connected = len(set(grid.get_node_ids()))
+    if connected < max(least, getattr(strategy, "min_available_nodes", 0)):
+        return None  # Flower waits for more
+    return max(int(connected * float(fraction)), int(least))
+
+
+def warn_of_waiting(strategy: Strategy, f: int, connected: int) -> None:
+    """Log a warning if Flower would wait without limit for its minimum of nodes once f nodes leave."""
+    sure = max(0, connected - f)
+    for name in ("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"):
+        minimum = getattr(strategy, name, 0)
+        if minimum > sure:
+            log(
+                WARNING,
+                "configure_train: %s=%d, but with f=%d only %d of the %d nodes are sure to stay, and Flower waits "
+                "without limit for one that leaves; lower %s",
+                *(name, minimum, f, sure, connected, name),
+            )
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool)

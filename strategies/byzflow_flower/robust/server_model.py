@@ -1,0 +1,106 @@
+"""The server's model through a round: as it is sent, as the wrapped strategy gets it, and as it is sent next."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from logging import getLogger
+from typing import Any
+
+import numpy as np
+from flwr.app import ArrayRecord, Message
+from numpy.typing import NDArray
+
+from byzflow_flower.arrays import trained_arrays as partial
+from byzflow_flower.arrays.npy import encode
+from byzflow_flower.arrays.sent_model import Arrays, SentModel
+from byzflow_flower.arrays.ties import Ties
+from byzflow_flower.robust.replies import Reply
+
+logger = getLogger("flwr")  # Flower's own
+
+
+class ServerModel:
+    """The model of the latest round. `record` is all that was sent, and `sent` the part that clients send back."""
+
+    sent: SentModel
+
+    def __init__(self, tied: Mapping[str, str] | None) -> None:
+        self.ties = Ties(tied)
+        self.record = ArrayRecord()
+        self.buffers: Arrays = {}  # their values in the next model
+        self._constants: Collection[str] | None = None  # found in the first model that is sent
+        self._attached: frozenset[str] = frozenset()
+        self._compared = False
+
+    def send(
+        self,
+        messages: Sequence[Message],
+        names: Collection[str],
+        trained: Sequence[str],
+        buffer_names: Sequence[str] | None,
+    ) -> None:
+        """Take the model from the messages of a round. `names` are those of the model that the strategy was given."""
+        self.record = partial.model_in(messages)
+        part = partial.trained(self.record, trained)
+        self.sent = SentModel.of(part, buffer_names, self._constants, self.record.keys() - part.keys())
+        self._attached = frozenset(name for name in self.record if names and name not in names)
+        if self._constants is None:
+            self.ties.check(self.record)
+            if named := ", ".join(sorted(self.sent.constants)[:3]):
+                logger.warning("configure_train: arrays with Inf, such as %s, are constant: nothing trains them", named)
+            if warning := self.sent.too_many_integers():
+                logger.warning("configure_train: %s", warning)
+        self._constants = self.sent.constants
+
+    def compare(self, replies: Sequence[Reply], f: int) -> None:
+        """Find ties, and arrays that are only for the clients, by the names that clients send back.
+
+        A name counts if more than f clients send it, so that no malicious ones can untie an array.
+        """
+        senders = Counter(name for reply in replies for name in reply.arrays)
+        # A strategy may attach arrays to the model, as FedPer does with a head. It does not expect them back.
+        unexpected = {name for name in self._attached if 2 * senders[name] <= len(replies)}
+        self.record = ArrayRecord({name: array for name, array in self.record.items() if name not in unexpected})
+        if not (sent_back := {name for name, count in senders.items() if count > f}):
+            return
+        self.ties.guess(self.record, sent_back)
+        untouched = [
+            name
+            for name in self.sent.arrays
+            if name in self.record and not senders[name] and name not in self.ties.leaders
+        ]
+        if untouched and not self._compared:
+            more = f" and {len(untouched) - 3} more" if len(untouched) > 3 else ""
+            logger.warning(
+                "aggregate_train: no client sends back %s, so the server keeps its values; trained= names the expected "
+                "arrays",
+                ", ".join(map(repr, untouched[:3])) + more,
+            )
+        self._compared = True
+
+    def after_update(self, update: dict[str, NDArray[Any]], all_floats: bool) -> ArrayRecord:
+        """Return the whole model after an update, for the strategy. `update` is emptied.
+
+        With `all_floats`, untrained integers become floats too, because Flower's clipping multiplies them in place.
+        """
+        model = partial.completed(self.sent.offered(update), self.sent.arrays, self.record)
+        return ArrayRecord(
+            {
+                name: encode(array.numpy().astype(np.float64))
+                if all_floats and np.dtype(array.dtype).kind != "f"
+                else array
+                for name, array in model.items()
+                if name in self.record
+            }
+        )
+
+    def of_client(self, reply: Reply, model: ArrayRecord) -> ArrayRecord:
+        """Return `model` with the client's own values for all arrays whose next values are not decided yet."""
+        own = reply.arrays.keys() - self.buffers.keys()
+        return ArrayRecord({name: encode(reply.arrays[name]) if name in own else model[name] for name in model})
+
+    def finish(self, arrays: ArrayRecord) -> ArrayRecord:
+        """Return the model that is sent out next, with the dtypes sent, new buffers and all untrained arrays."""
+        restored = self.sent.restored(arrays, self.buffers)
+        return self.ties.apply(partial.completed(restored, self.sent.arrays, self.record))

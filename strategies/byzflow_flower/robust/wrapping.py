@@ -1,0 +1,173 @@
+"""The wrapped strategy with a robust average. Everything else stays unchanged.
+
+Flower's strategies average in one class, FedAvg, and add their own steps around it, such as a server optimizer. So the
+robust result takes the place of the average there. A user's subclass sees the same as without byzflow: one new model,
+with the dtypes and buffers that are sent out next.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from functools import cache
+from typing import Any
+
+from flwr.app import ArrayRecord, Message, MetricRecord
+from flwr.serverapp.strategy import FedAvg, Strategy
+
+from byzflow_flower.robust.metric_functions import is_flowers
+
+TRAIN_STEPS = ("aggregate_train", "aggregate_fit", "_check_and_log_replies")
+EVALUATE_STEPS = ("aggregate_evaluate", "_check_and_log_replies")
+AVERAGES = frozenset({
+    "FedAvg", "FedAvgM", "FedProx", "FedOpt", "FedAdam", "FedYogi", "FedAdagrad", "FaultTolerantFedAvg",
+    "DifferentialPrivacyClientSideFixedClipping",
+})  # fmt: skip
+"""Flower's classes, of both APIs, whose step needs only the average of the clients' models."""
+
+
+def is_strategy(value: object) -> bool:
+    """Return whether a value is a strategy of either of Flower's APIs."""
+    return any(kind.__name__ == "Strategy" and is_flowers(kind) for kind in type(value).__mro__)
+
+
+def layers_of(strategy: Any) -> list[Any]:
+    """Return a strategy and all strategies in its attributes, at any depth. The chain of `.strategy` comes first."""
+    layers: list[Any] = []
+    pending = [strategy]
+    while pending:
+        layer = pending.pop()
+        if not any(vars(layer) is vars(known) for known in layers):
+            layers.append(layer)
+            attributes = sorted(vars(layer).items(), key=lambda item: item[0] == "strategy")
+            pending += [value for _, value in attributes if is_strategy(value)]
+    return layers
+
+
+def find_own_step(strategy: Any, steps: Iterable[str], averages: Collection[str] = AVERAGES) -> str:
+    """Return the name of a method among `steps` that may do something for each client, or "".
+
+    Only methods of Flower that byzflow knows do not. A subclass of FedAvg proves nothing.
+    """
+    for layer in layers_of(strategy):
+        for step in steps:
+            method = vars(layer).get(step) or getattr(type(layer), step, None)
+            owner = getattr(method, "__qualname__", "").partition(".")[0]
+            if method is None or str(getattr(method, "__module__", "")).startswith("byzflow_flower."):
+                continue
+            if not is_flowers(method) or (step in TRAIN_STEPS and owner not in averages):
+                return f"{type(layer).__name__}.{step}"
+    return ""
+
+
+def find_other_aggregation(strategy: Any) -> str:
+    """Return the name of a method such as `aggregate_fit_custom`, which only a server of the app can call, or ""."""
+    for layer in layers_of(strategy):
+        for name in dir(type(layer)):
+            if name.startswith("aggregate") and name not in (*TRAIN_STEPS, *EVALUATE_STEPS):
+                return f"{type(layer).__name__}.{name}"
+    return ""
+
+
+def with_robust_average(strategy: Strategy, finished: Callable[[ArrayRecord], ArrayRecord]) -> Strategy:
+    """Return the same strategy, with its state, for replies that all carry one model.
+
+    A strategy that is no FedAvg is returned unchanged. `finished` turns the result of Flower's own class into the model
+    that is sent out next.
+    """
+    if not isinstance(strategy, FedAvg):
+        return strategy
+    view: Any = _view_as(_robust(type(strategy)), strategy)
+    view.finished = finished
+    return view  # type: ignore[no-any-return]
+
+
+def with_outer_steps(inner: Strategy, outer: Strategy) -> Strategy:
+    """Return an object with the `start` of `inner`'s class and the steps of `outer`.
+
+    The subclass's loop must see itself as `self`, with its own state, and still call the outer steps.
+    """
+    view: Any = _view_as(_looping(type(inner)), inner)
+    view.outer = outer
+    return view  # type: ignore[no-any-return]
+
+
+class _OneModel(FedAvg):
+    """FedAvg for replies that all carry the same model, which is then their average."""
+
+    def aggregate_train(
+        self, server_round: int, replies: Iterable[Message]
+    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        """Return that model. If the replies differ, return their average."""
+        replies = list(replies)
+        models = [next(iter(reply.content.array_records.values())) for reply in replies]
+        if not models or any(list(map(id, model.values())) != list(map(id, models[0].values())) for model in models):
+            return super().aggregate_train(server_round, replies)
+        contents = [reply.content for reply in replies]
+        return models[0].copy(), self.train_metrics_aggr_fn(contents, self.weighted_by_key)
+
+    def _check_and_log_replies(
+        self, replies: Iterable[Message], is_train: bool, validate: bool = True
+    ) -> tuple[list[Message], list[Message]]:
+        """Return all replies: `Robust` has checked them, and Flower would end the run for metrics that differ."""
+        return list(replies), []
+
+
+class _Finished:
+    """Turns the result of Flower's own class, which comes next, into the model that is sent out next."""
+
+    __slots__ = ("finished",)  # apart from the strategy's own state
+    finished: Callable[[ArrayRecord], ArrayRecord]
+
+    def aggregate_train(
+        self, server_round: int, replies: Iterable[Message]
+    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        """Return the finished model."""
+        arrays, metrics = super().aggregate_train(server_round, replies)  # type: ignore[misc]
+        return arrays and self.finished(arrays), metrics
+
+
+class _OuterSteps:
+    """Takes each step by another strategy, `outer`."""
+
+    __slots__ = ("outer",)
+    outer: Strategy
+
+    def configure_train(self, *args: Any, **kwargs: Any) -> Any:
+        return self.outer.configure_train(*args, **kwargs)
+
+    def aggregate_train(self, *args: Any, **kwargs: Any) -> Any:
+        return self.outer.aggregate_train(*args, **kwargs)
+
+    def configure_evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        return self.outer.configure_evaluate(*args, **kwargs)
+
+    def aggregate_evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        return self.outer.aggregate_evaluate(*args, **kwargs)
+
+    def summary(self) -> None:
+        self.outer.summary()
+
+
+@cache
+def _robust(kind: type[Strategy]) -> type[Strategy]:
+    """Return this class with `_Finished` before Flower's own class, and `_OneModel` before FedAvg.
+
+    The new class has no code of its own. It is made here, because a user's class is known no earlier.
+    """
+    flowers = next(base for base in kind.__mro__ if is_flowers(base))
+    bases = (_Finished, _OneModel) if flowers is FedAvg else (_Finished, flowers, _OneModel)
+    finishing = type(flowers.__name__, bases, {})
+    return finishing if kind is flowers else type(kind.__name__, (kind, finishing), {})
+
+
+@cache
+def _looping(kind: type[Strategy]) -> type[Strategy]:
+    """Return this class with `_OuterSteps` before it. The new class has no code of its own, either."""
+    return type(f"Robust{kind.__name__}", (_OuterSteps, kind), {})
+
+
+def _view_as(kind: type[Strategy], strategy: Strategy) -> Strategy:
+    """Return an object of another class with the strategy's own state."""
+    view: Strategy = object.__new__(kind)
+    view.__dict__ = strategy.__dict__
+    return view

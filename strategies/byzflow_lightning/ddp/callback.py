@@ -1,0 +1,49 @@
+"""Robust data-parallel training as a callback, for a Trainer with a strategy for DDP or FSDP."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from byzflow import Operator
+from byzflow.earlier import arguments
+from byzflow_lightning.ddp.strategy import MAX_ERRORS, check_max_errors, make_robust
+from byzflow_lightning.packages import Callback
+from byzflow_lightning.reducer.collectives import Trust
+from byzflow_lightning.reducer.robust_reducer import RobustReducer
+
+
+class RobustDDP(Callback):
+    """Callback for DDP training with up to f malicious or broken ranks, or FSDP training with f broken ones.
+
+        Trainer(strategy="ddp", devices=4, callbacks=[RobustDDP(f=1)])     # or "fsdp", or ModelParallelStrategy()
+
+    It turns a DDPStrategy into a `RobustDDPStrategy`, and others alike. See there for the parameters, the attributes
+    and the errors.
+    """
+
+    @arguments(operator="aggregator", overlap="")
+    def __init__(
+        self,
+        aggregator: str | Operator | None = None,
+        f: int | None = None,
+        *,
+        trust: Trust = "shard",
+        audit: bool = True,
+        max_errors: int = MAX_ERRORS,
+    ) -> None:
+        super().__init__()
+        check_max_errors(max_errors)
+        self.reducer = RobustReducer(aggregator, f, trust=trust, audit=audit)
+        self.max_errors = max_errors
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Make the strategy robust before it is used."""
+        make_robust(trainer.strategy, self.reducer, self.max_errors)
+        trainer.strategy.connect(pl_module)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load a state of the first format. In later checkpoints the strategy keeps it, and not this callback."""
+        self.reducer.load_state_dict({"aggregator": state_dict["operator"], "memories": state_dict["memories"]})
+
+    def __repr__(self) -> str:
+        return f"RobustDDP({str(self.reducer.aggregator)!r}, f={self.reducer.f})"

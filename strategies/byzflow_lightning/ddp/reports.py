@@ -1,0 +1,50 @@
+"""Reports of the robust reductions, for a Trainer's log and loggers."""
+
+from __future__ import annotations
+
+from logging import getLogger
+from typing import Any
+
+from byzflow.aggregation.participation import Repeats
+from byzflow_lightning.reducer.robust_reducer import RobustReducer
+from byzflow_lightning.reducer.step_audit import StepAudit
+
+log = getLogger("byzflow_lightning")
+
+
+class Reports:
+    """Reports of one run of a Trainer. Rank 0 alone writes to the log."""
+
+    def __init__(self, reducer: RobustReducer, module: Any) -> None:
+        self.reducer, self.module = reducer, module
+        self._repeats = Repeats()
+
+    def log_step(self, audit: StepAudit, optimizer: Any = None) -> None:
+        """Log the audit in steps that loggers record, and whenever a rank is rejected."""
+        module, trainer = self.module, self.module.trainer
+        if audit.rejected and trainer.is_global_zero and self._repeats.due(audit.rejected):
+            log.warning("step %d: %s", trainer.global_step, audit.line())
+        if not audit.rejected and (trainer.global_step + 1) % max(1, trainer.log_every_n_steps):
+            return  # a call of `log` takes longer than the whole reduction of a small model
+        indices = [k for k, other in enumerate(trainer.optimizers) if other is optimizer]
+        prefix = f"robust/{indices[0]}/" if indices and len(trainer.optimizers) > 1 else "robust/"
+        values = {f"{prefix}weight/{rank}": weight for rank, weight in enumerate(audit.weights)}
+        values |= {f"{prefix}seconds": audit.seconds, f"{prefix}skipped": float(audit.skipped)}
+        caller, module._current_fx_name = module._current_fx_name, "training_step"  # other hooks may not log steps
+        try:
+            module.log(f"{prefix}rejected", float(len(audit.rejected)), prog_bar=True, rank_zero_only=True)
+            module.log_dict(values, rank_zero_only=True)
+        finally:
+            module._current_fx_name = caller
+
+    def log_epoch(self, f: int) -> None:
+        """Log at the end of an epoch which ranks were rejected or ignored."""
+        trainer = self.module.trainer
+        if trainer.is_global_zero and (line := self.reducer.record.line(f)):
+            log.warning("epoch %d: so far %s", trainer.current_epoch, line)
+
+    def log_training(self) -> None:
+        """Log the mean weights at the end of a training."""
+        trainer = self.module.trainer
+        if trainer.is_global_zero and trainer.state.fn == "fit" and (line := self.reducer.record.least_weights()):
+            log.warning(line)

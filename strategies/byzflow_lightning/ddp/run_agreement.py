@@ -1,0 +1,100 @@
+"""Agreement of the ranks of a Trainer on all that steers its run: metrics, learning rates, and the wish to stop."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from byzflow_lightning.ddp.metric_states import MetricStates
+from byzflow_lightning.ddp.metrics import LoggedMetrics
+from byzflow_lightning.reducer.agreement import Numbers, Topic, agreed
+
+
+class RunAgreement:
+    """Takes the place of the communication of Lightning's metrics and of torchmetrics, until `release`."""
+
+    def __init__(self, trainer: Any, f: int, group: dist.ProcessGroup, device: torch.device) -> None:
+        self.trainer, self.f, self.n = trainer, f, group.size()
+        self._states = MetricStates(trainer.lightning_module, f, group, device)
+        self._logged = LoggedMetrics(trainer, self._states)
+        self._agreement = self._states.agreement
+        self._rates: Numbers = {}  # the last agreed ones
+        self._wants_to_stop = self._has_failed = False
+        self._evaluation_error: Exception | None = None  # since the last agreement
+
+    def release(self) -> None:
+        """Let metrics communicate by themselves again."""
+        self._logged.release()
+        self._states.release()
+
+    def note_failure(self, evaluation_error: Exception | None = None) -> None:
+        """Note that this rank has missed a step. If nearly all ranks fail to evaluate, `agree` raises the error."""
+        self._has_failed = True
+        self._evaluation_error = evaluation_error or self._evaluation_error
+        self._states.forget_results()
+
+    def agree(self, on_step: bool) -> None:
+        """Agree on newly logged metrics, learning rates and the decision to stop. Every rank must call this."""
+        trainer = self.trainer
+        groups = {
+            f"lr {k}/{i}": group
+            for k, optimizer in enumerate(trainer.optimizers if on_step else ())
+            for i, group in enumerate(optimizer.param_groups)
+            if isinstance(group.get("lr"), float)
+        }
+        error, self._evaluation_error = self._evaluation_error, None
+        everyone = self._agreement.exchange(
+            self._logged.collect(on_step)
+            | {key: float(group["lr"]) for key, group in groups.items()}
+            | {"stop": float(trainer.should_stop or self._wants_to_stop), "failed": float(error is not None)}
+        )
+        stops = self._agree_on_number(everyone, "stop", "max") > 0
+        self._wants_to_stop = bool(trainer.should_stop or self._wants_to_stop) and not stops
+        trainer.should_stop = stops  # if one rank left the epoch alone, all others would wait for it
+        if error is not None and self._agree_on_number(everyone, "failed", "min") > 0:
+            raise error  # all ranks fail: it is the program
+        for key, group in groups.items():
+            if math.isfinite(rate := self._agree_on_number(everyone, key, "min")):
+                group["lr"] = self._rates[key] = rate
+        self._logged.settle(everyone, self._has_failed)
+
+    def _agree_on_number(self, everyone: list[Numbers], key: str, how: str) -> float:
+        values = [numbers[key] for numbers in everyone if key in numbers]
+        return agreed(values, self.n, self.f, how, self._rates.get(key)) if len(values) > self.f else math.nan
+
+    def agree_on_evaluation_step(self) -> None:
+        """Agree on values that a validation or test step has logged with `on_step` and `sync_dist`, if any."""
+        if numbers := self._logged.collect(on_step=True, synced_only=True):
+            self._logged.settle(self._agreement.exchange(numbers, Topic.EVALUATION_STEP), has_failed=False)
+
+    def forget_estimates(self) -> None:
+        """Forget which numbers torchmetrics has computed, once all that may be logged of them is agreed on."""
+        self._states.estimates.clear()
+
+    def serve_metrics(self) -> None:
+        """Send this rank's state of each metric that another rank computes. Every rank must call this."""
+        if self._states.metrics:
+            self._agreement.exchange({})
+
+    def gather(self, number: int) -> list[int]:
+        """Return a count of each rank, 0 for a rank that sends no count. Every rank must call this."""
+        return [int(value) if math.isfinite(value) else 0 for value in self._agreement.gather(number)]
+
+    @contextmanager
+    def unmeasured(self) -> Iterator[None]:
+        """Keep a step out of the logged metrics and of torchmetrics, because its batch is a repeated one."""
+        saved = [(metric, metric._copy_state_dict(), metric._update_count) for metric in self._states.metrics.values()]
+        self._logged.muted = True
+        try:
+            yield
+        finally:
+            self._logged.muted = False
+            for metric, state, count in saved:
+                for key, value in state.items():
+                    setattr(metric, key, value)
+                metric._update_count, metric._computed = count, None

@@ -1,0 +1,1 @@
+"""A LightningModule as a Flower client."""

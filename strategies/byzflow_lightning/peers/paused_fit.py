@@ -1,0 +1,404 @@
+"""One call of `Trainer.fit` that pauses after a number of steps, and can be saved there.
+
+The fit runs in a thread, which never runs at the same time as its caller. It pauses only where Lightning's loops ask
+whether they are done: between two batches, or between two epochs. So every hook runs when it would without pauses.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import sys
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import cache
+from queue import SimpleQueue
+from typing import Any, Literal
+
+import numpy as np
+import torch
+
+from byzflow.errors import DataError, SpecError
+from byzflow.learning.randomness import random_numbers
+from byzflow_lightning.flower.silent_trainers import silence
+
+Command = Literal["train", "finish", "abort"]
+LIMITS = ("max_steps", "max_epochs", "estimated_stepping_batches")
+
+
+class _Aborted(BaseException):
+    """Raised in the thread to end a fit without its last hooks."""
+
+
+class PausedFit:
+    """A fit that has run its setup, and waits for `train`.
+
+    Parameters
+    ----------
+    trainer, module : a new Trainer, and the LightningModule that it trains.
+    data : a loader, a collection of loaders, a LightningDataModule, or None for the module's own loaders.
+    seed : the fit draws the global random numbers that it would draw after `seed_everything(seed)`.
+    planned_steps : the length that modules read as `trainer.max_steps`, if the Trainer has no limit of its own. The
+        fit itself then goes on until `finish`.
+    state : the result of `state`, to continue from.
+
+    Raises the errors of the Trainer's setup.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        module: Any,
+        data: Any,
+        seed: int,
+        planned_steps: int | None,
+        state: Mapping[str, Any] | None = None,
+    ) -> None:
+        self.trainer, self.seed = trainer, seed
+        self.failure: BaseException | None = None
+        """The error that ended the fit."""
+        self._commands: SimpleQueue[Command] = SimpleQueue()
+        self._answers: SimpleQueue[BaseException | None] = SimpleQueue()
+        self._remaining_steps = 0
+        self._is_waiting, self._is_over, self._is_finishing = False, False, False
+        self._random_state: dict[str, Any] | None = None
+        self._epoch_start: dict[str, Any] | None = None  # the random state from which this epoch's batches were drawn
+        self._fetched = 0
+        self._restored = state  # until the loops have taken it over
+        timers = [callback for callback in trainer.callbacks if type(callback).__name__ == "Timer"]
+        self.has_limit = trainer.max_steps != -1 or trainer.max_epochs is not None or bool(timers)
+        if not self.has_limit:
+            trainer.fit_loop.max_epochs, trainer.fit_loop.epoch_loop.max_steps = -1, planned_steps or -1
+        loops = ((trainer.fit_loop, _FitLoop), (trainer.fit_loop.epoch_loop, _EpochLoop), (trainer, _Trainer))
+        for part, mixin in loops:
+            part.__class__, part.paused_fit = _with_mixin(part.__class__, mixin), self
+        arguments = {"datamodule" if is_datamodule(data) else "train_dataloaders": data}
+        if state is not None:
+            trainer.strategy.load_checkpoint = lambda *path, **options: state["checkpoint"]
+            arguments["ckpt_path"] = "checkpoint of the federation"
+        self._thread = threading.Thread(target=self._fit, args=(module, arguments), name="byzflow-peer", daemon=True)
+        self._switch(None)
+
+    def train(self, steps: int) -> None:
+        """Train for so many optimizer steps, or batches of manual optimization, unless the fit ends before.
+
+        Raises the error of a batch, after which the fit can go on, or the error that ended the fit.
+        """
+        if self.failure is not None:
+            raise self.failure
+        self._remaining_steps = steps
+        if not self._is_over:
+            self._switch("train")
+
+    def finish(self) -> None:
+        """End the fit as `max_steps` would, with its last hooks."""
+        if self._is_waiting:
+            self._switch("finish")
+            self._thread.join()
+        self.abort()
+
+    def abort(self) -> None:
+        """End the fit without its last hooks, and without waiting for it."""
+        self._is_waiting, self._is_over = False, True
+        self._commands.put("abort")
+
+    def state(self) -> dict[str, Any]:
+        """Return Lightning's checkpoint, and the rest of the state that an exact continuation needs."""
+        trainer, module = self.trainer, self.trainer.lightning_module
+        with silence():
+            checkpoint = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
+        checkpoint = {key: value for key, value in checkpoint.items() if not key.endswith("hyper_parameters")}
+        checkpoint["lr_schedulers"] = [  # a new scheduler has its functions already
+            {key: value for key, value in scheduler.items() if not callable(value)}
+            for scheduler in checkpoint["lr_schedulers"]
+        ]
+        if self._restored is not None:
+            return {**self._restored, "checkpoint": checkpoint}
+        manual = () if module.automatic_optimization else module.named_parameters()
+        return {
+            "checkpoint": checkpoint,
+            "random": self._random_state,
+            "epoch_start": self._epoch_start,
+            "fetched": self._fetched,
+            "generators": [generator.get_state() for generator in self._generators()],
+            "grads": {name: parameter.grad for name, parameter in manual if parameter.grad is not None},
+            "metrics": dict(trainer.callback_metrics),
+            "should_stop": trainer.should_stop,
+            "accumulate_grad_batches": trainer.accumulate_grad_batches,
+        }
+
+    # ------------------------------------------------------------------ switching between caller and thread
+
+    def _switch(self, command: Command | None) -> None:
+        """Let the thread run with its own random numbers, until it pauses or ends."""
+        with silence(), random_numbers(self.seed):
+            if self._random_state is not None:
+                _set_random_state(self._random_state)
+            self._is_waiting = False
+            if command is None:
+                self._thread.start()
+            else:
+                self._commands.put(command)
+            try:
+                error = self._answers.get()
+            except BaseException:  # an interrupt
+                self._remaining_steps = 0
+                self.abort()
+                raise
+            self._is_waiting = not self._is_over
+            self._random_state = _get_random_state()
+        if error is not None:
+            raise error
+
+    def _fit(self, module: Any, arguments: Mapping[str, Any]) -> None:
+        try:
+            self.trainer.fit(module, **arguments)
+        except _Aborted:
+            pass
+        except BaseException as error:
+            self.failure = error
+        self._is_over = True
+        self._answers.put(self.failure)
+
+    def pause(self, error: Exception | None = None) -> bool:
+        """Wait in the thread if no steps remain. Return whether the fit shall end."""
+        if self._remaining_steps <= 0 and not self._is_finishing:
+            self._answers.put(error)
+            command = self._commands.get()
+            if command == "abort":
+                raise _Aborted
+            self._is_finishing = command == "finish"
+        return self._is_finishing
+
+    # ------------------------------------------------------------------ called by the loops
+
+    @contextmanager
+    def without_planned_limits(self) -> Iterator[None]:
+        """Hide the planned length from the loops. A later run may resume this one, so only `finish` ends the fit."""
+        fit_loop, epoch_loop = self.trainer.fit_loop, self.trainer.fit_loop.epoch_loop
+        limits = fit_loop.max_epochs, epoch_loop.max_steps
+        if not self.has_limit:
+            fit_loop.max_epochs = epoch_loop.max_steps = -1
+        try:
+            yield
+        finally:
+            fit_loop.max_epochs, epoch_loop.max_steps = limits
+
+    @property
+    def resumes_within_epoch(self) -> bool:
+        """Whether the loops still have to go to a place within an epoch."""
+        return self._restored is not None and self._restored["fetched"] > 0
+
+    def take_over_state(self) -> None:
+        """Replace Lightning's handling of a restart, which repeats batches and skips a step of plateau schedulers."""
+        if (state := self._restored) is None:
+            return
+        trainer, epoch_loop = self.trainer, self.trainer.fit_loop.epoch_loop
+        for loop in (trainer.fit_loop, epoch_loop, epoch_loop.val_loop):
+            loop._restarting = loop._loaded_from_state_dict = loop._resuming_from_checkpoint = False
+        trainer.should_stop, trainer.accumulate_grad_batches = state["should_stop"], state["accumulate_grad_batches"]
+        trainer.callback_metrics.update(state["metrics"])
+        for name, parameter in trainer.lightning_module.named_parameters():
+            if name in state["grads"]:
+                parameter.grad = state["grads"][name].to(parameter.device)
+
+    def restore_random_state(self) -> None:
+        """Set the global generators and those of the loaders as they were at the stop."""
+        if (state := self._restored) is not None:
+            self._set_generators(state["random"], state["generators"])
+            self._restored = None
+
+    def begin_epoch(self, fetcher: Any) -> None:
+        """Note how this epoch draws its batches. After a restart, draw and drop those that were used."""
+        if self._restored is None:
+            generators = [generator.get_state() for generator in self._generators()]
+            self._epoch_start = {"random": _get_random_state(), "generators": generators}
+            return
+        self._epoch_start, self._fetched = self._restored["epoch_start"], self._restored["fetched"]
+        if self._epoch_start is not None:
+            self._set_generators(self._epoch_start["random"], self._epoch_start["generators"])
+        loaders = self.trainer.fit_loop._combined_loader.flattened
+        if all(hasattr(loader, "load_state_dict") for loader in loaders):  # Lightning has restored their places
+            fetcher.fetched += self._fetched
+        else:
+            if self.trainer.current_epoch:  # the first epoch has its iterator from the setup
+                iter(fetcher)
+            for _ in range(self._fetched):
+                if next(fetcher, None) is None:
+                    raise DataError(f"the epoch has fewer than the {self._fetched} batches of the checkpoint")
+        self.restore_random_state()
+
+    def count_batch(self, steps: int) -> None:
+        """Count a batch that made so many steps."""
+        self._fetched += 1
+        self._remaining_steps -= steps
+
+    def end_epoch(self, made_steps: bool) -> None:
+        """Count an epoch without a step as one, so that every round ends."""
+        if not self._fetched and not self._is_finishing:
+            raise DataError(f"the loader gave no batch in epoch {self.trainer.current_epoch}: it must begin anew")
+        self._remaining_steps -= not made_steps
+        self._fetched, self._epoch_start = 0, None
+
+    def report_batch_error(self, error: Exception) -> None:
+        """End the round with this error. The next round goes on with the next batch."""
+        self._remaining_steps = 0
+        self.pause(error)
+
+    def _generators(self) -> list[torch.Generator]:
+        combined = self.trainer.fit_loop._combined_loader
+        return generators_of([] if combined is None else combined.flattened)
+
+    def _set_generators(self, random_state: Mapping[str, Any] | None, states: list[torch.Tensor]) -> None:
+        if random_state is not None:
+            _set_random_state(random_state)
+        for generator, state in zip(self._generators(), states, strict=False):
+            generator.set_state(state)
+
+
+class _FitLoop:
+    """Additions to Lightning's loop over epochs."""
+
+    paused_fit: PausedFit
+
+    def run(self: Any) -> None:
+        if not self.paused_fit.pause():
+            self.paused_fit.take_over_state()
+            super().run()  # type: ignore[misc]
+
+    @property
+    def done(self: Any) -> bool:
+        with self.paused_fit.without_planned_limits():
+            if super().done:  # type: ignore[misc]
+                return True
+        return bool(self.paused_fit.pause())
+
+    def on_advance_start(self: Any) -> None:
+        if not self.paused_fit.resumes_within_epoch:
+            self.paused_fit.restore_random_state()
+            super().on_advance_start()  # type: ignore[misc]
+            return
+        for loader in self._combined_loader.flattened:
+            for owner in (loader, getattr(loader, "batch_sampler", None)):
+                if callable(set_epoch := getattr(getattr(owner, "sampler", None), "set_epoch", None)):
+                    set_epoch(self.epoch_progress.current.processed)
+
+
+class _EpochLoop:
+    """Additions to Lightning's loop over batches."""
+
+    paused_fit: PausedFit
+
+    def run(self: Any, data_fetcher: Any) -> None:
+        steps = self._steps()
+        super().run(data_fetcher)  # type: ignore[misc]
+        self.paused_fit.end_epoch(self._steps() > steps)
+
+    @property
+    def done(self: Any) -> bool:
+        with self.paused_fit.without_planned_limits():
+            if super().done:  # type: ignore[misc]
+                return True
+        return bool(self.paused_fit.pause())
+
+    def reset(self: Any) -> None:
+        if not self.paused_fit.resumes_within_epoch:
+            super().reset()  # type: ignore[misc]
+
+    def on_run_start(self: Any, data_fetcher: Any) -> None:
+        resumes = self.paused_fit.resumes_within_epoch
+        self.paused_fit.begin_epoch(data_fetcher)
+        if not resumes:
+            super().on_run_start(data_fetcher)  # type: ignore[misc]
+
+    def advance(self: Any, data_fetcher: Any) -> None:
+        steps, batches, error = self._steps(), self.batch_progress.total.ready, None
+        try:
+            super().advance(data_fetcher)  # type: ignore[misc]
+        except StopIteration:
+            raise
+        except Exception as batch_error:
+            error = batch_error
+            if self.batch_progress.total.ready == batches:  # the loader failed, and its batch is lost
+                self.batch_progress.increment_ready()
+                self.batch_progress.is_last_batch = data_fetcher.done
+        finally:
+            if self.batch_progress.total.ready > batches:
+                self.paused_fit.count_batch(self._steps() - steps)
+        if error is not None:
+            self.paused_fit.report_batch_error(error)
+
+    def _steps(self: Any) -> int:
+        automatic = self.trainer.lightning_module.automatic_optimization
+        return int(self.global_step if automatic else self.batch_progress.total.ready)
+
+
+def _limit(name: str) -> property:
+    """Return a property of the Trainer that never tells the user's code a length of -1 that the user did not set."""
+
+    def read(trainer: Any) -> Any:
+        reader = sys._getframe(1).f_globals.get("__name__", "")
+        is_lightning = reader.startswith(("lightning.", "pytorch_lightning."))
+        fit_loop = trainer.fit_loop
+        if not trainer.paused_fit.has_limit and (not is_lightning or reader.endswith("stochastic_weight_avg")):
+            if name == "max_epochs" and fit_loop.max_epochs == -1 and fit_loop.max_steps != -1:
+                fit_loop.setup_data()
+                if 0 < fit_loop.max_batches < math.inf:
+                    steps_per_epoch = math.ceil(fit_loop.max_batches / trainer.accumulate_grad_batches)
+                    fit_loop.max_epochs = math.ceil(fit_loop.max_steps / steps_per_epoch)
+            if (fit_loop.max_epochs if name == "max_epochs" else fit_loop.max_steps) == -1:
+                key = "max_epochs" if name == "max_epochs" else "max_steps"
+                raise SpecError(
+                    f"the module reads trainer.{name}, but the length of this run is not known: pass "
+                    f"GossipTraining(trainer={{{key!r}: ...}})"
+                )
+        return getattr(super(_Trainer, trainer), name)
+
+    return property(read)
+
+
+class _Trainer:
+    """Additions to Lightning's Trainer."""
+
+    paused_fit: PausedFit
+    max_steps, max_epochs, estimated_stepping_batches = map(_limit, LIMITS)
+
+
+@cache
+def _with_mixin(base: type, mixin: type) -> type:
+    return type(base.__name__, (mixin, base), {})
+
+
+def is_datamodule(data: Any) -> bool:
+    """Return whether this is a LightningDataModule of either package."""
+    return any(kind.__name__ == "LightningDataModule" for kind in type(data).__mro__)
+
+
+def generators_of(loaders: Any) -> list[torch.Generator]:
+    """Return the generators that a loader, or a list or dict of loaders, has of its own."""
+    if isinstance(loaders, Mapping | list | tuple):
+        parts = loaders.values() if isinstance(loaders, Mapping) else loaders
+        return [generator for part in parts for generator in generators_of(part)]
+    owners = loaders, getattr(loaders, "sampler", None)
+    generators = (getattr(owner, "generator", None) for owner in owners)
+    return [generator for generator in generators if isinstance(generator, torch.Generator)]
+
+
+def _get_random_state() -> dict[str, Any]:
+    version, words, gauss = random.getstate()
+    name, keys, *rest = np.random.get_state()
+    return {
+        "torch": torch.get_rng_state(),
+        "cuda": torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else [],  # type: ignore[no-untyped-call]
+        "python": (version, np.array(words, np.int64), gauss),
+        "numpy": (name, np.array(keys, np.int64), *rest),
+    }
+
+
+def _set_random_state(state: Mapping[str, Any]) -> None:
+    torch.set_rng_state(state["torch"])
+    torch.cuda.set_rng_state_all(state["cuda"][: torch.cuda.device_count()])
+    version, words, gauss = state["python"]
+    random.setstate((version, tuple(words.tolist()), gauss))
+    np.random.set_state(state["numpy"])

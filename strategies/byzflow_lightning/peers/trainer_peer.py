@@ -1,0 +1,287 @@
+"""A peer whose LightningModule is trained by a Trainer of its own."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, TensorDataset
+
+from byzflow.aggregation.state import digest
+from byzflow.errors import DataError, ModelError, SpecError, one_line
+from byzflow.federation.nodes import LearnerNode
+from byzflow.learning.learner import Learner
+from byzflow.learning.model_vector import check_finite, is_finite
+from byzflow_lightning.flower.silent_trainers import QuietTrainers, discard_output, silence
+from byzflow_lightning.peers.paused_fit import PausedFit, generators_of, is_datamodule
+from byzflow_lightning.peers.state_tree import from_tree, to_tree
+
+FIT_FAILED = "its Trainer has stopped"
+PAIR_BATCH_SIZE = 64  # as a `Learner` cuts two tensors (x, y)
+
+
+@dataclass
+class FitPlan:
+    """The settings that the Trainers of all peers share."""
+
+    trainers: QuietTrainers
+    steps: int
+    """Steps of a round."""
+    rounds: int | None = None
+    """Rounds of the whole run, if they are known before it starts."""
+    saves_state: bool = False
+    """Whether the run has checkpoints, or restarts peers."""
+
+
+class TrainerPeer(LearnerNode):
+    """A node whose rounds are the consecutive parts of one `Trainer.fit` on a copy of a LightningModule.
+
+    Its `learner` holds the module and evaluates it. A step whose gradients hold NaN or Inf is skipped, so that one bad
+    batch does not spoil the optimizer's state for ever.
+    """
+
+    def __init__(self, module: nn.Module, data: Any, plan: FitPlan, test: Any, seed: int) -> None:
+        self._template, self._data, self._plan, self._seed = module, _as_loader(data), plan, seed
+        self._generators = [(generator, generator.get_state()) for generator in generators_of(self._data)]
+        super().__init__(self._start_fit(None), test=test)
+        if plan.saves_state:
+            self.state()  # what cannot be saved ends the run before its first round
+
+    def _start_fit(self, state: Mapping[str, Any] | None) -> Learner:
+        """Set up a fit on a new copy of the module, and return the learner that holds this copy."""
+        module, plan = deepcopy(self._template), self._plan
+        for generator, first_state in self._generators:
+            generator.set_state(first_state)
+        with silence():
+            trainer = plan.trainers.for_module(module)
+        if type(trainer.strategy).__name__ != "SingleDeviceStrategy":
+            raise SpecError(
+                f"a peer trains on one device, got {type(trainer.strategy).__name__}: remove strategy, devices and "
+                "num_nodes from trainer"
+            )
+        if self._seed:  # the seed is the peer's number, and only the first one writes, as rank 0 does in DDP
+            discard_output(trainer, module)
+        planned_steps = plan.rounds and plan.rounds * plan.steps
+        fit = PausedFit(trainer, module, self._data, self._seed, planned_steps, state)
+        try:
+            learner = Learner(module, [], local_steps=plan.steps, seed=self._seed)
+        except BaseException:
+            fit.abort()
+            raise
+        _watch_steps(trainer, learner)
+        self._fit, self._parameters = fit, list(module.parameters())
+        weakref.finalize(self, fit.abort).atexit = False
+        return learner
+
+    def half_step(self) -> Tensor:
+        """Return the model (d,) after the steps of a round. The weights stay as they were, until `adopt`."""
+        module, start = self.learner.module, self.get_parameters()
+        buffers = {name: buffer.clone() for name, buffer in module.named_buffers() if buffer.is_floating_point()}
+        skipped = self.learner.skipped
+        try:
+            self._fit.train(self._plan.steps)
+            if {id(parameter) for parameter in module.parameters()} != set(map(id, self._parameters)):
+                self._fit.abort()
+                self._fit.failure = ModelError("the module replaced parameters while it trained: build them in setup()")
+                raise self._fit.failure
+            model = self.get_parameters()
+        except Exception as error:
+            if self._fit.failure is None:
+                raise
+            raise ModelError(f"{FIT_FAILED}: {one_line(error)}") from error
+        finally:
+            self._write(start)
+        if self.learner.skipped > skipped or not is_finite(model):
+            for name, buffer in module.named_buffers():
+                if name in buffers and not is_finite(buffer) and is_finite(buffers[name]):
+                    buffer.data.copy_(buffers[name])
+        return model if is_finite(model) else start
+
+    def get_parameters(self) -> Tensor:
+        """Return a copy of the model (d,). Its order stays the same if a callback renames or moves parameters."""
+        return torch.cat([parameter.detach().flatten() for parameter in self._parameters]).cpu()
+
+    def set_parameters(self, vector: Tensor) -> None:
+        """Set the model to a flat vector (d,). Raises ModelError for another shape, NonFiniteRows for NaN or Inf."""
+        if vector.shape != (size := sum(parameter.numel() for parameter in self._parameters),):
+            raise ModelError(f"this model needs a vector of {size} numbers, got the shape {tuple(vector.shape)}")
+        check_finite(vector.to(self._parameters[0].dtype))
+        self._write(vector)
+
+    @torch.no_grad()
+    def _write(self, vector: Tensor) -> None:
+        parts = torch.split(vector, [parameter.numel() for parameter in self._parameters])
+        for parameter, part in zip(self._parameters, parts, strict=True):
+            parameter.copy_(part.view(parameter.shape))
+
+    def set_lr(self, lr: float) -> None:
+        """Set the step size of all optimizers."""
+        for optimizer in self._fit.trainer.optimizers:
+            for group in optimizer.param_groups:
+                group["lr"] = lr
+
+    def samples(self) -> float:
+        """Return the number of samples in its data; 1 if the data does not tell it."""
+        dataset = getattr(self._data, "dataset", None)
+        if is_datamodule(self._data) or self._data is None:
+            dataset = getattr(self._fit.trainer.fit_loop._data_source.dataloader(), "dataset", None)
+        return float(len(dataset)) if hasattr(dataset, "__len__") else 1.0  # type: ignore[arg-type]
+
+    def loss_of(self, model: Tensor) -> float:
+        """Return the loss of another model (d,) on the last batch, for aggregators such as `ubar`."""
+        own = self.get_parameters()
+        try:
+            self._write(model)
+            with self._keeping_modes(), self._fit.trainer.precision_plugin.train_step_context():
+                return self.learner.loss(self.learner.last_batch)
+        finally:
+            self._write(own)
+
+    def digest(self) -> str:
+        """Return the SHA-256 of the model, which is the same for equal models."""
+        return digest(dict(self.learner.module.named_parameters()))
+
+    def evaluate(self) -> dict[str, float]:
+        """Return the metrics of `forward` on the test data."""
+        if self.test is None:
+            return {}
+        with self._keeping_modes():
+            return self.learner.evaluate(_on_device(self.test, self._parameters[0], self._fit.trainer))
+
+    @contextmanager
+    def _keeping_modes(self) -> Iterator[None]:
+        """Restore the training mode of each layer. A Trainer leaves frozen layers in evaluation mode."""
+        modes = [(layer, layer.training) for layer in self.learner.module.modules()]
+        try:
+            yield
+        finally:
+            for layer, training in modes:
+                layer.training = training
+
+    def finish(self) -> None:
+        """End the fit with its last hooks, such as `on_train_end`."""
+        self._fit.finish()
+
+    def state(self) -> dict[str, Any]:
+        """Return the state from which a restarted peer continues. Raises CheckpointError if it needs pickle."""
+        module, fit = self.learner.module, self._fit.state()
+        saved = fit["checkpoint"]["state_dict"]
+        buffers = {name: buffer for name, buffer in module.named_buffers() if name not in saved}
+        return {
+            "fit": {name: to_tree(part, name) for name, part in fit.items()},
+            "buffers": to_tree(buffers),
+            "steps": self.learner.steps,
+            "skipped": self.learner.skipped,
+        }
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Continue from the result of `state`, or from the state of a peer without a Trainer."""
+        if "fit" in state:
+            fit = {name: from_tree(part) for name, part in state["fit"].items()}
+            buffers = from_tree(state["buffers"])
+        else:
+            fit = self._fit_of_learner(state)
+            buffers = {name.removeprefix("buffer/"): state[name] for name in state if name.startswith("buffer/")}
+        earlier_fit = self._fit
+        self.learner = self._start_fit(fit)
+        earlier_fit.abort()
+        for name, buffer in self.learner.module.named_buffers():
+            if name in buffers:
+                buffer.data = buffers[name].to(buffer, copy=True)
+        self.learner.steps, self.learner.skipped = int(state["steps"]), int(state["skipped"])
+
+    def _fit_of_learner(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the state of a fit that is as far as this state of a `Learner`. Its optimizers start anew."""
+        self.set_parameters(state["vector"])
+        fit = deepcopy(self._fit.state())
+        loops = fit["checkpoint"]["loops"]["fit_loop"]
+        steps, epoch, position = (int(state[name]) for name in ("steps", "epoch", "position"))
+        if position == (len(self._data) if hasattr(self._data, "__len__") else None):
+            epoch, position = epoch + 1, 0
+        batches, epochs = loops["epoch_loop.batch_progress"], loops["epoch_progress"]
+        optimizer = loops["epoch_loop.automatic_optimization.optim_progress"]["optimizer"]["step"]
+        for counters, count in (
+            *((progress["total"], steps) for progress in (batches, optimizer)),
+            *((progress["current"], position) for progress in (batches, optimizer)),
+        ):
+            counters.update(dict.fromkeys(counters, count))
+        for counters in epochs.values():
+            counters.update(
+                dict.fromkeys(counters, epoch), ready=epoch + bool(position), started=epoch + bool(position)
+            )
+        loops["epoch_loop.state_dict"]["_batches_that_stepped"] = steps
+        fit["checkpoint"] |= {"epoch": epoch, "global_step": steps}
+        return fit | {"fetched": position}
+
+
+class _Batches:
+    """A list of batches. Lightning would take a plain list for a list of loaders."""
+
+    def __init__(self, batches: Sequence[Any]) -> None:
+        self.batches = batches
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.batches)
+
+    def __len__(self) -> int:
+        return len(self.batches)
+
+
+def has_several_loaders(data: Any) -> bool:
+    """Return whether this is a list or dict of loaders, whose batches a Trainer combines."""
+    is_list = isinstance(data, list | tuple) and any(isinstance(part, DataLoader) for part in data)
+    return is_list or isinstance(data, Mapping) or type(data).__name__ == "CombinedLoader"
+
+
+def _as_loader(data: Any) -> Any:
+    """Return the data in a form in which a Trainer reads the batches that a `Learner` would."""
+    match data:
+        case (Tensor() as x, Tensor() as y):
+            if len(x) != len(y) or not len(x):
+                raise DataError(f"a peer needs as many samples as labels, and one at least: got {len(x)} and {len(y)}")
+            return DataLoader(TensorDataset(x, y), min(PAIR_BATCH_SIZE, len(x)), shuffle=True, drop_last=True)
+        case list() if not has_several_loaders(data):
+            return _Batches(data)
+    return data
+
+
+def _on_device(test: Any, like: Tensor, trainer: Any) -> Any:
+    """Return the test data with the device and the floating dtype of the model."""
+
+    def convert(pair: Any) -> Any:
+        return trainer.precision_plugin.convert_input(tuple(part.to(like.device) for part in pair))
+
+    match test:
+        case (Tensor(), Tensor()):
+            return convert(test)
+        case DataLoader() | list():
+            return map(convert, test)
+    return test
+
+
+def _watch_steps(trainer: Any, learner: Learner) -> None:
+    """Keep the learner's last batch and counts up to date, and drop gradients that are not finite."""
+    plugin, strategy = trainer.precision_plugin, trainer.strategy
+    after_closure, on_train_batch_start = plugin._after_closure, strategy.on_train_batch_start
+
+    def note_batch(batch: Any, *arguments: Any) -> None:
+        learner.last_batch = batch
+        on_train_batch_start(batch, *arguments)
+
+    def drop_bad_gradients(module: Any, optimizer: Any) -> None:
+        after_closure(module, optimizer)  # the module's own hooks may mend them
+        learner.steps += 1
+        parameters = [p for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
+        gradients = (p.grad.coalesce().values() if p.grad.is_sparse else p.grad for p in parameters)
+        if getattr(plugin, "scaler", None) is None and not all(map(is_finite, gradients)):  # a scaler skips by itself
+            learner.skipped += 1
+            for parameter in parameters:
+                parameter.grad = None
+
+    plugin._after_closure, strategy.on_train_batch_start = drop_bad_gradients, note_batch

@@ -1,0 +1,1 @@
+"""Robust reduction of gradients and buffers over torch.distributed. It needs no Trainer."""

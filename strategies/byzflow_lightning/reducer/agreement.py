@@ -1,0 +1,107 @@
+"""Agreement of ranks on numbers, although up to f ranks may send anything and others nothing."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from enum import IntEnum
+
+import torch
+import torch.distributed as dist
+
+from byzflow.aggregation.participation import aggregator_for, votes_for_no_change
+from byzflow_lightning.reducer.messages import exchange_messages
+
+Numbers = dict[str, float]
+MAX_MAGNITUDE_RATIO = 1000.0
+"""How much larger than those of the others a rank's sum or count may be."""
+MAX_SPREAD_RATIO, MAX_RELATIVE_GAP = 10.0, 0.5
+"""A rank's mean is an outlier if its gap to the median exceeds both: in spreads of the others, and in medians."""
+
+
+class Topic(IntEnum):
+    """The subject of a rank's message. A lower topic is settled first, while ranks with a higher one wait."""
+
+    METRIC = 0
+    """The state of a metric of torchmetrics, which this rank computes."""
+    EVALUATION_STEP = 1
+    """Values of a validation or test step. Ranks may make different numbers of them."""
+    ALL = 2
+    """Anything at a point that every rank reaches."""
+
+
+class Agreement:
+    """Exchange of numbers between ranks that need not all ask for it at the same time.
+
+    A rank whose step has failed skips the collective operations within that step. It joins them at its next exchange,
+    so that no rank waits for ever. `serve_metric(name)` is called on all ranks when any rank asks for a metric.
+    """
+
+    def __init__(
+        self, f: int, group: dist.ProcessGroup, device: torch.device, serve_metric: Callable[[str], None]
+    ) -> None:
+        self.f, self.group, self.device, self._serve_metric = f, group, device, serve_metric
+
+    def exchange(self, numbers: Mapping[str, float], topic: Topic = Topic.ALL, metric: str = "") -> list[Numbers]:
+        """Return the numbers of each rank, {} for a rank that has none on this topic or cannot be understood."""
+        while True:
+            kind = tuple[Topic, str, Numbers]
+            messages = exchange_messages((topic, metric, numbers), kind, self.f, self.group, self.device)
+            messages = [message or (Topic.ALL, "", {}) for message in messages]
+            first = min(message[:2] for message in messages)
+            if first[0] == Topic.METRIC:
+                self._serve_metric(first[1])
+            if first >= (topic, metric):
+                return [message[2] if message[:2] == first else {} for message in messages]
+
+    def gather(self, number: float) -> list[float]:
+        """Return one number of each rank, NaN for a rank that cannot be understood. Every rank must call this."""
+        return [numbers.get("", math.nan) for numbers in self.exchange({"": float(number)})]
+
+
+def agreed(values: Sequence[float], n: int, f: int, how: str = "mean", last: float | None = None) -> float:
+    """Return one number for the values of n ranks, within the range of the honest values and the last agreed one.
+
+    The f largest and the f smallest values are ignored, and so are NaN and Inf. If n - f values or more are NaN or Inf,
+    the model has diverged, and the result is NaN, or their common infinity.
+    """
+    finite = [value for value in values if math.isfinite(value)]
+    if len(values) - len(finite) >= max(1, n - f):
+        infinite = max((math.inf, -math.inf), key=values.count)
+        return infinite if values.count(infinite) > max(f, sum(map(math.isnan, values))) else math.nan
+    if last is not None:
+        finite += votes_for_no_change(aggregator_for("trimmed_mean", f), f, len(finite), n - len(finite)) * [last]
+    if not finite:
+        return math.nan
+    finite.sort()
+    k = min(f, (len(finite) - 1) // 2)
+    if how in ("max", "min"):
+        return finite[-1 - k] if how == "max" else finite[k]
+    kept = finite[k : len(finite) - k]
+    return math.fsum(kept) / len(kept) * (n if how == "sum" else 1)
+
+
+def plausible(magnitudes: Sequence[float], f: int) -> list[bool]:
+    """Return for each sum or count whether it is finite, and not far larger than any honest rank's."""
+    finite = sorted(abs(magnitude) for magnitude in magnitudes if math.isfinite(magnitude))
+    limit = MAX_MAGNITUDE_RATIO * max(1.0, finite[-1 - f]) if len(finite) > f else math.inf
+    return [math.isfinite(magnitude) and abs(magnitude) <= limit for magnitude in magnitudes]
+
+
+def total(values: Sequence[float], n: int, f: int) -> float:
+    """Return the sum of the ranks' values. One that is not plausible counts as a typical one."""
+    kept = [value for value, is_plausible in zip(values, plausible(values, f), strict=True) if is_plausible]
+    if len(kept) == len(values):
+        return math.fsum(kept)
+    return math.fsum(kept) + (len(values) - len(kept)) * agreed(values, n, f)
+
+
+def has_outlier(values: Sequence[float], f: int) -> bool:
+    """Return whether one of the ranks' means is not finite, or lies far from those of the others."""
+    if not all(map(math.isfinite, values)):
+        return True
+    if not f or len(values) <= 2 * f:
+        return False
+    median = sorted(values)[len(values) // 2]
+    gaps = sorted(abs(value - median) for value in values)
+    return gaps[-1] > max(MAX_SPREAD_RATIO * gaps[-1 - f], MAX_RELATIVE_GAP * abs(median))

@@ -1,0 +1,110 @@
+"""A model that DistributedDataParallel replicates, with byzflow in the place of its reduction."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from byzflow.errors import SpecError
+from byzflow_lightning.reducer.buffers import Buffers
+from byzflow_lightning.reducer.overlap import Overlap
+
+
+def find_replicated(model: nn.Module) -> list[tuple[DistributedDataParallel, nn.Module]]:
+    """Return each DistributedDataParallel within a model, with the module that it replicates.
+
+    They may be inside the wrappers of `torch.compile` or Fabric, or be made by `replicate`.
+    """
+    composable = sys.modules.get("torch.distributed._composable.replicate")
+    pairs = []
+    for module in wrapped_by_fabric(model).modules():
+        if isinstance(module, DistributedDataParallel):
+            pairs.append((module, module.module))
+        elif composable is not None and isinstance(module, composable.DDP):
+            state = composable.replicate.state(module)
+            if not state.has_initialized:  # as its first forward pass would
+                state.lazy_init()
+            pairs.append((state._ddp, module))
+    return pairs
+
+
+def wrapped_by_fabric(model: nn.Module) -> nn.Module:
+    """Return the module that a wrapper of Fabric runs, or the model itself."""
+    inner = model._modules.get("_forward_module")
+    return model if inner is None else inner
+
+
+class Replica:
+    """The parameters and buffers of one DistributedDataParallel, and its communication hook.
+
+    With an `overlap`, the hook aggregates. Without one, it leaves each rank its own gradient for the reducer, which
+    aggregates before `backward` returns. `on_backward(replica, is_last)` is called before each bucket is sent.
+    """
+
+    def __init__(
+        self,
+        ddp: DistributedDataParallel,
+        module: nn.Module,
+        f: int,
+        overlap: Overlap | None,
+        is_sound: Callable[[], bool],
+        on_backward: Callable[[Replica, bool], None],
+    ) -> None:
+        """Replace DDP's reduction of gradients and its broadcast of buffers. Every rank must call this."""
+        try:  # without annotations: torch reads them, and not as strings
+            ddp.register_comm_hook(None, lambda _, bucket: self._hook(bucket))
+        except RuntimeError:
+            hint = "attach one reducer once, and register no other hook"
+            raise SpecError(f"the model has a communication hook already: {hint}") from None
+        self.ddp = weakref.ref(ddp)  # which holds this object where no garbage collector looks
+        self.group, self.overlap = ddp.process_group, overlap
+        self.parameters: list[Tensor] = list(ddp.parameters())
+        self.ids = set(map(id, self.parameters))
+        self.frozen = [p for p in self.parameters if not p.requires_grad]  # DDP reduces all others
+        self._is_sound, self._on_backward = is_sound, on_backward
+        broadcasts = ddp.module is module and ddp.broadcast_buffers
+        shared = broadcasts or (ddp.module is not module and f > 0)
+        self.buffers = Buffers(module, f, self.group, shared, ddp.parameters_to_ignore)
+        ddp.broadcast_buffers = False
+        self._buffers_due = False
+        if broadcasts and next(module.buffers(), None) is not None:
+            disable: Any = torch.compiler.disable
+            ddp.register_forward_pre_hook(disable(lambda model, _: self._before_forward(model)))
+
+    def trained(self) -> list[Tensor]:
+        """Return the parameters that are trained now, or were so before."""
+        self.frozen = [p for p in self.frozen if not p.requires_grad]
+        frozen = set(map(id, self.frozen))
+        return [p for p in self.parameters if id(p) not in frozen]
+
+    def _before_forward(self, ddp: DistributedDataParallel) -> None:
+        """Agree on the buffers when DDP would broadcast them. Not so in evaluation, where ranks may differ."""
+        if ddp is self.ddp() and torch.is_grad_enabled() and self.buffers.shared:
+            if self._buffers_due:
+                self.buffers.agree()
+            self._buffers_due = ddp.require_backward_grad_sync
+
+    def _hook(self, bucket: Any) -> torch.futures.Future[Tensor]:
+        if bucket.index() == 0:
+            ddp = self.ddp()
+            if ddp is not None and ddp._join_config.enable:
+                hint = "give all ranks as many batches, and set reducer.sound = False for a repeated one"
+                raise SpecError(f"robust reduction does not work within DDP's join(): {hint}")
+            if any(p.requires_grad for p in self.frozen):  # DDP's buckets lack them
+                self.overlap = None
+        self._on_backward(self, bucket.is_last())
+        buffer = bucket.buffer()
+        if self.overlap is not None:
+            if not self._is_sound():
+                buffer.fill_(torch.nan)  # costs nothing where all is well
+            return self.overlap.hook(bucket)
+        devices = [buffer.device] if buffer.device.type == "cuda" else None
+        future: torch.futures.Future[Tensor] = torch.futures.Future(devices=devices)
+        future.set_result(buffer)
+        return future

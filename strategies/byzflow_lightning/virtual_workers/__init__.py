@@ -1,0 +1,1 @@
+"""Simulation of n workers and their attackers in one process."""

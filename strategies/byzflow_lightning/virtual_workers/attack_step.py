@@ -1,0 +1,85 @@
+"""An attack against an aggregator, step by step, with the state that both keep."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from byzflow.aggregation.participation import aggregate_round
+from byzflow.engine.extras import PerRow
+from byzflow.engine.result import Aggregation
+from byzflow.errors import ByzflowError, NonFiniteRows, NotEnoughSenders, SpecError
+from byzflow.operators import Attack, Operator
+
+Row = dict[str, Tensor]
+
+
+class Contest:
+    """Aggregation of the workers' vectors under an attack.
+
+    `state` holds the state of `attack` and `aggregator`, and is empty at the start. The attack gets all inputs that it
+    declares: the aggregator as `against`, the aggregator's state, and the last aggregate as `center`. Raises SpecError
+    for an attack that needs more.
+    """
+
+    def __init__(self, aggregator: Operator, attack: Attack | None, n: int, f: int) -> None:
+        self.aggregator, self.attack, self.f = aggregator, attack, f
+        self.state: dict[str, dict[str, Any]] = {}
+        self.milliseconds = 0.0  # of the last step
+        made_up = [{"": row} for row in torch.eye(n) + 1]
+        try:
+            self.aggregate(made_up[:f], made_up[f:], audit=True)
+        except ByzflowError as error:
+            raise SpecError(f"{aggregator}, attacked by {attack or 'nobody'}, does not run: {error}") from None
+        self.state = {}
+
+    def aggregate(self, own: Sequence[Row], honest: Sequence[Row], audit: bool) -> Aggregation:
+        """Return the aggregate of the Byzantine and the honest workers' vectors, with weights if `audit` is True.
+
+        Without an attack, the Byzantine workers send `own`; an attack may start from it. Raises RowsError if no vector
+        can be used.
+        """
+        start = time.perf_counter()
+        sent = list(own) if self.attack is None else self._attacked(self.attack, own, honest)
+        state = self.state.get("aggregator")
+        aggregation = aggregate_round(self.aggregator, [*sent, *honest], f=self.f, audit=audit, extras=state)
+        self.state["aggregator"] = dict(aggregation.state)
+        if self.attack is not None and "center" in self.attack.accepts:
+            self.state["attack"]["center"] = aggregation.value
+        self.milliseconds = 1000 * (time.perf_counter() - start)
+        return aggregation
+
+    def _attacked(self, attack: Attack, own: Sequence[Row], honest: Sequence[Row]) -> list[Row]:
+        """Return the attackers' vectors: NaN, which is rejected, if too few honest vectors are usable."""
+        known = {"against": self.aggregator, "against_state": self.state.get("aggregator"), "own": list(own) or None}
+        given: dict[str, Any] = {name: value for name, value in known.items() if name in attack.accepts}
+        state = self.state.setdefault("attack", {})
+        try:
+            made = attack.explain(honest, **given, **state)
+        except (NonFiniteRows, NotEnoughSenders):
+            return self.f * [{name: torch.full_like(each, torch.nan) for name, each in honest[0].items()}]
+        state.update(made.state)
+        return list(made.value)
+
+    def save(self, zero: Row) -> dict[str, Any]:
+        """Return the state as tensors, lists and numbers, with `zero` in place of vectors that do not exist yet."""
+        return {
+            home: {
+                name: [zero if each is None else each for each in value] if isinstance(value, PerRow) else value
+                for name, value in state.items()
+            }
+            for home, state in self.state.items()
+        }
+
+    def load(self, state: Mapping[str, Mapping[str, Any]]) -> None:
+        """Load a state that `save` returned. Raises SpecError if it holds entries that the operator does not know."""
+        operators = {"aggregator": self.aggregator, "attack": self.attack}
+        for home, remembered in state.items():
+            operator = operators.get(home)
+            if unknown := remembered.keys() - (operator.accepts if operator is not None else set()):
+                raise SpecError(f"the checkpoint holds {', '.join(sorted(unknown))}, unknown to {home} {operator}")
+        self.state = {home: dict(each) for home, each in state.items() if operators.get(home) is not None}

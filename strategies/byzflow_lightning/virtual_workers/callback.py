@@ -1,0 +1,303 @@
+"""Simulation of n workers, f of them Byzantine, in one process, with an unchanged LightningModule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from functools import wraps
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from byzflow.common import formats
+from byzflow.earlier import arguments
+from byzflow.engine.result import Aggregation
+from byzflow.errors import RowsError, SpecError
+from byzflow.learning.training import loss_of
+from byzflow.operators import Attack, Operator
+from byzflow_lightning import batches
+from byzflow_lightning.packages import Callback
+from byzflow_lightning.virtual_workers.attack_step import Contest
+from byzflow_lightning.virtual_workers.backdoor import Trigger
+from byzflow_lightning.virtual_workers.checks import check_batches, check_training, read_aggregator, read_attack
+from byzflow_lightning.virtual_workers.momenta import Momenta
+from byzflow_lightning.virtual_workers.rank_states import copied, of_all_ranks
+from byzflow_lightning.virtual_workers.worker_step import Journal, Step, gradients, loss_with, same_buffers, trainable
+
+
+class VirtualWorkers(Callback):
+    """Callback that trains as n workers would, of which f are Byzantine.
+
+        Trainer(callbacks=[VirtualWorkers(n=10, f=3, attack="alie")])
+
+    In each training step the batch is divided among the workers, and each worker's gradient updates its momentum. The
+    attack sees the momenta of the honest workers. The aggregate of all becomes the gradient of the step, which
+    Lightning accumulates, unscales, clips and applies. Workers run one after another, so only one graph is in memory at
+    a time.
+
+    Workers 0 to f - 1 are Byzantine if there is an attack or poisoned data; otherwise all are honest. Values that
+    Byzantine workers log are discarded, and so are their changes to buffers such as BatchNorm's statistics. The loss
+    and the logged values of a step are means over the honest workers. Other results of `training_step` are those of the
+    last honest worker.
+
+    A worker is rejected if its `training_step` returns None, or if its gradient holds NaN or Inf. Its momentum stays
+    unchanged. Under 16-mixed, an honest NaN or Inf means that the loss scale is too large: the step is skipped, as
+    always.
+
+    Under DDP each rank has n workers of its own. The rank contributes their aggregate to DDP's mean, or to `RobustDDP`
+    if that is used too. The checkpoint holds the state of every rank.
+
+    With the mean, no attack and no momentum, training equals ordinary training. This needs an n that divides the batch,
+    a loss that is a mean over samples, and no layer that mixes samples, as BatchNorm does.
+
+    Parameters
+    ----------
+    n : number of workers, > f. If n does not divide a batch, the sizes of the parts differ by one. A last batch of
+        fewer than n samples is skipped, with a warning before training starts.
+    f : number of Byzantine workers, >= 0; 0 by default. An attack needs it. Aggregator and attack use it wherever they
+        do not set their own `f`.
+    attack : an attack on the honest workers' momenta, such as "alie", or an operator. "backdoor" poisons the Byzantine
+        workers' batches, and logs in validation how often its trigger works, as `attack_success`. Batches are then
+        (x, y), and the module returns scores.
+    aggregator : a string such as "nnm | trimmed_mean", or an operator. Default: "arc | caf", or the mean for f = 0.
+        "mean" shows the effect of the attack on ordinary training.
+    momentum : momentum of each worker, in [0, 1): m = momentum m + (1 - momentum) gradient, from m = 0. 0 means none.
+    poison : function from a batch to a poisoned batch, for Byzantine workers. Without an attack, they send the gradient
+        of the poisoned batch. Attacks with knowledge "own" or "colluders" start from that gradient.
+    split : function (batch, n) -> n batches. Default: `batches.split`, which cuts along the first dimension. Use
+        `split_loaders` for batches from n loaders, which hold one part for each worker already.
+
+    Attributes
+    ----------
+    aggregation : the last `Aggregation`, with `rejected` and `weights` by worker. Weights are computed every
+        `log_every_n_steps` steps, and logged with the duration as `virtual_workers/...`. The progress bar shows
+        `rejected` and `byzantine_weight`, the sum of the Byzantine workers' weights.
+
+    Raises
+    ------
+    SpecError, NotEnoughSenders : at once, if aggregator or attack are not valid for n and f, or do not run.
+    SpecError : before training starts, for manual optimization, LBFGS, sharded models, batches smaller than n, or
+        another run's checkpoint. In a step, for a batch that cannot be split.
+    """
+
+    @arguments(operator="aggregator")
+    def __init__(
+        self,
+        n: int,
+        f: int | None = None,
+        attack: str | Operator | None = None,
+        aggregator: str | Operator | None = None,
+        momentum: float = 0.9,
+        poison: Callable[[Any], Any] | None = None,
+        split: Callable[[Any, int], Sequence[Any]] = batches.split,
+    ) -> None:
+        if f is None and (attack is not None or poison is not None):
+            raise SpecError("without Byzantine workers, an attack has no effect: set f, their number")
+        f = f or 0
+        for name, value in (("n", n), ("f", f)):
+            if not isinstance(value, int) or isinstance(value, bool):
+                raise SpecError(f"{name} must be an int, got {value!r}")
+        if not 0 <= f < n:
+            raise SpecError(f"VirtualWorkers needs 0 <= f < n, got n={n}, f={f}")
+        if not 0 <= momentum < 1:
+            raise SpecError(f"momentum must be at least 0 and below 1, got {momentum}")
+        self.n, self.f, self.beta, self.poison, self.split = n, f, momentum, poison, split
+        self.aggregator = read_aggregator(aggregator, n, f)
+        self.attack = read_attack(attack, n - f, f) if attack is not None and f else None
+        planted = self.attack is not None and self.attack.poisons and poison is None
+        self._trigger = Trigger(self.attack) if self.attack is not None and planted else None
+        if self._trigger is not None:
+            poison = self.poison = self._trigger.poison
+        byzantine = f if self.attack is not None or poison is not None else 0
+        self.honest = range(byzantine, n)
+        # Byzantine workers compute gradients only for attacks that start from them, or if there is no attack.
+        self.computing = range(n) if self.attack is None or _looks_at_own(self.attack, poison) else self.honest
+        self._begin()
+        self._restore: Callable[[], None] | None = None
+        self._stepped = False
+        self._device = torch.device("cpu")
+
+    def __repr__(self) -> str:
+        attack = "" if self.attack is None else f", attack={str(self.attack)!r}"
+        return f"VirtualWorkers(n={self.n}, f={self.f}{attack}, aggregator={str(self.aggregator)!r})"
+
+    def _begin(self) -> None:
+        self.aggregation: Aggregation | None = None
+        self._momenta = Momenta(len(self.computing), self.beta)
+        self._contest = Contest(self.aggregator, self.attack, self.n, self.f)
+        self._loaded: dict[str, Any] | None = None
+
+    # Lightning's hooks
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Forget the last run, as Lightning forgets its optimizers. A checkpoint is loaded after this."""
+        if stage == "fit":
+            self._begin()
+
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        """Reject unsupported settings, and replace `training_step`."""
+        check_training(trainer, pl_module)
+        self._device = pl_module.device
+        self._resume(trainer.global_rank, trainer.world_size)
+        step: Step = pl_module.training_step
+        own = vars(pl_module).get("training_step")  # for example a compiled one
+
+        def restore() -> None:
+            vars(pl_module).pop("training_step", None)
+            if own is not None:
+                pl_module.training_step = own
+
+        @wraps(step)
+        def together(batch: Any, *rest: Any) -> Any:
+            return self._step(trainer, pl_module, step, batch, rest)
+
+        self._restore = restore
+        pl_module.training_step = together
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        """Check the batch size before the first step."""
+        if self.split is batches.split:
+            check_batches(trainer.train_dataloader, self.n)
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        """Begin a new step."""
+        self._stepped = False
+
+    def on_validation_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, *place: Any) -> None:
+        """Measure how often the trigger of a backdoor works."""
+        if self._trigger is not None:
+            self._trigger.log(pl_module, batch)
+
+    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Restore the module's own `training_step`."""
+        if self._restore is not None:
+            self._restore()
+            self._restore = None
+
+    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        """Do the same after an error, because Lightning then calls no teardown."""
+        self.teardown(trainer, pl_module, "fit")
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the momenta and the operators' states by rank, as tensors and numbers. Every rank must call this."""
+        zero = {name: torch.zeros_like(rows[0]) for name, rows in self._momenta.rows.items()}
+        mine = {"momenta": self._momenta.rows if self.beta else {}, **self._contest.save(zero)}
+        ranks = of_all_ranks(mine, self._device)
+        ranks = [copied(each, torch.device("cpu")) for each in ranks]
+        return {"format": formats.LIGHTNING, "n": self.n, "momentum": self.beta, "ranks": ranks}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load a state that `state_dict` returned. In the first format, "operator" was the aggregator."""
+        formats.check("the state of VirtualWorkers", state_dict.get("format", 0), formats.LIGHTNING)
+        ranks = [{"aggregator" if k == "operator" else k: v for k, v in rank.items()} for rank in state_dict["ranks"]]
+        self._loaded = {**state_dict, "ranks": ranks}
+
+    # One step
+
+    def _step(self, trainer: Any, module: Any, step: Step, batch: Any, rest: Sequence[Any]) -> Any:
+        """Run the step of all workers, and return their loss, whose gradients are the aggregate."""
+        if self._stepped:
+            raise SpecError("VirtualWorkers gives one gradient a step: this optimizer calls its closure again")
+        self._stepped = True
+        parameters, scaler = trainable(module), getattr(trainer.precision_plugin, "scaler", None)
+        if self.split is batches.split and batches.size(batch) < self.n:
+            return _no_change(trainer, parameters)
+        parts = list(self.split(batch, self.n))
+        if len(parts) != self.n:
+            raise SpecError(f"split must give a batch for each of n={self.n} workers, got {len(parts)}")
+        if self._momenta.fit(parameters):
+            self._contest.state = {}  # its vectors do not fit the new parameters
+        losses: list[Tensor] = []
+        output: Any = None
+        used: set[str] = set()
+        journal = Journal(module)
+        for place, worker in enumerate(self.computing):
+            lies = worker not in self.honest
+            part = self.poison(parts[worker]) if lies and self.poison is not None else parts[worker]
+            with journal.open(counts=not lies), same_buffers(module) if lies else nullcontext():
+                torch.clear_autocast_cache()  # it belongs to the graph of the worker before
+                answer = step(part, *rest)
+                loss = loss_of(answer)
+                found = None if loss is None else gradients(loss, parameters, scaler)
+            self._momenta.add(place, found)
+            if found is not None:
+                used |= {name for name, each in found.items() if each is not None}
+            if loss is not None and not lies:
+                losses.append(loss.detach())
+                output = answer
+            del answer, loss, found
+        journal.close()
+        if not losses:
+            return _no_change(trainer, parameters)
+        if scaler is not None and any(self.computing[place] in self.honest for place in self._momenta.broken):
+            value = {name: torch.full_like(each, torch.nan) for name, each in parameters.items()}
+        else:
+            rows = {worker: self._momenta.row(place) for place, worker in enumerate(self.computing)}
+            own = [row for worker, row in rows.items() if worker not in self.honest]
+            with torch.no_grad(), torch.autocast(self._device.type, enabled=False):
+                honest = [rows[worker] for worker in self.honest]
+                try:
+                    self.aggregation = self._contest.aggregate(own, honest, _logs(trainer))
+                except RowsError:  # no worker has a usable gradient
+                    return _no_change(trainer, parameters)
+            value = self.aggregation.value
+            self._tell(module, self.aggregation, _logs(trainer))
+        names = [name for name in parameters if name in used]
+        combined = loss_with(
+            torch.stack(losses).mean(), [value[name] for name in names], [parameters[name] for name in names]
+        )
+        return {**output, "loss": combined} if isinstance(output, Mapping) else combined
+
+    def _tell(self, module: Any, aggregation: Aggregation, audit: bool) -> None:
+        """Log the number of rejected workers; in steps with an audit, also the weights and the duration."""
+        module.log("rejected", float(len(aggregation.rejected)), prog_bar=True)
+        if not audit:
+            return
+        told = {"aggregation_ms": self._contest.milliseconds}
+        if aggregation.weights is not None:
+            weights = aggregation.weights.tolist()
+            told |= {f"weight/{worker}": weight for worker, weight in enumerate(weights)}
+            module.log("byzantine_weight", sum(weights[: self.honest.start]), prog_bar=True)
+        module.log_dict({f"virtual_workers/{name}": number for name, number in told.items()})
+
+    def _resume(self, rank: int, ranks: int) -> None:
+        """Restore this rank's part of a checkpoint, if one is loaded."""
+        if self._loaded is None:
+            return
+        saved = (self._loaded["n"], self._loaded["momentum"], len(self._loaded["ranks"]))
+        if saved != (self.n, self.beta, ranks):
+            raise SpecError(
+                "the checkpoint is of n={}, momentum={} on {} ranks, ".format(*saved)
+                + f"this run has n={self.n}, momentum={self.beta} on {ranks}: resume with the same"
+            )
+        state = copied(self._loaded["ranks"][rank], self._device)
+        momenta: dict[str, Tensor] = state.pop("momenta")
+        if any(len(rows) != len(self.computing) for rows in momenta.values()):
+            raise SpecError("the checkpoint's momenta are of another attack or poison: resume with the same")
+        self._contest.load(state)
+        self._momenta.rows, self._loaded = momenta, None
+
+
+def _no_change(trainer: Any, parameters: Mapping[str, nn.Parameter]) -> Tensor | None:
+    """Return the result of `training_step` for a step that changes nothing."""
+    if trainer.world_size == 1:
+        return None
+    zeros = [torch.zeros_like(each) for each in parameters.values()]  # DDP needs a loss in every step
+    return loss_with(zeros[0].new_zeros(()), zeros, list(parameters.values()))
+
+
+def _logs(trainer: Any) -> bool:
+    """Return whether loggers record this step."""
+    every: int = trainer.log_every_n_steps
+    return every > 0 and (trainer.global_step + 1) % every == 0
+
+
+def split_loaders(batch: Any, n: int) -> list[Any]:
+    """Return the parts of a batch that comes from a list or mapping of n loaders. Pass this function as `split`."""
+    return list(batch.values()) if isinstance(batch, dict) else list(batch)
+
+
+def _looks_at_own(attack: Attack, poison: Any) -> bool:
+    """Return whether the attack may start from the attackers' own gradients."""
+    return poison is not None or attack.knowledge != "omniscient" or type(attack).run is not Attack.run

@@ -1,0 +1,1 @@
+"""`RankWatch`, which names a rank that computes wrong and leaves the training unchanged."""
