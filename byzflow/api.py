@@ -10,7 +10,7 @@ import torch
 
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.state_dicts import Records, is_record
-from byzflow.earlier import arguments
+from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import NonFiniteRows, SpecError
 from byzflow.operators import Attack, Nonfinite, Operator, PreAggregator
 from byzflow.registry.spec import parse, parse_attack
@@ -19,7 +19,7 @@ from byzflow.rows import Rows
 Policy = Nonfinite | Literal["vote"]
 
 
-@arguments(spec="aggregator", rows="updates")
+@accept_old_arguments(spec="aggregator", rows="updates")
 def aggregate(
     aggregator: str | Operator,
     updates: Any,
@@ -102,7 +102,7 @@ def _call(operator: Operator, rows: Any, nonfinite: Policy, missing: list[int], 
     return aggregate_round(operator, rows, absent=missing, audit=False, extras=extras).value
 
 
-@arguments(spec="name")
+@accept_old_arguments(spec="name")
 def attack(name: str | Operator, honest: Any, f: int | None = None, *, preset: str | None = None, **extras: Any) -> Any:
     """Return the f updates that malicious participants send, of the same kind as the h updates in `honest`.
 

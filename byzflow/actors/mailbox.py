@@ -12,13 +12,14 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from byzflow import earlier
+from byzflow.actors.deprecated import DeprecatedMessage
+from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import MailboxFull, MessageTimeout, Stopped
 
 
-@earlier.arguments(message_type="type", payload="value")
+@accept_old_arguments(message_type="type", payload="value")
 @dataclass(frozen=True)
-class Message(earlier.Message):
+class Message(DeprecatedMessage):
     """A value on its way between two workers or nodes.
 
     The connection proves the `sender`, which is never read from the message. It is empty if unknown. Nodes of a
@@ -81,7 +82,7 @@ class Mailbox:
             raise MailboxFull(f"{fault}: {message.type!r} is refused; take messages, or raise the limit")
         self._keep(message, self._kept.append)
 
-    @earlier.arguments(message_type="type")
+    @accept_old_arguments(message_type="type")
     async def take(
         self, type: str | None = None, timeout: float | None = None, fits: Fits = lambda message: True
     ) -> Message:

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from byzflow.bounds import Bounds, ratio
-from byzflow.earlier import arguments
+from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, SpecError
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class Theory:
         return asdict(self)
 
 
-@arguments(spec="aggregator")
+@accept_old_arguments(spec="aggregator")
 def theory(aggregator: str | Operator, n: int, f: int, d: int | None = None) -> Theory:
     """Return the proven bounds of an aggregator for n updates of d coordinates (any d if None), f of them Byzantine.
 

@@ -19,7 +19,8 @@ from typing import IO, Any
 
 import click
 
-from byzflow import __version__, earlier
+from byzflow import __version__
+from byzflow.cli.deprecated import refuse_removed_command
 from byzflow.errors import BrokenPlugin, ByzflowError, did_you_mean, one_line, plain_line
 
 AGAIN = 75
@@ -114,7 +115,7 @@ class Commands(click.Group):
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
         """Find the command as click does, and suggest a name for an unknown one."""
-        earlier.check_command(args)
+        refuse_removed_command(args)
         if args and not args[0].startswith("-") and args[0] not in self.points():
             ctx.fail(f"no such command {args[0]!r}; {did_you_mean(args[0], self.points())}")
         return super().resolve_command(ctx, args)

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from byzflow.cli import AGAIN, STOPPED
+from byzflow.cli.deprecated import find_old_node_command
 from byzflow.cli.node_log import RoundLines, node_log
 from byzflow.common.json_text import json_text
 from byzflow.common.metric_names import without_recalls
-from byzflow.earlier import node_command
 from byzflow.errors import CheckpointError, CutShort
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class NodeCommand(click.Command):
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
         """Parse the arguments."""
-        if (old := node_command(args)) is not None:
+        if (old := find_old_node_command(args)) is not None:
             found: click.Context = old.make_context(info_name, args, parent, **extra)
             return found
         return super().make_context(info_name, args, parent, **extra)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any
 
-from byzflow.earlier import find
+from byzflow.common.deprecation import find_successor
 
 
 def exports(package: str, homes: Mapping[str, str]) -> tuple[list[str], Callable[[str], Any], Callable[[], list[str]]]:
@@ -18,7 +18,7 @@ def exports(package: str, homes: Mapping[str, str]) -> tuple[list[str], Callable
 
     def get(name: str) -> Any:
         if name not in home_of:
-            return find(package, name)
+            return find_successor(package, name)
         home = import_module(f"{package}.{home_of[name]}")
         return home if name == home_of[name] else getattr(home, name)
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from byzflow import earlier
+from byzflow.common.deprecation import find_successor
 from byzflow.config.config import Config, NodesSection
 from byzflow.config.data import describe_as_released, describe_split, reads_files, written_description
 from byzflow.config.learners import Learners, model
@@ -218,4 +218,4 @@ def checkpoint(config: Config) -> Checkpoint:
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> Any:
-        return earlier.find(__name__, name)
+        return find_successor(__name__, name)

@@ -7,14 +7,14 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping
 from difflib import get_close_matches
 from functools import cache
-from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
-from byzflow import earlier
+from byzflow.config.deprecated import OLD_KEYS, set_old_defaults, translate_old_keys
+from byzflow.config.foreign_formats import translate_foreign_format
 from byzflow.config.typed_file import DEEPEST, LONG_KEY, fields_of, read, typed
 from byzflow.errors import SpecError, did_you_mean
 
@@ -341,16 +341,8 @@ def checked(data: Mapping[str, Any], source: str) -> Config:
 def plain(path: str | Path, overrides: Iterable[str] = (), note: Note = warnings.warn) -> dict[str, Any]:
     """Return the data of a file and its overrides, before any check. Files of Red, ByzFL and ByzPy are translated."""
     given = {key: {} if value is None and key in fields_of(Config) else value for key, value in read(path).items()}
-    data, old = earlier.renamed(given, str(path), note)
-    red, byzpy, byzfl = (
-        import_module(f"byzflow_compat.{each}") for each in ("red.red_config", "byzpy.nodes_file", "byzfl")
-    )
-    if red.is_red(data):
-        data = red.translated(data, str(path), note)
-    elif byzfl.is_byzfl(data):
-        data = byzfl.translated(data, str(path), note)
-    elif byzpy.is_byzpy(data):
-        data = byzpy.translated(data, path, note)
+    data, old = translate_old_keys(given, str(path), note)
+    data = translate_foreign_format(data, path, {*fields_of(Config), "sweep"}, note)
     for key, value in flat(data):
         if key in (*PATHS, "data.root", "metrics.file") and isinstance(value, str) and not value.isprintable():
             raise SpecError(f"{path}: {key}: {value!r} is no path: write a path of Windows in 'single quotes'")
@@ -360,10 +352,10 @@ def plain(path: str | Path, overrides: Iterable[str] = (), note: Note = warnings
         key, equals, value = override.partition("=")
         if not equals:
             raise SpecError(f"--set {override}: write key=value, such as nodes.byzantine=2")
-        key = earlier.KEYS.get(key.strip(), key.strip())
+        key = OLD_KEYS.get(key.strip(), key.strip())
         put(data, key, value_of(key, value.strip()), "--set")
     if old:
-        earlier.defaults(data)
+        set_old_defaults(data)
     return data
 
 

@@ -10,12 +10,12 @@ from typing import Any, Literal, Self
 
 from torch import Tensor
 
-from byzflow import earlier
 from byzflow.aggregation.participation import Neutral, aggregator_for
 from byzflow.aggregation.state import load, save, understood
 from byzflow.errors import FederationError, NotWritten, Stopped, one_line
 from byzflow.federation import programs
 from byzflow.federation.clusters import BETWEEN, SETTING, Clusters, Grouping, cluster
+from byzflow.federation.deprecated import DeprecatedFederation, accept_flat_arguments
 from byzflow.federation.network.local import AHEAD, LocalNetwork
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.round_report import History, Ledgers, Reports, RoundReport, check_recordable
@@ -49,7 +49,7 @@ log = getLogger("byzflow")
 BEHIND = 16  # rounds that a worker of a star may be late before it is lost
 
 
-class Federation(earlier.Federation):
+class Federation(DeprecatedFederation):
     """Nodes that train one model together, or one model each, round by round.
 
         async with Federation(nodes, "star", f=2) as federation:
@@ -89,7 +89,7 @@ class Federation(earlier.Federation):
     FederationError, SpecError, NotEnoughSenders : before anything runs, for settings that cannot work.
     """
 
-    @earlier.federation
+    @accept_flat_arguments
     def __init__(
         self,
         nodes: Sequence[Any] | Mapping[NodeId, Any],

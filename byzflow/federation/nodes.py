@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.earlier import arguments
+from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import FederationError, ModelError, SpecError
 from byzflow.federation.site_metrics import SAMPLES
 from byzflow.learning.batches import TensorBatches
@@ -162,7 +162,7 @@ class AttackNode(ByzantineNode):
     With a `learner` it knows only its own data. The attack then uses the learner's honest vector, and no other.
     """
 
-    @arguments(step="")
+    @accept_old_arguments(step="")
     def __init__(self, attack: str | Attack, learner: HonestNode | None = None) -> None:
         """Set the attack and the learner that it is made from. Raises SpecError if `attack` is not an attack."""
         parse_attack(attack, own=learner is None)

@@ -12,7 +12,7 @@ from typing import Any
 
 from byzflow.actors.mailbox import Mailbox, Message
 from byzflow.actors.subtask import SubTask
-from byzflow.earlier import find
+from byzflow.common.deprecation import find_successor
 from byzflow.graph.aggregation import RobustOp
 from byzflow.graph.builder import GraphBuilder, LazyNode
 from byzflow.graph.nodes import ComputationGraph, GraphInput, GraphNode, MessageSource
@@ -43,4 +43,4 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    return find(__name__, name)
+    return find_successor(__name__, name)

@@ -48,7 +48,7 @@ ATTACKS = {
 """byzflow's spec, with the parameters of ByzFL that it takes and their defaults."""
 
 
-def is_byzfl(data: Mapping[str, Any]) -> bool:
+def recognises(data: Mapping[str, Any]) -> bool:
     """Return whether a file is a configuration of ByzFL's benchmark."""
     return "benchmark_config" in data
 
@@ -85,7 +85,7 @@ EARLIER = {"nb_steps": "benchmark_config", "batch_size_evaluation": "evaluation_
 """Where keys of the earlier table `server` stand today; all others are in `model`."""
 
 
-def translated(data: Mapping[str, Any], source: str, note: Callable[[str], None]) -> dict[str, Any]:
+def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None]) -> dict[str, Any]:
     """Return a sweep with the runs of ByzFL's benchmark. Raises SpecError for settings that have no meaning here."""
     tables, chains = _tables(data, source, note), _without_null(data)
     given, model, nodes, results = (tables[name] for name in KEYS)

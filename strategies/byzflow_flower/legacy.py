@@ -34,7 +34,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 import byzflow
-from byzflow.earlier import arguments
+from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ArgumentError, FederationError
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.grids import flwr_private as compat
@@ -73,7 +73,7 @@ class Robust(LegacyStrategy):
     ArgumentError : the wrapped strategy is none of the older API, or one of FedXgb*, which send trees and not vectors.
     """
 
-    @arguments(spec="aggregator")
+    @accept_old_arguments(spec="aggregator")
     def __init__(
         self, strategy: LegacyStrategy, aggregator: str | byzflow.Operator | None = None, **options: Any
     ) -> None:

@@ -16,10 +16,6 @@ PLUGINS = sorted(path.parent for path in ROOT.glob("plugins/*/__init__.py"))
 STRATEGIES = sorted(path.parent for path in ROOT.glob("strategies/*/__init__.py"))
 SIDES = {path.name for path in (*PLUGINS, *STRATEGIES)}
 FRAMEWORKS = {"flwr", "lightning", "pytorch_lightning"}
-RED = {  # what the core still asks of Red's and ByzPy's names, at the first use
-    "byzflow/config/config.py": {"byzflow_compat"},
-    "byzflow/earlier.py": {"byzflow_compat"},
-}
 UNPICKLERS = {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "marshal", "shelve", "joblib"}
 
 
@@ -45,7 +41,7 @@ def imports(code: str) -> Iterator[str]:
 
 OWN_CHILDREN = CORE / "transport" / "objects.py"  # what processes of one owner pass each other
 OWN_DATA = CORE / "learning" / "image_files.py"  # CIFAR-10's files, by a reader that knows arrays alone
-DIGESTS = ROOT / "strategies" / "byzflow_flower" / "strategy_state.py"  # pickles into a hash, and loads nothing
+DIGESTS = ROOT / "strategies" / "byzflow_flower/robust/strategy_state.py"  # pickles into a hash, and loads nothing
 
 
 def roots(code: str) -> set[str]:
@@ -76,8 +72,7 @@ def test_there_is_something_to_look_at() -> None:
 
 @pytest.mark.parametrize("file", sources(CORE), ids=lambda file: str(file.relative_to(ROOT)))
 def test_the_core_imports_neither_side(file: Path) -> None:
-    found = roots(file.read_text()) & (SIDES | FRAMEWORKS)
-    assert found == RED.get(str(file.relative_to(ROOT)), set())
+    assert not roots(file.read_text()) & (SIDES | FRAMEWORKS)
 
 
 @pytest.mark.parametrize("file", sources(*PLUGINS), ids=lambda file: str(file.relative_to(ROOT)))

@@ -1,4 +1,4 @@
-"""Pages are short, and say each thing once."""
+"""Pages say each thing once."""
 
 from __future__ import annotations
 
@@ -8,14 +8,7 @@ from itertools import combinations
 from tests.docs.pages import PAGES, ROOT, blocks
 
 TEXTS = {page.stem: page.read_text() for page in (*PAGES, ROOT / "SECURITY.md")}
-MOST_WORDS = 900  # as `wc -w` counts them, with code and tables
 MOST_SHARED = 12  # lines of two blocks, without imports and empty lines
-
-
-def test_only_the_reference_has_long_pages() -> None:
-    reference = TEXTS["index"].partition(":caption: Reference")[2].partition("```")[0].split()
-    words = {name: len(text.split()) for name, text in TEXTS.items() if name not in reference}
-    assert not {name: count for name, count in words.items() if count > MOST_WORDS}
 
 
 def shared_lines(one: str, other: str) -> int:

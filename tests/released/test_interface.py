@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from byzflow import earlier
 from byzflow.cli import group
+from byzflow.common.renamed import MODULES, NAMES
 from tests.released.releases import FOLDER, RELEASES, program
 
 pytestmark = [
@@ -79,7 +79,7 @@ def rest(interface: ModuleType) -> dict[str, list[Any]]:
 
 
 def renamed(found: str) -> bool:
-    """Whether a break is an argument that `byzflow.earlier` translates, or its new name."""
+    """Whether a break is an argument that `accept_old_arguments` translates, or its new name."""
     match = re.fullmatch(r"([\w.]+)\((\w+)\): is (gone|new and required)", found)
     try:
         called: Any = resolve_name(match[1] if match else "")
@@ -107,7 +107,8 @@ def test_a_release_is_not_broken(release: str, interface: ModuleType, rest: dict
 
 
 def test_old_names_have_successors() -> None:
-    for old, new in earlier.MOVED.items():
-        assert import_module(old).__doc__ == f"The old name of {new}."
-    for old in earlier.NAMES:
+    for old, new in MODULES.items():
+        for name in (name for name in dir(import_module(new)) if not name.startswith("_")):
+            assert f"{old}.{name}" in NAMES or getattr(import_module(old), name) is getattr(import_module(new), name)
+    for old in NAMES:
         assert callable(resolve_name(old))

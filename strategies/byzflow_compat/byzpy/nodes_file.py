@@ -14,6 +14,7 @@ from msgspec import Meta
 
 from byzflow.config.typed_file import at, fault, typed
 from byzflow.errors import DataError, SpecError
+from byzflow_compat.red import red_config
 
 OURS = ("federation", "data", "model", "attack", "metrics")
 """Sections of byzflow that such a file may also have."""
@@ -94,12 +95,12 @@ class NodesFile(msgspec.Struct, frozen=True):
     checkpoint: Saved | None = None
 
 
-def is_byzpy(data: Mapping[str, Any]) -> bool:
+def recognises(data: Mapping[str, Any]) -> bool:
     """Return whether a file lists its nodes as ByzPy's files do."""
-    return "workers" in data or isinstance(data.get("nodes"), list)
+    return ("workers" in data or isinstance(data.get("nodes"), list)) and not red_config.recognises(data)
 
 
-def translated(data: Mapping[str, Any], path: str | Path, note: Callable[[str], None]) -> dict[str, Any]:
+def translate(data: Mapping[str, Any], path: str | Path, note: Callable[[str], None]) -> dict[str, Any]:
     """Return the same run in byzflow's keys.
 
     `note` is called for keys without an effect. Raises SpecError, with line and key, for values that are not valid.

@@ -55,12 +55,12 @@ UNUSED = {
 WITH_ANOTHER = ("client_k_neighbors", "dirichlet_beta")
 
 
-def is_red(data: Mapping[str, Any]) -> bool:
+def recognises(data: Mapping[str, Any]) -> bool:
     """Return whether a file has Red's keys at its top level."""
     return any(mark in data for mark in MARKS)
 
 
-def translated(data: Mapping[str, Any], source: str, note: Callable[[str], None]) -> dict[str, Any]:
+def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None]) -> dict[str, Any]:
     """Return the same federation in byzflow's keys.
 
     `note` is called for keys without an effect. Raises SpecError for unknown keys.

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self
 
-from byzflow import earlier
+from byzflow_flower.deprecated import DeprecatedRoundAudit
 
 SHOWN_NODES = 24  # in the log; the record holds them all
 NODES_A_LINE = 4
@@ -39,7 +39,7 @@ class Rejection:
 
 
 @dataclass(frozen=True)
-class RoundAudit(earlier.RoundAudit):
+class RoundAudit(DeprecatedRoundAudit):
     """The weights, distances and rejections of one round.
 
     `weights` gives the share in the result of each node whose reply counted. They sum to 1 for aggregators that

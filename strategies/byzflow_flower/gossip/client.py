@@ -13,7 +13,7 @@ from flwr.clientapp import ClientApp
 import byzflow
 from byzflow.aggregation.model_arrays import BATCH_NORM
 from byzflow.aggregation.participation import aggregate_round, aggregator_for
-from byzflow.earlier import arguments
+from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import NotEnoughSenders, RowsError
 from byzflow_flower.arrays.buffers import median_buffers
 from byzflow_flower.arrays.npy import BadArray
@@ -28,7 +28,7 @@ REPORT = "gossip"  # the record with dropped neighbours and reasons
 DROPPED, KEPT_MODEL = "dropped", "kept-model"
 
 
-@arguments(spec="aggregator")
+@accept_old_arguments(spec="aggregator")
 def gossip_client(app: ClientApp, aggregator: str | byzflow.Operator | None = None, f: int | None = None) -> None:
     """Let an app take part in `GossipStrategy`: answer its messages with `mix`. The app's `train` stays as it is.
 
@@ -44,7 +44,7 @@ def gossip_client(app: ClientApp, aggregator: str | byzflow.Operator | None = No
         return mix(message, aggregator, f)  # parsed only here: importing an app must not load every plugin
 
 
-@arguments(operator="aggregator")
+@accept_old_arguments(operator="aggregator")
 def mix(
     message: Message,
     aggregator: str | byzflow.Operator | None = None,

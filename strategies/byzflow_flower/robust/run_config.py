@@ -12,8 +12,8 @@ from logging import getLogger
 from pathlib import Path
 from typing import Any
 
-from byzflow import earlier
 from byzflow.errors import SpecError
+from byzflow_flower.deprecated import translate_run_config
 
 logger = getLogger("flwr")
 Scalar = bool | float | int | str
@@ -55,7 +55,7 @@ def options_in(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
 
     Raises SpecError, with the key, for a value of the wrong type, and for a misspelt key.
     """
-    run_config = earlier.run_config(run_config)
+    run_config = translate_run_config(run_config)
     _check_spelling(run_config)
     options: dict[str, Any] = {}
     for key, (kinds, name) in KEYS.items():

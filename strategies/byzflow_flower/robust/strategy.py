@@ -17,7 +17,7 @@ from flwr.serverapp.strategy import Result, Strategy
 import byzflow
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.participation import Disagreement, common_fault
-from byzflow.earlier import arguments, attribute
+from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ArgumentError, ByzflowError, FederationError, NotEnoughSenders, RowsError, SpecError
 from byzflow_flower.arrays.buffers import mean_buffers, median_buffers
@@ -123,7 +123,7 @@ class Robust(Strategy):
     ByzflowError : the audit cannot be written where it should be.
     """
 
-    @arguments(spec="aggregator")
+    @accept_old_arguments(spec="aggregator")
     def __init__(
         self,
         strategy: Strategy,
@@ -197,7 +197,7 @@ class Robust(Strategy):
         if name.startswith("__") or "strategy" not in self.__dict__:
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         if name in SUCCESSORS and not hasattr(self.strategy, name):
-            return attribute(self, name, SUCCESSORS[name])
+            return getattr(warn_of_attribute(self, name, SUCCESSORS[name]), SUCCESSORS[name])
         return getattr(self.strategy, name)
 
     def __setattr__(self, name: str, value: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from byzflow import Operator
-from byzflow.earlier import arguments
+from byzflow.common.deprecation import accept_old_arguments
 from byzflow_lightning.ddp.strategy import MAX_ERRORS, check_max_errors, make_robust
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.collectives import Trust
@@ -21,7 +21,7 @@ class RobustDDP(Callback):
     and the errors.
     """
 
-    @arguments(operator="aggregator", overlap="")
+    @accept_old_arguments(operator="aggregator", overlap="")
     def __init__(
         self,
         aggregator: str | Operator | None = None,

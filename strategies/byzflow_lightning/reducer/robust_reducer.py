@@ -15,10 +15,12 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from byzflow import Aggregation, Operator, earlier
+from byzflow import Aggregation, Operator
 from byzflow.aggregation.participation import aggregate_round, aggregator_for
 from byzflow.common import formats
+from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, NotEnoughSenders, RowsError, SpecError
+from byzflow_lightning.deprecated import DeprecatedRobustReducer
 from byzflow_lightning.reducer.buffers import Buffers
 from byzflow_lightning.reducer.checks import check_layers, check_model, check_optimizers, check_reduced
 from byzflow_lightning.reducer.collectives import Trust, gathered, sharded
@@ -35,7 +37,7 @@ log = getLogger("byzflow_lightning")
 NO_SCALE_WITH_FSDP = "with FSDP, robust reduction knows no loss scale: train in bfloat16"
 
 
-class RobustReducer(earlier.RobustReducer):
+class RobustReducer(DeprecatedRobustReducer):
     """Aggregate the gradients of all ranks robustly, where DDP or FSDP takes their mean.
 
         reducer = RobustReducer(f=1)
@@ -73,7 +75,7 @@ class RobustReducer(earlier.RobustReducer):
     NotEnoughSenders : in `attach`: too few ranks for the aggregator.
     """
 
-    @earlier.arguments(operator="aggregator", overlap="")
+    @accept_old_arguments(operator="aggregator", overlap="")
     def __init__(
         self,
         aggregator: str | Operator | None = None,

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.common import formats
-from byzflow.earlier import arguments
+from byzflow.common.deprecation import accept_old_arguments
 from byzflow.engine.result import Aggregation
 from byzflow.errors import RowsError, SpecError
 from byzflow.learning.training import loss_of
@@ -81,7 +81,7 @@ class VirtualWorkers(Callback):
         another run's checkpoint. In a step, for a batch that cannot be split.
     """
 
-    @arguments(operator="aggregator")
+    @accept_old_arguments(operator="aggregator")
     def __init__(
         self,
         n: int,

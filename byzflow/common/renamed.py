@@ -1,0 +1,70 @@
+"""Import paths of earlier releases and their successors. A row stays for good. This file is data alone."""
+
+from __future__ import annotations
+
+MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
+    "0.1.0": {
+        "byzflow.actors.hub": "byzflow.transport.hub",
+        "byzflow.actors.link": "byzflow.transport.link",
+        "byzflow.federation.datasets": "byzflow.learning.datasets",
+        "byzflow.federation.learner_node": "byzflow.federation.nodes",
+        "byzflow.federation.models": "byzflow.learning.models",
+        "byzflow.federation.node_actor": "byzflow_compat.byzpy.actors",
+        "byzflow.federation.parameter_server": "byzflow_compat.byzpy.runners",
+        "byzflow.federation.partitions": "byzflow.learning.partitions",
+        "byzflow.federation.peer_to_peer": "byzflow_compat.byzpy.runners",
+        "byzflow.federation.progress": "byzflow_compat.byzpy.runners",
+        "byzflow.federation.resources": "byzflow_compat.red.resources",
+        "byzflow.federation.schemas": "byzflow.config.schemas",
+        "byzflow.federation.sinks": "byzflow.federation.round_report",
+        "byzflow.federation.virtual_node": "byzflow.federation.runtime.members",
+        "byzflow.gossip": "byzflow.topology",
+        "byzflow.gossip.analysis": "byzflow.topology.analysis",
+        "byzflow.gossip.topology": "byzflow.topology.topology",
+        "byzflow.gossip.weights": "byzflow.topology.mixing_weights",
+    },
+    "0.2.0": {
+        "byzflow.federation.report": "byzflow.federation.round_report",
+        "byzflow_flower.audit": "byzflow_flower.audit.round_audit",
+        "byzflow_flower.gossip": "byzflow_flower.gossip.strategy",
+        "byzflow_lightning.audit": "byzflow_lightning.reducer.step_audit",
+        "byzflow_lightning.gossip": "byzflow_lightning.gossip_training",
+    },
+    None: {
+        "byzflow.federation.supervision": "byzflow.federation.runtime.supervision",
+        "byzflow.participation": "byzflow.aggregation.participation",
+        "byzflow_flower.gossip_round": "byzflow_flower.gossip.round_audit",
+        "byzflow_flower.reputation": "byzflow_flower.audit.reputation",
+        "byzflow_flower.run_config": "byzflow_flower.robust.run_config",
+        "byzflow_lightning.quiet": "byzflow_lightning.flower.silent_trainers",
+        "byzflow_lightning.step_audit": "byzflow_lightning.reducer.step_audit",
+    },
+}
+"""Version since which an old path warns -> old module -> new module.
+
+The paths of the latest release stand under None. They warn one release later, so that a program can serve both.
+"""
+MODULES = {old: new for modules in MODULES_BY_VERSION.values() for old, new in modules.items()}
+NAMES = {
+    "byzflow.config.build.deploy": "byzflow.config.deployment.deploy",
+    "byzflow.actors.hub.Hub": "byzflow_compat.previous.make_hub",
+    "byzflow.federation.parameter_server.ParameterServer": "byzflow_compat.previous.make_parameter_server",
+    "byzflow.federation.peer_to_peer.PeerToPeer": "byzflow_compat.previous.make_peer_to_peer",
+    "byzflow.federation.sinks.CsvFile": "byzflow.federation.round_report.RoundFile",
+    "byzflow.federation.sinks.JsonLines": "byzflow.federation.round_report.RoundFile",
+    "byzflow.federation.sinks.LogMetrics": "byzflow_compat.previous.LogMetrics",
+    "byzflow.federation.sinks.Monitor": "byzflow_compat.red.monitor.Monitor",
+    "byzflow.graph.MessageAwareNodeScheduler": "byzflow_compat.byzpy.steps.MessageAwareNodeScheduler",
+    "byzflow.graph.MessageTriggerOp": "byzflow_compat.byzpy.steps.MessageTriggerOp",
+    "byzflow.graph.OperatorExecutor": "byzflow_compat.byzpy.applications.OperatorExecutor",
+    "byzflow.graph.ParallelScheduler": "byzflow_compat.byzpy.steps.ParallelScheduler",
+    "byzflow.graph.RemoteCallableOp": "byzflow_compat.byzpy.steps.RemoteCallableOp",
+    "byzflow.graph.graph_input": "byzflow_compat.byzpy.steps.graph_input",
+    "byzflow_flower.plain_errors": "byzflow_compat.previous.plain_errors",
+}
+"""Old name -> new name, where the successor of the old module does not have the name."""
+ADAPTERS = {
+    "Federation.resources": "byzflow_compat.red.resources.plan",
+    "byzflow node --config": "byzflow_compat.byzpy.ps_node.command",
+}
+"""Old attribute or command -> the code outside the core that serves it."""

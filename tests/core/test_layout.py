@@ -1,0 +1,134 @@
+"""The rules of ARCHITECTURE.md: imports run downwards in each folder, also lazy ones, and loose files are public."""
+
+import ast
+import re
+from functools import cache
+from pathlib import Path
+
+import networkx as nx
+import pytest
+
+ROOT = Path(__file__).parents[2]
+# From the bottom. Names joined by "+" are one layer. All that a line does not name lies above it, without a circle.
+ORDERS = {
+    "byzflow": "errors layout common rows ranks parameters bounds gram+operators+engine hookspecs registry aggregation "
+    "api transport ledger learning topology actors graph federation config experiments cli testing __main__",
+    "byzflow.federation": "network site_metrics nodes rounds round_report clusters programs runtime",
+    "byzflow_flower": "deprecated arrays audit robust mods grids digits",
+    "byzflow_lightning": "deprecated reducer packages batches",
+}
+CORE_FRAMEWORKS = {"flwr", "lightning", "pytorch_lightning"}
+MAX_LINES = 500
+
+
+@cache
+def read_sources():
+    """Return the code of each module by its dotted name. The name of a package ends in `__init__`."""
+    packages = [ROOT / "byzflow", *ROOT.glob("plugins/byzflow_*"), *ROOT.glob("strategies/byzflow_*")]
+    return {
+        ".".join(file.relative_to(package.parent).with_suffix("").parts): file.read_text(encoding="utf-8")
+        for package in packages
+        for file in package.rglob("*.py")
+        if "templates" not in file.parts
+    }
+
+
+@cache
+def list_imports(code):
+    """Return each imported dotted name, and whether it is imported for types alone."""
+    tree = ast.parse(code)
+    blocks = [node for node in ast.walk(tree) if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"]
+    typing_only = {node for block in blocks for statement in block.body for node in ast.walk(statement)}
+    imports = []
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            imports += [(alias.name, node in typing_only) for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            assert node.level == 0, "imports are absolute"
+            imports += [(f"{node.module}.{alias.name}", node in typing_only) for alias in node.names]
+        elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("import_module", "__import__")):
+            literal = re.match(r"f?'([\w.]+)", ast.unparse(node.args[0]))
+            imports += [(literal[1].rstrip("."), False)] if literal else []
+    return imports
+
+
+def find_home(name, sources):
+    """Return the module that defines a dotted name. A name that a package hands on counts for its own module."""
+    package, _, last = name.rpartition(".")
+    for module in (name, f"{name}.__init__", package):
+        if module in sources:
+            return module
+    if f"{package}.__init__" not in sources:
+        return None
+    exports = [path for path, _ in list_imports(sources[f"{package}.__init__"]) if path.endswith(f".{last}")]
+    return find_home(exports[0], sources) if exports and exports[0] != name else f"{package}.__init__"
+
+
+def find_violations(sources):
+    """Return one line for each import that breaks a rule."""
+    violations, graphs = [], {}
+    for module, code in sources.items():
+        for name, for_types in list_imports(code):
+            root, home = name.partition(".")[0], find_home(name, sources)
+            if module.startswith("byzflow.") and (root.startswith("byzflow_") or root in CORE_FRAMEWORKS):
+                violations.append(f"{module} imports {name}, which is outside the core")
+            if home is None or root != module.partition(".")[0]:
+                continue
+            ours, theirs = module.split("."), home.split(".")
+            depth = next((i for i, (a, b) in enumerate(zip(ours, theirs, strict=False)) if a != b), None)
+            if depth is None or "__init__" in (ours[depth], theirs[depth]):
+                continue  # a package hands on the names below it
+            folder = ".".join(ours[:depth])
+            layers = ORDERS.get(folder, "").split()
+            heights = {unit: height for height, layer in enumerate(layers) for unit in layer.split("+")}
+            low, high = heights.get(theirs[depth], len(layers)), heights.get(ours[depth], len(layers))
+            if low > high:
+                violations.append(f"{module} imports {home}, which lies above it")
+            elif low == len(layers) and not (for_types and len(ours) == len(theirs) == depth + 1):
+                graphs.setdefault(folder, nx.DiGraph()).add_edge(ours[depth], theirs[depth])
+    for folder, graph in graphs.items():
+        circles = (circle for circle in nx.strongly_connected_components(graph) if len(circle) > 1)
+        violations += [f"{folder} has a circle: {sorted(graph.subgraph(circle).edges)}" for circle in circles]
+    return sorted(set(violations))
+
+
+def test_imports_run_downwards():
+    assert find_violations(read_sources()) == []
+
+
+@pytest.mark.parametrize(
+    ("module", "code"),
+    [
+        ("byzflow.rows", "import byzflow.api"),
+        ("byzflow.rows", "def late():\n    from byzflow.cli import run"),
+        ("byzflow.rows", "from byzflow import Federation"),
+        ("byzflow.rows", "if TYPE_CHECKING:\n    from byzflow.actors.backend import Backend"),
+        ("byzflow.common.system", "import_module('byzflow.config.config')"),
+        ("byzflow.cli.run", "import_module(f'byzflow_compat.{name}')"),
+        ("byzflow.cli.run", "import flwr"),
+        ("byzflow.federation.network.local", "from byzflow.federation.runtime.members import VirtualNode"),
+        ("byzflow.topology.graph", "from byzflow.topology import varying"),
+        ("byzflow_flower.arrays.npy", "from byzflow_flower import Robust"),
+        ("byzflow_lightning.reducer.fsdp", "from byzflow_lightning.ddp import strategy"),
+        ("byzflow_lightning.flower.silent_trainers", "from byzflow_lightning.peers import paused_fit"),
+    ],
+)
+def test_an_upward_import_is_found(module, code):
+    sources = read_sources()
+    assert set(find_violations(sources | {module: f"{sources[module]}\n{code}\n"})) > set(find_violations(sources))
+
+
+def test_each_part_of_the_core_has_a_layer():
+    parts = {module.split(".")[1] for module in read_sources() if module.startswith("byzflow.")}
+    assert parts - {"__init__"} == set(ORDERS["byzflow"].replace("+", " ").split())
+
+
+def test_the_reference_lists_each_loose_module_of_the_core():
+    reference = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").glob("api*.md"))
+    modules = {file.stem for file in (ROOT / "byzflow").glob("[!_]*.py")}
+    assert {module for module in modules if not re.search(rf"\bbyzflow\.{module}\b", reference)} == set()
+
+
+def test_files_are_short():
+    lengths = {module: code.count("\n") for module, code in read_sources().items()}
+    assert {module: length for module, length in lengths.items() if length > MAX_LINES} == {}
