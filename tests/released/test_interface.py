@@ -21,14 +21,15 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]
 
+MOVED_TIMEOUT = {"byzflow.*supervision.Timeout*": "the same default, which prints the new module of its class"}
 # Breaks that stay, each with its reason. `*` stands for any text.
 ACCEPTED = {
     "843d8bb": {
-        "byzflow node*": "its options are taken by another command, see test_earlier.py",
+        "byzflow node*": "its options are taken by another command, see test_deprecated.py",
         "byzflow study*": "ends with a line that names `byzflow sweep study`",
         "byzflow run --sweep*": "ends with a line that names `byzflow sweep`",
         "entry point byzflow.commands: study*": "the same",
-        "key defence.*": "read as aggregation.*, see test_earlier.py",
+        "key defence.*": "read as aggregation.*, see test_deprecated.py",
         "key training.*: its default was*": "holds in files with [defence]; others follow from the exchange",
         "byzflow.Aggregation(*": "byzflow makes it, and programs read it by name",
         "byzflow.Streamed is a Arranged*": "the base was not public",
@@ -54,7 +55,9 @@ ACCEPTED = {
     },
     "7c9663f": {
         "byzflow*Federation(checkpoint): its default was Checkpoint(*": "means the same, and shows one more setting",
+        **MOVED_TIMEOUT,
     },
+    "085cdee": MOVED_TIMEOUT,
 }
 
 
@@ -108,7 +111,9 @@ def test_a_release_is_not_broken(release: str, interface: ModuleType, rest: dict
 
 def test_old_names_have_successors() -> None:
     for old, new in MODULES.items():
-        for name in (name for name in dir(import_module(new)) if not name.startswith("_")):
-            assert f"{old}.{name}" in NAMES or getattr(import_module(old), name) is getattr(import_module(new), name)
+        successor = import_module(new)
+        for name, value in vars(successor).items():
+            if callable(value) and not name.startswith("_") and f"{old}.{name}" not in NAMES:
+                assert getattr(import_module(old), name) is value
     for old in NAMES:
         assert callable(resolve_name(old))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -186,3 +187,32 @@ def test_a_file_of_nodes_with_the_keys_of_earlier_releases(tmp_path: Path) -> No
     assert (found.server.name, found.nodes.addresses[0].name, found.aggregation.f) == ("centre", "a", 1)
     assert (Path(found.federation.checkpoint).name, found.federation.checkpoint_every) == ("folder", 2)
     assert found.attack.name[2] == "sign_flip"
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "version"),
+    [("byzflow.gossip.topology", "Topology", "0.1.0"), ("byzflow_flower.audit", "RoundAudit", "0.2.0")],
+)
+def test_the_warning_of_an_old_path_tells_the_version(module, name, version):
+    with pytest.warns(DeprecationWarning, match=f"{module}.{name} .*since byzflow {version}") as warnings:
+        getattr(import_module(module), name)
+    assert {warning.filename for warning in warnings} == {__file__}
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("byzflow.participation", "aggregate_round"),
+        ("byzflow.federation.supervision", "Supervision"),
+        ("byzflow_flower.reputation", "Reputation"),
+        ("byzflow_flower.gossip_round", "GossipRound"),
+        ("byzflow_lightning.quiet", "silence"),
+        ("byzflow_lightning.step_audit", "StepAudit"),
+    ],
+)
+def test_paths_of_the_latest_release_work_without_a_warning(module, name):
+    names = {}
+    exec(f"from {module} import *", names)
+    assert names[name] is getattr(import_module(module), name)
+    assert names[name].__name__ == name
