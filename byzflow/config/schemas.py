@@ -11,8 +11,10 @@ A package provides its own schemas by the hook `byzflow_schemas`, which returns 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
+from importlib.metadata import entry_points
 from typing import Any, TypeVar, overload
 
 from byzflow.config.build import build
@@ -21,16 +23,20 @@ from byzflow.config.typed_file import at
 from byzflow.errors import PluginError, SpecError, UnknownOperator
 from byzflow.federation.federation import Federation
 from byzflow.hookspecs import Schema
-from byzflow.registry.plugins import canonical, installed
+from byzflow.registry.plugins import GROUP, canonical, installed, load
 
 Make = TypeVar("Make", bound=Callable[..., Any])
+LoadSchemas = Callable[[], Iterable[Schema]]
 
 
 class Schemas:
-    """Schemas by name and alias. `-`, `_` and case do not matter. Plugins are loaded at the first search."""
+    """Schemas by name and alias. `-`, `_` and case do not matter. Plugins are loaded at the first search.
 
-    def __init__(self, plugins: Callable[[], Iterable[Schema]] = tuple) -> None:
-        self._plugins, self._known, self._asked = plugins, dict[str, Schema](), False
+    The `reserved` schemas are loaded before any other is added, so that none takes their names.
+    """
+
+    def __init__(self, plugins: LoadSchemas = tuple, reserved: LoadSchemas = tuple) -> None:
+        self._pending_plugins, self._pending_reserved, self._schemas = plugins, reserved, dict[str, Schema]()
 
     @overload
     def register(self, name: str, make: Make, *, aliases: tuple[str, ...] = ()) -> Make: ...
@@ -49,42 +55,46 @@ class Schemas:
         """Add a schema. Adding it again changes nothing. Raises PluginError for a name that is taken."""
         if not callable(schema.make):
             raise PluginError(f"schema {schema.name!r} must be a function of a config, got {schema.make!r}")
-        keys = [_key(name) for name in (schema.name, *schema.aliases)]
+        load_reserved, self._pending_reserved = self._pending_reserved, tuple
+        for reserved in load_reserved():
+            self.add(reserved)
+        keys = [_normalize_name(name) for name in (schema.name, *schema.aliases)]
         for key in keys:
-            other = self._known.get(key, schema)
+            other = self._schemas.get(key, schema)
             if other.make is not schema.make:
                 raise PluginError(f"the schema name {key!r} is taken by {other.name!r}: choose another one")
-        self._known |= dict.fromkeys(keys, schema)
+        self._schemas |= dict.fromkeys(keys, schema)
 
     def find(self, name: str) -> Schema:
         """Return the schema of a name or alias. Raises UnknownOperator with a suggestion."""
-        known = self._all()
-        if _key(name) not in known:
-            names = {spelt for each in known.values() for spelt in (each.name, *each.aliases)}
+        load_plugins, self._pending_plugins = self._pending_plugins, tuple
+        for plugin_schema in load_plugins():
+            self.add(plugin_schema)
+        if _normalize_name(name) not in self._schemas:
+            names = {alias for schema in self._schemas.values() for alias in (schema.name, *schema.aliases)}
             raise UnknownOperator(name, names, "schema", missing=installed().missing)
-        return known[_key(name)]
-
-    def _all(self) -> Mapping[str, Schema]:
-        if not self._asked:
-            self._asked = True
-            for each in self._plugins():
-                self.add(each)
-        return self._known
+        return self._schemas[_normalize_name(name)]
 
 
-def _key(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return canonical(name).replace("_", "")
 
 
-schema = schema_factory = Schemas(lambda: installed().schemas)
+def _load_bundled_schemas() -> Iterable[Schema]:
+    """Return the schemas of byzflow's own plugins. No other is loaded, as it may be the caller that registers one."""
+    return load(tuple(point for point in entry_points(group=GROUP) if point.dist and point.dist.name == GROUP)).schemas
+
+
+schema = schema_factory = Schemas(lambda: installed().schemas, _load_bundled_schemas)
 """The schemas of this process. The second name is Red's."""
 
 
-def of(config: Config) -> Schema:
-    """Return the schema that a configuration names. By default it is star or custom, depending on the topology."""
-    named = config.federation.schema or ("star" if config.federation.topology in ("", "star") else "custom")
-    with at("federation.schema"):
-        return schema.find(named)
+@dataclass(frozen=True)
+class GraphSchema(Schema):
+    """A schema that only chooses the topology. Without a list of `topologies`, any graph without a server fits."""
+
+    default_topology: str = "ring"
+    topologies: tuple[str, ...] = ()
 
 
 def over_its_graph(config: Config) -> Federation:
@@ -94,24 +104,19 @@ def over_its_graph(config: Config) -> Federation:
 
 BUILT_IN = frozenset({over_its_graph})
 """Functions that only build a federation and do not run it. Building one checks a configuration."""
-GRAPHS = {
-    "star": ("star",),
-    "ring": ("ring",),
-    "mesh": ("mesh", "full", "complete"),
-    "k_regular": ("k_regular:4", "k_regular", "random_regular"),
-    "cluster": ("cluster", "clusters", "two_worlds"),
-    "custom": ("ring",),
-}
-"""The default topology of each schema, and other names that fit. Any graph without a centre fits custom."""
-for _name, *_aliases in (
-    ("star", "StarFederatedLearning", "TraditionalFederatedLearning"),
-    ("ring", "RingFederatedLearning"),
-    ("mesh", "MeshFederatedLearning"),
-    ("k_regular", "KConnectFederatedLearning"),
-    ("cluster", "ClusterFederatedLearning"),
-    ("custom", "DecentralizedFederatedLearning", "CustomFederatedLearning"),
-):
-    schema.add(Schema(_name, over_its_graph, tuple(_aliases)))
+
+
+def find_schema(config: Config) -> Schema:
+    """Return the schema that a configuration names. Without a name, the topology decides, and no plugin is needed."""
+    if config.federation.schema:
+        with at("federation.schema"):
+            return schema.find(config.federation.schema)
+    if config.federation.topology in ("", "star"):
+        return GraphSchema("star", over_its_graph, (), "star", ("star",))
+    return GraphSchema("custom", over_its_graph)
+
+
+of = find_schema
 
 
 def graph(config: Config) -> str:
@@ -119,17 +124,16 @@ def graph(config: Config) -> str:
 
     Raises SpecError if it does not fit the schema, and for a schema that is a user's own function.
     """
-    found = of(config)
-    if found.make not in BUILT_IN:
-        raise SpecError(f"federation.schema: {found.name} makes its federation itself: `byzflow run` runs it")
-    default, *_ = fitting = GRAPHS[found.name]
-    given = config.federation.topology or default
-    name = canonical(given.partition(":")[0].partition("(")[0])
-    if found.name == "custom" and name == "star":
+    chosen = find_schema(config)
+    if not isinstance(chosen, GraphSchema):
+        raise SpecError(f"federation.schema: {chosen.name} makes its federation itself: `byzflow run` runs it")
+    topology = config.federation.topology or chosen.default_topology
+    name = canonical(topology.partition(":")[0].partition("(")[0])
+    if not chosen.topologies and name == "star":
         raise SpecError("federation.topology: a star has a centre: set federation.schema to star")
-    if found.name != "custom" and name not in fitting:
+    if chosen.topologies and name not in chosen.topologies:
         raise SpecError(
             f"federation.topology: the schema {config.federation.schema!r} has the topology "
-            f"{' or '.join(each for each in fitting if ':' not in each)}, got {given!r}: leave one of them out"
+            f"{' or '.join(chosen.topologies)}, got {topology!r}: leave one of them out"
         )
-    return given
+    return topology

@@ -1,12 +1,24 @@
-"""Red's schemas: kinds of federation by name."""
+"""Red's schemas: kinds of federation by name. This module is imported whenever plugins load, so it stays light."""
 
 from __future__ import annotations
 
 from byzflow import hookimpl
 from byzflow.hookspecs import Schema
 
+SCHEMAS = {
+    "star": (("StarFederatedLearning", "TraditionalFederatedLearning"), "star", ("star",)),
+    "ring": (("RingFederatedLearning",), "ring", ("ring",)),
+    "mesh": (("MeshFederatedLearning",), "mesh", ("mesh", "full", "complete")),
+    "k_regular": (("KConnectFederatedLearning",), "k_regular:4", ("k_regular", "random_regular")),
+    "cluster": (("ClusterFederatedLearning",), "cluster", ("cluster", "clusters", "two_worlds")),
+    "custom": (("DecentralizedFederatedLearning", "CustomFederatedLearning"), "ring", ()),
+}
+"""Name -> aliases, default topology, and the topologies that fit."""
+
 
 @hookimpl
 def byzflow_schemas() -> list[Schema]:
     """Return Red's six schemas."""
-    return []
+    from byzflow.config.schemas import GraphSchema, over_its_graph
+
+    return [GraphSchema(name, over_its_graph, *fields) for name, fields in SCHEMAS.items()]

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import logging
-from importlib.metadata import EntryPoint
+import subprocess
+import sys
+from importlib.metadata import EntryPoint, entry_points
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -94,3 +97,47 @@ def test_a_plugin_offers_schemas_by_its_hook() -> None:
     assert [each.name for each in registry.schemas] == ["from_a_plugin"]
     mine = Schemas(lambda: registry.schemas)
     assert mine.find("plugged")(small("x")) == "made by a plugin"
+
+
+def run_python(program: str, *arguments: object) -> list[str]:
+    command = [sys.executable, "-c", program, *map(str, arguments)]
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr
+    return process.stdout.split()
+
+
+@pytest.mark.parametrize(("topology", "name"), [("", "star"), ("star", "star"), ("k_regular:4", "custom")])
+def test_a_file_without_a_schema_needs_no_plugin(topology: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schemas, "schema", Schemas(lambda: pytest.fail("plugins were searched")))
+    config = small("", topology)
+    assert (schemas.of(config).name, schemas.graph(config)) == (name, topology or "star")
+    assert isinstance(schemas.of(config)(config), Federation)
+
+
+def test_red_s_schemas_come_from_the_plugin_and_keep_their_default_topologies() -> None:
+    names = [schema.name for schema in load(tuple(entry_points(group="byzflow", name="byzflow_compat"))).schemas]
+    assert names == ["star", "ring", "mesh", "k_regular", "cluster", "custom"]
+    topologies = [schemas.graph(small(name)) for name in names]
+    assert topologies == ["star", "ring", "mesh", "k_regular:4", "cluster", "ring"]
+
+
+def test_red_s_names_are_taken_before_the_first_search() -> None:
+    registry = Schemas(lambda: pytest.fail("other plugins were loaded"), schemas._load_bundled_schemas)
+    with pytest.raises(PluginError, match="taken by 'ring'"):
+        registry.register("RingFederatedLearning", lambda config: None)
+
+
+def test_the_plugin_and_an_ordinary_file_import_no_reader_of_other_formats(tmp_path: Path) -> None:
+    (tmp_path / "run.toml").write_text("[federation]\nrounds = 3\n[nodes]\ncount = 4\n")
+    (tmp_path / "red.json").write_text('{"number_of_clients": 4}')
+    program = """
+import sys
+from byzflow.config.config import load
+def show(): print(",".join(sorted(name for name in sys.modules if name.startswith("byzflow_compat"))) or "-")
+load(sys.argv[1]); show()
+import byzflow_compat.schemas; show(); print("byzflow.federation" in sys.modules)
+assert load(sys.argv[2]).nodes.count == 4; show()
+"""
+    ordinary, plugin, has_federation, foreign = run_python(program, tmp_path / "run.toml", tmp_path / "red.json")
+    assert (ordinary, plugin, has_federation) == ("-", "byzflow_compat,byzflow_compat.schemas", "False")
+    assert "byzflow_compat.red.red_config" in foreign
