@@ -1,8 +1,5 @@
-"""The command line, with one file for each command. Commands are entry points of the group `byzflow.commands`.
-
-Only click is imported here, so that `byzflow --help` answers at once. A command imports the rest when it runs. Every
-ByzflowError and every wrong option becomes one line on stderr, with exit code 2. Every warning is one line, too.
-"""
+"""The command line: one file for each command, found by the entry points `byzflow.commands`.
+Only click is imported here, so that `byzflow --help` answers at once. A command imports the rest when it runs."""
 
 from __future__ import annotations
 
@@ -23,42 +20,40 @@ from byzflow import __version__
 from byzflow.cli.deprecated import refuse_removed_command
 from byzflow.errors import BrokenPlugin, ByzflowError, did_you_mean, one_line, plain_line
 
-AGAIN = 75
+EXIT_RETRY = 75
 """The exit code of a run that ended early, and goes on when it is started again: EX_TEMPFAIL of sysexits.h."""
-STOPPED = 130
+EXIT_INTERRUPTED = 130
 """The exit code after Ctrl-C, as of other programs."""
-FULL = (errno.ENOSPC, errno.EDQUOT)
-"""The errors of a full disk."""
-ONLY_HELP: Any = getattr(click.exceptions, "NoArgsIsHelpError", ())
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+HELP_ERROR: Any = getattr(click.exceptions, "NoArgsIsHelpError", ())
 """Raised by click >= 8.2 where the help text is the answer."""
 
 
-class _Mistake(click.ClickException):
-    """Raised for a mistake of the user, and shown in one line."""
+class _OneLineError(click.ClickException):
+    """Raised for invalid input, and shown as one line on stderr with exit code 2."""
 
     exit_code = 2
 
     def show(self, file: IO[Any] | None = None) -> None:
-        """Print the message on stderr."""
         click.echo(plain_line(self.message), file=file, err=True)  # it may quote a file or a peer
 
 
 @contextmanager
-def mistakes() -> Iterator[None]:
+def _shorten_errors() -> Iterator[None]:
     """Show each ByzflowError in one line, and also click's errors, which normally take four."""
     try:
         yield
-    except ONLY_HELP:
+    except HELP_ERROR:
         raise
     except ByzflowError as error:
-        raise _Mistake(f"byzflow: {error}") from error
+        raise _OneLineError(f"byzflow: {error}") from error
     except click.UsageError as error:
         path = error.ctx.command_path if error.ctx else "byzflow"
-        said = error.format_message().replace("a valid integer range", "an integer").replace("float range", "number")
-        raise _Mistake(f"{path}: {said}{'' if said[-1] in '.?' else '.'} Try `{path} --help`.") from error
+        message = error.format_message().replace("a valid integer range", "an integer").replace("float range", "number")
+        raise _OneLineError(f"{path}: {message}{'' if message[-1] in '.?' else '.'} Try `{path} --help`.") from error
 
 
-GROUPS = {
+HELP_SECTIONS = {
     "Start": ("demo", "new", "try", "list", "show", "doctor"),
     "Compare and choose": ("sweep", "report", "theory", "advise"),
     "Train": ("describe", "run", "node", "predict", "audit", "ledger", "keys", "actor-server"),
@@ -74,7 +69,7 @@ class Commands(click.Group):
         super().__init__(*args, **kwargs)
         self.entry_points = entry_points
 
-    def points(self) -> dict[str, EntryPoint]:
+    def find_entry_points(self) -> dict[str, EntryPoint]:
         """Return the entry points by command name. Another package's command hides byzflow's own of that name."""
         points: dict[str, EntryPoint] = {}
         for point in entry_points(group=self.entry_points):
@@ -83,25 +78,23 @@ class Commands(click.Group):
         return points
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the names of all commands."""
-        return sorted(self.points())
+        return sorted(self.find_entry_points())
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the commands of `byzflow` in groups. Those of other packages come last."""
         if self.entry_points != "byzflow.commands":
             return super().format_commands(ctx, formatter)
         names = self.list_commands(ctx)
-        others = [name for name in names if not any(name in group for group in GROUPS.values())]
+        others = [name for name in names if not any(name in group for group in HELP_SECTIONS.values())]
         width = max(map(len, names))
-        for title, group in (*GROUPS.items(), ("Of other packages", others)):
-            found = [(name, command) for name in group if (command := self.get_command(ctx, name)) is not None]
-            if found:
+        for title, group in (*HELP_SECTIONS.items(), ("From other packages", others)):
+            commands = [(name, command) for name in group if (command := self.get_command(ctx, name)) is not None]
+            if commands:
                 with formatter.section(title):
-                    formatter.write_dl([(name.ljust(width), each.get_short_help_str(60)) for name, each in found])
+                    formatter.write_dl([(name.ljust(width), entry.get_short_help_str(60)) for name, entry in commands])
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Return the command of this name, or None."""
-        point = self.points().get(cmd_name)
+        point = self.find_entry_points().get(cmd_name)
         if point is None:
             return None
         try:
@@ -116,18 +109,16 @@ class Commands(click.Group):
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
         """Find the command as click does, and suggest a name for an unknown one."""
         refuse_removed_command(args)
-        if args and not args[0].startswith("-") and args[0] not in self.points():
-            ctx.fail(f"no such command {args[0]!r}; {did_you_mean(args[0], self.points())}")
+        if args and not args[0].startswith("-") and args[0] not in self.find_entry_points():
+            ctx.fail(f"no such command {args[0]!r}; {did_you_mean(args[0], self.find_entry_points())}")
         return super().resolve_command(ctx, args)
 
     def make_context(self, *args: Any, **kwargs: Any) -> click.Context:
-        """Parse the arguments. Mistakes are shown in one line."""
-        with mistakes():
+        with _shorten_errors():
             return super().make_context(*args, **kwargs)
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the command. Mistakes are shown in one line."""
-        with mistakes():
+        with _shorten_errors():
             return super().invoke(ctx)
 
 
@@ -138,15 +129,15 @@ def group() -> None:
 
 
 def main() -> None:
-    """Run the `byzflow` program."""
+    """Run the `byzflow` program. Every error and every warning is one line."""
     faults: list[str] = []
 
-    def warn(message: Warning | str, *_: Any, **__: Any) -> None:
+    def show_warning(message: Warning | str, *_: Any, **__: Any) -> None:
         click.echo(f"byzflow: warning: {message}", err=True)
         if isinstance(message, BrokenPlugin):
             faults.append(str(message))
 
-    warnings.showwarning = warn
+    warnings.showwarning = show_warning
     logging.basicConfig(format="byzflow: %(levelname)s: %(message)s", level=logging.WARNING)
     logging.addLevelName(logging.WARNING, "warning")
     logging.addLevelName(logging.INFO, "data")
@@ -160,10 +151,10 @@ def main() -> None:
         sys.exit(group.main(prog_name="byzflow", standalone_mode=False))
     except click.Abort:
         click.echo("byzflow: stopped", err=True)
-        sys.exit(STOPPED)
+        sys.exit(EXIT_INTERRUPTED)
     except click.ClickException as error:
-        if faults and isinstance(error, _Mistake):  # the error about an unknown name quotes them
-            _Mistake(error.message.replace("; ".join(faults), "see the warning above")).show()
+        if faults and isinstance(error, _OneLineError):  # the error about an unknown name quotes them
+            _OneLineError(error.message.replace("; ".join(faults), "see the warning above")).show()
         else:
             error.show()
         sys.exit(error.exit_code)
@@ -171,7 +162,7 @@ def main() -> None:
         sys.stderr.close()
         sys.exit(1)
     except OSError as error:
-        if error.errno not in FULL:
+        if error.errno not in DISK_FULL_ERRNOS:
             raise
         click.echo(f"byzflow: not all was written: {error.strerror}; make room, and try again", err=True)
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # otherwise Python tries again at its end

@@ -11,15 +11,17 @@ from pathlib import Path
 
 import click
 
-ANY = "tcp://127.0.0.1:0, which takes a free port"
+from byzflow.errors import ActorError
+
+FREE_PORT = "tcp://127.0.0.1:0, which takes a free port"
 
 
 @click.command(name="actor-server", short_help="Run workers on this machine for trusted clients.")
 @click.option("--listen", default="tcp://127.0.0.1:7000", show_default=True, help="Address; port 0 takes a free one.")
 @click.option("--keys", type=click.Path(path_type=Path), help="Folder of keys; needed beyond this host.")
-@click.option("--plain", is_flag=True, help="Go without encryption and authentication, with a warning.")
-@click.option("--connections", type=click.IntRange(1), default=128, show_default=True, help="At most so many at once.")
-@click.option("--keep", type=click.FloatRange(0), default=0.0, help="Seconds that a worker waits to be dialled again.")
+@click.option("--plain", is_flag=True, help="Disable encryption and authentication, with a warning.")
+@click.option("--connections", type=click.IntRange(1), default=128, show_default=True, help="Maximum open connections.")
+@click.option("--keep", type=click.FloatRange(0), default=0.0, help="Seconds that a worker waits for a reconnection.")
 @click.option("--memory", type=click.FloatRange(0, min_open=True), help="GB for one peer. [default: a quarter of all]")
 @click.option(
     "--call-seconds",
@@ -29,7 +31,7 @@ ANY = "tcp://127.0.0.1:0, which takes a free port"
     help="Time for one call; then the process of its peer is killed.",
 )
 @click.option("--ucx", is_flag=True, help="Also serve ucx:// on the network of UCX_NET_DEVICES.")
-@click.option("--trusted-fabric", is_flag=True, help="Needed for --ucx: none but trusted hosts are on that network.")
+@click.option("--trusted-fabric", is_flag=True, help="Needed for --ucx: confirm that all hosts there are trusted.")
 def command(
     listen: str,
     keys: Path | None,
@@ -46,13 +48,12 @@ def command(
     All workers of one peer share a separate process.
     """
     from byzflow.actors.tcp import ActorServer
-    from byzflow.errors import ActorError
 
     for name, value in (("--keep", keep), ("--memory", memory or 0), ("--call-seconds", call_seconds)):
         if not math.isfinite(value):
             raise ActorError(f"{name} must be a finite number, got {value}")
 
-    async def main() -> None:
+    async def serve_until_signal() -> None:
         server = ActorServer(
             listen,
             keys=keys,
@@ -64,20 +65,22 @@ def command(
             ucx=ucx,
             trusted_fabric=trusted_fabric,
         )
-        ended = asyncio.Event()
+        stop = asyncio.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, ended.set)
+            asyncio.get_running_loop().add_signal_handler(number, stop.set)
         async with contextlib.AsyncExitStack() as stack:
             try:
                 await stack.enter_async_context(server)
             except OSError as error:
-                step = "take another port" if error.errno == errno.EADDRINUSE else "give an address of this host"
-                raise ActorError(f"cannot listen at {listen}: {error.strerror}; {step}, such as {ANY}") from None
+                advice = "take another port" if error.errno == errno.EADDRINUSE else "give an address of this host"
+                raise ActorError(
+                    f"cannot listen at {listen}: {error.strerror}; {advice}, such as {FREE_PORT}"
+                ) from None
             tls = "" if server.keys is None else ", TLS, trusted peers only"
             click.echo(f"serving at {server.url}{tls}{', UCX' if ucx else ''}")
-            await ended.wait()
+            await stop.wait()
         for peer, reasons in server.refused.items():
             for reason, count in reasons.items():
                 click.echo(f"refused {count}x {peer}: {reason}")
 
-    asyncio.run(main())
+    asyncio.run(serve_until_signal())

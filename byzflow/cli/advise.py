@@ -7,12 +7,13 @@ from pathlib import Path
 import click
 
 from byzflow.common.json_text import json_text
+from byzflow.errors import SpecError
 
 
 @click.command(name="advise", short_help="Tell how many malicious nodes a graph withstands.")
 @click.argument("graph")
 @click.option("--nodes", "n", type=click.IntRange(2), help="Number of nodes, for a graph with a name.")
-@click.option("--aggregator", "--rule", help="Aggregator of each node; the default of gossip if not given.")
+@click.option("--aggregator", "--rule", help="Aggregator of each node. [default: that of gossip]")
 @click.option("--byzantine", type=click.IntRange(1), default=1, show_default=True, help="Byzantine nodes among all.")
 @click.option("--rounds", type=click.IntRange(1), default=100, show_default=True, help="Rounds that draw senders.")
 @click.option("--seed", type=int, default=0, show_default=True, help="Seed of a random graph.")
@@ -24,12 +25,11 @@ def command(
 
     GRAPH is a name such as k_regular:6, or a file of edges.
     """
-    from byzflow.errors import SpecError
     from byzflow.topology.advice import advise
     from byzflow.topology.topology import topology
 
     source = Path(graph) if Path(graph).is_file() else graph
     if n is None and source is graph:
         raise SpecError(f"there is no file {graph!r}; for the name of a graph, add --nodes N")
-    found = advise(topology(source, n, seed), aggregator, byzantine, rounds)
-    click.echo(json_text(found.as_dict(), 2) if as_json else "\n".join(found.lines()))
+    advice = advise(topology(source, n, seed), aggregator, byzantine, rounds)
+    click.echo(json_text(advice.as_dict(), 2) if as_json else "\n".join(advice.lines()))

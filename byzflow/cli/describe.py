@@ -10,11 +10,9 @@ import click
 @click.command(name="describe", short_help="Write the description of the data, as a file to edit.")
 @click.argument("file", type=click.Path())
 @click.argument("data", nargs=-1, type=click.Path(exists=True))
-@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Another value for a key of the file.")
+@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a key of the file.")
 @click.option("-o", "--output", type=click.Path(dir_okay=False, path_type=Path), help="Write this new .toml file.")
-@click.option(
-    "--update", is_flag=True, help="Rewrite the output: keep its kinds and missing values, find the rest again."
-)
+@click.option("--update", is_flag=True, help="Rewrite the output: keep its kinds and missing values, redo the rest.")
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object.")
 def command(
     file: str, data: tuple[str, ...], overrides: tuple[str, ...], output: Path | None, update: bool, as_json: bool

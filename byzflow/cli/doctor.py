@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import sys
+import time
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,6 +17,7 @@ from typing import Literal
 import click
 
 from byzflow import __version__
+from byzflow.errors import ActorError, BrokenPlugin
 
 REQUIRED = ("torch", "numpy", "pluggy", "networkx", "click", "rich", "msgspec", "cloudpickle")
 EXTRAS = {
@@ -26,7 +29,7 @@ EXTRAS = {
     "data": "pyarrow",
     "net": "cryptography",
 }
-NAMES = {"ucxx": "ucxx-cu13"}  # packages whose name differs from that of the module
+PIP_NAMES = {"ucxx": "ucxx-cu13"}  # packages whose name differs from that of the module
 
 
 @dataclass(frozen=True)
@@ -38,20 +41,18 @@ class _Check:
     detail: str
 
 
-@click.command(name="doctor", short_help="Check this installation, or the way to another host.")
+@click.command(name="doctor", short_help="Check this installation, or the connection to a host.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@click.option("--connect", metavar="URL", help="Check the way to an actor server instead, such as tcp://host:7000.")
+@click.option("--connect", metavar="URL", help="Check the connection to an actor server, such as tcp://host:7000.")
 @click.option("--keys", type=click.Path(), help="Folder of keys for --connect.")
 def command(as_json: bool, connect: str | None, keys: str | None) -> None:
     """Check this installation, or the connection to an actor server. The exit code is 1 if something is broken."""
     from rich.console import Console
     from rich.markup import escape
 
-    from byzflow.errors import ActorError
-
     if keys is not None and connect is None:
         raise ActorError("--keys is for --connect: give the URL of an actor server too, such as tcp://host:7000")
-    results = checks() if connect is None else [connection(connect, keys)]
+    results = run_all_checks() if connect is None else [connection(connect, keys)]
     broken = any(result.state == "broken" for result in results)
     if as_json:
         rows = [{"name": r.name, "state": r.state, "detail": r.detail} for r in results]
@@ -65,20 +66,20 @@ def command(as_json: bool, connect: str | None, keys: str | None) -> None:
         raise SystemExit(1)
 
 
-def checks() -> list[_Check]:
+def run_all_checks() -> list[_Check]:
     """Run all checks, the most important first."""
     return [
-        _attempt("byzflow", _own_version),
-        _attempt("python", lambda: sys.version.split()[0]),
-        *(_attempt(name, lambda name=name: _package(name)) for name in REQUIRED),  # type: ignore[misc]
-        *_plugins(),
-        _attempt("aggregation", _aggregation),
-        _attempt("kernels", _kernels),
-        _attempt("gpu", _gpu),
-        _attempt("processors", _processors),
-        _attempt("worker", _worker),
-        _attempt("actor-server", _actor_server),
-        *(_extra(extra, package) for extra, package in EXTRAS.items()),
+        _run_check("byzflow", _probe_own_version),
+        _run_check("python", lambda: sys.version.split()[0]),
+        *(_run_check(name, lambda name=name: _probe_package(name)) for name in REQUIRED),  # type: ignore[misc]
+        *_check_plugins(),
+        _run_check("aggregation", _probe_aggregation),
+        _run_check("kernels", _probe_kernels),
+        _run_check("gpu", _probe_gpu),
+        _run_check("processors", _probe_processors),
+        _run_check("worker", _probe_worker),
+        _run_check("actor-server", _probe_actor_server),
+        *(_check_extra(extra, package) for extra, package in EXTRAS.items()),
     ]
 
 
@@ -87,58 +88,55 @@ def connection(url: str, keys: str | None) -> _Check:
 
     Raises ActorError for an address of another kind, and for keys that cannot be used.
     """
-    import asyncio
-    import time
 
     from byzflow.actors.schemes import resolve
-    from byzflow.errors import ActorError
     from byzflow.transport.handshake import SKEW
 
     if not url.startswith(("tcp://", "ucx://")):
-        raise ActorError(f"{url!r} is no address of an actor server; write tcp://host:7000")
+        raise ActorError(f"invalid address of an actor server, {url!r}: write tcp://host:7000")
     worker = resolve(url, **({} if keys is None else {"keys": keys}))
 
-    async def knock() -> str:
+    async def measure_round_trip() -> str:
         await worker.start("doctor")
         try:
-            began = time.perf_counter()
+            start = time.perf_counter()
             await worker.drop(0)  # the cheapest request that gets an answer
-            took = time.perf_counter() - began
+            seconds = time.perf_counter() - start
             if abs(ahead := getattr(worker, "ahead", 0.0)) > SKEW:
                 raise ActorError(
                     f"{url} answers, but its clock is {abs(ahead):.0f} s {'ahead' if ahead > 0 else 'behind'}: "
                     "let both machines set their clocks by the network (NTP); certificates are valid by the clock"
                 )
-            return f"{url} answers in {1e3 * took:.1f} ms"
+            return f"{url} answers in {1e3 * seconds:.1f} ms"
         finally:
             await worker.close()
 
-    return _attempt("connection", lambda: asyncio.run(knock()))
+    return _run_check("connection", lambda: asyncio.run(measure_round_trip()))
 
 
 class _Absent(Exception):
     """Raised for an optional part that this machine lacks."""
 
 
-def _attempt(name: str, look: Callable[[], str]) -> _Check:
+def _run_check(name: str, probe: Callable[[], str]) -> _Check:
     try:
-        return _Check(name, "ok", look())
+        return _Check(name, "ok", probe())
     except _Absent as reason:
         return _Check(name, "absent", str(reason))
     except Exception as error:
         return _Check(name, "broken", f"{type(error).__name__}: {error}")
 
 
-def _extra(extra: str, package: str) -> _Check:
+def _check_extra(extra: str, package: str) -> _Check:
     from importlib.util import find_spec
 
     if find_spec(package) is None:
-        return _Check(extra, "absent", f"{package} is not installed: pip install {NAMES.get(package, package)}")
+        return _Check(extra, "absent", f"{package} is not installed: pip install {PIP_NAMES.get(package, package)}")
     # only the version: importing every framework would take many seconds
-    return _attempt(extra, lambda: f"{package} {_version(package)}")
+    return _run_check(extra, lambda: f"{package} {_find_version(package)}")
 
 
-def _version(package: str) -> str:
+def _find_version(package: str) -> str:
     for name in (package, f"{package}-cu13", f"{package}-cu12"):
         try:
             return version(name)
@@ -147,38 +145,37 @@ def _version(package: str) -> str:
     return "of unknown version"
 
 
-def _package(name: str) -> str:
+def _probe_package(name: str) -> str:
     import_module(name)
-    return _version(name)
+    return _find_version(name)
 
 
-def _own_version() -> str:
-    found = version("byzflow")
-    if found != __version__:
-        raise RuntimeError(f"installed as {found}, but the code is {__version__}: install again")
-    return found
+def _probe_own_version() -> str:
+    installed_version = version("byzflow")
+    if installed_version != __version__:
+        raise RuntimeError(f"installed as {installed_version}, but the code is {__version__}: install again")
+    return installed_version
 
 
-def _plugins() -> list[_Check]:
+def _check_plugins() -> list[_Check]:
     """Check all plugins. Each fault has a line of its own."""
-    from byzflow.errors import BrokenPlugin
 
     faults: list[str] = []
 
-    def look() -> str:
+    def count_plugins() -> str:
         from byzflow.registry.plugins import installed
 
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", BrokenPlugin)
-            found = installed()
-            _ = found.backends, found.schemas  # their faults show when they are asked for
-        faults.extend(found.plugins.faults)
-        return f"{len({e.plugin for e in found.entries})} plugins, {len(found.entries)} operators"
+            registry = installed()
+            _ = registry.backends, registry.schemas  # their faults show when they are asked for
+        faults.extend(registry.plugins.faults)
+        return f"{len({e.plugin for e in registry.entries})} plugins, {len(registry.entries)} operators"
 
-    return [_attempt("plugins", look), *(_Check("plugins", "broken", fault) for fault in faults)]
+    return [_run_check("plugins", count_plugins), *(_Check("plugins", "broken", fault) for fault in faults)]
 
 
-def _aggregation() -> str:
+def _probe_aggregation() -> str:
     import torch
 
     from byzflow.api import aggregate
@@ -190,7 +187,7 @@ def _aggregation() -> str:
     return "one Byzantine row of five left out"
 
 
-def _kernels() -> str:
+def _probe_kernels() -> str:
     from byzflow.engine.kernels import CHOICE, active, library
 
     if library() is None and os.environ.get(CHOICE) != "torch":
@@ -198,26 +195,24 @@ def _kernels() -> str:
     return active()
 
 
-def _gpu() -> str:
+def _probe_gpu() -> str:
     import torch
 
     return torch.cuda.get_device_name() if torch.cuda.is_available() else "none: the CPU is used"
 
 
-def _processors() -> str:
+def _probe_processors() -> str:
     from byzflow.common.system import processors
 
     return f"{processors()} of {os.cpu_count()} for this process"
 
 
-def _worker() -> str:
-    import asyncio
-    import time
+def _probe_worker() -> str:
 
     from byzflow.actors.process import ProcessBackend
     from byzflow.common.system import forks
 
-    async def one() -> None:
+    async def call_worker() -> None:
         worker = ProcessBackend()
         try:
             await worker.start("doctor")
@@ -225,15 +220,14 @@ def _worker() -> str:
         finally:
             await worker.close()
 
-    began = time.perf_counter()
-    asyncio.run(one())
+    start = time.perf_counter()
+    asyncio.run(call_worker())
     others = "others start faster" if forks() else "so does each other one"
-    return f"a process answers after {time.perf_counter() - began:.1f} s; {others}"
+    return f"a process answers after {time.perf_counter() - start:.1f} s; {others}"
 
 
-def _actor_server() -> str:
+def _probe_actor_server() -> str:
     from byzflow.common.system import require_unix
-    from byzflow.errors import ActorError
 
     try:
         require_unix("it")

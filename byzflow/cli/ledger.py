@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from byzflow.common.json_text import json_text
+from byzflow.errors import ByzflowError, plain_line
 
 
 @click.group(name="ledger")
@@ -14,20 +15,19 @@ def command() -> None:
     """Check the rounds that nodes have recorded."""
 
 
-@command.command(short_help="Compute recorded outputs again, and compare bits.")
+@command.command("check", short_help="Compute recorded outputs again, and compare bits.")
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
-@click.option("--inputs", type=click.Path(path_type=Path), help="Folder of the kept arrays. [default: DIR/inputs]")
+@click.option("--inputs", type=click.Path(path_type=Path), help="Folder of the stored arrays. [default: DIR/inputs]")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def check(folder: Path, inputs: Path | None, as_json: bool) -> None:
     """Compute every output in DIR/*.jsonl again, and compare the bits. The exit code is 1 if something differs."""
     from byzflow import ledger
-    from byzflow.errors import ByzflowError, plain_line
 
     files = sorted(folder.glob("*.jsonl"))
     if not files:
         raise ByzflowError(f"{folder} holds no ledger: expected files NODE.jsonl, as byzflow.ledger.Ledger writes them")
     if inputs is not None and not inputs.is_dir():
-        raise ByzflowError(f"--inputs: {inputs} is no folder: give the one that the ledgers' keep_inputs= named")
+        raise ByzflowError(f"--inputs: {inputs} is not a folder: give the one that the ledgers' keep_inputs= named")
     faults = [fault for file in files for fault in ledger.check(file, inputs or folder / ledger.INPUTS)]
     for file in files:
         if file.read_bytes()[-1:] not in (b"", b"\n"):
@@ -37,11 +37,11 @@ def check(folder: Path, inputs: Path | None, as_json: bool) -> None:
         click.echo(json_text({"ledgers": len(files), "faults": rows}, 2))
     else:
         for fault in faults:
-            where = f"node {fault.node}, round {'?' if fault.round is None else fault.round}"
-            click.echo(plain_line(f"{where}: {fault.what}"))  # the file may come from somebody else
+            location = f"node {fault.node}, round {'?' if fault.round is None else fault.round}"
+            click.echo(plain_line(f"{location}: {fault.what}"))  # the file may come from somebody else
         if not faults:
             count = sum(1 for file in files for _ in ledger.entries(file))
-            true = "every output is what its operator makes of its inputs" if count else "nothing was recorded yet"
-            click.echo(f"{len(files)} ledgers, {count} rounds: {true}")
+            verdict = "every output is what its operator makes of its inputs" if count else "nothing was recorded yet"
+            click.echo(f"{len(files)} ledgers, {count} rounds: {verdict}")
     if faults:
         raise SystemExit(1)

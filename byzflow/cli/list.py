@@ -7,6 +7,8 @@ import re
 
 import click
 
+from byzflow.errors import UnknownOperator
+
 
 @click.command(name="list", short_help="List the operators, or the keys of a file.")
 @click.argument("kind", required=False)
@@ -17,31 +19,30 @@ def command(kind: str | None, as_json: bool) -> None:
     KIND is aggregators, pre-aggregators or attacks. `byzflow list keys` lists the keys of a configuration file.
     """
     if kind == "keys":
-        _keys(as_json)
+        _print_keys(as_json)
         return
     from rich.console import Console
     from rich.table import Table
 
-    from byzflow.errors import UnknownOperator
     from byzflow.registry.catalogue import describe
     from byzflow.registry.plugins import KINDS, installed
 
-    plurals = {f"{one}s": one for one in KINDS}
+    plurals = {f"{singular}s": singular for singular in KINDS}
     if kind is not None:
         kind = kind.lower().replace("_", "-")
         kind = plurals.get(kind, kind)
         if kind not in KINDS:
             raise UnknownOperator(kind, (*plurals, "keys"), "kind")
-    found = [describe(entry) for entry in installed().of_kind(kind)]
+    operators = [describe(entry) for entry in installed().of_kind(kind)]
     if as_json:
-        click.echo(json.dumps(found, indent=2))
+        click.echo(json.dumps(operators, indent=2))
         return
     console = Console()
     for section in KINDS:
-        members = [one for one in found if one["kind"] == section]
+        members = [operator for operator in operators if operator["kind"] == section]
         if kind is None:
             console.print(
-                f"[bold]{section}s[/]\n[cyan]{', '.join(one['name'] for one in members)}[/]\n", highlight=False
+                f"[bold]{section}s[/]\n[cyan]{', '.join(operator['name'] for info in members)}[/]\n", highlight=False
             )
         if kind is None or not members:
             continue
@@ -49,20 +50,18 @@ def command(kind: str | None, as_json: bool) -> None:
         table.add_column(f"{section}s", style="cyan", no_wrap=True, min_width=18)
         table.add_column("needs", min_width=11, max_width=14)
         table.add_column("what it does")
-        for one in members:
-            table.add_row(one["name"], re.split("[;,]", one["needs"])[0], one["summary"].partition(" Needs n")[0])
+        for info in members:
+            table.add_row(info["name"], re.split("[;,]", info["needs"])[0], info["summary"].partition(" Needs n")[0])
         console.print(table)
         console.print()
     if kind is None:
-        console.print(
-            "`byzflow list attacks` tells what each one does, `byzflow show NAME` all about one.", highlight=False
-        )
+        console.print("`byzflow list attacks` describes a kind, and `byzflow show NAME` one operator.", highlight=False)
 
 
-def _keys(as_json: bool) -> None:
-    """Print the keys of a configuration file."""
+def _print_keys(as_json: bool) -> None:
     from rich.console import Console
     from rich.table import Table
+    from rich.text import Text
 
     from byzflow.config.key_table import table
 
@@ -70,10 +69,9 @@ def _keys(as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps([dict(zip(columns, row, strict=True)) for row in table()], indent=2))
         return
-    shown = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 2, 0, 0))
-    shown.add_column("key", style="cyan", no_wrap=True)
-    shown.add_column("default", max_width=10)
-    shown.add_column("meaning")
-    for key, kind, default, meaning in table():
-        shown.add_row(key, default, f"{meaning} ({kind})")
-    Console(highlight=False).print(shown)
+    keys = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 2, 0, 0))
+    keys.add_column("key", style="cyan", no_wrap=True)
+    keys.add_column("type and meaning")
+    for key, kind, _, meaning in table():
+        keys.add_row(key, Text.assemble((kind, "dim"), "\n", meaning))
+    Console(highlight=False).print(keys)

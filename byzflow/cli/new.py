@@ -18,10 +18,10 @@ import click
 from byzflow.cli import Commands
 from byzflow.errors import ByzflowError
 
-TAKEN = (
+RESERVED_MODULES = (
     frozenset({"byzflow", "byzflow_flower", "flwr", "numpy", "pytest", "sklearn", "torch"}) | sys.stdlib_module_names
 )
-KINDS = (".py", ".toml", ".md")
+TEMPLATE_SUFFIXES = (".py", ".toml", ".md")
 
 
 @click.group(name="new", cls=Commands, entry_points="byzflow.templates")
@@ -29,44 +29,44 @@ def command() -> None:
     """Write a new Flower app, plugin or sweep to start from."""
 
 
-def module_of(name: str, thing: str) -> str:
+def module_of(name: str, project_kind: str) -> str:
     """Return the Python module for a project name such as my-app, or raise ByzflowError if the name cannot be used."""
     if not re.fullmatch(r"[A-Za-z][A-Za-z0-9]*([-_][A-Za-z0-9]+)*", name) or len(name) > 60:
         raise ByzflowError(
-            f"{name[:60]!r} is no name for {thing}: take at most 60 letters and digits, with single '-' or '_', "
-            "such as my-name"
+            f"invalid name {name[:60]!r} for {project_kind}: take at most 60 letters and digits, with single "
+            "'-' or '_', such as my-name"
         )
     module = name.lower().replace("-", "_")
-    if module in TAKEN or keyword.iskeyword(module):
-        raise ByzflowError(f"{thing} named {name!r} would hide the Python module {module!r}; try my-{name}")
+    if module in RESERVED_MODULES or keyword.iskeyword(module):
+        raise ByzflowError(f"{project_kind} named {name!r} would hide the Python module {module!r}; try my-{name}")
     return module
 
 
-def copy(template: Traversable, folder: Path, names: Mapping[str, str]) -> list[Path]:
+def copy(template: Traversable, folder: Path, replacements: Mapping[str, str]) -> list[Path]:
     """Copy a template into a new folder, with other names in its files and paths, and return the files."""
     try:
         folder.mkdir()
-        return _copy(template, folder, names)
+        return _copy_files(template, folder, replacements)
     except FileExistsError:
         raise ByzflowError(f"{folder} exists already; choose another name, or move it away") from None
-    except OSError as problem:
-        raise ByzflowError(f"cannot write {folder}: {problem.strerror}") from None
+    except OSError as error:
+        raise ByzflowError(f"cannot write {folder}: {error.strerror}") from None
 
 
-def _copy(template: Traversable, folder: Path, names: Mapping[str, str]) -> list[Path]:
+def _copy_files(template: Traversable, folder: Path, replacements: Mapping[str, str]) -> list[Path]:
     written = []
-    for entry in sorted(template.iterdir(), key=lambda each: each.name):
-        target = folder / _renamed(entry.name, names)
+    for entry in sorted(template.iterdir(), key=lambda child: child.name):
+        target = folder / _replace_names(entry.name, replacements)
         if entry.is_dir() and entry.name != "__pycache__":
             target.mkdir()
-            written += _copy(entry, target, names)
-        elif entry.name.endswith(KINDS):
-            target.write_text(_renamed(entry.read_text(encoding="utf-8"), names), encoding="utf-8")
+            written += _copy_files(entry, target, replacements)
+        elif entry.name.endswith(TEMPLATE_SUFFIXES):
+            target.write_text(_replace_names(entry.read_text(encoding="utf-8"), replacements), encoding="utf-8")
             written.append(target)
     return written
 
 
-def _renamed(text: str, names: Mapping[str, str]) -> str:
-    for old, new in names.items():
+def _replace_names(text: str, replacements: Mapping[str, str]) -> str:
+    for old, new in replacements.items():
         text = text.replace(old, new)
     return text

@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from byzflow.cli.new import copy, module_of
+from byzflow.errors import ByzflowError, UnknownOperator
 
 
 @click.command(name="plugin", short_help="A package with an aggregator of your own.")
@@ -15,7 +16,7 @@ from byzflow.cli.new import copy, module_of
 def command(name: str) -> None:
     """Write a plugin into the new folder NAME: an aggregator, its tests, a comparison, and its metadata."""
     module = module_of(name, "a plugin")
-    written = write(name, Path())
+    written = write_plugin(name, Path())
     click.echo(
         f"Wrote {len(written)} files to {name}/. Install the plugin, test it, and compare it with the default:\n\n"
         f"    cd {name}\n"
@@ -26,13 +27,12 @@ def command(name: str) -> None:
     )
 
 
-def write(name: str, into: Path) -> list[Path]:
-    """Write the plugin into the new folder `into / name`, and return its files.
+def write_plugin(name: str, parent: Path) -> list[Path]:
+    """Write the plugin into the new folder `parent / name`, and return its files.
 
     The aggregator gets the name of the package. Raises ByzflowError for an invalid name or folder, and for the name of
     an installed operator.
     """
-    from byzflow.errors import ByzflowError, UnknownOperator
     from byzflow.registry.plugins import installed
 
     module = module_of(name, "a plugin")
@@ -47,4 +47,4 @@ def write(name: str, into: Path) -> list[Path]:
         "byzflow_midpoint": module,
         "Midpoint": "".join(word.capitalize() for word in module.split("_")),
     }
-    return copy(files("byzflow") / "cli" / "templates" / "plugin", into / name, names)
+    return copy(files("byzflow") / "cli" / "templates" / "plugin", parent / name, names)

@@ -6,23 +6,24 @@ from pathlib import Path
 
 import click
 
+from byzflow.errors import ByzflowError
+
 
 @click.command(name="sweep", short_help="A file for byzflow sweep.")
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--preset", default="byzfl-digits", show_default=True, help="The published experiment to start from.")
 def command(file: Path, preset: str) -> None:
     """Write the text of a preset to FILE, such as mine.toml, to be changed."""
-    from byzflow.errors import ByzflowError
     from byzflow.experiments import plan
 
     text = plan.preset(preset)
     if file.suffix != ".toml":
         raise ByzflowError(f"{file}: the name must end in .toml, such as mine.toml")
     try:
-        with file.open("x", encoding="utf-8") as new:
-            new.write(text)
+        with file.open("x", encoding="utf-8") as stream:
+            stream.write(text)
     except FileExistsError:
         raise ByzflowError(f"{file} exists already; choose another name, or move it away") from None
-    except OSError as problem:
-        raise ByzflowError(f"cannot write {file}: {problem.strerror}") from None
+    except OSError as error:
+        raise ByzflowError(f"cannot write {file}: {error.strerror}") from None
     click.echo(f"wrote {file}; start it by: byzflow sweep {file}")

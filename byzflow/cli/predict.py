@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from byzflow.common.json_text import json_text
+from byzflow.errors import ModelError, one_line, plain_line
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -17,13 +18,13 @@ if TYPE_CHECKING:
     from byzflow.learning.samples import Samples
     from byzflow.learning.trained_model import TrainedModel
 
-FILE = click.Path(dir_okay=False, path_type=Path)
+OUTPUT_PATH = click.Path(dir_okay=False, path_type=Path)
 
 
 @click.command(name="predict", short_help="Apply a trained model to a table or to images.")
 @click.argument("model_file", metavar="MODEL", type=click.Path(exists=True, dir_okay=False))
 @click.argument("data", type=click.Path(exists=True, path_type=Path))
-@click.option("-o", "--output", type=FILE, help="Write to this file instead of the standard output.")
+@click.option("-o", "--output", type=OUTPUT_PATH, help="Write to this file instead of the standard output.")
 @click.option("--model", "maker", metavar="MODULE:FUNCTION", help="Makes the model, if it has code of its own.")
 @click.option("--header/--no-header", default=None, help="Whether the table's first row has names. Default: guessed.")
 @click.option("--decimal", type=click.Choice([".", ","]), help="The table's decimal mark. Default: guessed.")
@@ -53,7 +54,7 @@ def command(
     samples = model.read(data, header, decimal or "")
     with naming(data):
         scores = model.compute_scores(samples)
-        count, metrics = _measure(model, samples, scores)
+        count, metrics = _compute_metrics(model, samples, scores)
     columns = _make_columns(model, samples, scores)
     if as_json:
         rows = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
@@ -72,19 +73,18 @@ def command(
             click.echo(f"byzflow: {line}", err=True)
 
 
-def _make_module(name: str) -> Any:
+def _make_module(reference: str) -> Any:
     from torch import nn
 
-    from byzflow.config.own_code import named
-    from byzflow.errors import ModelError, one_line
+    from byzflow.config.own_code import import_attribute
 
-    maker = named(name)
+    maker = import_attribute(reference)
     try:
         module = maker()
     except Exception as error:
-        raise ModelError(f"--model: {name} gives no model: {one_line(error)}") from error
+        raise ModelError(f"--model: {reference} gives no model: {one_line(error)}") from error
     if not isinstance(module, nn.Module):
-        raise ModelError(f"--model: {name} must give an nn.Module, got {type(module).__name__}")
+        raise ModelError(f"--model: {reference} must return an nn.Module, got {type(module).__name__}")
     return module
 
 
@@ -95,14 +95,13 @@ def _make_columns(model: TrainedModel, samples: Samples, scores: Tensor) -> dict
     predictions = model.decode(scores).tolist()
     columns["prediction"] = predictions if model.classes else [float(f"{value:.7g}") for value in predictions]
     probabilities = scores.double().softmax(1).numpy().round(6)
-    return columns | {f"probability_{name}": probabilities[:, at].tolist() for at, name in enumerate(model.classes)}
+    return columns | {f"probability_{name}": probabilities[:, i].tolist() for i, name in enumerate(model.classes)}
 
 
-def _measure(model: TrainedModel, samples: Samples, scores: Tensor) -> tuple[int, dict[str, float]]:
+def _compute_metrics(model: TrainedModel, samples: Samples, scores: Tensor) -> tuple[int, dict[str, float]]:
     """Return the number of samples with a label that the model knows, and the metrics on them."""
     import torch
 
-    from byzflow.errors import plain_line
     from byzflow.learning.description.encoding import encode_labels
     from byzflow.learning.description.schema import join_words
     from byzflow.learning.metrics import measure

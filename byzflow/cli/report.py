@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import click
+
+from byzflow.errors import ByzflowError
 
 
 @click.command(name="report", short_help="Print the tables of a sweep, or write its figure.")
 @click.argument("file")
 @click.argument("parts", nargs=-1, type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="As of `byzflow sweep`.")
+@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a key, as in `byzflow sweep`.")
 @click.option("--rows", default="", metavar="KEY", help="The key whose values make the rows.")
 @click.option("--columns", default="", metavar="KEY", help="The key whose values make the columns.")
 @click.option(
@@ -39,9 +42,7 @@ def command(
 
     With --format html, FILE can also be the rounds of one run, from metrics.file. The page shows each node's influence.
     """
-    import sys
 
-    from byzflow.errors import ByzflowError
     from byzflow.experiments import report
     from byzflow.experiments.figure import figure
     from byzflow.experiments.page import folded_maps, page, repeat
@@ -71,36 +72,36 @@ def command(
             versions |= store.versions()
             store.name(plan.runs)
     plan = plan.as_stored(results)
-    mine = [result for run in plan.runs if (result := run.found_in(results)) is not None]
-    if not mine:
+    done = [result for run in plan.runs if (result := run.found_in(results)) is not None]
+    if not done:
         raise ByzflowError(f"no run of {file} is done: run `byzflow sweep {file}` first")
-    made = report.tables(plan, results, rows, columns, best=best, metrics=metrics, imbalance=kind in ("md", "html"))
-    for metric in dict.fromkeys(table.metric for table in made if table.metric not in (report.METRIC, report.SUCCESS)):
-        stored = [{name for _, name, _ in result.metrics} for result in mine if not result.error]
-        if earlier := sum(not names & {metric, "balanced_accuracy", "rmse"} for names in stored):
-            click.echo(f"byzflow: {earlier} runs lack {metric}; {report.EARLIER_RUNS}", err=True)
+    tables = report.tables(plan, results, rows, columns, best=best, metrics=metrics, imbalance=kind in ("md", "html"))
+    for metric in dict.fromkeys(t.metric for t in tables if t.metric not in (report.METRIC, report.SUCCESS)):
+        stored = [{name for _, name, _ in result.metrics} for result in done if not result.error]
+        if lacking := sum(not names & {metric, "balanced_accuracy", "rmse"} for names in stored):
+            click.echo(f"byzflow: {lacking} runs lack {metric}; {report.EARLIER_RUNS}", err=True)
     if kind == "html":
-        made_by = " and ".join(sorted(versions))
-        text = f"{report.reading(plan, made, best=best)} {len(mine)} of {len(plan.runs)} runs, byzflow {made_by}."
-        failed = sorted({result.error for result in mine if result.error})
-        words = ["byzflow", "sweep", Path(file).name, *(word for each in overrides for word in ("--set", each))]
-        more = repeat(words)
-        if not metrics and (names := report.further_metrics(plan, results, made)):
+        release = " and ".join(sorted(versions))
+        text = f"{report.reading(plan, tables, best=best)} {len(done)} of {len(plan.runs)} runs, byzflow {release}."
+        failed = sorted({result.error for result in done if result.error})
+        words = ["byzflow", "sweep", Path(file).name, *(word for override in overrides for word in ("--set", override))]
+        appendix = repeat(words)
+        if not metrics and (names := report.further_metrics(plan, results, tables)):
             further = report.tables(plan, results, rows, columns, metrics=names)
-            more = folded_maps(report.reading(plan, further), further) + more
-        click.echo(page(plan.name, text, made, failed, report.value_range(made), more), nl=False)
+            appendix = folded_maps(report.reading(plan, further), further) + appendix
+        click.echo(page(plan.name, text, tables, failed, report.value_range(tables), appendix), nl=False)
         return
     if kind in ("pdf", "svg"):
-        click.echo(figure(made, kind, curves=curves), nl=False)
+        click.echo(figure(tables, kind, curves=curves), nl=False)
     else:
-        made_text = {
-            "md": lambda: report.markdown(plan, made, best=best),
-            "tex": lambda: report.latex(plan, made, best=best),
-            "csv": lambda: report.as_csv(plan, made),
-            "json": lambda: report.as_json(plan, made),
+        formatters = {
+            "md": lambda: report.markdown(plan, tables, best=best),
+            "tex": lambda: report.latex(plan, tables, best=best),
+            "csv": lambda: report.as_csv(plan, tables),
+            "json": lambda: report.as_json(plan, tables),
         }
-        click.echo(made_text[kind]())
-    if len(mine) < len(plan.runs):
-        click.echo(f"byzflow: {len(mine)} of {len(plan.runs)} runs are done", err=True)
+        click.echo(formatters[kind]())
+    if len(done) < len(plan.runs):
+        click.echo(f"byzflow: {len(done)} of {len(plan.runs)} runs are done", err=True)
     if len(versions) > 1:
-        click.echo(f"byzflow: the runs are of byzflow {' and '.join(sorted(versions))}", err=True)
+        click.echo(f"byzflow: the runs are from byzflow {' and '.join(sorted(versions))}", err=True)

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import signal
 from collections.abc import Sequence
+from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from byzflow.cli import EXIT_INTERRUPTED, EXIT_RETRY
 from byzflow.common.json_text import json_text
+from byzflow.errors import CutShort, InvalidRun, NotWritten, plain_line
 
 if TYPE_CHECKING:
     from byzflow.cli.run_summary import Summary
@@ -17,10 +22,10 @@ if TYPE_CHECKING:
 
 @click.command(name="run")
 @click.argument("file", type=click.Path())
-@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Another value for a key of the file.")
+@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a key of the file.")
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object.")
 @click.option("--rounds", "each_round", is_flag=True, help="Print each round too, instead of the live view.")
-@click.option("--resume", is_flag=True, help="Go on from the checkpoint, if there is one: federation.resume=true.")
+@click.option("--resume", is_flag=True, help="Continue from the checkpoint, if there is one: federation.resume=true.")
 @click.option("--check", is_flag=True, help="Check the file; run nothing.")
 def command(file: str, overrides: tuple[str, ...], as_json: bool, each_round: bool, resume: bool, check: bool) -> None:
     """Run the federation of a TOML, YAML or JSON file.
@@ -29,61 +34,55 @@ def command(file: str, overrides: tuple[str, ...], as_json: bool, each_round: bo
     """
     from byzflow.config import config, schemas
     from byzflow.config.typed_file import at
-    from byzflow.errors import InvalidRun
     from byzflow.federation import monitors
     from byzflow.federation.federation import Federation
     from byzflow.federation.round_report import RoundFile
 
     if resume:
         overrides = (*overrides, "federation.resume=true")
-    given = config.load(file, overrides, note=lambda text: click.echo(f"byzflow: {text}", err=True))
+    settings = config.load(file, overrides, note=lambda text: click.echo(f"byzflow: {text}", err=True))
     with at(file):
-        found = schemas.of(given)
-        made = found(given) if found.make in schemas.BUILT_IN or not check else None
-        if given.metrics.file is not None:
+        schema = schemas.find_schema(settings)
+        built = schema(settings) if schema.make in schemas.BUILT_IN or not check else None
+        if settings.metrics.file is not None:
             with at("metrics.file"):
-                RoundFile.check(given.metrics.file)
+                RoundFile.check(settings.metrics.file)
         with at("metrics.monitors"):
-            monitors.check(given.metrics.monitors)
+            monitors.check(settings.metrics.monitors)
     if check:
-        click.echo(json_text(given.as_dict()) if as_json else _told(given))
+        click.echo(json_text(settings.as_dict()) if as_json else _describe_run(settings))
         return
     try:
-        result = _run(made, given, as_json, each_round) if isinstance(made, Federation) else made
+        result = _run_federation(built, settings, as_json, each_round) if isinstance(built, Federation) else built
     except InvalidRun as error:
         click.echo(f"byzflow: {error}", err=True)
         raise click.exceptions.Exit(1) from None
-    _show(result, as_json)
+    _print_result(result, as_json)
 
 
-def _run(federation: Federation, given: Config, as_json: bool, each_round: bool) -> Any:
-    """Run all rounds, show each one, and return the summary."""
-    import asyncio
+def _run_federation(federation: Federation, config: Config, as_json: bool, each_round: bool) -> Any:
 
     from rich.console import Console
 
-    from byzflow.cli import AGAIN, STOPPED
-    from byzflow.errors import CutShort, NotWritten, plain_line
-
     console = Console()
+    as_lines = each_round or not console.is_terminal
     try:
-        asyncio.run(_rounds(federation, given, as_json, each_round or not console.is_terminal, each_round, console))
+        asyncio.run(_train_and_show(federation, config, as_json, as_lines, each_round, console))
     except KeyboardInterrupt:
         click.echo(f"byzflow: stopped by the keyboard after {len(federation.history)} rounds", err=True)
-        raise click.exceptions.Exit(STOPPED) from None
+        raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
     except CutShort as error:
-        again = "" if given.federation.checkpoint is None else "; --resume goes on"
-        click.echo(f"byzflow: {plain_line(str(error))}{again}", err=True)
-        raise click.exceptions.Exit(AGAIN) from None
+        advice = "" if config.federation.checkpoint is None else "; --resume goes on"
+        click.echo(f"byzflow: {plain_line(str(error))}{advice}", err=True)
+        raise click.exceptions.Exit(EXIT_RETRY) from None
     except NotWritten as error:  # all rounds are done, so their result is shown
         click.echo(f"byzflow: {plain_line(str(error))}", err=True)
-        _show(_summary(federation), as_json)
+        _print_result(_summarize_federation(federation), as_json)
         raise click.exceptions.Exit(1) from None
-    return _summary(federation)
+    return _summarize_federation(federation)
 
 
-def _summary(federation: Federation) -> Summary:
-    """Return the result of all rounds."""
+def _summarize_federation(federation: Federation) -> Summary:
     from byzflow.cli.run_summary import summary
 
     byzantine = [member.id for member in federation.members.values() if member.byzantine]
@@ -91,66 +90,62 @@ def _summary(federation: Federation) -> Summary:
     return summary(federation.history, byzantine, rounds.sizes or rounds.weights)
 
 
-async def _rounds(
-    federation: Federation, given: Config, as_json: bool, lines: bool, each_round: bool, console: Any
+async def _train_and_show(
+    federation: Federation, config: Config, as_json: bool, as_lines: bool, each_round: bool, console: Any
 ) -> None:
     """Run the rounds that are not done, and show each one."""
-    import asyncio
-    import signal
-    from contextlib import ExitStack, closing, suppress
 
     from rich.live import Live
 
     from byzflow.cli.run_view import live_view
     from byzflow.config.build import rounds
-    from byzflow.config.config import changed, flat
-    from byzflow.errors import CutShort, NotWritten
+    from byzflow.config.config import collect_non_defaults, flat
     from byzflow.federation.monitors import Monitors
     from byzflow.federation.round_report import RoundFile
 
-    title = f"{given.federation.topology or given.federation.schema or 'star'}, {federation.aggregator}"
-    live = None if as_json or lines else Live(console=console, auto_refresh=False)
+    title = f"{config.federation.topology or config.federation.schema or 'star'}, {federation.aggregator}"
+    live = None if as_json or as_lines else Live(console=console, auto_refresh=False)
     async with federation:
-        done = len(federation.history)
-        if done:
-            click.echo(f"byzflow: resumed from {given.federation.checkpoint}: {done} rounds are done", err=True)
-        with ExitStack() as open_while:
-            if given.metrics.file is not None:
+        rounds_done = len(federation.history)
+        if rounds_done:
+            click.echo(f"byzflow: resumed from {config.federation.checkpoint}: {rounds_done} rounds are done", err=True)
+        with ExitStack() as stack:
+            if config.metrics.file is not None:
                 columns = ["accuracy", "loss", *["virtual_seconds"] * federation.state.run.rounds.virtual]
-                settings = changed(given) | {"aggregation.aggregator": str(federation.aggregator)}
-                if given.nodes.byzantine and isinstance(given.attack.name, str):
-                    settings["attack.name"] = given.attack.name
-                file = RoundFile(given.metrics.file, columns, done, settings, extend=True)
-                sink = open_while.enter_context(closing(file))
+                settings = collect_non_defaults(config) | {"aggregation.aggregator": str(federation.aggregator)}
+                if config.nodes.byzantine and isinstance(config.attack.name, str):
+                    settings["attack.name"] = config.attack.name
+                file = RoundFile(config.metrics.file, columns, rounds_done, settings, extend=True)
+                sink = stack.enter_context(closing(file))
                 federation.sinks = (*federation.sinks, sink)
-            if given.metrics.monitors:
-                settings = dict(flat(given.as_dict()))
-                watched = open_while.enter_context(Monitors(given.metrics.monitors, settings, done))
-                federation.sinks = (*federation.sinks, watched)
+            if config.metrics.monitors:
+                settings = dict(flat(config.as_dict()))
+                monitors_sink = stack.enter_context(Monitors(config.metrics.monitors, settings, rounds_done))
+                federation.sinks = (*federation.sinks, monitors_sink)
             if live is not None:
-                open_while.enter_context(live)
+                stack.enter_context(live)
             stop = asyncio.Event()
             with suppress(RuntimeError):  # on Windows, and in a thread
                 asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-            async for report in rounds(federation, given):
+            async for report in rounds(federation, config):
                 if live is not None:
-                    live.update(live_view(federation, given.federation.rounds, title), refresh=True)
+                    live.update(live_view(federation, config.federation.rounds, title), refresh=True)
                 elif as_json and each_round:
                     click.echo(json_text(report.as_dict()))
                 elif not as_json:
                     click.echo(report.line())
-                if stop.is_set() and len(federation.history) < given.federation.rounds:
-                    told = f"stopped by SIGTERM after {len(federation.history)} rounds"
+                if stop.is_set() and len(federation.history) < config.federation.rounds:
+                    message = f"stopped by SIGTERM after {len(federation.history)} rounds"
                     try:
                         await federation.save()
                     except NotWritten as error:
-                        raise CutShort(f"{told}; {error}") from None
-                    raise CutShort(told)
-            if told := await federation.save_model():
-                click.echo(f"byzflow: {told}", err=True)
+                        raise CutShort(f"{message}; {error}") from None
+                    raise CutShort(message)
+            if message := await federation.save_model():
+                click.echo(f"byzflow: {message}", err=True)
 
 
-def _show(result: Any, as_json: bool) -> None:
+def _print_result(result: Any, as_json: bool) -> None:
     """Print the result of a run: a summary, or the value that a third party's schema returned."""
     from byzflow.cli.run_summary import Summary, summary
     from byzflow.federation.round_report import History
@@ -158,7 +153,7 @@ def _show(result: Any, as_json: bool) -> None:
     if isinstance(result, History):
         result = summary(result)
     if as_json:
-        click.echo(json_text(result.as_dict() if isinstance(result, Summary) else {"result": _jsonable(result)}))
+        click.echo(json_text(result.as_dict() if isinstance(result, Summary) else {"result": _make_jsonable(result)}))
     elif isinstance(result, Summary):
         for line in result.lines():
             click.echo(line)
@@ -166,7 +161,7 @@ def _show(result: Any, as_json: bool) -> None:
         click.echo(f"{result}")
 
 
-def _jsonable(value: Any) -> Any:
+def _make_jsonable(value: Any) -> Any:
     try:
         json_text(value)
     except (TypeError, ValueError):
@@ -184,23 +179,22 @@ def _describe_attackers(config: Config, byzantine: Sequence[int]) -> str:
     return f"{len(byzantine)} Byzantine ({attack})"
 
 
-def _told(given: Config) -> str:
-    """Return one line that describes a run."""
+def _describe_run(config: Config) -> str:
     from byzflow.config import schemas
     from byzflow.config.resolved import Resolved
     from byzflow.federation.rounds.schedule import SIMULATED
 
-    found, graph = schemas.of(given), given.federation.topology or "star"
-    if found.make in schemas.BUILT_IN:
-        plan = graph = schemas.graph(given)
+    schema, graph = schemas.find_schema(config), config.federation.topology or "star"
+    if schema.make in schemas.BUILT_IN:
+        plan = graph = schemas.graph(config)
     else:
-        plan = f"{found.name} over {graph}"
-    resolved = Resolved(given, graph)
-    unreliable = [f"{key} {value}" for key in SIMULATED if (value := getattr(given.federation, key))]
+        plan = f"{schema.name} over {graph}"
+    resolved = Resolved(config, graph)
+    unreliable = [f"{key} {value}" for key in SIMULATED if (value := getattr(config.federation, key))]
     parts = [
-        f"{plan}: {given.nodes.count} nodes, {_describe_attackers(given, resolved.byzantine)}",
+        f"{plan}: {config.nodes.count} nodes, {_describe_attackers(config, resolved.byzantine)}",
         str(resolved.aggregator),
-        f"{given.model.name} on {given.data.name}, {given.data.partition}",
-        ", ".join([f"{given.federation.rounds} rounds", *unreliable]),
+        f"{config.model.name} on {config.data.name}, {config.data.partition}",
+        ", ".join([f"{config.federation.rounds} rounds", *unreliable]),
     ]
     return "; ".join(parts)

@@ -10,6 +10,7 @@ from statistics import fmean
 from typing import Any
 
 from byzflow.common.metric_names import merit, without_recalls
+from byzflow.common.name_lists import join_names
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.result_text import mean_weights, recall_lines, regression_hints, site_results, site_table
 from byzflow.federation.round_report import NAMES, History, in_order
@@ -22,9 +23,9 @@ class Summary:
 
     rounds: int
     metrics: dict[str, float]
-    """The last of each."""
+    """The last value of each metric."""
     best: dict[str, float]
-    """The best of each: the highest accuracy, AUC, recall and R², and the lowest value of other metrics."""
+    """The highest accuracy, AUC, recall and R², and the lowest value of other metrics."""
     seconds_per_round: float
     honest_weight: float | None
     """The mean share of honest nodes in the aggregates. None if the aggregator reports no weights."""
@@ -48,15 +49,11 @@ class Summary:
     """The names of the honest nodes whose weight stayed near 0 until the end."""
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the summary as plain data."""
         return asdict(self)
 
     def lines(self) -> list[str]:
-        """Return the summary as lines of text."""
-        final = (
-            ", ".join(f"{name} {value:.4g}" for name, value in without_recalls(self.metrics).items())
-            or "nobody evaluated"
-        )
+        final = ", ".join(f"{name} {value:.4g}" for name, value in without_recalls(self.metrics).items())
+        final = final or "no node evaluated"
         lines = [f"{self.rounds} rounds, {self.seconds_per_round:.3g} s each: {final}", *recall_lines(self.metrics)]
         lines += regression_hints(self.metrics)
         if self.honest_weight is not None and self.byzantine_weight is not None:
@@ -65,13 +62,12 @@ class Summary:
             )
             lines.append(f"weight: honest {self.honest_weight:.3f}, Byzantine {self.byzantine_weight:.3f}{heaviest}")
         if self.ignored:
-            more = f" and {len(self.ignored) - NAMES} more" if len(self.ignored) > NAMES else ""
-            lines.append(f"the model hardly learns from {', '.join(self.ignored[:NAMES])}{more}: weight near 0")
-        for what, counts in (("rejected", self.rejected), ("missing", self.missing), ("failed", self.errors)):
+            lines.append(f"the model hardly learns from {join_names(self.ignored, NAMES)}: weight near 0")
+        for outcome, counts in (("rejected", self.rejected), ("missing", self.missing), ("failed", self.errors)):
             if counts:
-                lines.append(f"{what}: " + ", ".join(
-                    f"{node} ({count}x" + (f", {self.reasons[node]})" if what == "rejected" else ")")
-                    for node, count in sorted(counts.items(), key=lambda each: in_order(each[0]))
+                lines.append(f"{outcome}: " + ", ".join(
+                    f"{node} ({count}x" + (f", {self.reasons[node]})" if outcome == "rejected" else ")")
+                    for node, count in sorted(counts.items(), key=lambda item: in_order(item[0]))
                 ))  # fmt: skip
         if self.digests_equal is not None:
             lines.append("models equal after every round" if self.digests_equal else "models differed in some round")
@@ -94,17 +90,17 @@ def summary(
     problems = [report.problem for report in rounds if report.problem]
     return Summary(
         rounds=len(rounds),
-        metrics={name: each[-1] for name, each in series.items()},
-        best={name: max(each, key=partial(merit, name)) for name, each in series.items()},
+        metrics={name: values[-1] for name, values in series.items()},
+        best={name: max(values, key=partial(merit, name)) for name, values in series.items()},
         seconds_per_round=fmean(report.seconds for report in rounds) if rounds else 0.0,
         honest_weight=sum(share for node, share in shares.items() if node not in byzantine) if shares else None,
         byzantine_weight=sum(share for node, share in shares.items() if node in byzantine) if shares else None,
         heaviest=max(shares.items(), key=lambda item: item[1]) if shares else None,
         rejected=dict(Counter(node for report in rounds for node in report.rejected)),
-        reasons={node: why for report in rounds for node, why in report.rejected.items()},
+        reasons={node: reason for report in rounds for node, reason in report.rejected.items()},
         missing=dict(Counter(node for report in rounds for node in report.missing)),
         errors=dict(Counter(node for report in rounds for node in report.errors)),
-        digests_equal=all(len(each) == 1 for each in digests) if digests else None,
+        digests_equal=all(len(values) == 1 for values in digests) if digests else None,
         idle_rounds=len(problems),
         problem=problems[-1] if problems else "",
         sites=site_results(rounds),

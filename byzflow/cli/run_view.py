@@ -18,59 +18,58 @@ from byzflow.federation.round_report import RoundReport
 from byzflow.federation.runtime.members import Member
 
 BARS = "▁▂▃▄▅▆▇█"
-WIDTH = 48  # characters of a curve
-MOST = 24  # nodes that are shown, those with a problem first
+CURVE_WIDTH = 48  # characters
+MAX_NODES_SHOWN = 24
 
 
 def live_view(federation: Federation, rounds: int, title: str) -> RenderableType:
     """Return the view of a federation after some of its `rounds`."""
     history = federation.history
-    done = len(history)
+    rounds_done = len(history)
     head = Table.grid(padding=(0, 1))
     head.add_row(
         Text(title, "bold"),
-        ProgressBar(rounds, done, width=30, complete_style="cyan", finished_style="green"),
-        Text(f"round {done}/{rounds}", "cyan"),
-        Text(f"{fmean(report.seconds for report in history):.3g} s a round" if done else "", "dim"),
+        ProgressBar(rounds, rounds_done, width=30, complete_style="cyan", finished_style="green"),
+        Text(f"round {rounds_done}/{rounds}", "cyan"),
+        Text(f"{fmean(report.seconds for report in history):.3g} s a round" if rounds_done else "", "dim"),
     )
     curves = Table.grid(padding=(0, 1))
     for name in dict.fromkeys(name for report in history for name in without_recalls(report.metrics)):
         values = history.metric(name)
         curves.add_row(Text(name, "bold"), Text(curve(values), "green"), Text(f"{values[-1]:.4g}"))
     last = next((report.metrics for report in reversed(history) if report.metrics), {})
-    return Group(
-        head, curves, *map(Text, recall_lines(last)[:1]), Text(), nodes(federation, history[-1] if done else None)
-    )
+    table = _make_node_table(federation, history[-1] if rounds_done else None)
+    return Group(head, curves, *map(Text, recall_lines(last)[:1]), Text(), table)
 
 
-def nodes(federation: Federation, report: RoundReport | None) -> Table:
+def _make_node_table(federation: Federation, report: RoundReport | None) -> Table:
     """Return a table of the nodes: their state in the last round, the reason, and their last weights."""
     table = Table(box=None, header_style="bold", padding=(0, 2, 0, 0))
     for name in ("node", "role", "state", "weight", "", "refused"):
         table.add_column(name, justify="right" if name in ("weight", "refused") else "left", no_wrap=True)
     table.add_column("why", overflow="ellipsis", no_wrap=True)
-    told = [(member, *state(member, report)) for member in federation.members.values()]
-    told.sort(key=lambda each: each[1] == "connected")  # stable: those with something to tell come first
-    weights = next((each.weights for each in reversed(federation.history) if each.weights), {})
-    top = max(weights.values(), default=0.0)
-    for member, word, why in told[:MOST]:
+    rows = [(member, *state(member, report)) for member in federation.members.values()]
+    rows.sort(key=lambda row: row[1] == "connected")  # stable: nodes with a problem come first
+    weights = next((past.weights for past in reversed(federation.history) if past.weights), {})
+    max_weight = max(weights.values(), default=0.0)
+    for member, status, reason in rows[:MAX_NODES_SHOWN]:
         weight = weights.get(member.id)
-        refused = sum(member.id in each.rejected for each in federation.history)
+        refused = sum(member.id in past.rejected for past in federation.history)
         table.add_row(
             Text(federation.observer.site_names.get(member.id, str(member.id)), "red" if member.byzantine else "cyan"),
             Text("Byzantine" if member.byzantine else member.role, "red" if member.byzantine else ""),
-            Text(word, STYLES[word]),
+            Text(status, STATE_STYLES[status]),
             "" if weight is None else f"{weight:.3f}",
-            Text("" if weight is None else bar(weight, top), "red" if member.byzantine else "cyan"),
+            Text("" if weight is None else _draw_bar(weight, max_weight), "red" if member.byzantine else "cyan"),
             f"{refused}x" if refused else "",
-            Text(why),
+            Text(reason),
         )
-    if len(told) > MOST:
-        table.add_row("...", f"{len(told) - MOST} more", *[""] * 5)
+    if len(rows) > MAX_NODES_SHOWN:
+        table.add_row("...", f"{len(rows) - MAX_NODES_SHOWN} more", *[""] * 5)
     return table
 
 
-STYLES = {
+STATE_STYLES = {
     "connected": "green",
     "rejected": "yellow",
     "missing": "yellow",
@@ -95,7 +94,7 @@ def state(member: Member, report: RoundReport | None) -> tuple[str, str]:
     return "connected", report.events.get(member.id, "") if report is not None else ""
 
 
-def curve(values: Sequence[float], width: int = WIDTH) -> str:
+def curve(values: Sequence[float], width: int = CURVE_WIDTH) -> str:
     """Return numbers as a line of at most `width` bars, from the lowest to the highest value."""
     if len(values) > width:
         cuts = [round(k * len(values) / width) for k in range(width + 1)]
@@ -108,7 +107,7 @@ def curve(values: Sequence[float], width: int = WIDTH) -> str:
     )
 
 
-def bar(value: float, top: float, width: int = 8) -> str:
-    """Return a value as a bar of fixed width, full at `top`."""
-    share = value / top if top > 0 and math.isfinite(value) else 0.0
+def _draw_bar(value: float, max_weight: float, width: int = 8) -> str:
+    """Return a value as a bar of fixed width, full at `max_weight`."""
+    share = value / max_weight if max_weight > 0 and math.isfinite(value) else 0.0
     return ("━" * round(max(0.0, share) * width)).ljust(width)

@@ -6,7 +6,7 @@ import json
 
 import click
 
-CLASSES = {
+KINDS = {
     "span": "weighs whole updates",
     "coordinate": "works on each coordinate",
     "span, then coordinate": "weighs whole updates, then works on each coordinate",
@@ -27,24 +27,24 @@ def command(name: str, as_json: bool) -> None:
     from byzflow.registry.catalogue import describe
     from byzflow.registry.plugins import installed
 
-    one = describe(installed().find(name))
+    info = describe(installed().find(name))
     if as_json:
-        click.echo(json.dumps(one, indent=2))
+        click.echo(json.dumps(info, indent=2))
         return
     console = Console()
-    aliases = f"  (also {', '.join(one['aliases'])})" if one["aliases"] else ""
-    console.print(f"[bold cyan]{one['name']}[/]  {one['kind']}, {CLASSES.get(one['class'], one['class'])}{aliases}\n")
-    for paragraph in one["text"].split("\n\n"):  # wrapped for the terminal, not as in the source
+    aliases = f"  (also {', '.join(info['aliases'])})" if info["aliases"] else ""
+    console.print(f"[bold cyan]{info['name']}[/]  {info['kind']}, {KINDS.get(info['class'], info['class'])}{aliases}\n")
+    for paragraph in info["text"].split("\n\n"):  # wrapped for the terminal, not as in the source
         console.print(escape(" ".join(paragraph.split())) + "\n", highlight=False)
-    if one["parameters"]:
+    if info["parameters"]:
         table = Table(box=None, header_style="bold", pad_edge=False)
         table.add_column("parameter", style="cyan", no_wrap=True)
         table.add_column("takes")
         table.add_column("default", no_wrap=True)
         table.add_column("meaning")
-        for p in one["parameters"]:
+        for p in info["parameters"]:
             table.add_row(p["name"], p["accepts"], "required" if p["required"] else p["default"], p["help"])
         console.print(table)
-    if one["extras"]:
-        console.print(f"\nextras of a call: {', '.join(one['extras'])}")
-    console.print(f"\nfrom plugin {one['plugin']} of package {one['package']}", highlight=False)
+    if info["extras"]:
+        console.print(f"\nextras of a call: {', '.join(info['extras'])}")
+    console.print(f"\nfrom plugin {info['plugin']} of package {info['package']}", highlight=False)

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from math import inf, nan
 from pathlib import Path
 from string import ascii_letters
+from threading import Event, Thread
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from byzflow.cli import STOPPED
+from byzflow.cli import EXIT_INTERRUPTED
 from byzflow.common.json_text import json_text
+from byzflow.errors import SpecError
 
 if TYPE_CHECKING:
     from byzflow.experiments.plan import Planned
     from byzflow.experiments.store import Result
 
-SOME = 16  # parts whose files tell how the sweep was divided
-FIRST, LONGEST = 5.0, 60.0  # seconds between lines of progress in a log; each pause is twice the last one
+MAX_PARTS_PROBED = 16  # their files show how the sweep was divided
+FIRST, MAX_PAUSE_S = 5.0, 60.0  # seconds between lines of progress in a log; each pause is twice the last one
 RAY_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
 """Resources for which Ray has an option of their own."""
 BYTE_UNITS = {"": 1, "B": 1} | {
@@ -32,21 +37,17 @@ MIN_MEMORY_BYTES = 10**6  # no run needs less, so the user meant another unit
 
 @click.command(name="sweep", short_help="Train all runs of a file, for a table or a figure.")
 @click.argument("file")
-@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Another value, or list, for a key.")
-@click.option("--jobs", type=click.IntRange(1), help="Runs at the same time. [default: one a core that it may use]")
+@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a key with a value or a list.")
+@click.option("--jobs", type=click.IntRange(1), help="Runs at the same time. [default: one per available core]")
 @click.option("--on", default="process:", show_default=True, help="Workers: process:, ray: or tcp://host:port.")
 @click.option(
-    "--need",
-    "needs",
-    multiple=True,
-    metavar="NAME=AMOUNT",
-    help="Resources of a run on Ray, such as CPU=2 or memory=4GB.",
+    "--need", "needs", multiple=True, metavar="NAME=AMOUNT", help="A run's resources on Ray, as CPU=2 or memory=4GB."
 )
 @click.option("--keys", type=click.Path(path_type=Path), help="Folder of keys, for workers at tcp://host:port.")
-@click.option("--plain", is_flag=True, help="Go without encryption and authentication, with a warning.")
+@click.option("--plain", is_flag=True, help="Disable encryption and authentication, with a warning.")
 @click.option("--part", metavar="K/N", help="Train part K of N, from 0, into a file of its own.")
 @click.option("--check", is_flag=True, help="Check the file and count its runs; train nothing.")
-@click.option("--again", is_flag=True, help="Train runs again that are done.")
+@click.option("--again", is_flag=True, help="Also train the runs that are done.")
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each run as it ends.")
 def command(
     file: str,
@@ -63,12 +64,9 @@ def command(
 ) -> None:
     """Train the runs that FILE describes and that are not done yet.
 
-    FILE has a table [sweep], or is the name of a preset. Figures go to a database beside it, or here for a preset.
+    FILE has a table [sweep], or is the name of a preset. Results go to a database beside it, or here for a preset.
     Start the same command again after a break: it trains the runs that are left. The exit code is 1 if a run failed.
     """
-    import asyncio
-    import sys
-    from contextlib import redirect_stdout
 
     from byzflow.actors.schemes import resolve
     from byzflow.experiments.plan import read
@@ -83,32 +81,32 @@ def command(
         raise click.UsageError(f"{'--keys' if keys else '--plain'} belongs to --on tcp://host:port, got --on {on}")
     if needs and not on.startswith("ray:"):
         raise click.UsageError(f"--need belongs to --on ray:, got --on {on}")
-    options = _amounts(needs) if needs else {"keys": keys, "plain": plain} if on.startswith("tcp:") else {}
+    options = _parse_ray_resources(needs) if needs else {"keys": keys, "plain": plain} if on.startswith("tcp:") else {}
     if needs:
         resolve(on, **options)  # raises for amounts that Ray refuses, and starts nothing
     plan = read(file, overrides, note)
     plan.check()
-    place, parts = _part(part)
+    part_index, parts = _parse_part(part)
     trained = {}
-    for number in {place, *range(min(parts, SOME))} if part else ():
-        if (beside := database(file, f".{number}-of-{parts}")).exists():
-            with Store(beside, note) as store:
+    for number in {part_index, *range(min(parts, MAX_PARTS_PROBED))} if part else ():
+        if (part_path := database(file, f".{number}-of-{parts}")).exists():
+            with Store(part_path, note) as store:
                 trained[number] = store.ids()
-    path = database(file, f".{place}-of-{parts}" if part else "")
+    path = database(file, f".{part_index}-of-{parts}" if part else "")
     results: dict[str, Result] = {}
     if path.exists():
         with Store(path, note) as store:
             results = store.results()
-    asked, plan = plan, plan.as_stored({*results}.union(*trained.values()))
-    runs = plan.part(place, parts, trained)
-    known = {run.id: result for run in runs if (result := run.found_in(results)) is not None}
-    left = [run for run in runs if again or run.id not in known or known[run.id].error]
-    spent = [result.seconds for result in known.values()]
-    told = f"{len(runs)} run{'s' * (len(runs) != 1)}, {len(runs) - len(left)} done in {path}"
-    if spent and left:
-        told += f"; the others take about {_time(len(left) * sum(spent) / len(spent))} of one core"
-    click.echo(told, err=not check)
-    if left and plan is not asked:
+    written_plan, plan = plan, plan.as_stored({*results}.union(*trained.values()))
+    runs = plan.part(part_index, parts, trained)
+    stored = {run.id: result for run in runs if (result := run.found_in(results)) is not None}
+    pending = [run for run in runs if again or run.id not in stored or stored[run.id].error]
+    times = [result.seconds for result in stored.values()]
+    status = f"{len(runs)} run{'s' * (len(runs) != 1)}, {len(runs) - len(pending)} done in {path}"
+    if times and pending:
+        status += f"; the others take about {_format_duration(len(pending) * sum(times) / len(times))} of one core"
+    click.echo(status, err=not check)
+    if pending and plan is not written_plan:
         note(
             "release 7c9663f began this sweep, so aggregators without an f go on with single gradients; "
             "federation.exchange = 'updates' trains all alike"
@@ -118,23 +116,23 @@ def command(
     failed: dict[str, int] = {}
     output = sys.stdout
 
-    def done(run: Planned, result: Result) -> None:
-        bar()
+    def record_result(run: Planned, result: Result) -> None:
+        count_run()
         results[run.id] = result
         if result.error:
             failed[result.error] = failed.get(result.error, 0) + 1
         if as_json:
-            click.echo(_json(run, result), file=output)
+            click.echo(_format_result_json(run, result), file=output)
 
-    if left or waiting(path):
-        # Ray, and code of the user's, print what is no result.
-        with Store(path, note) as store, _progress(len(left), note) as bar, redirect_stdout(sys.stderr):
+    if pending or waiting(path):
+        # Ray and the user's code may print; standard output is for results alone.
+        with Store(path, note) as store, _progress(len(pending), note) as count_run, redirect_stdout(sys.stderr):
             store.begin(plan.runs)
             try:
-                asyncio.run(sweep(left, store, on, jobs, done, options))
+                asyncio.run(sweep(pending, store, on, jobs, record_result, options))
             except KeyboardInterrupt:
                 note("stopped; the same command goes on")
-                raise click.exceptions.Exit(STOPPED) from None
+                raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
     if not as_json and not part:
         click.echo(markdown(plan, tables(plan, results)))
     for error, count in failed.items():
@@ -143,22 +141,20 @@ def command(
         raise click.exceptions.Exit(1)
 
 
-def _part(text: str | None) -> tuple[int, int]:
-    """Return K and N of "K/N"."""
-    from byzflow.errors import SpecError
+def _parse_part(text: str | None) -> tuple[int, int]:
 
-    place, _, parts = (text or "0/1").partition("/")
-    if not (place.isdecimal() and parts.isdecimal() and int(place) < int(parts)):
+    index, _, parts = (text or "0/1").partition("/")
+    if not (index.isdecimal() and parts.isdecimal() and int(index) < int(parts)):
         raise SpecError(f"--part must be K/N with K from 0 to N - 1, such as 3/16, got {text}")
-    return int(place), int(parts)
+    return int(index), int(parts)
 
 
-def _amounts(needs: Sequence[str]) -> dict[str, Any]:
+def _parse_ray_resources(needs: Sequence[str]) -> dict[str, Any]:
     """Return the options of a Ray task that takes these amounts, each given as NAME=AMOUNT."""
     amounts: dict[str, float] = {}
     for need in needs:
         name, _, text = (part.strip() for part in need.partition("="))
-        name = next((known for known in RAY_OPTIONS if known.lower() == name.lower()), name)
+        name = next((option for option in RAY_OPTIONS if option.lower() == name.lower()), name)
         amount = _parse_amount(text, BYTE_UNITS if name == "memory" else {"": 1})
         if not name or not 0 < amount < inf:
             example = "memory=4GB" if name == "memory" else "CPU=2"
@@ -184,64 +180,56 @@ def _parse_amount(text: str, units: Mapping[str, int]) -> float:
 @contextmanager
 def _progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[[], None]]:
     """Show a bar on stderr, or lines if that is no terminal. Yield the function that counts one run."""
+    from rich import progress
     from rich.console import Console
-    from rich.progress import (
-        BarColumn,
-        MofNCompleteColumn,
-        Progress,
-        SpinnerColumn,
-        TimeElapsedColumn,
-        TimeRemainingColumn,
-    )
 
     console = Console(stderr=True)
     if not console.is_interactive:
-        with _lines(total, note) as count:
-            yield count
+        with _log_progress(total, note) as count_run:
+            yield count_run
         return
     # Runs that train together end together, so the count can stand still for long.
-    columns = (SpinnerColumn(), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn(), "left", TimeRemainingColumn())
-    with Progress(*columns, console=console, transient=True) as bar:
+    columns = (progress.SpinnerColumn(), progress.BarColumn(), progress.MofNCompleteColumn())
+    times = (progress.TimeElapsedColumn(), "left", progress.TimeRemainingColumn())
+    with progress.Progress(*columns, *times, console=console, transient=True) as bar:
         task = bar.add_task("", total=None)  # the bar pulses until the first run ends
         yield lambda: bar.update(task, total=total, advance=1)
 
 
 @contextmanager
-def _lines(total: int, note: Callable[[str], None]) -> Iterator[Callable[[], None]]:
+def _log_progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[[], None]]:
     """Note the progress from time to time, and at the end. Yield the function that counts one run."""
-    from threading import Event, Thread
-    from time import monotonic
 
-    began, ended, over = monotonic(), 0, Event()
+    start, ended, stop = monotonic(), 0, Event()
 
-    def count() -> None:
+    def count_run() -> None:
         nonlocal ended
         ended += 1
 
-    def tell() -> None:
-        note(f"{ended} of {total} run{'s' * (total != 1)} ended after {_time(monotonic() - began)}")
+    def report_progress() -> None:
+        note(f"{ended} of {total} run{'s' * (total != 1)} ended after {_format_duration(monotonic() - start)}")
 
-    def repeat() -> None:
+    def report_periodically() -> None:
         pause = FIRST
-        while not over.wait(pause):
-            tell()
-            pause = min(2 * pause, LONGEST)
+        while not stop.wait(pause):
+            report_progress()
+            pause = min(2 * pause, MAX_PAUSE_S)
 
-    thread = Thread(target=repeat, daemon=True)
+    thread = Thread(target=report_periodically, daemon=True)
     thread.start()
     try:
-        yield count
+        yield count_run
     finally:
-        over.set()
+        stop.set()
         thread.join()
     if total:
-        tell()
+        report_progress()
 
 
-def _json(run: Planned, result: Result) -> str:
-    last = {name: value for _, name, value in sorted(result.metrics, key=lambda each: each[0])}
+def _format_result_json(run: Planned, result: Result) -> str:
+    last = {name: value for _, name, value in sorted(result.metrics, key=lambda entry: entry[0])}
     return json_text({"id": run.id, **run.point, **last, "error": result.error or None})
 
 
-def _time(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"

@@ -15,12 +15,12 @@ with nnm: kappa behind nnm; lambda: the distance, in honest diameters"""
 
 @click.command(name="theory", short_help="Show proven bounds of aggregators, and find f.")
 @click.argument("aggregators", nargs=-1)
-@click.option("--n", type=click.IntRange(1), required=True, help="Participants.")
-@click.option("--f", type=click.IntRange(0), help="Byzantine ones in a round.")
+@click.option("--n", type=click.IntRange(1), required=True, help="Number of participants.")
+@click.option("--f", type=click.IntRange(0), help="Byzantine participants in a round.")
 @click.option("--byzantine", type=click.IntRange(0), help="Byzantine ones among all n, where rounds draw a sample.")
 @click.option("--sample", type=click.IntRange(1), help="Participants that each round draws.")
 @click.option("--rounds", type=click.IntRange(1), default=100, show_default=True, help="Rounds that draw a sample.")
-@click.option("--d", type=click.IntRange(1), help="Coordinates; bounds for any number without it.")
+@click.option("--d", type=click.IntRange(1), help="Number of coordinates. [default: bounds for any number]")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(
     aggregators: tuple[str, ...],
@@ -39,10 +39,10 @@ def command(
     if f is None:
         if byzantine is None or sample is None:
             raise click.UsageError("give --f, or --byzantine and --sample")
-        _sampled(aggregators, n, byzantine, sample, rounds, as_json)
+        _print_sampled_f(aggregators, n, byzantine, sample, rounds, as_json)
         return
     if byzantine is not None or sample is not None:
-        raise click.UsageError("--f is what --byzantine and --sample find out: give one or the other")
+        raise click.UsageError("give --f, or --byzantine and --sample, not both")
     from rich.console import Console
     from rich.table import Table
 
@@ -50,33 +50,29 @@ def command(
     from byzflow.registry.catalogue import aggregations
 
     aggregators = aggregators or tuple(aggregations())
-    found = [(theory(aggregator, n, f, d), theory(f"nnm | {aggregator}", n, f, d)) for aggregator in aggregators]
+    bounds = [(theory(aggregator, n, f, d), theory(f"nnm | {aggregator}", n, f, d)) for aggregator in aggregators]
     if as_json:
-        click.echo(json_text([alone.as_dict() | {"behind_nnm": mixed.as_dict()} for alone, mixed in found], 2))
+        click.echo(json_text([alone.as_dict() | {"behind_nnm": mixed.as_dict()} for alone, mixed in bounds], 2))
         return
-    least = (
+    limit = (
         f"no aggregator has kappa below {f / (n - 2 * f):.3g}"
         if 2 * f < n
         else "no aggregator withstands half of the participants or more"
     )
     table = Table(
-        title=f"n = {n}, f = {f}; {least}",
-        title_justify="left",
-        box=None,
-        header_style="bold",
-        padding=(0, 2, 0, 0),
+        title=f"n = {n}, f = {f}; {limit}", title_justify="left", box=None, header_style="bold", padding=(0, 2, 0, 0)
     )
     table.add_column("aggregator", style="cyan", overflow="fold", min_width=18)
     for heading in ("valid", "breakdown", "kappa <=", "with nnm", "lambda <="):
         table.add_column(heading, no_wrap=True, justify="right", min_width=len(heading))
-    for aggregator, (alone, mixed) in zip(aggregators, found, strict=True):
+    for aggregator, (alone, mixed) in zip(aggregators, bounds, strict=True):
         numbers = (alone.breakdown, alone.kappa_upper, mixed.kappa_upper, alone.lambda_upper)
-        table.add_row(aggregator, "yes" if alone.valid else "[red]no[/]", *map(_number, numbers))
+        table.add_row(aggregator, "yes" if alone.valid else "[red]no[/]", *map(_format_number, numbers))
     console = Console()
     console.print(table)
     console.print()
     notes: dict[str, list[str]] = {}
-    for aggregator, (alone, _) in zip(aggregators, found, strict=True):
+    for aggregator, (alone, _) in zip(aggregators, bounds, strict=True):
         notes.setdefault(alone.note, []).append(aggregator)
     for note, names in notes.items():
         if note:
@@ -84,30 +80,32 @@ def command(
     console.print(f"\n{LEGEND}", highlight=False)
 
 
-def _number(value: Any) -> str:
+def _format_number(value: Any) -> str:
     return "-" if value is None else f"{value:.3g}"
 
 
-def _sampled(aggregators: tuple[str, ...], n: int, byzantine: int, sample: int, rounds: int, as_json: bool) -> None:
+def _print_sampled_f(
+    aggregators: tuple[str, ...], n: int, byzantine: int, sample: int, rounds: int, as_json: bool
+) -> None:
     """Print the f of a round that draws a sample, and whether each aggregator withstands it."""
     from byzflow.aggregation.participation import DEFAULT, RISK, f_of_sample, smallest_sample
     from byzflow.registry.spec import parse_rule
 
     f = f_of_sample(n, byzantine, sample, rounds)
-    found = []
+    verdicts = []
     for aggregator in aggregators or (DEFAULT,):
         needed = smallest_sample(lambda f, aggregator=aggregator: parse_rule(aggregator, f), n, byzantine, rounds)
         valid = 2 * f < sample and parse_rule(aggregator, f).min_senders <= sample
-        found.append({"aggregator": aggregator, "valid": valid, "smallest_sample": needed})
+        verdicts.append({"aggregator": aggregator, "valid": valid, "smallest_sample": needed})
     if as_json:
-        click.echo(json_text({"f": f, "risk": RISK, "aggregators": found}, 2))
+        click.echo(json_text({"f": f, "risk": RISK, "aggregators": verdicts}, 2))
         return
     click.echo(f"{byzantine} of {n} are Byzantine and each of {rounds} rounds draws {sample}: a round needs f = {f}")
     click.echo(f"(the chance that any round draws more is {RISK:.0%} at most)")
-    for each in found:
-        if each["valid"]:
-            click.echo(f"{each['aggregator']}: withstands it")
-        elif each["smallest_sample"] is None:
-            click.echo(f"{each['aggregator']}: no sample is enough; fewer Byzantine participants are needed")
+    for verdict in verdicts:
+        if verdict["valid"]:
+            click.echo(f"{verdict['aggregator']}: withstands it")
+        elif verdict["smallest_sample"] is None:
+            click.echo(f"{verdict['aggregator']}: no sample is enough; fewer Byzantine participants are needed")
         else:
-            click.echo(f"{each['aggregator']}: does not withstand it; draw {each['smallest_sample']} or more")
+            click.echo(f"{verdict['aggregator']}: does not withstand it; draw {verdict['smallest_sample']} or more")

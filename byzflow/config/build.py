@@ -11,10 +11,10 @@ import msgspec
 
 from byzflow.common.deprecation import find_successor
 from byzflow.config.config import Config, NodesSection
-from byzflow.config.data import describe_as_released, describe_split, reads_files, written_description
-from byzflow.config.learners import Learners, model
-from byzflow.config.own_code import named
-from byzflow.config.resolved import Resolved, lr
+from byzflow.config.data import describe_legacy_data, describe_split, has_data_files, load_configured_description
+from byzflow.config.learners import Learners, build_model
+from byzflow.config.own_code import import_attribute
+from byzflow.config.resolved import Resolved, compute_lr
 from byzflow.config.typed_file import at
 from byzflow.errors import InvalidRun, SpecError
 from byzflow.federation.federation import Federation
@@ -47,45 +47,45 @@ class Plan:
     checkpoint: Checkpoint
 
 
-def resolve(config: Config, graph: str, description: Description | None = None) -> Resolved:
+def resolve_config(config: Config, graph: str, description: Description | None = None) -> Resolved:
     """Return the meaning of a configuration over this graph, after all checks that need no data.
 
     Raises SpecError, with the key, for settings that cannot work together.
     """
-    given, resolved = config.federation, Resolved(config, graph, description or _stored_description(config))
+    section, resolved = config.federation, Resolved(config, graph, description or _load_stored_description(config))
     resolved.check_aggregator()
-    changed = not given.exchange and resolved.exchange == "updates" and not resolved.protects_or_steps
-    if changed and checkpoint(config).exchange() == "gradients":
-        given = msgspec.structs.replace(given, exchange="gradients")
-        resolved = replace(resolved, config=msgspec.structs.replace(config, federation=given))
-    most = {"quorum": resolved.heard - (not resolved.star), "min_nodes": len(resolved.trainers)}
-    for key, bound in most.items():
-        if (value := getattr(given, key)) is not None and value > bound:
-            raise SpecError(f"federation.{key}: must be at most {bound}, the nodes that one can hear, got {value}")
-    for key, used in (("resume", given.resume), ("checkpoint_every", given.checkpoint_every != 1)):
-        if used and given.checkpoint is None:
-            raise SpecError(f"federation.{key}: means nothing without a folder: set federation.checkpoint")
-    if given.ledger is not None:
+    has_new_default = not section.exchange and resolved.exchange == "updates" and not resolved.protects_or_steps
+    if has_new_default and checkpoint(config).exchange() == "gradients":
+        section = msgspec.structs.replace(section, exchange="gradients")
+        resolved = replace(resolved, config=msgspec.structs.replace(config, federation=section))
+    bounds = {"quorum": resolved.min_input_count - (not resolved.star), "min_nodes": len(resolved.trainers)}
+    for key, bound in bounds.items():
+        if (value := getattr(section, key)) is not None and value > bound:
+            raise SpecError(f"federation.{key}: must be at most {bound}, the nodes that can send, got {value}")
+    for key, used in (("resume", section.resume), ("checkpoint_every", section.checkpoint_every != 1)):
+        if used and section.checkpoint is None:
+            raise SpecError(f"federation.{key}: has no effect without a folder: set federation.checkpoint")
+    if section.ledger is not None:
         with at("federation.ledger"):
             check_recordable(resolved.aggregator)
     if config.training.lr_decay is not None and not config.training.milestones:
-        raise SpecError("training.lr_decay: means nothing without rounds: set training.milestones")
+        raise SpecError("training.lr_decay: has no effect without milestones: set training.milestones")
     if config.model.keep is not None and config.model.file is None:
-        raise SpecError("model.keep: means nothing without a file: set model.file")
+        raise SpecError("model.keep: has no effect without a file: set model.file")
     resolved.exchange  # noqa: B018 (it checks the settings of the steps)
     return resolved
 
 
-def _stored_description(config: Config) -> Description | None:
+def _load_stored_description(config: Config) -> Description | None:
     """Return the description of the run that resumes, if its data are files."""
-    if not reads_files(config) or (metadata := checkpoint(config).stored_metadata()) is None:
+    if not has_data_files(config) or (metadata := checkpoint(config).stored_metadata()) is None:
         return None
-    if DESCRIPTION not in metadata:  # where each node has its own file, only the server's tells the description
-        return None if config.data.partition == OWN and not config.data.description else describe_as_released(config)
+    if DESCRIPTION not in metadata:  # if each node has its own file, only the server's file gives the description
+        return None if config.data.partition == OWN and not config.data.description else describe_legacy_data(config)
     with at("federation.checkpoint"):
         stored = Description.from_json(metadata[DESCRIPTION])
         stored.check()
-    if (written := written_description(config)) is not None and written.digest() != stored.digest():
+    if (written := load_configured_description(config)) is not None and written.digest() != stored.digest():
         raise SpecError(
             f"data.description: the checkpoint was made with another description than {config.data.description}: "
             "restore that file, leave the key out to take the stored one, or do not resume"
@@ -94,37 +94,37 @@ def _stored_description(config: Config) -> Description | None:
 
 
 def plan(config: Config, graph: str, description: Description | None = None) -> Plan:
-    """Return the parts of a configured run over this graph. See `resolve` for the errors."""
-    resolved = resolve(config, graph, description)
-    given, learners = resolved.config.federation, Learners.of(resolved)
+    """Return the parts of a configured run over this graph. See `resolve_config` for the errors."""
+    resolved = resolve_config(config, graph, description)
+    section, learners = resolved.config.federation, Learners.of(resolved)
     rounds = Rounds(
-        given.fraction,
-        given.quorum,
-        given.deadline,
-        given.patience,
-        learners.weights(resolved),
-        lockstep=given.lockstep,
-        sizes=learners.sizes(resolved),
-        **{name: getattr(given, name) for name in SIMULATED},
+        section.fraction,
+        section.quorum,
+        section.deadline,
+        section.patience,
+        learners.compute_sample_weights(resolved),
+        lockstep=section.lockstep,
+        sizes=learners.get_declared_sizes(resolved),
+        **{name: getattr(section, name) for name in SIMULATED},
     )
     with at("federation.program"):
-        program = None if given.program is None else named(given.program)
-    saving = checkpoint(config)
-    if saving.folder is not None or saving.model is not None:
-        described = describe_split(config, learners.split)
-        metadata = {} if described is None else make_metadata(model(config, learners.split), described)
-        if learners.split.description is not None and saving.stored_metadata() == {}:
-            _check_released_run(config, saving, len(ModelVector(model(config, learners.split))))
+        program = None if section.program is None else import_attribute(section.program)
+    storage = checkpoint(config)
+    if storage.folder is not None or storage.model is not None:
+        encoding = describe_split(config, learners.split)
+        metadata = {} if encoding is None else make_metadata(build_model(config, learners.split), encoding)
+        if learners.split.description is not None and storage.stored_metadata() == {}:
+            _check_legacy_checkpoint(config, storage, len(ModelVector(build_model(config, learners.split))))
         best = learners.task.score_name if config.model.keep == "best" else None
-        saving = replace(saving, best=best, metadata=metadata)
-    return Plan(resolved, learners, rounds, program, saving)
+        storage = replace(storage, best=best, metadata=metadata)
+    return Plan(resolved, learners, rounds, program, storage)
 
 
-def _check_released_run(config: Config, saving: Checkpoint, length: int) -> None:
+def _check_legacy_checkpoint(config: Config, storage: Checkpoint, model_size: int) -> None:
     """Warn that a checkpoint without a description cannot prove how its file was read, or refuse one that differs."""
-    if (stored := saving.stored_length()) not in (None, length):
+    if (stored := storage.stored_length()) not in (None, model_size):
         raise SpecError(
-            f"federation.checkpoint: its model has {stored} numbers, and that of {config.data.name} now {length}, "
+            f"federation.checkpoint: its model has {stored} numbers, and that of {config.data.name} now {model_size}, "
             'so the file or its reading has changed: set data.reader = "legacy" at all nodes, or do not resume'
         )
     log.warning(
@@ -138,20 +138,20 @@ def build(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
     """Return the federation of a configuration, with all nodes in this process or on its workers."""
     if config.data.partition == OWN:
         raise SpecError("data.partition: own is for `byzflow node`, in which each process loads its own data: take iid")
-    if reads_files(config) and checkpoint(config).stored_metadata() == {}:
-        log.warning("the checkpoint is of byzflow 0.1: %s is read as that version did", config.data.name)
+    if has_data_files(config) and checkpoint(config).stored_metadata() == {}:
+        log.warning("the checkpoint is from byzflow 0.1: %s is read as that version did", config.data.name)
         config = msgspec.structs.replace(config, data=msgspec.structs.replace(config.data, reader="legacy"))
     if config.nodes.backend.startswith("tcp:"):
         raise SpecError(
             f"nodes.backend: code never travels to {config.nodes.backend}: run `byzflow node` there, one process a node"
         )
-    given, made = config.federation, plan(config, graph)
-    resolved, inline = made.resolved, config.nodes.backend == INLINE
+    section, run_plan = config.federation, plan(config, graph)
+    resolved, inline = run_plan.resolved, config.nodes.backend == INLINE
     roles, operator = dict(resolved.roles), resolved.aggregator
     if resolved.star and inline and config.data.own_test is None and config.nodes.roles == NodesSection().roles:
-        judge = next(node for node in resolved.trainers if node not in resolved.byzantine)
-        roles = {node: role if node == judge else "train" for node, role in roles.items()}  # all have one model
-    makers = made.learners.makers
+        evaluator = next(node for node in resolved.trainers if node not in resolved.byzantine)
+        roles = {node: role if node == evaluator else "train" for node, role in roles.items()}  # all have one model
+    makers = run_plan.learners.makers
     nodes = [make() if inline else VirtualNode(make, node, roles[node]) for node, make in makers.items()]
     if resolved.star and config.model.name in SMALL:
         together = Together(config.training.worker_momentum)
@@ -163,28 +163,28 @@ def build(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
         resolved.clusters or graph,
         operator,
         None if operator.made_for is None else operator.declared,
-        program=made.program,
+        program=run_plan.program,
         exchange="updates" if resolved.exchange == "updates" else "gradients",
-        bits=given.bits,
+        bits=section.bits,
         roles=roles,
-        server=None if made.learners.server is None else made.learners.server(),
-        seed=given.seed,
-        rounds=made.rounds,
+        server=None if run_plan.learners.server is None else run_plan.learners.server(),
+        seed=section.seed,
+        rounds=run_plan.rounds,
         adversary=Adversary(resolved.byzantine, config.attack.knowledge, misconduct=config.attack.misconduct),
         supervision=Supervision(
             max_restarts=config.nodes.max_restarts,
-            min_nodes=given.min_nodes,
+            min_nodes=section.min_nodes,
             backend=None if inline else config.nodes.backend,
             workers=config.nodes.workers,
         ),
-        checkpoint=made.checkpoint,
+        checkpoint=run_plan.checkpoint,
         reports=Reports(
             config.metrics.every,
             config.metrics.audit,
             config.metrics.digests,
             sinks=sinks,
-            ledger=given.ledger,
-            sites=made.learners.site_names,
+            ledger=section.ledger,
+            sites=run_plan.learners.site_names,
         ),
     )
 
@@ -201,18 +201,18 @@ async def rounds(federation: Federation, config: Config) -> AsyncIterator[RoundR
         if config.training.milestones:
             for member in federation.members.values():
                 if member.here and can(member.node, "set_lr"):
-                    await ask(member.node, "set_lr", lr(config.training, number))
+                    await ask(member.node, "set_lr", compute_lr(config.training, number))
         report = await federation.round()
         yield report
-        if why := report.fault(attackers):
-            raise InvalidRun(why)
+        if fault := report.fault(attackers):
+            raise InvalidRun(fault)
 
 
 def checkpoint(config: Config) -> Checkpoint:
     """Return where the run and its model are saved. Raises SpecError for a model's file that cannot be written."""
-    given = config.federation
+    section = config.federation
     with at("model.file"):
-        return Checkpoint(given.checkpoint, given.checkpoint_every, given.resume, config.model.file)
+        return Checkpoint(section.checkpoint, section.checkpoint_every, section.resume, config.model.file)
 
 
 if not TYPE_CHECKING:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from byzflow.config.config import Config, names_data
 from byzflow.config.description_file import load_description
-from byzflow.config.own_code import named
+from byzflow.config.own_code import import_attribute
 from byzflow.config.typed_file import at
 from byzflow.errors import DataError, SpecError, one_line
 from byzflow.learning import data_files, datasets
@@ -27,28 +27,27 @@ Pair = tuple[Tensor, Tensor]
 VALIDATION, SERVER = "validation", "server"
 FILE_KEYS = ("label", "header", "exclude", "missing", "decimal", "description")
 """The keys of `[data]` that only files have."""
-BY_CLASS = ("gamma", "dirichlet", "label_skew")
-"""The partitions that need classes."""
-RELEASED_KINDS: dict[str, Kind] = {"it holds ids": "number", "nearly each row has another word": "word"}
+CLASS_PARTITIONS = ("gamma", "dirichlet", "label_skew")
+LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", "nearly each row has another word": "word"}
 """Columns that release 085cdee took as inputs, by the reason for which they are unused now."""
 
 
 def held_out(config: Config, description: Description | None = None) -> tuple[datasets.Split, dict[str, Pair]]:
-    """Return the data of all nodes, and apart from them the training data that validate, and those of the server."""
-    split, apart, data = loaded(config, description), dict[str, Pair](), config.data
+    """Return the data of all nodes, and the training data that are held out for validation and for the server."""
+    split, holdouts, data = loaded(config, description), dict[str, Pair](), config.data
     for name, share in ((VALIDATION, data.validation), (SERVER, data.server_share)):
         if share is None:
             continue
         order = torch.randperm(len(split.train_y), generator=seeded(config.federation.seed, name, 0))
         count = round(share * len(order))
-        held, kept = order[:count], order[count:]
+        held_rows, train_rows = order[:count], order[count:]
         x, y = split.train_x, split.train_y
-        groups = None if split.groups is None else split.groups[kept]
-        apart[name] = x[held], y[held]
-        split = replace(split, train_x=x[kept], train_y=y[kept], groups=groups)
+        groups = None if split.groups is None else split.groups[train_rows]
+        holdouts[name] = x[held_rows], y[held_rows]
+        split = replace(split, train_x=x[train_rows], train_y=y[train_rows], groups=groups)
     if data.partition == OWN:
-        apart[SERVER] = split.train_x, split.train_y  # what the server's process loads is its own
-    return split, apart
+        holdouts[SERVER] = split.train_x, split.train_y  # the server owns all data that its process loads
+    return split, holdouts
 
 
 def loaded(config: Config, description: Description | None = None) -> datasets.Split:
@@ -59,18 +58,18 @@ def loaded(config: Config, description: Description | None = None) -> datasets.S
     if data.test_share in (0, 1) and data.partition != OWN:
         raise SpecError(f"data.test_share: must be > 0 and < 1 unless data.partition is own, got {data.test_share:g}")
     if data.reader is not None:
-        split = _from_legacy_file(config, options)
-    elif names_data(data.name) or (reads_files(config) and (description or data.description)):
-        split = _from_file(config, description or written_description(config), options)
+        split = _load_legacy_file(config, options)
+    elif names_data(data.name) or (has_data_files(config) and (description or data.description)):
+        split = _load_data_file(config, description or load_configured_description(config), options)
     else:
-        split = _by_name(config, options)
-    if split.target_scale is not None and data.partition.replace("-", "_").lower() in BY_CLASS:
+        split = _load_named_dataset(config, options)
+    if split.target_scale is not None and data.partition.replace("-", "_").lower() in CLASS_PARTITIONS:
         raise SpecError(f"data.partition: {data.partition} needs classes: take iid or quantity_skew for a regression")
     _check_learnable(config, split)
     return split
 
 
-def reads_files(config: Config) -> bool:
+def has_data_files(config: Config) -> bool:
     """Return whether the data are files with a description. Where each node has its own, this one may have none."""
     data = config.data
     if data.reader is not None:
@@ -82,7 +81,7 @@ def reads_files(config: Config) -> bool:
     return data.name.replace("-", "").lower() not in datasets.DATASETS
 
 
-def written_description(config: Config) -> Description | None:
+def load_configured_description(config: Config) -> Description | None:
     """Return the description in the file that the configuration names, if it names one."""
     data = config.data
     if data.description is None:
@@ -90,48 +89,48 @@ def written_description(config: Config) -> Description | None:
     with at("data.description"):
         description = load_description(data.description)
     if data.task is not None and (data.task == "regression") != (description.target_scale is not None):
-        raise SpecError(f"data.task: {data.description} is not of a {data.task}: describe the data again")
+        raise SpecError(f"data.task: {data.description} does not describe a {data.task}: describe the data again")
     used = {column.name.casefold() for column in description.columns if column.kind != "unused"}
     if name := next((name for name in data.exclude or () if str(name).casefold() in used), None):
         raise SpecError(f'data.exclude: {data.description} uses the column {name}: set its kind to "unused" there')
     return description
 
 
-def make_claim(config: Config, name: str, edited: Description | None = None, codes: bool = False) -> Description:
+def make_claim(config: Config, file: str, edited: Description | None = None, with_codes: bool = False) -> Description:
     """Return the claim of a site with this file.
 
-    An `edited` description decides kinds and missing values. With `codes`, columns of few numbers list them.
+    An `edited` description decides kinds and missing values. `with_codes` lists the values of columns with few numbers.
     """
-    path, options = Path(name), _read_options(config)
+    path, options = Path(file), _make_read_options(config)
     with at("data.name"):
-        if not names_data(name):
-            raise SpecError(f"there is no file {name}")
+        if not names_data(file):
+            raise SpecError(f"there is no file {file}")
         samples, test = data_files.read_raw(path, options if edited is None else edited.read_options(options))
         if edited is None:
             data_files.check_excluded(path, samples, options)
         with data_files.naming(path):
             claim = describe_site(samples, test, config.data.task, edited, options.missing_everywhere)
-            return list_codes(claim, samples) if codes else claim
+            return list_codes(claim, samples) if with_codes else claim
 
 
-def describe_data(config: Config, names: Sequence[str], edited: Description | None = None) -> Description:
+def describe_data(config: Config, files: Sequence[str], edited: Description | None = None) -> Description:
     """Return the description of these files, as if each were that of an honest site. It keeps `edited` choices."""
-    claims = [make_claim(config, name, edited, codes=True) for name in names]
+    claims = [make_claim(config, name, edited, with_codes=True) for name in files]
     return keep_choices(merge_claims(claims, 0), claims, edited)
 
 
-def describe_as_released(config: Config) -> Description:
+def describe_legacy_data(config: Config) -> Description:
     """Return the description of a run whose checkpoint has none: this node's file gave the model its meaning."""
     data = config.data
     if data.description is not None:
         raise SpecError("data.description: the checkpoint was made without one: leave it out, or do not resume")
     if not names_data(data.name):
         raise SpecError(f"data.name: the checkpoint has no description, so it needs its file {data.name}")
-    options = _read_options(config)
+    options = _make_read_options(config)
     share: dict[str, Any] = {} if data.test_share is None else {"test_share": data.test_share}
     with at("data.name"):
         unused = data_files.read_raw(Path(data.name), options)[0].unused
-        kinds = [(name, RELEASED_KINDS[reason]) for name, reason in unused.items() if reason in RELEASED_KINDS]
+        kinds = [(name, LEGACY_KINDS[reason]) for name, reason in unused.items() if reason in LEGACY_KINDS]
         options = replace(options, kinds=(*options.kinds, *kinds))
         split = data_files.read(data.name, seed=config.federation.seed, options=options, task="classification", **share)
     assert split.description is not None
@@ -154,7 +153,7 @@ def describe_split(config: Config, split: datasets.Split) -> Description | None:
     )
 
 
-def _read_options(config: Config) -> ReadOptions:
+def _make_read_options(config: Config) -> ReadOptions:
     data = config.data
     group = data.partition.removeprefix(COLUMN) if data.partition.startswith(COLUMN) else ""
     label, excluded = "" if data.label is None else str(data.label), tuple(map(str, data.exclude or ()))
@@ -165,7 +164,7 @@ def _read_options(config: Config) -> ReadOptions:
     return ReadOptions(label, group, data.header, tuple(kinds), missing_everywhere=missing, decimal=data.decimal or "")
 
 
-def _from_file(config: Config, description: Description | None, options: dict[str, Any]) -> datasets.Split:
+def _load_data_file(config: Config, description: Description | None, options: dict[str, Any]) -> datasets.Split:
     data = config.data
     if unused := next((key for key in options if key != "test_share"), ""):
         raise SpecError(f"data.{unused}: has no effect on {data.name}: leave it out")
@@ -175,36 +174,35 @@ def _from_file(config: Config, description: Description | None, options: dict[st
         return data_files.read(
             data.name,
             seed=config.federation.seed,
-            options=_read_options(config),
+            options=_make_read_options(config),
             task=data.task,
             description=description,
             **options,
         )
 
 
-def _from_legacy_file(config: Config, options: dict[str, Any]) -> datasets.Split:
+def _load_legacy_file(config: Config, options: dict[str, Any]) -> datasets.Split:
     from byzflow.learning.legacy.data_files import read
 
-    data, reading = config.data, _read_options(config)
+    data, columns = config.data, _make_read_options(config)
     if not names_data(data.name):
-        raise SpecError(f"data.reader: is for files, and {data.name} is no file: leave it out")
-    newer = [key for key in (*FILE_KEYS, "task") if key != "label" and getattr(data, key) is not None]
-    if unused := next(iter([*newer, *sorted(options.keys() - {"test_share"})]), ""):
+        raise SpecError(f"data.reader: is for files, and {data.name} is not a file: leave it out")
+    newer_keys = [key for key in (*FILE_KEYS, "task") if key != "label" and getattr(data, key) is not None]
+    if unused := next(iter([*newer_keys, *sorted(options.keys() - {"test_share"})]), ""):
         raise SpecError(f"data.{unused}: has no effect on the legacy reader of {data.name}: leave it out")
     with at("data.name"):
-        return read(data.name, label=reading.label, column=reading.group, seed=config.federation.seed, **options)
+        return read(data.name, label=columns.label, column=columns.group, seed=config.federation.seed, **options)
 
 
-def _by_name(config: Config, options: dict[str, Any]) -> datasets.Split:
-    """Return the data of a built-in name, or of a function."""
+def _load_named_dataset(config: Config, options: dict[str, Any]) -> datasets.Split:
     data = config.data
     if ":" not in data.name and Path(data.name).suffix:
         raise SpecError(f"data.name: there is no file {data.name}")
-    for key, column in (("label", data.label), ("partition", _read_options(config).group)):
+    for key, column in (("label", data.label), ("partition", _make_read_options(config).group)):
         if column:
-            raise SpecError(f"data.{key}: {column} is a column of a file, and {data.name} is no file: leave it out")
+            raise SpecError(f"data.{key}: {column} is a column of a file, and {data.name} is not a file: leave it out")
     if key := next((key for key in FILE_KEYS if getattr(data, key) not in (None, "")), ""):
-        raise SpecError(f"data.{key}: is for files, and {data.name} is no file: leave it out")
+        raise SpecError(f"data.{key}: is for files, and {data.name} is not a file: leave it out")
     regression = data.task == "regression"
     if regression and ":" not in data.name:
         raise SpecError(f"data.task: {data.name} has classes: leave it out")
@@ -212,34 +210,33 @@ def _by_name(config: Config, options: dict[str, Any]) -> datasets.Split:
         options["seed"] = config.federation.seed
     with at("data.name"):
         if ":" in data.name:
-            return _own_data(data.name, options, data.partition == OWN, regression)
+            return _load_user_dataset(data.name, options, data.partition == OWN, regression)
         return datasets.load(data.name, data.root, **options)
 
 
-def _own_data(name: str, options: dict[str, Any], partial: bool, regression: bool) -> datasets.Split:
-    """Return the data that the user's function `module:attr` returns. With `partial` a set may be empty."""
+def _load_user_dataset(name: str, options: dict[str, Any], allow_empty: bool, regression: bool) -> datasets.Split:
+    """Return the data that the user's function `module:attr` returns."""
     classes = None if regression else options.pop("classes", None)
     if options:
         raise SpecError(f"data.{next(iter(options))} has no effect on {name}: leave it out")
-    makes = named(name)
+    load_arrays = import_attribute(name)
     try:
-        found = makes()
-        if len(found) == 2 and all(isinstance(each, tuple) and len(each) == 2 for each in found):
-            found = (*found[0], *found[1])  # as Keras returns its data
-        return datasets.Split.of(*found, classes=classes, partial=partial, regression=regression)
+        arrays = load_arrays()
+        if len(arrays) == 2 and all(isinstance(pair, tuple) and len(pair) == 2 for pair in arrays):
+            arrays = (*arrays[0], *arrays[1])  # as Keras returns its data
+        return datasets.Split.of(*arrays, classes=classes, partial=allow_empty, regression=regression)
     except DataError as error:
         raise SpecError(f"{name}: {error}") from error
     except Exception as error:
-        what = "train_x, train_y, test_x and test_y"
-        raise SpecError(f"{name} must return {what}: {one_line(error)}") from error
+        raise SpecError(f"{name} must return train_x, train_y, test_x and test_y: {one_line(error)}") from error
 
 
 def _check_learnable(config: Config, split: datasets.Split) -> None:
-    """Raise SpecError if all samples to learn from have one label, or the same inputs. One site of many may."""
-    x, y, own = split.train_x, split.train_y, config.data.partition == OWN
+    """Raise SpecError if all training samples have one label, or the same inputs. A single site may have one label."""
+    x, y, is_own_partition = split.train_x, split.train_y, config.data.partition == OWN
     if len(y) < 2:
         return
-    if not own and y.min() == y.max():
+    if not is_own_partition and y.min() == y.max():
         label = f"the class {split.names[int(y[0])]}" if split.names else "the same label"
         raise SpecError(f"data.name: all samples of {config.data.name} to learn from have {label}: check the labels")
     if x[0].equal(x[-1]) and x.amin(0).equal(x.amax(0)):

@@ -9,10 +9,10 @@ from functools import partial
 from itertools import combinations
 from typing import Any
 
-from byzflow.config.build import Plan, checkpoint, plan, resolve
+from byzflow.config.build import Plan, checkpoint, plan, resolve_config
 from byzflow.config.config import AddressSection, Config, names_data
-from byzflow.config.data import describe_as_released, make_claim, reads_files, written_description
-from byzflow.config.learners import model
+from byzflow.config.data import describe_legacy_data, has_data_files, load_configured_description, make_claim
+from byzflow.config.learners import build_model
 from byzflow.config.resolved import Resolved
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.federation import graph_of
@@ -43,73 +43,73 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
 
     Raises SpecError also for settings that only work in a single process.
     """
-    _check(config, graph)
-    if description is None and config.data.partition == OWN and reads_files(config):
-        resolved = resolve(config, graph)
-        description = resolved.description or written_description(config)
+    _check_deployable(config, graph)
+    if description is None and config.data.partition == OWN and has_data_files(config):
+        resolved = resolve_config(config, graph)
+        description = resolved.description or load_configured_description(config)
         if description is None:
             return _deploy_pending(resolved)
-    made = plan(config, graph, description)
-    given, resolved, split = config.federation, made.resolved, made.learners.split
+    run_plan = plan(config, graph, description)
+    section, resolved, split = config.federation, run_plan.resolved, run_plan.learners.split
     operator, has_samples = resolved.aggregator, bool(len(split.train_y))
-    run = _make_run(resolved, _make_graph(resolved), made.rounds)
+    run = _make_run(resolved, _make_graph(resolved), run_plan.rounds)
     run.server_trains = resolved.trains_server and (has_samples or operator.needs_server_update)
-    vector = ModelVector(model(config, split))
+    vector = ModelVector(build_model(config, split))
 
-    def node(id: NodeId) -> Any:
+    def make_node(id: NodeId) -> Any:
         if id == SERVER:
-            return _make_server(made, run.server_trains)
+            return _make_server(run_plan, run.server_trains)
         if not has_samples:
-            _check_file(config)
+            _check_data_file_exists(config)
             raise SpecError(f"data.name: {config.data.name} gives node {id} no samples to train on")
-        return made.learners.makers[int(id)]()
+        return run_plan.learners.makers[int(id)]()
 
-    terms = _terms(resolved) | _data_terms(config, split)
+    terms = _collect_terms(resolved) | _collect_data_terms(config, split)
     return Deployment(
         run,
         operator,
-        Contract(given.name, vector.schema_hash(), len(vector), vector.get().dtype, terms, bits=given.bits),
-        node,
-        given.rounds,
+        Contract(section.name, vector.schema_hash(), len(vector), vector.get().dtype, terms, bits=section.bits),
+        make_node,
+        section.rounds,
         resolved.exchange,
         frozenset(resolved.byzantine),
-        made.program,
-        _addresses(config),
+        run_plan.program,
+        _collect_addresses(config),
         config.metrics.every,
-        made.checkpoint,
+        run_plan.checkpoint,
         config.metrics.audit,
-        (SAMPLES, *metric_names(made.learners.task)) if resolved.star and made.learners.site_names else (),
+        (SAMPLES, *metric_names(run_plan.learners.task)) if resolved.star and run_plan.learners.site_names else (),
         split.description,
     )
 
 
 def _deploy_pending(resolved: Resolved) -> Deployment:
     """Return the deployment of nodes that first agree on a description. They talk over every link of the run."""
-    config, given, graph = resolved.config, resolved.config.federation, _make_graph(resolved)
+    config, section, graph = resolved.config, resolved.config.federation, _make_graph(resolved)
     pairs = combinations(graph.nodes, 2) if not isinstance(graph, Topology) else graph.edges
     links = Topology(graph.nodes, tuple({frozenset(pair): pair for pair in pairs}.values()))
 
-    def claim(id: NodeId) -> Description | None:
+    def make_node_claim(id: NodeId) -> Description | None:
         if id == SERVER and not names_data(config.data.name):
             return None
-        own = make_claim(config, config.data.name)
-        if id != SERVER and not own.label.classes and own.label.centre is None:
+        site_claim = make_claim(config, config.data.name)
+        if id != SERVER and not site_claim.label.classes and site_claim.label.centre is None:
             raise SpecError(f"data.name: {config.data.name} gives node {id} no samples to train on")
-        return own
+        return site_claim
 
-    def node(id: NodeId) -> Any:
+    def refuse_node(id: NodeId) -> Any:
         raise FederationError(f"node {id} must first agree on the description of the data: start it by process_of")
 
-    recover = None if checkpoint(config).stored_metadata() is None else partial(describe_as_released, config)
+    recover = None if checkpoint(config).stored_metadata() is None else partial(describe_legacy_data, config)
     return Deployment(
-        _make_run(resolved, links, Rounds(quorum=given.quorum, patience=given.patience)),
+        _make_run(resolved, links, Rounds(quorum=section.quorum, patience=section.patience)),
         resolved.aggregator,
-        make_pending_contract(given.name, _terms(resolved) | _task_term(config)),
-        node,
-        given.rounds,
-        addresses=_addresses(config),
+        make_pending_contract(section.name, _collect_terms(resolved) | _make_task_term(config)),
+        refuse_node,
+        section.rounds,
+        addresses=_collect_addresses(config),
         checkpoint=checkpoint(config),
-        pending=Pending(claim, partial(deploy, config, resolved.graph), recover),
+        pending=Pending(make_node_claim, partial(deploy, config, resolved.graph), recover),
     )
 
 
@@ -121,84 +121,88 @@ def _make_graph(resolved: Resolved) -> Topology | Varying:
 
 
 def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> Run:
-    given, operator = resolved.config.federation, resolved.aggregator
+    section, operator = resolved.config.federation, resolved.aggregator
     return Run(
         lambda: graph,
         frozenset(resolved.trainers),
         operator.declared,
         SERVER if resolved.star else None,
         replace(rounds, deadline=rounds.deadline or LONGEST),
-        given.seed,
+        section.seed,
         str(operator),
         exchange=resolved.exchange,
-        bits=given.bits,
+        bits=section.bits,
     )
 
 
-def _make_server(made: Plan, trains: bool) -> ServerModel:
-    resolved, learners, config = made.resolved, made.learners, made.resolved.config
+def _make_server(run_plan: Plan, server_trains: bool) -> ServerModel:
+    resolved, learners, config = run_plan.resolved, run_plan.learners, run_plan.resolved.config
     split, data = learners.split, config.data
-    if trains and not len(split.train_y):
+    if server_trains and not len(split.train_y):
         raise SpecError(f"data.name: {data.name} gives the server no samples, and {resolved.aggregator} needs some")
-    if made.checkpoint.best is not None and not len(split.test_y) and not learners.site_names:
+    if run_plan.checkpoint.best is not None and not len(split.test_y) and not learners.site_names:
         raise SpecError("model.keep: the best round needs test samples at the server, or metrics.sites = true")
-    if data.partition == OWN and reads_files(config):
+    if data.partition == OWN and has_data_files(config):
         if not names_data(data.name):
             missing = "" if data.name == type(data)().name else f"there is no file {data.name}, so "
             log.info("%sthe server has no samples, and the sites test the model", missing)
-        elif len(split.train_y) and not trains and data.test_share is None:
+        elif len(split.train_y) and not server_trains and data.test_share is None:
             unused = f"the server tests on {len(split.test_y):,} samples, and leaves out {len(split.train_y):,}"
             log.info("%s; with data.test_share = 1 it tests on a whole file", unused)
-    own = learners.server() if trains and learners.server is not None else None
-    return ServerModel(model(config, split), resolved.server_step, split, own, learners.aim, learners.task)
+    learner = learners.server() if server_trains and learners.server is not None else None
+    return ServerModel(build_model(config, split), resolved.server_step, split, learner, learners.aim, learners.task)
 
 
-def _check_file(config: Config) -> None:
-    if reads_files(config) and not names_data(config.data.name):
+def _check_data_file_exists(config: Config) -> None:
+    if has_data_files(config) and not names_data(config.data.name):
         raise SpecError(f"data.name: there is no file {config.data.name}")
 
 
-def _check(config: Config, graph: str) -> None:
-    """Raise SpecError for settings that processes of their own do not use."""
-    given, own = config.federation, config.data.partition == OWN
-    for key, used, instead in (
+def _check_deployable(config: Config, graph: str) -> None:
+    """Raise SpecError for settings that only work in a single process."""
+    section, is_own = config.federation, config.data.partition == OWN
+    for key, used, advice in (
         ("federation.topology", graph.partition(":")[0] == "cluster", "take a graph such as clusters(sizes=5+5)"),
-        ("federation.ledger", given.ledger is not None, "leave it out"),
-        ("federation.checkpoint", given.checkpoint is not None and graph != "star", "peers catch up from neighbours"),
-        ("federation.lockstep", given.lockstep, "leave it out"),
-        *((f"federation.{name}", bool(getattr(given, name)), "leave it out") for name in SIMULATED),
-        ("federation.min_nodes", given.min_nodes != 1, "set federation.quorum"),
+        ("federation.ledger", section.ledger is not None, "leave it out"),
+        ("federation.checkpoint", section.checkpoint is not None and graph != "star", "peers catch up from neighbours"),
+        ("federation.lockstep", section.lockstep, "leave it out"),
+        *((f"federation.{name}", bool(getattr(section, name)), "leave it out") for name in SIMULATED),
+        ("federation.min_nodes", section.min_nodes != 1, "set federation.quorum"),
         ("nodes.backend", config.nodes.backend != INLINE, "leave it out, each node is a process"),
         ("attack.knowledge", bool(config.nodes.byzantine) and config.attack.knowledge != "own", "set it to own"),
         ("attack.misconduct", bool(config.attack.misconduct), "leave it out"),
         ("data.validation", config.data.validation is not None, "leave it out"),
         ("training.milestones", bool(config.training.milestones), "leave it out"),
-        ("data.server_share", own and config.data.server_share is not None, "the server trains on all that it loads"),
-        ("data.shards", own and bool(config.data.shards), "each node has its own data"),
-        ("aggregation.sample_weights", own and config.aggregation.sample_weights, "no node knows the others' data"),
+        (
+            "data.server_share",
+            is_own and config.data.server_share is not None,
+            "the server trains on all that it loads",
+        ),
+        ("data.shards", is_own and bool(config.data.shards), "each node has its own data"),
+        ("aggregation.sample_weights", is_own and config.aggregation.sample_weights, "no node knows the others' data"),
     ):
         if used:
-            raise SpecError(f"{key}: `byzflow node` does not use it here: {instead}")
-    places = Counter((each.host, each.port) for each in config.nodes.addresses.values() if each.host and each.port)
-    for (host, port), count in places.items():
+            raise SpecError(f"{key}: `byzflow node` does not use it here: {advice}")
+    endpoints = Counter((node.host, node.port) for node in config.nodes.addresses.values() if node.host and node.port)
+    for (host, port), count in endpoints.items():
         if count > 1:
             raise SpecError(f"nodes.addresses: {count} nodes have {host}:{port}: give each its own port")
 
 
-def _terms(resolved: Resolved) -> dict[str, Term]:
+def _collect_terms(resolved: Resolved) -> dict[str, Term]:
     """Return the settings that must be equal in all processes, lists as text."""
     config = resolved.config
-    own = config.data.partition == OWN
+    is_own = config.data.partition == OWN
     settings = config.as_dict()
     terms: dict[str, Term] = {
         f"{section}.{key}": value if isinstance(value, Term) else str(value)
-        for section in ("training", "model", *([] if own else ["data"]))
+        for section in ("training", "model", *([] if is_own else ["data"]))
         for key, value in settings[section].items()
         if key not in ("root", "file", "keep", "description") and not isinstance(value, dict)
     }
     if isinstance(config.training.class_weights, dict):
         terms["training.class_weights"] = str(sorted(config.training.class_weights.items()))
-    if own:
+    if is_own:
         terms["data.partition"] = OWN
     terms |= {"federation.seed": config.federation.seed, "nodes.count": config.nodes.count}
     if config.federation.bits is not None:
@@ -206,13 +210,13 @@ def _terms(resolved: Resolved) -> dict[str, Term]:
     return terms | {"federation.topology": content(resolved.graph), "federation.exchange": resolved.exchange}
 
 
-def _data_terms(config: Config, split: Split) -> dict[str, Term]:
+def _collect_data_terms(config: Config, split: Split) -> dict[str, Term]:
     """Return the terms that must be equal in the data of all processes."""
     terms: dict[str, Term] = {} if split.description is None else {TERM: split.description.digest()}
     if config.data.partition != OWN:
         return terms | {"data.samples": len(split.train_y)}
     if split.description is None:  # of a function, which encodes its data itself
-        terms |= {"data.shape": str(split.shape)} | _task_term(config)
+        terms |= {"data.shape": str(split.shape)} | _make_task_term(config)
         if split.names:
             terms["data.classes"] = ", ".join(split.names)
         elif ":" not in config.model.name:  # a model of the user's own has its classes
@@ -220,14 +224,14 @@ def _data_terms(config: Config, split: Split) -> dict[str, Term]:
     return terms
 
 
-def _task_term(config: Config) -> dict[str, Term]:
+def _make_task_term(config: Config) -> dict[str, Term]:
     return {"data.task": config.data.task} if config.data.task == "regression" else {}
 
 
-def _addresses(config: Config) -> dict[NodeId, Address]:
+def _collect_addresses(config: Config) -> dict[NodeId, Address]:
     nodes = config.nodes.addresses
-    return {SERVER: _address(config.server, 9000), **{id: _address(address) for id, address in nodes.items()}}
+    return {SERVER: _make_address(config.server, 9000), **{id: _make_address(address) for id, address in nodes.items()}}
 
 
-def _address(given: AddressSection, port: int | None = None) -> Address:
-    return Address(given.host, given.port or port, given.bind_host, given.name, given.keys)
+def _make_address(section: AddressSection, default_port: int | None = None) -> Address:
+    return Address(section.host, section.port or default_port, section.bind_host, section.name, section.keys)

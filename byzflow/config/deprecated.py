@@ -44,10 +44,10 @@ def set_old_defaults(data: dict[str, Any]) -> None:
     training.setdefault("momentum", 0.9)
     if "local_epochs" not in training:
         training.setdefault("local_steps", 1)
-    star = {federation.get(key, "star") for key in ("schema", "topology")} <= {"star", ""}
-    if star and not federation.get("exchange"):
+    is_star = {federation.get(key, "star") for key in ("schema", "topology")} <= {"star", ""}
+    if is_star and not federation.get("exchange"):
         one_gradient = {"local_steps": 1, "prox_mu": 0, "weight_decay": 0, "server_lr": 1, "server_momentum": 0}
-        local = "local_epochs" in training or any(
+        has_local_steps = "local_epochs" in training or any(
             training.get(key, value) != value for key, value in one_gradient.items()
         )
-        federation["exchange"] = "updates" if local else "gradients"
+        federation["exchange"] = "updates" if has_local_steps else "gradients"

@@ -13,7 +13,7 @@ from byzflow.config.typed_file import read, typed
 from byzflow.learning.data_files import naming
 from byzflow.learning.description.schema import Description
 
-ABOUT_COLUMNS = """\
+COLUMNS_COMMENT = """\
 # The kind of a column decides which of its other keys count:
 #   kind = "number"   one input: (value - centre) / scale; a missing value counts as the centre
 #   kind = "word"     one input for each of the words; take it for codes, too
@@ -39,7 +39,6 @@ def load_description(path: str | Path, *, complete: bool = True) -> Description:
 
 
 def format_description(description: Description) -> str:
-    """Return the text of the file."""
     data = msgspec.to_builtins(description)
     lines = ["# The description of the data. Give it to all nodes, and name it in data.description.", ""]
     lines += _format_table("[label]", data["label"])
@@ -47,7 +46,7 @@ def format_description(description: Description) -> str:
         lines += ["# Images have the shape [colours, height, width]. The values low to high become 0 to 1."]
         lines += _format_table("[array]", data["array"])
     else:
-        lines.append(ABOUT_COLUMNS)
+        lines.append(COLUMNS_COMMENT)
     for column in data.get("columns", ()):
         lines += _format_table("[[columns]]", column)
     return "\n".join(lines)

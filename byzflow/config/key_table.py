@@ -2,48 +2,53 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import msgspec
 
 from byzflow.config.config import Config
-from byzflow.config.typed_file import fields_of
+from byzflow.config.typed_file import get_fields
 
 
 def table() -> list[tuple[str, str, str, str]]:
-    """Return each key of a configuration file with its type and range, its default and its meaning."""
+    """Return each key of a configuration file with its type and range, its default and its description.
+
+    A description that names no default gets that of its field, as it is written in TOML.
+    """
     rows = []
-    for section, field in fields_of(Config).items():
-        for name, each in fields_of(field.type).items():
-            kind, meaning = _described(each.type)
-            default = "" if each.default in (None, "", msgspec.NODEFAULT) else str(each.default)
-            rows.append((f"{section}.{name}", kind, default, meaning))
+    for section, section_field in get_fields(Config).items():
+        for name, field in get_fields(section_field.type).items():
+            kind, description = _describe_annotation(field.type)
+            default = "" if field.default in (None, "", msgspec.NODEFAULT) else field.default
+            if "Default: " not in description:
+                description += f" Default: {'none' if default in ('', ()) else json.dumps(default)}."
+            rows.append((f"{section}.{name}", kind, str(default), description))
     return rows
 
 
-def _described(kind: Any) -> tuple[str, str]:
-    """A type with its range in words, and its description."""
-    info = msgspec.inspect.type_info(kind)
-    meaning = ""
-    parts: list[str] = []
-    types = info.types if isinstance(info, msgspec.inspect.UnionType) else (info,)
-    for each in types:
-        if isinstance(each, msgspec.inspect.Metadata):
-            meaning = (each.extra_json_schema or {}).get("description", meaning)
-            inner = each.type
-            each_types = inner.types if isinstance(inner, msgspec.inspect.UnionType) else (inner,)
-            parts += [_word(one) for one in each_types]
-        elif not isinstance(each, msgspec.inspect.NoneType):
-            parts.append(_word(each))
-    return " or ".join(dict.fromkeys(parts)), meaning
+def _describe_annotation(annotation: Any) -> tuple[str, str]:
+    """Return a type with its range in words, and its description."""
+    description, texts = "", list[str]()
+    for info in _split_union(msgspec.inspect.type_info(annotation)):
+        if isinstance(info, msgspec.inspect.Metadata):
+            description = (info.extra_json_schema or {}).get("description", description)
+            texts += map(_format_type, _split_union(info.type))
+        elif not isinstance(info, msgspec.inspect.NoneType):
+            texts.append(_format_type(info))
+    return " or ".join(dict.fromkeys(texts)), description
 
 
-def _word(info: Any) -> str:
+def _split_union(info: msgspec.inspect.Type) -> tuple[msgspec.inspect.Type, ...]:
+    return info.types if isinstance(info, msgspec.inspect.UnionType) else (info,)
+
+
+def _format_type(info: Any) -> str:
     if isinstance(info, msgspec.inspect.Metadata):
-        return _word(info.type)
+        return _format_type(info.type)
     if isinstance(info, msgspec.inspect.LiteralType):
         return ", ".join(str(word) for word in info.values if word)
-    name = {
+    type_names = {
         "IntType": "int",
         "FloatType": "number",
         "StrType": "text",
@@ -53,4 +58,4 @@ def _word(info: Any) -> str:
     }
     ranges = (("ge", ">="), ("gt", ">"), ("le", "<="), ("lt", "<"))
     bounds = [f"{sign} {getattr(info, key):.10g}" for key, sign in ranges if getattr(info, key, None) is not None]
-    return " ".join([name.get(type(info).__name__, "value"), " and ".join(bounds)]).strip()
+    return " ".join([type_names.get(type(info).__name__, "value"), " and ".join(bounds)]).strip()

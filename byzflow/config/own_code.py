@@ -8,11 +8,11 @@ from typing import Any
 from byzflow.errors import SpecError, one_line
 
 
-def named(name: str) -> Any:
+def import_attribute(reference: str) -> Any:
     """Return the function or class of `module:attr`."""
-    module, _, attribute = name.partition(":")
+    module, _, attribute = reference.partition(":")
     try:
         return getattr(import_module(module), attribute)
     except Exception as error:
-        where = "; modules are looked for in the working folder, too" if isinstance(error, ModuleNotFoundError) else ""
-        raise SpecError(f"{name} is no module:function that can be imported: {one_line(error)}{where}") from error
+        hint = "; modules are looked for in the working folder, too" if isinstance(error, ModuleNotFoundError) else ""
+        raise SpecError(f"cannot import {reference} as module:function: {one_line(error)}{hint}") from error

@@ -25,7 +25,7 @@ from byzflow.topology.varying import Varying
 
 @dataclass(frozen=True, eq=False)
 class Resolved:
-    """A configuration over its graph. Each property answers one question, once.
+    """A configuration over its graph, with its defaults filled in. Each property is computed once.
 
     The graph is "star", "cluster" or any other topology; `schemas.graph` finds it. A property raises SpecError, with
     the key, for settings that cannot work together.
@@ -44,22 +44,22 @@ class Resolved:
     @cached_property
     def byzantine(self) -> tuple[int, ...]:
         """The ids of the Byzantine nodes."""
-        given, count = self.config.nodes.byzantine, self.config.nodes.count
-        found = tuple(range(count - given, count)) if isinstance(given, int) else tuple(sorted(set(given)))
-        if len(found) >= count or any(not 0 <= node < count for node in found):
+        setting, count = self.config.nodes.byzantine, self.config.nodes.count
+        ids = tuple(range(count - setting, count)) if isinstance(setting, int) else tuple(sorted(set(setting)))
+        if len(ids) >= count or any(not 0 <= node < count for node in ids):
             raise SpecError(
-                f"nodes.byzantine: must be fewer than the {count} nodes, or ids 0 to {count - 1}, got {given}"
+                f"nodes.byzantine: must be fewer than the {count} nodes, or ids 0 to {count - 1}, got {setting}"
             )
-        return found
+        return ids
 
     @cached_property
     def roles(self) -> dict[NodeId, str]:
         """The roles of each node, joined by "-"."""
-        given, count = self.config.nodes.roles, self.config.nodes.count
-        if isinstance(given, Mapping) and (strangers := [node for node in given if not 0 <= node < count]):
-            raise SpecError(f"nodes.roles: no node {strangers[0]}: ids are 0 to {count - 1}")
+        setting, count = self.config.nodes.roles, self.config.nodes.count
+        if isinstance(setting, Mapping) and (unknown_ids := [node for node in setting if not 0 <= node < count]):
+            raise SpecError(f"nodes.roles: no node {unknown_ids[0]}: ids are 0 to {count - 1}")
         roles: dict[NodeId, str] = {
-            node: given if isinstance(given, str) else given.get(node, "train-eval") for node in range(count)
+            node: setting if isinstance(setting, str) else setting.get(node, "train-eval") for node in range(count)
         }
         with at("nodes.roles"):
             check_names(roles, (), roles)
@@ -68,10 +68,10 @@ class Resolved:
     @cached_property
     def trainers(self) -> tuple[int, ...]:
         """The nodes that train. One of them at least is honest."""
-        found = tuple(node for node in range(self.config.nodes.count) if "train" in self.roles[node].split("-"))
-        if not set(found) - set(self.byzantine):
+        ids = tuple(node for node in range(self.config.nodes.count) if "train" in self.roles[node].split("-"))
+        if not set(ids) - set(self.byzantine):
             raise SpecError("nodes.roles: no honest node trains: give one of them the role train")
-        return found
+        return ids
 
     @cached_property
     def topology(self) -> Topology | Varying:
@@ -82,30 +82,30 @@ class Resolved:
     @cached_property
     def clusters(self) -> Clusters | None:
         """The clusters for the graph "cluster", else None."""
-        given = self.config.clusters
+        section = self.config.clusters
         if self.graph != "cluster":
-            if given != ClustersSection():
-                raise SpecError(f"clusters: mean nothing over {self.graph}: set federation.topology to cluster")
+            if section != ClustersSection():
+                raise SpecError(f"clusters: has no effect over {self.graph}: set federation.topology to cluster")
             return None
         with at("clusters.between"):
-            parse_rule(given.between)
-        return Clusters(count=given.count, period=given.period, every=given.every, between=given.between)
+            parse_rule(section.between)
+        return Clusters(count=section.count, period=section.period, every=section.every, between=section.between)
 
     @cached_property
-    def heard(self) -> int:
+    def min_input_count(self) -> int:
         """The fewest vectors that any node aggregates, with its own."""
-        count, speak = self.config.nodes.count, set(self.trainers)
+        count, senders = self.config.nodes.count, set(self.trainers)
         if self.star:
-            return max(1, round(self.config.federation.fraction * len(speak)))
+            return max(1, round(self.config.federation.fraction * len(senders)))
         if self.clusters is not None:
             with at("clusters"):
-                return min(len(speak & set(group)) for group in self.clusters.initial(range(count)))
+                return min(len(senders & set(group)) for group in self.clusters.initial(range(count)))
         with at("federation.topology"):
-            shown = self.topology.at(0) if isinstance(self.topology, Varying) else self.topology
-        return min(1 + sum(other in speak for other in shown.in_neighbours(node)) for node in range(count))
+            first_graph = self.topology.at(0) if isinstance(self.topology, Varying) else self.topology
+        return min(1 + sum(other in senders for other in first_graph.in_neighbours(node)) for node in range(count))
 
     @cached_property
-    def byzantine_heard(self) -> int:
+    def max_byzantine_inputs(self) -> int:
         """The most Byzantine nodes whose vectors one honest node, or the server, receives; all if that changes."""
         attackers = set(self.byzantine)
         if self.graph in ("star", "cluster") or len(attackers) < 2 or isinstance(self.topology, Varying):
@@ -115,16 +115,16 @@ class Resolved:
 
     @cached_property
     def aggregator(self) -> Operator:
-        """The aggregator. Without a number in the file, its f is `byzantine_heard`."""
-        given, own = self.config.aggregation, not self.star
-        f = self.byzantine_heard if given.f is None else given.f
+        """The aggregator. Without a number in the file, its f is `max_byzantine_inputs`."""
+        section, has_own_vector = self.config.aggregation, not self.star
+        f = self.max_byzantine_inputs if section.f is None else section.f
         with at("aggregation"):
-            if given.f is None and given.aggregator is not None:
-                plain = parse_rule(given.aggregator, f)
-                if plain.made_for is None:  # such as the mean, which shows the effect of an attack without a defence
-                    return aggregator_for(plain, own=own)
-                f = plain.made_for
-            return aggregator_for(given.aggregator, f, own=own)
+            if section.f is None and section.aggregator is not None:
+                operator = parse_rule(section.aggregator, f)
+                if operator.made_for is None:  # such as the mean, which shows the effect of an attack without a defence
+                    return aggregator_for(operator, own=has_own_vector)
+                f = operator.made_for
+            return aggregator_for(section.aggregator, f, own=has_own_vector)
 
     @property
     def trains_server(self) -> bool:
@@ -136,47 +136,47 @@ class Resolved:
     def check_aggregator(self) -> None:
         """Raise SpecError if the aggregator needs more vectors than some node aggregates, or one of the server."""
         tell_if_layers_are_missing(self.aggregator)  # a sweep hides the warnings of its runs
-        heard, operator, data = self.heard, self.aggregator, self.config.data
+        min_inputs, operator, data = self.min_input_count, self.aggregator, self.config.data
         if self.trains_server and not self.star:
-            told = f"{operator} needs an update of the server, and this graph has no server: take the topology star"
-            raise SpecError(f"aggregation.aggregator: {told}")
+            problem = f"{operator} needs an update of the server, and this graph has no server: take the topology star"
+            raise SpecError(f"aggregation.aggregator: {problem}")
         if self.trains_server and data.server_share is None and data.partition != OWN:
-            told = f"{operator} needs an update of the server: give it data, such as 0.05 of them"
-            raise SpecError(f"data.server_share: {told}")
+            problem = f"{operator} needs an update of the server: give it data, such as 0.05 of them"
+            raise SpecError(f"data.server_share: {problem}")
         with at("aggregation"):
             if self.star:
-                operator.check(heard)
+                operator.check(min_inputs)
             else:
-                check_on_graph(operator, heard, operator.declared)
+                check_on_graph(operator, min_inputs, operator.declared)
 
     @cached_property
     def exchange(self) -> str:
         """The kind of vectors that the nodes exchange: "gradients" or "updates" in a star, else "models".
 
-        Gradients are the default with worker momentum, and where no Byzantine node is there or expected. The aggregator
-        has no say, so that a comparison trains all of them alike.
+        Gradients are the default with worker momentum, and where no Byzantine node exists or is expected. The choice
+        does not depend on the aggregation rule, so that a comparison trains all rules alike.
         """
-        given, training, local = self.config.federation.exchange, self.config.training, self._local
+        exchange, training, local = self.config.federation.exchange, self.config.training, self._local_keys
         if training.local_steps is not None and training.local_epochs is not None:
-            raise SpecError("training.local_steps: local_epochs says it too: give one of them")
+            raise SpecError("training.local_steps: set local_steps or local_epochs, not both")
         if not self.star:
-            if given:
-                raise SpecError("federation.exchange: nodes without a centre exchange models: leave it out")
+            if exchange:
+                raise SpecError("federation.exchange: nodes without a server exchange models: leave it out")
             if self.config.federation.bits is not None:
                 raise SpecError("federation.bits: is for gradients and updates: leave it out without a server")
             for key in ("training.server_lr", "training.server_momentum"):
                 if local[key]:
                     raise SpecError(f"{key}: there is no server: leave it out, or take the topology star")
             if training.worker_momentum:
-                raise SpecError("training.worker_momentum: peers have it by training.momentum: set that one")
+                raise SpecError("training.worker_momentum: needs a server: set training.momentum for peers")
             return "models"
-        if given == "updates" and training.worker_momentum:
-            raise SpecError("training.worker_momentum: is of gradients: leave federation.exchange out")
-        given = given or ("gradients" if training.worker_momentum else "")
-        if given == "gradients" and (used := next((key for key, used in local.items() if used), "")):
-            step = "leave out worker_momentum" if training.worker_momentum else "set federation.exchange to updates"
-            raise SpecError(f"{used}: means nothing where gradients are exchanged: {step}")
-        return given or ("updates" if self.byzantine or self.protects_or_steps else "gradients")
+        if exchange == "updates" and training.worker_momentum:
+            raise SpecError('training.worker_momentum: needs federation.exchange = "gradients", got "updates"')
+        exchange = exchange or ("gradients" if training.worker_momentum else "")
+        if exchange == "gradients" and (used := next((key for key, used in local.items() if used), "")):
+            advice = "leave out worker_momentum" if training.worker_momentum else "set federation.exchange to updates"
+            raise SpecError(f"{used}: has no effect where gradients are exchanged: {advice}")
+        return exchange or ("updates" if self.byzantine or self.protects_or_steps else "gradients")
 
     @property
     def protects_or_steps(self) -> bool:
@@ -184,10 +184,10 @@ class Resolved:
 
         Release 7c9663f chose the exchange of a star by this alone.
         """
-        return bool(self.aggregator.declared or any(self._local.values()) or self.config.training.weight_decay)
+        return bool(self.aggregator.declared or any(self._local_keys.values()) or self.config.training.weight_decay)
 
     @property
-    def _local(self) -> dict[str, bool]:
+    def _local_keys(self) -> dict[str, bool]:
         """Which keys of local steps, and of the step with an aggregated update, are set."""
         training = self.config.training
         return {
@@ -200,15 +200,15 @@ class Resolved:
 
     @cached_property
     def momentum(self) -> float:
-        """The momentum of the nodes' steps: none beside worker momentum unless it is said."""
-        given = self.config.training
-        return given.momentum if given.momentum is not None else 0.0 if given.worker_momentum else 0.9
+        """The momentum of the nodes' steps. The default is 0 with worker momentum."""
+        training = self.config.training
+        return training.momentum if training.momentum is not None else 0.0 if training.worker_momentum else 0.9
 
-    def local_step(self, number: int = 0) -> OptimizerStep:
+    def local_step(self, round_index: int = 0) -> OptimizerStep:
         """Return the step of all nodes in a round, from 0. Each of its numbers is the key of the same name."""
         training = self.config.training
-        numbers = {each.name: getattr(training, each.name) for each in fields(OptimizerStep)}
-        return OptimizerStep(**numbers | {"lr": lr(training, number), "momentum": self.momentum})
+        numbers = {field.name: getattr(training, field.name) for field in fields(OptimizerStep)}
+        return OptimizerStep(**numbers | {"lr": compute_lr(training, round_index), "momentum": self.momentum})
 
     @property
     def server_step(self) -> OptimizerStep:
@@ -219,7 +219,7 @@ class Resolved:
         return self.local_step()
 
 
-def lr(training: TrainingSection, number: int) -> float:
+def compute_lr(training: TrainingSection, round_index: int) -> float:
     """Return the step size of a round, from 0."""
     decay = 0.5 if training.lr_decay is None else training.lr_decay
-    return training.lr * decay ** sum(number >= each for each in training.milestones)
+    return training.lr * decay ** sum(round_index >= milestone for milestone in training.milestones)

@@ -98,7 +98,6 @@ class GraphSchema(Schema):
 
 
 def over_its_graph(config: Config) -> Federation:
-    """Build a federation over the topology of its configuration."""
     return build(config, graph(config))
 
 

@@ -50,15 +50,15 @@ def has_site_metrics(config: Config, split: Split) -> bool:
     return own_data and config.metrics.sites and config.nodes.count <= MAX_SITES
 
 
-def site_test(split: Split, part: Any, test: Pair) -> Pair:
-    """Return the test samples of the groups to which the training samples `part` belong; without groups, `test`."""
+def select_site_test_data(split: Split, train_rows: Any, default_test: Pair) -> Pair:
+    """Return the test samples of the groups to which `train_rows` belong; without groups, `default_test`."""
     if split.groups is None or split.test_groups is None:
-        return test
-    rows = torch.isin(split.test_groups, torch.unique(split.groups[part]))
+        return default_test
+    rows = torch.isin(split.test_groups, torch.unique(split.groups[train_rows]))
     return split.test_x[rows], split.test_y[rows]
 
 
-def site_names(config: Config, split: Split, parts: Mapping[int, Any]) -> dict[NodeId, str]:
+def make_site_names(config: Config, split: Split, parts: Mapping[int, Any]) -> dict[NodeId, str]:
     """Return a different name for each node: that of its address, or those of its groups, or "node-3"."""
     names: dict[NodeId, str] = {}
     for node in range(config.nodes.count):

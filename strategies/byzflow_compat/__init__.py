@@ -1,5 +1,1 @@
-"""Names of other libraries, for programs that were written for them.
-
-- `byzpy`: ByzPy's classes
-- `red`: Red's classes, and the few functions of Ray that its programs call
-"""
+"""Names and configuration files of ByzFL, ByzPy and Red, for programs that were written for them."""

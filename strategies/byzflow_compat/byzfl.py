@@ -1,4 +1,4 @@
-"""ByzFL's config.json, said in byzflow's keys; a key without a meaning here is an error or a note."""
+"""Translation of ByzFL's config.json to byzflow's keys. A key without a meaning here gives an error or a note."""
 
 from __future__ import annotations
 
@@ -73,57 +73,52 @@ UNUSED = {
     ),
 }
 """Keys without a meaning here."""
-ORDINARY = {
-    "is_snn": False,
-    "optimizer_name": "SGD",
-    "loss_params": {},
-    "model_params": {},
-    "encoding": {},
-}
+FIXED_MODEL_VALUES = {"is_snn": False, "optimizer_name": "SGD", "loss_params": {}, "model_params": {}, "encoding": {}}
 """Keys of `model` that have a meaning here only with this value, and that value."""
-EARLIER = {"nb_steps": "benchmark_config", "batch_size_evaluation": "evaluation_and_results"}
-"""Where keys of the earlier table `server` stand today; all others are in `model`."""
+SERVER_KEY_TABLES = {"nb_steps": "benchmark_config", "batch_size_evaluation": "evaluation_and_results"}
+"""The present table of each key of the earlier table `server`; all others are in `model`."""
 
 
 def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None]) -> dict[str, Any]:
     """Return a sweep with the runs of ByzFL's benchmark. Raises SpecError for settings that have no meaning here."""
-    tables, chains = _tables(data, source, note), _without_null(data)
-    given, model, nodes, results = (tables[name] for name in KEYS)
-    for algorithm in _list(given.get("training_algorithm", "DSGD")):
-        if (name := _name(algorithm)) != "DSGD":
+    tables, chains = _read_tables(data, source, note), _drop_null_keys(data)
+    benchmark, model, nodes, results = (tables[name] for name in KEYS)
+    for algorithm in _as_list(benchmark.get("training_algorithm", "DSGD")):
+        if (name := _get_name(algorithm)) != "DSGD":
             raise SpecError(
                 f"{source}: training_algorithm: {name} is not translated: set federation.exchange to updates"
             )
-    partition, key, parameters = _partitions(_list(given.get("data_distribution", "iid")), source)
-    found: dict[str, Any] = {
-        "federation": {"rounds": _one(given, "nb_steps", 1000, source)},
+    partition, key, parameters = _translate_partitions(_as_list(benchmark.get("data_distribution", "iid")), source)
+    config: dict[str, Any] = {
+        "federation": {"rounds": _get_scalar(benchmark, "nb_steps", 1000, source)},
         "nodes": {},
         "data": {"root": results.get("data_folder", "./data"), "partition": partition},
         "model": {},
         "training": {},
-        "metrics": {"every": _one(results, "evaluation_delta", 50, source)},
+        "metrics": {"every": _get_scalar(results, "evaluation_delta", 50, source)},
     }
-    if (share := round(1 - _one(given, "size_train_set", 0.8, source), 9)) > 0:
-        found["data"]["validation"] = share
+    if (share := round(1 - _get_scalar(benchmark, "size_train_set", 0.8, source), 9)) > 0:
+        config["data"]["validation"] = share
     if model.get("milestones"):
-        decay = _one(model, "learning_rate_decay", 1.0, source)
-        found["training"] |= {"milestones": model["milestones"], "lr_decay": decay}
-    all_nodes = _one(given, "set_honest_clients_as_clients", False, source)
-    each: dict[str, list[Any]] = {
-        "data.name": [_known(DATA, x, "dataset_name", source) for x in _list(model.get("dataset_name", "mnist"))],
-        "model.name": [_known(MODELS, each, "model", source) for each in _list(model.get("name", "cnn_mnist"))],
-        "nodes.count" if all_nodes else "nodes.honest": _list(given.get("nb_honest_clients", 10)),
+        decay = _get_scalar(model, "learning_rate_decay", 1.0, source)
+        config["training"] |= {"milestones": model["milestones"], "lr_decay": decay}
+    all_nodes = _get_scalar(benchmark, "set_honest_clients_as_clients", False, source)
+    datasets, models = _as_list(model.get("dataset_name", "mnist")), _as_list(model.get("name", "cnn_mnist"))
+    axes: dict[str, list[Any]] = {
+        "data.name": [_translate_name(DATA, name, "dataset_name", source) for name in datasets],
+        "model.name": [_translate_name(MODELS, name, "model", source) for name in models],
+        "nodes.count" if all_nodes else "nodes.honest": _as_list(benchmark.get("nb_honest_clients", 10)),
     }
-    for setting, values in list(each.items()):
+    for setting, values in list(axes.items()):
         if len(values) == 1:  # no axis
             table, _, word = setting.partition(".")
-            found[table][word] = each.pop(setting)[0]
-    each["nodes.byzantine"] = _list(given.get("f", 0))
+            config[table][word] = axes.pop(setting)[0]
+    axes["nodes.byzantine"] = _as_list(benchmark.get("f", 0))
     if key:
-        each[key] = parameters
-    if "tolerated_f" in given:
-        each["aggregation.f"] = _list(given["tolerated_f"])
-    each["aggregation.aggregator"] = list(_chains(chains, source))
+        axes[key] = parameters
+    if "tolerated_f" in benchmark:
+        axes["aggregation.f"] = _as_list(benchmark["tolerated_f"])
+    axes["aggregation.aggregator"] = list(_translate_aggregators(chains, source))
     choose = {
         "training.lr": model.get("learning_rate", 0.1),
         "training.worker_momentum": nodes.get("momentum", 0.9),
@@ -132,120 +127,126 @@ def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None])
     }
     for key, value in choose.items():
         if not isinstance(value, list):
-            found["training"][key.partition(".")[2]] = value
-    first, attacks = _one(given, "training_seed", 0, source), _list(chains.get("attack", []))
-    found["sweep"] = {
-        "each": each,
-        "worst": {"attack.name": [spec for attack in attacks for spec in _specs(ATTACKS, attack, "attack", source)]},
+            config["training"][key.partition(".")[2]] = value
+    first, attacks = _get_scalar(benchmark, "training_seed", 0, source), _as_list(chains.get("attack", []))
+    config["sweep"] = {
+        "each": axes,
+        "worst": {
+            "attack.name": [
+                spec for attack in attacks for spec in _translate_operator(ATTACKS, attack, "attack", source)
+            ]
+        },
         "choose": {key: value for key, value in choose.items() if isinstance(value, list)},
-        "mean": {"federation.seed": list(range(first, first + _one(given, "nb_training_seeds", 1, source)))},
+        "mean": {"federation.seed": list(range(first, first + _get_scalar(benchmark, "nb_training_seeds", 1, source)))},
     }
-    if "tolerated_f" in given:
-        if max(each["aggregation.f"]) < min(each["nodes.byzantine"]):
-            raise SpecError(f"{source}: tolerated_f: must be at least {min(each['nodes.byzantine'])}, the smallest f")
-        found["sweep"]["only_tolerated"] = True
-    if _one(given, "nb_data_distribution_seeds", 1, source) > 1:
+    if "tolerated_f" in benchmark:
+        if max(axes["aggregation.f"]) < min(axes["nodes.byzantine"]):
+            raise SpecError(f"{source}: tolerated_f: must be at least {min(axes['nodes.byzantine'])}, the smallest f")
+        config["sweep"]["only_tolerated"] = True
+    if _get_scalar(benchmark, "nb_data_distribution_seeds", 1, source) > 1:
         note(f"{source}: nb_data_distribution_seeds changes nothing: each seed draws data and batches")
-    return found
+    return config
 
 
-def _tables(data: Mapping[str, Any], source: str, note: Callable[[str], None]) -> dict[str, dict[str, Any]]:
+def _read_tables(data: Mapping[str, Any], source: str, note: Callable[[str], None]) -> dict[str, dict[str, Any]]:
     """Return the tables of settings. Raises SpecError for an unknown key, and notes those without a meaning here."""
-    plain = _without_null(data)
-    if "honest_nodes" in plain:
-        plain.setdefault("honest_clients", plain.pop("honest_nodes"))
-    for key, value in plain.pop("server", {}).items():
-        plain.setdefault(EARLIER.get(key, "model"), {}).setdefault(key, value)
+    data_copy = _drop_null_keys(data)
+    if "honest_nodes" in data_copy:
+        data_copy.setdefault("honest_clients", data_copy.pop("honest_nodes"))
+    for key, value in data_copy.pop("server", {}).items():
+        data_copy.setdefault(SERVER_KEY_TABLES.get(key, "model"), {}).setdefault(key, value)
     lists = ("aggregator", "pre_aggregators", "attack")
-    if unknown := next((name for name in plain if name not in KEYS and name not in lists), None):
+    if unknown := next((name for name in data_copy if name not in KEYS and name not in lists), None):
         raise SpecError(f"{source}: {unknown}: unknown table; {did_you_mean(unknown, [*KEYS, *lists])}")
-    found, unused = {}, []
+    tables, unused = {}, []
     for name, words in KEYS.items():
-        found[name] = table = plain.get(name, {})
+        tables[name] = table = data_copy.get(name, {})
         if not isinstance(table, dict):
             raise SpecError(f"{source}: {name}: must be a table, got {table!r}")
-        ordinary = ORDINARY if name == "model" else {}
-        known, idle = [*words.split(), *ordinary], UNUSED[name].split()
+        fixed = FIXED_MODEL_VALUES if name == "model" else {}
+        valid_keys, unused_keys = [*words.split(), *fixed], UNUSED[name].split()
         for key, value in table.items():
-            if key not in known and key not in idle:
-                raise SpecError(f"{source}: {name}.{key}: unknown key; {did_you_mean(key, [*known, *idle])}")
-            if key in ordinary and _list(value) != [ordinary[key]]:
-                raise SpecError(f"{source}: {name}.{key}: can only be {ordinary[key]!r} here, got {value!r:.60}")
-        unused += [key for key in table if key in idle]
+            if key not in valid_keys and key not in unused_keys:
+                raise SpecError(
+                    f"{source}: {name}.{key}: unknown key; {did_you_mean(key, [*valid_keys, *unused_keys])}"
+                )
+            if key in fixed and _as_list(value) != [fixed[key]]:
+                raise SpecError(f"{source}: {name}.{key}: can only be {fixed[key]!r} here, got {value!r:.60}")
+        unused += [key for key in table if key in unused_keys]
     if unused:
         note(f"{source}: without effect here: {', '.join(unused)}")
-    return found
+    return tables
 
 
-def _without_null(data: Any) -> Any:
+def _drop_null_keys(data: Any) -> Any:
     """Return a copy without keys that are null: ByzFL takes its default for them."""
     if isinstance(data, Mapping):
-        return {key: _without_null(value) for key, value in data.items() if value is not None}
-    return [_without_null(each) for each in data] if isinstance(data, list) else data
+        return {key: _drop_null_keys(value) for key, value in data.items() if value is not None}
+    return [_drop_null_keys(item) for item in data] if isinstance(data, list) else data
 
 
-def _one(table: Mapping[str, Any], key: str, default: Any, source: str) -> Any:
+def _get_scalar(table: Mapping[str, Any], key: str, default: Any, source: str) -> Any:
     """Return a setting that no axis of a sweep can have. A list of one value is the value."""
-    values = _list(table.get(key, default))
+    values = _as_list(table.get(key, default))
     if len(values) != 1:
         raise SpecError(f"{source}: {key}: must be one value, got {len(values)}: write a file for each")
     return values[0]
 
 
-def _name(given: Any) -> str:
+def _get_name(operator: Any) -> str:
     """Return the name of an operator, which stands alone or beside its parameters."""
-    return str(given.get("name", "") if isinstance(given, Mapping) else given)
+    return str(operator.get("name", "") if isinstance(operator, Mapping) else operator)
 
 
-def _partitions(given: Sequence[Any], source: str) -> tuple[str, str, list[Any]]:
+def _translate_partitions(distributions: Sequence[Any], source: str) -> tuple[str, str, list[Any]]:
     """Return the partition, the key of its parameter, and the parameter's values. Without a parameter, they are empty.
 
     Equal data and data sorted by label are the ends of `gamma`, so these kinds can stand in one sweep.
     """
-    found: dict[tuple[str, str], list[Any]] = {}
-    for each in given:
-        kind, key, ends = _known(PARTITIONS, _name(each), "data_distribution", source)
-        parameter = each.get("distribution_parameter", 1.0) if isinstance(each, Mapping) else 1.0
-        found.setdefault((kind, key), []).extend(ends or _list(parameter))
-    if len(given) == 1 and _name(given[0]) == "iid":
+    by_kind: dict[tuple[str, str], list[Any]] = {}
+    for entry in distributions:
+        kind, key, ends = _translate_name(PARTITIONS, _get_name(entry), "data_distribution", source)
+        parameter = entry.get("distribution_parameter", 1.0) if isinstance(entry, Mapping) else 1.0
+        by_kind.setdefault((kind, key), []).extend(ends or _as_list(parameter))
+    if len(distributions) == 1 and _get_name(distributions[0]) == "iid":
         return "iid", "", []
-    if len(found) > 1:
-        raise SpecError(f"{source}: data_distribution: {_name(given[0])} and others: write a file for each kind")
-    [((kind, key), values)] = found.items()
+    if len(by_kind) > 1:
+        first = _get_name(distributions[0])
+        raise SpecError(f"{source}: data_distribution: {first} and others: write a file for each kind")
+    [((kind, key), values)] = by_kind.items()
     return kind, key, list(dict.fromkeys(values))
 
 
-def _chains(data: Mapping[str, Any], source: str) -> Iterator[str]:
-    """Each aggregator behind the pre-aggregators, which are one list or several."""
-    given = _list(data.get("pre_aggregators", []))
-    for before in given if given and isinstance(given[0], list) else [given]:
-        for last in _list(data.get("aggregator", "Average")):
-            yield from map(
-                " | ".join, product(*(_specs(OPERATORS, each, "aggregator", source) for each in (*before, last)))
-            )
+def _translate_aggregators(data: Mapping[str, Any], source: str) -> Iterator[str]:
+    """Yield each aggregator after the pre-aggregators, which are one list or several."""
+    steps = _as_list(data.get("pre_aggregators", []))
+    for before in steps if steps and isinstance(steps[0], list) else [steps]:
+        for last in _as_list(data.get("aggregator", "Average")):
+            stages = (_translate_operator(OPERATORS, stage, "aggregator", source) for stage in (*before, last))
+            yield from map(" | ".join, product(*stages))
 
 
-def _specs(known: Mapping[str, str], given: Any, what: str, source: str) -> list[str]:
+def _translate_operator(templates: Mapping[str, str], operator: Any, key: str, source: str) -> list[str]:
     """Return byzflow's specs of an operator of ByzFL: one for each combination of its parameters."""
-    template: str = _known(known, _name(given), what, source)
-    parameters = given.get("parameters", {}) if isinstance(given, Mapping) else {}
-    found = []
-    for values in product(*map(_list, parameters.values())):
+    template: str = _translate_name(templates, _get_name(operator), key, source)
+    parameters = operator.get("parameters", {}) if isinstance(operator, Mapping) else {}
+    specs = []
+    for values in product(*map(_as_list, parameters.values())):
         chosen, spec = dict(zip(parameters, values, strict=True)), template
         while "{" in spec:
             before, _, rest = spec.partition("{")
             inside, _, after = rest.partition("}")
             name, _, default = inside.partition(":")
             spec = f"{before}{chosen.get(name, default)}{after}"
-        found.append(spec)
-    return list(dict.fromkeys(found))
+        specs.append(spec)
+    return list(dict.fromkeys(specs))
 
 
-def _known(known: Mapping[str, Any], name: str, what: str, source: str) -> Any:
-    if name not in known:
-        raise SpecError(f"{source}: {what}: {name!r} is not translated; {did_you_mean(name, known)}")
-    return known[name]
+def _translate_name(translations: Mapping[str, Any], name: str, key: str, source: str) -> Any:
+    if name not in translations:
+        raise SpecError(f"{source}: {key}: {name!r} is not translated; {did_you_mean(name, translations)}")
+    return translations[name]
 
 
-def _list(value: Any) -> list[Any]:
+def _as_list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]

@@ -18,7 +18,6 @@ SCHEMAS = {
 
 @hookimpl
 def byzflow_schemas() -> list[Schema]:
-    """Return Red's six schemas."""
     from byzflow.config.schemas import GraphSchema, over_its_graph
 
     return [GraphSchema(name, over_its_graph, *fields) for name, fields in SCHEMAS.items()]

@@ -460,7 +460,7 @@ def test_what_is_sent_over_tcp_is_what_it_was_when_it_was_sent() -> None:
 
 def test_what_waits_for_a_node_is_bounded_by_its_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Few large messages weigh as much as many small ones; a sender waits, and then hears of it."""
-    monkeypatch.setattr(contexts, "PATIENCE", 0.3)
+    monkeypatch.setattr(contexts, "SEND_TIMEOUT_S", 0.3)
 
     async def main() -> None:
         a, b = meshed("ab", numbers=1_000_000)

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from byzflow.config import config
-from byzflow.config.typed_file import fields_of
+from byzflow.config.typed_file import get_fields
 from byzflow.errors import ByzflowError
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.rounds.schedule import Rounds
@@ -37,7 +37,7 @@ def refused(make: Any, *given: Any, **settings: Any) -> bool:
 
 @pytest.mark.parametrize("component", BOTH, ids=lambda each: each.__name__)
 def test_a_key_and_its_argument_have_one_range(component: type) -> None:
-    keys, tried = fields_of(BOTH[component]), set()
+    keys, tried = get_fields(BOTH[component]), set()
     for name in (field.name for field in fields(component)):
         if name not in keys or all(refused(msgspec.convert, value, keys[name].type) for value in (0, 1)):
             continue  # holds no number

@@ -127,6 +127,7 @@ def test_red_s_names_are_taken_before_the_first_search() -> None:
         registry.register("RingFederatedLearning", lambda config: None)
 
 
+@pytest.mark.slow
 def test_the_plugin_and_an_ordinary_file_import_no_reader_of_other_formats(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text("[federation]\nrounds = 3\n[nodes]\ncount = 4\n")
     (tmp_path / "red.json").write_text('{"number_of_clients": 4}')

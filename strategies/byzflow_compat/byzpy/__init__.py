@@ -1,14 +1,4 @@
-"""ByzPy's names: replace its own imports by `from byzflow_compat.byzpy import ...`.
-
-- `operators`: aggregators, pre-aggregators and attacks
-- `custom`: base classes for your own, as functions of the rows
-- `actors`: workers, objects on them, and channels between these objects
-- `applications`, `steps`: named pipelines, and their steps
-- `nodes`: nodes with pipelines
-- `runners`: the parameter server, peer-to-peer training, and a progress bar
-- `decentralized`: nodes that handle messages
-- `contexts`: the process and the network of such a node
-"""
+"""ByzPy's names: replace its own imports by `from byzflow_compat.byzpy import ...`."""
 
 from __future__ import annotations
 

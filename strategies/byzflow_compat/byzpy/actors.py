@@ -16,7 +16,7 @@ from byzflow.errors import ActorError, MessageTimeout
 from byzflow.graph import Mailbox, Message
 
 
-def url(backend: Any) -> Any:
+def translate_backend(backend: Any) -> Any:
     """Return byzflow's name for a worker of ByzPy. "gpu" is the first GPU."""
     return backend.url if isinstance(backend, ActorBackend) else "cuda:0" if backend == "gpu" else backend
 
@@ -54,7 +54,7 @@ class ActorBackend:
 
 def resolve_backend(spec: str | ActorBackend) -> ActorBackend:
     """Return a worker for "thread", "process", "gpu", "tcp://host:port" or "ucx://host:port"."""
-    return spec if isinstance(spec, ActorBackend) else ActorBackend(url(spec))
+    return spec if isinstance(spec, ActorBackend) else ActorBackend(translate_backend(spec))
 
 
 set_actor = resolve_backend
@@ -72,7 +72,7 @@ def RemoteActorBackend(host: str, port: int) -> ActorBackend:
 
 def ActorPoolConfig(backend: Any, count: int = 1, *args: Any, **settings: Any) -> actors.ActorPoolConfig:
     """Return the configuration of `count` workers in a pool."""
-    return actors.ActorPoolConfig(url(backend), count, *args, **settings)
+    return actors.ActorPoolConfig(translate_backend(backend), count, *args, **settings)
 
 
 @dataclass(frozen=True)
@@ -147,14 +147,16 @@ class NodeActor(actors.ActorRef):
         backend: Any = "thread",
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
-        **named: Any,
+        **options: Any,
     ) -> Self:
         """Return node_class(*args, **kwargs) on a worker.
 
         The arguments may also be given directly, as to the class itself.
         """
-        made = await actors.spawn(node_class, *positional, *args, backend=url(backend), **{**(kwargs or {}), **named})
-        return cls(made._backend, made._number, made._kind, made._methods, made._owns)
+        ref = await actors.spawn(
+            node_class, *positional, *args, backend=translate_backend(backend), **{**(kwargs or {}), **options}
+        )
+        return cls(ref._backend, ref._number, ref._kind, ref._methods, ref._owns)
 
 
 class HonestNodeActor(NodeActor):

@@ -30,8 +30,8 @@ class NodeApplication:
 
     def __init__(self, *, name: str, actor_pool: Workers = None, metadata: Metadata = None) -> None:
         self.name, self.metadata = name, dict(metadata or {})
-        given = actor_pool or None
-        self.pool = given if given is None or isinstance(given, ActorPool) else ActorPool(given)
+        workers = actor_pool or None
+        self.pool = workers if workers is None or isinstance(workers, ActorPool) else ActorPool(workers)
         self._pipelines: dict[str, tuple[ComputationGraph, dict[str, Any]]] = {}
 
     def register_pipeline(self, name: str, graph: ComputationGraph, *, metadata: Metadata = None) -> None:
@@ -53,11 +53,11 @@ class NodeApplication:
         """
         if name not in self._pipelines:
             raise GraphError(f"node {self.name!r} has no pipeline {name!r}; {did_you_mean(name, self._pipelines)}")
-        graph, own = self._pipelines[name]
-        told = {"node": self.name, "pipeline": name, **self.metadata, **own, **(metadata or {})}
+        graph, pipeline_metadata = self._pipelines[name]
+        merged = {"node": self.name, "pipeline": name, **self.metadata, **pipeline_metadata, **(metadata or {})}
         if mailbox is None:
-            return NodeScheduler(graph, pool=self.pool, metadata=told)
-        return MessageAwareNodeScheduler(graph, pool=self.pool, metadata=told, mailbox=mailbox)
+            return NodeScheduler(graph, pool=self.pool, metadata=merged)
+        return MessageAwareNodeScheduler(graph, pool=self.pool, metadata=merged, mailbox=mailbox)
 
     async def run_pipeline(
         self, name: str, inputs: Mapping[str, Any] | None = None, *, metadata: Metadata = None
@@ -87,19 +87,23 @@ class HonestNodeApplication(NodeApplication):
 
     async def honest_gradient(self, inputs: Mapping[str, Any], *, metadata: Metadata = None) -> Any:
         """Return the first output of "honest_gradient"."""
-        return _first(await self.run_pipeline(self.GRADIENT_PIPELINE, inputs, metadata=metadata))
+        return _get_output(await self.run_pipeline(self.GRADIENT_PIPELINE, inputs, metadata=metadata))
 
     def honest_gradient_sync(self, inputs: Mapping[str, Any], *, metadata: Metadata = None) -> Any:
         """Do the same without a running event loop."""
-        return _first(self.run_pipeline_sync(self.GRADIENT_PIPELINE, inputs, metadata=metadata))
+        return _get_output(self.run_pipeline_sync(self.GRADIENT_PIPELINE, inputs, metadata=metadata))
 
     async def aggregate(self, *, gradients: Any, metadata: Metadata = None) -> Any:
         """Return the first output of "aggregate" for these gradients."""
-        return _first(await self.run_pipeline(self.AGGREGATION_PIPELINE, {"gradients": gradients}, metadata=metadata))
+        return _get_output(
+            await self.run_pipeline(self.AGGREGATION_PIPELINE, {"gradients": gradients}, metadata=metadata)
+        )
 
     def aggregate_sync(self, *, gradients: Any, metadata: Metadata = None) -> Any:
         """Do the same without a running event loop."""
-        return _first(self.run_pipeline_sync(self.AGGREGATION_PIPELINE, {"gradients": gradients}, metadata=metadata))
+        return _get_output(
+            self.run_pipeline_sync(self.AGGREGATION_PIPELINE, {"gradients": gradients}, metadata=metadata)
+        )
 
 
 class ByzantineNodeApplication(NodeApplication):
@@ -109,11 +113,11 @@ class ByzantineNodeApplication(NodeApplication):
 
     async def run_attack(self, *, inputs: Mapping[str, Any], metadata: Metadata = None) -> Any:
         """Return the first output of "attack"."""
-        return _first(await self.run_pipeline(self.ATTACK_PIPELINE, inputs, metadata=metadata))
+        return _get_output(await self.run_pipeline(self.ATTACK_PIPELINE, inputs, metadata=metadata))
 
     def run_attack_sync(self, *, inputs: Mapping[str, Any], metadata: Metadata = None) -> Any:
         """Do the same without a running event loop."""
-        return _first(self.run_pipeline_sync(self.ATTACK_PIPELINE, inputs, metadata=metadata))
+        return _get_output(self.run_pipeline_sync(self.ATTACK_PIPELINE, inputs, metadata=metadata))
 
 
 class OperatorExecutor:
@@ -130,19 +134,18 @@ class OperatorExecutor:
     ) -> None:
         """Set the names of the inputs, `input_keys`, in the operator's order. Default: all inputs, as given."""
         self.operator, self.input_keys = operator, input_keys
-        self._own = None if pool_config is None else ActorPool(pool_config)
-        self.pool = self._own if pool is None else pool
+        self._owned_pool = None if pool_config is None else ActorPool(pool_config)
+        self.pool = self._owned_pool if pool is None else pool
 
     async def run(self, inputs: Mapping[str, Any]) -> Any:
-        """Return the operator's result."""
         return await run_here(self.operator, {key: inputs[key] for key in self.input_keys or inputs}, pool=self.pool)
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *raised: object) -> None:
-        if self._own is not None:
-            await self._own.shutdown()
+        if self._owned_pool is not None:
+            await self._owned_pool.shutdown()
 
 
 async def run_operator(operator: Any, inputs: Mapping[str, Any], **settings: Any) -> Any:
@@ -151,5 +154,5 @@ async def run_operator(operator: Any, inputs: Mapping[str, Any], **settings: Any
         return await executor.run(inputs)
 
 
-def _first(outputs: Mapping[str, Any]) -> Any:
+def _get_output(outputs: Mapping[str, Any]) -> Any:
     return next(iter(outputs.values()))

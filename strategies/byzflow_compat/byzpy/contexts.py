@@ -19,13 +19,13 @@ from byzflow.federation.network.tcp import TcpNetwork
 from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.transport.keys import Keys
 from byzflow.transport.wire import Limits, encode
-from byzflow_compat.messages import PATIENCE, joined, snapshot
+from byzflow_compat.messages import SEND_TIMEOUT_S, copy_detached, make_node_context
 
 if TYPE_CHECKING:
     from byzflow_compat.byzpy.decentralized import DecentralizedNode
 
-LARGEST = 1 << 24  # numbers in one message, at most
-ARRAYS = 256  # arrays in one message, at most
+MAX_MESSAGE_NUMBERS = 1 << 24
+MAX_MESSAGE_ARRAYS = 256
 
 
 class InProcessContext:
@@ -41,25 +41,25 @@ class InProcessContext:
     async def start(self, node: DecentralizedNode) -> None:
         """Add the node to the network, if there is one."""
         if self.network is not None:
-            self._node = joined(node.node_id, node, self.network)
+            self._node = make_node_context(node.node_id, node, self.network)
 
     async def send_message(self, to_node_id: NodeId, message_type: str, payload: Any) -> None:
         """Send a message once the receiver has room.
 
         Raises NotANeighbour, MailboxFull, and FederationError without a network.
         """
-        await self._joined().post([to_node_id], message_type, payload, PATIENCE)
+        await self._get_node_context().post([to_node_id], message_type, payload, SEND_TIMEOUT_S)
 
     async def receive(self, message_type: str | None = None, timeout: float | None = None) -> Message:
         """Return the next message, of this type if one is given. Raises MessageTimeout, or Stopped at the end."""
-        return await self._joined().take(message_type, timeout)
+        return await self._get_node_context().take(message_type, timeout)
 
     async def shutdown(self) -> None:
         """Leave the network. May be called twice."""
         if self._node is not None:
             self._node.network.mailbox(self._node.id).stop()
 
-    def _joined(self) -> NodeContext:
+    def _get_node_context(self) -> NodeContext:
         if self._node is None:
             raise FederationError("the node has no network: add it to a DecentralizedCluster, or give its context one")
         return self._node
@@ -76,34 +76,34 @@ class ProcessContext(InProcessContext):
         """Start the process and the node in it."""
         await super().start(node)
         self._worker: Backend = resolve("process:")
-        await self._worker.start(str(node.node_id), self._route)
+        await self._worker.start(str(node.node_id), self._send_for_worker)
         try:
-            self.there = await spawn(_arrived, node, backend=self._worker)
+            self.there = await spawn(_attach_worker_context, node, backend=self._worker)
             await self.there.start()
         except BaseException:
             await self._worker.close()
             raise
-        self._bringing = asyncio.create_task(self._bring())
+        self._forwarding = asyncio.create_task(self._forward_to_worker())
 
     async def shutdown(self) -> None:
         """End the process."""
         await super().shutdown()
-        self._bringing.cancel()
-        await asyncio.gather(self._bringing, return_exceptions=True)
+        self._forwarding.cancel()
+        await asyncio.gather(self._forwarding, return_exceptions=True)
         await self._worker.close()
 
-    async def _bring(self) -> None:
+    async def _forward_to_worker(self) -> None:
         while self._node is not None:
             message = await self.receive()
             await self._worker.deliver(Message(message.type, [message.sender, message.value]))
 
-    async def _route(self, to: str, message: Message) -> None:
+    async def _send_for_worker(self, to: str, message: Message) -> None:
         """Send a message of the process, always with this node as the sender."""
         receiver, payload = message.value
         await self.send_message(receiver, message.type, payload)
 
 
-class _InWorker(InProcessContext):
+class _WorkerContext(InProcessContext):
     """The context inside the process of a `ProcessContext`."""
 
     async def send_message(self, to_node_id: NodeId, message_type: str, payload: Any) -> None:
@@ -115,12 +115,12 @@ class _InWorker(InProcessContext):
         return Message(message_type, payload, sender)
 
 
-def _arrived(node: DecentralizedNode) -> DecentralizedNode:
-    node.context = _InWorker()
+def _attach_worker_context(node: DecentralizedNode) -> DecentralizedNode:
+    node.context = _WorkerContext()
     return node
 
 
-class _All(dict[str, Check]):
+class _AcceptAll(dict[str, Check]):
     """Checks that accept every type of message, with any value."""
 
     def __contains__(self, type: object) -> bool:
@@ -157,7 +157,7 @@ class MeshRemoteContext(InProcessContext):
         connect_timeout: float = 5.0,
         reconnect_interval: float = 0.0,
         *,
-        numbers: int = LARGEST,
+        numbers: int = MAX_MESSAGE_NUMBERS,
         keys: str | Path | Keys | None = None,
         names: Mapping[str, NodeId] | None = None,
         plain: bool = False,
@@ -165,30 +165,29 @@ class MeshRemoteContext(InProcessContext):
         super().__init__()
         self.listen, self.peers = f"tcp://{local_host}:{local_port}", peer_addresses
         self.connect_timeout = connect_timeout
-        self._contract = Contract("decentralized", "messages", numbers, arrays=ARRAYS, dims=Limits.dims)
-        self._secured: dict[str, Any] = {"keys": keys, "names": names, "plain": plain}
+        self._contract = Contract("decentralized", "messages", numbers, arrays=MAX_MESSAGE_ARRAYS, dims=Limits.dims)
+        self._security: dict[str, Any] = {"keys": keys, "names": names, "plain": plain}
 
     async def start(self, node: DecentralizedNode) -> None:
         """Listen, connect to the neighbours, and wait for them. Raises FederationError without a graph."""
         graph, me, linked = node.message_router.topology, node.node_id, asyncio.Event()
         if graph is None:
-            raise FederationError(f"node {me} needs a topology: over a network its neighbours are known before")
+            raise FederationError(f"node {me} needs a topology, to know its neighbours before it connects")
         neighbours = {*graph.neighbours(me), *graph.in_neighbours(me)}
         dial = {
-            each: "tcp://{}:{}".format(*self.peers[each]) for each in neighbours if graph.place(each) < graph.place(me)
+            peer: "tcp://{}:{}".format(*self.peers[peer]) for peer in neighbours if graph.place(peer) < graph.place(me)
         }
         self._tcp = self.network = TcpNetwork(
             me, graph, self._contract, {}, listen=self.listen, dial=dial, loose=True,
-            on_link=lambda other: linked.set() if neighbours <= {*self._tcp.lines} else None, **self._secured,
+            on_link=lambda other: linked.set() if neighbours <= {*self._tcp.lines} else None, **self._security,
         )  # fmt: skip
-        self._tcp.accepts = _All()
+        self._tcp.accepts = _AcceptAll()
         await self._tcp.__aenter__()
         await super().start(node)
         with suppress(TimeoutError):
             await asyncio.wait_for(linked.wait(), self.connect_timeout)
 
     def get_connected_peers(self) -> list[NodeId]:
-        """Return the nodes that are linked now."""
         return list(self._tcp.linked)
 
     async def send_message(self, to_node_id: NodeId, message_type: str, payload: Any) -> None:
@@ -198,7 +197,7 @@ class MeshRemoteContext(InProcessContext):
         """
         if to_node_id not in self._tcp.lines and to_node_id in self._tcp.topology.nodes:
             raise FederationError(f"{to_node_id} is not linked: it left, or did not come yet")
-        payload = snapshot(payload)  # it is sent later, and the caller may change it until then
+        payload = copy_detached(payload)  # it is sent later, and the caller may change it until then
         encode(self._contract.message(message_type, payload, None, 0), 0, self._contract.limits)  # raise errors here
         await super().send_message(to_node_id, message_type, payload)
 

@@ -34,10 +34,10 @@ class _OfRows(RowsOperator):
     composed: ClassVar[bool] = True
 
     def __rshift__(self, rest: Operator) -> Operator:
-        return compose([self], rest)
+        return compose_stages([self], rest)
 
     def __rrshift__(self, first: Operator) -> Operator:
-        return compose([first], self)
+        return compose_stages([first], self)
 
     def shrunk(self, count: int) -> Self:
         """Return a copy for f - count Byzantine rows."""
@@ -59,11 +59,10 @@ class Aggregator(_OfRows):
 
     def produce(self, rows: AnyRows) -> list[Flat]:
         """Return the result of `aggregate`. Raises RowsError if it does not have the form of a row."""
-        return [_answer(self, rows, self.aggregate(listed(rows)))]
+        return [_convert_to_flat_row(self, rows, self.aggregate(copy_rows_to_list(rows)))]
 
     @property
     def min_senders(self) -> int:
-        """2f + 1."""
         return 2 * self.declared + 1
 
 
@@ -78,12 +77,11 @@ class PreAggregator(_OfRows):
         raise NotImplementedError(f"{type(self).__name__} needs a method pre_aggregate(rows)")
 
     def out_rows(self, n: int) -> int:
-        """Return n, the number of rows that came in."""
         return n
 
     def produce(self, rows: AnyRows) -> list[Flat]:
         """Return the m rows of `pre_aggregate`."""
-        return [_answer(self, rows, row) for row in self.pre_aggregate(listed(rows))]
+        return [_convert_to_flat_row(self, rows, row) for row in self.pre_aggregate(copy_rows_to_list(rows))]
 
 
 @dataclass(frozen=True)
@@ -104,7 +102,9 @@ class Attack(operators.Attack, RowsOperator):
 
     def produce(self, rows: AnyRows) -> list[Flat]:
         """Return f rows of the attack, with one call of `apply` for each."""
-        return [_answer(self, rows, self.apply(honest_grads=listed(rows))) for _ in range(self.f)]
+        return [
+            _convert_to_flat_row(self, rows, self.apply(honest_grads=copy_rows_to_list(rows))) for _ in range(self.f)
+        ]
 
 
 @dataclass(frozen=True)
@@ -115,9 +115,8 @@ class _Composed(Aggregator):
     stages: tuple[Operator, ...]
 
     def __post_init__(self) -> None:
-        """Check that all stages but the last return several rows."""
         if wrong := [str(stage) for stage in self.stages[:-1] if not hasattr(stage, "pre_aggregate")]:
-            raise SpecError(f"{wrong[0]} gives no rows on: {self.stages[-1]} stands behind pre-aggregators alone")
+            raise SpecError(f"only a pre-aggregator can be followed by another stage, got {wrong[0]}")
 
     def aggregate(self, rows: Any) -> Any:
         """Run all stages."""
@@ -138,7 +137,7 @@ class _Composed(Aggregator):
         return " | ".join(map(str, self.stages))
 
 
-def compose(pre: Stage | Sequence[Stage] | None, rule: Stage, f: int | None = None) -> Operator:
+def compose_stages(pre: Stage | Sequence[Stage] | None, rule: Stage, f: int | None = None) -> Operator:
     """Chain steps and an aggregator: specs, byzflow's operators or custom ones. `pre` is one step, several or None.
 
     Without custom operators the result is a `Chain`, which needs at most two passes over the rows. Raises SpecError for
@@ -149,7 +148,7 @@ def compose(pre: Stage | Sequence[Stage] | None, rule: Stage, f: int | None = No
     for stage in (*before, rule):
         if not isinstance(stage, str | Operator):
             raise SpecError(
-                f"{type(stage).__name__} is no operator: subclass Aggregator or PreAggregator, "
+                f"expected an operator, got {type(stage).__name__}: subclass Aggregator or PreAggregator, "
                 "or write a spec such as 'nnm | trimmed_mean'"
             )
         operator = parse(stage, f=f)
@@ -159,14 +158,14 @@ def compose(pre: Stage | Sequence[Stage] | None, rule: Stage, f: int | None = No
     return _Composed(tuple(flat)) if any(stage.composed for stage in flat) else Chain(tuple(flat))
 
 
-def listed(rows: AnyRows) -> list[Any]:
+def copy_rows_to_list(rows: AnyRows) -> list[Any]:
     """Return a list of copies of the n rows, each in its original kind."""
     layout = rows.layout
     leaves = [rows.tile(Span(k, 0, leaf.numel)).to(leaf.dtype) for k, leaf in enumerate(layout.leaves)]
     return [layout.restore([leaf[i] for leaf in leaves]) for i in range(rows.n)]
 
 
-def _answer(operator: Operator, rows: AnyRows, value: Any) -> Flat:
+def _convert_to_flat_row(operator: Operator, rows: AnyRows, value: Any) -> Flat:
     """Convert the result of a user's method to a row. Raises RowsError, with the operator's name."""
     (flat,) = rows.vector(f"the answer of {operator.name}", value).sources
     return [part.to(leaf.dtype) for part, leaf in zip(flat, rows.layout.leaves, strict=True)]

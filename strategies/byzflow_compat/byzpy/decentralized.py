@@ -20,7 +20,7 @@ from byzflow_compat.byzpy.contexts import InProcessContext
 
 Handler = Callable[[NodeId, Any], Any]
 LOG = logging.getLogger("byzflow.node")
-KEPT = 100  # errors that a node stores
+MAX_STORED_ERRORS = 100
 
 
 class MessageRouter:
@@ -56,10 +56,10 @@ class MessageRouter:
         """Send to some neighbours, and return the errors by node. Raises NotANeighbour before anything is sent."""
         if self.topology is not None:
             LocalNetwork.check(self.topology, self.node_id, target_node_ids)
-        each = list(dict.fromkeys(target_node_ids))
-        sending = (context.send_message(node, message_type, payload) for node in each)
+        receivers = list(dict.fromkeys(target_node_ids))
+        sending = (context.send_message(node, message_type, payload) for node in receivers)
         outcomes = await asyncio.gather(*sending, return_exceptions=True)
-        return {node: error for node, error in zip(each, outcomes, strict=True) if error is not None}
+        return {node: error for node, error in zip(receivers, outcomes, strict=True) if error is not None}
 
     async def route_broadcast(self, message_type: str, payload: Any, context: Any) -> dict[NodeId, BaseException]:
         """Send to all neighbours, and return the errors by node."""
@@ -114,7 +114,7 @@ class DecentralizedNode:
         self.application = application or NodeApplication(name=str(node_id))
         self.context = context or InProcessContext()
         self.message_router = MessageRouter(topology, node_id, node_id_map)
-        self.errors: deque[str] = deque(maxlen=KEPT)
+        self.errors: deque[str] = deque(maxlen=MAX_STORED_ERRORS)
         self._handlers: dict[str, Handler] = {}
         self._init_callback: Callable[[DecentralizedNode], Any] | None = None  # called in the node's process
         self._tasks: dict[str, asyncio.Task[Any]] = {}
@@ -136,7 +136,7 @@ class DecentralizedNode:
             raise
         if self.context.there is None:
             for message_type in self._handlers:
-                self._serve(message_type)
+                self._start_handler(message_type)
             if self._init_callback is not None:
                 await self._init_callback(self)
 
@@ -154,17 +154,17 @@ class DecentralizedNode:
 
     async def send_message(self, to_node_id: NodeId, message_type: str, payload: Any) -> None:
         """Send to a neighbour. Raises NotANeighbour, and MailboxFull if it has no room for too long."""
-        await self.message_router.route_direct(to_node_id, message_type, payload, self._started())
+        await self.message_router.route_direct(to_node_id, message_type, payload, self._require_running())
 
     async def broadcast_message(self, message_type: str, payload: Any) -> dict[NodeId, BaseException]:
         """Send to all neighbours, and return the errors by node."""
-        return await self.message_router.route_broadcast(message_type, payload, self._started())
+        return await self.message_router.route_broadcast(message_type, payload, self._require_running())
 
     async def multicast_message(
         self, to_node_ids: Sequence[NodeId], message_type: str, payload: Any
     ) -> dict[NodeId, BaseException]:
         """Send to some neighbours, and return the errors by node. Raises NotANeighbour before anything is sent."""
-        return await self.message_router.route_multicast(to_node_ids, message_type, payload, self._started())
+        return await self.message_router.route_multicast(to_node_ids, message_type, payload, self._require_running())
 
     def register_message_handler(self, message_type: str, handler: Handler) -> None:
         """Call handler(sender, payload) for all messages of a type.
@@ -175,7 +175,7 @@ class DecentralizedNode:
             raise FederationError(f"node {self.node_id} runs in another process: register handlers before it starts")
         self._handlers[message_type] = handler
         if self._running:
-            self._serve(message_type)
+            self._start_handler(message_type)
 
     async def wait_for_message(self, message_type: str, timeout: float | None = None) -> Any:
         """Return the payload of the next message of a type that has no handler. Raises MessageTimeout."""
@@ -193,9 +193,11 @@ class DecentralizedNode:
         self, pipeline_name: str, inputs: Mapping[str, Any] | None = None, *, triggered_by: str | None = None
     ) -> dict[str, Any]:
         """Run a pipeline and return its outputs by name. Its steps may wait for messages."""
-        there = self._started().there
-        if there is not None:
-            outputs: dict[str, Any] = await there.execute_pipeline(pipeline_name, inputs, triggered_by=triggered_by)
+        remote_node = self._require_running().there
+        if remote_node is not None:
+            outputs: dict[str, Any] = await remote_node.execute_pipeline(
+                pipeline_name, inputs, triggered_by=triggered_by
+            )
             return outputs
         metadata = self.metadata | {"triggered_by": triggered_by}
         return await self.application.scheduler(pipeline_name, metadata, _Inbox(self)).run(inputs)
@@ -204,25 +206,24 @@ class DecentralizedNode:
         self, task_coro: Coroutine[Any, Any, Any], name: str = "autonomous_task"
     ) -> asyncio.Task[Any]:
         """Run a coroutine in the background until it or the node ends."""
-        self._started()
+        self._require_running()
         if name in self._tasks:
             task_coro.close()
             raise FederationError(f"node {self.node_id} has a task {name!r} already")
         self._tasks[name] = asyncio.create_task(task_coro)
         return self._tasks[name]
 
-    def _started(self) -> InProcessContext:
+    def _require_running(self) -> InProcessContext:
         if not self._running:
             raise FederationError(f"node {self.node_id} is not running: start it first")
         return self.context
 
-    def _serve(self, message_type: str) -> None:
-        """Start to pass the messages of a type to its handler."""
+    def _start_handler(self, message_type: str) -> None:
         name = f"messages {message_type}"
         if name not in self._tasks:
-            self._tasks[name] = asyncio.create_task(self._handle(message_type))
+            self._tasks[name] = asyncio.create_task(self._dispatch_messages(message_type))
 
-    async def _handle(self, message_type: str) -> None:
+    async def _dispatch_messages(self, message_type: str) -> None:
         while True:
             try:
                 message = await self.context.receive(message_type)
@@ -290,9 +291,9 @@ class DecentralizedCluster:
             return
         graph = topology(self._graph, list(self.nodes))
         if not isinstance(graph, Topology):
-            raise FederationError("the graph of a cluster does not change by rounds: it has none")
+            raise FederationError("a cluster has no rounds, so its graph cannot vary: take a fixed graph")
         self.network = LocalNetwork(graph if {*graph.nodes} == {*self.nodes} else graph.renamed([*self.nodes]))
-        self._link()
+        self._share_network()
         try:
             await asyncio.gather(*(node.start() for node in self.nodes.values()))
         except BaseException:
@@ -309,9 +310,9 @@ class DecentralizedCluster:
             await self.nodes.pop(node_id).shutdown()
             if self.network is not None and len(self.nodes) > 1:
                 self.network.topology = without(self.network.graph(None), node_id)
-                self._link()
+                self._share_network()
 
-    def _link(self) -> None:
+    def _share_network(self) -> None:
         assert self.network is not None
         for node in self.nodes.values():
             node.message_router.topology = self.network.graph(None)

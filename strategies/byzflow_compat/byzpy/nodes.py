@@ -18,13 +18,9 @@ from byzflow.graph import CallableOp, make_single_operator_graph
 from byzflow.learning.model_vector import ModelVector
 from byzflow.operators import Attack, Operator
 from byzflow.registry.spec import parse_attack
-from byzflow_compat.byzpy.applications import (
-    ByzantineNodeApplication,
-    HonestNodeApplication,
-    NodeApplication,
-)
-from byzflow_compat.byzpy.custom import compose
-from byzflow_compat.byzpy.operators import gradient_of
+from byzflow_compat.byzpy.applications import ByzantineNodeApplication, HonestNodeApplication, NodeApplication
+from byzflow_compat.byzpy.custom import compose_stages
+from byzflow_compat.byzpy.operators import compute_flat_gradient
 
 
 class ModelOfANode:
@@ -43,7 +39,6 @@ class ModelOfANode:
         return self._vector.get().clone()
 
     def set_parameters(self, vector: Tensor) -> None:
-        """Set the model to a flat vector."""
         self._vector.set(vector)
 
     def digest(self) -> str:
@@ -59,15 +54,13 @@ class _Distributed:
     def __init_subclass__(cls, **settings: Any) -> None:
         super().__init_subclass__(**settings)
         static = {name: inspect.getattr_static(cls, name) for name in dir(cls) if not name.startswith("_")}
-        cls.remote_methods = tuple(name for name, each in static.items() if isinstance(each, FunctionType))
+        cls.remote_methods = tuple(name for name, member in static.items() if isinstance(member, FunctionType))
 
     @property
     def pool(self) -> ActorPool | None:
-        """The pool of the application."""
         return self.application.pool
 
     async def shutdown_distributed(self) -> None:
-        """End the application."""
         await self.application.shutdown()
 
 
@@ -92,7 +85,6 @@ class DistributedHonestNode(_Distributed, ModelOfANode, HonestNode):
         raise NotImplementedError(f"{type(self).__name__} needs local_honest_gradient(*, x, y)")
 
     def honest_gradient(self, x: Tensor, y: Tensor) -> Tensor:
-        """Return the flat gradient of the loss on a batch."""
         return self.local_honest_gradient(x=x, y=y)
 
     async def aggregate(self, gradients: Sequence[Tensor]) -> Any:
@@ -134,39 +126,38 @@ class DistributedByzantineNode(_Distributed, ModelOfANode, ByzantineNode):
         honest = ("honest_grads",) if self.attack.uses_honest_grads else ()
         return (*batch, *honest, *(("base_grad",) if self.attack.uses_base_grad else ()))
 
-    def prepare_attack_inputs(self, *, x: Any = None, y: Any = None, **given: Any) -> dict[str, Any]:
+    def prepare_attack_inputs(self, *, x: Any = None, y: Any = None, **overrides: Any) -> dict[str, Any]:
         """Return the attack's inputs. The model and its gradient are this node's own, unless they are given."""
-        found = {"x": x, "y": y, "model": getattr(self, "model", None), "honest_grads": None, "base_grad": None}
-        found |= {name: value for name, value in given.items() if value is not None}
-        if "base_grad" in self.needs and found["base_grad"] is None and found["model"] is not None:
-            found["base_grad"] = gradient_of(found["model"], self.criterion, x, y)
-        if missing := [name for name in self.needs if found[name] is None]:
+        inputs = {"x": x, "y": y, "model": getattr(self, "model", None), "honest_grads": None, "base_grad": None}
+        inputs |= {name: value for name, value in overrides.items() if value is not None}
+        if "base_grad" in self.needs and inputs["base_grad"] is None and inputs["model"] is not None:
+            inputs["base_grad"] = compute_flat_gradient(inputs["model"], self.criterion, x, y)
+        if missing := [name for name in self.needs if inputs[name] is None]:
             raise FederationError(
                 f"the attack {self.attack} needs {', '.join(missing)}: give the node a `model` and a next_batch(), and "
                 "the attack the honest vectors"
             )
-        return {name: found[name] for name in self.needs}
+        return {name: inputs[name] for name in self.needs}
 
     def byzantine_gradient(self, x: Tensor, y: Tensor, honest_grads: Sequence[Tensor] | None = None) -> Tensor:
         """Return the attack's vector for a batch and the honest vectors."""
         assert self.attack is not None
-        made: Tensor = self.attack.apply(**self.prepare_attack_inputs(x=x, y=y, honest_grads=honest_grads))
-        return made
+        vector: Tensor = self.attack.apply(**self.prepare_attack_inputs(x=x, y=y, honest_grads=honest_grads))
+        return vector
 
-    async def byzantine_gradient_async(self, **given: Any) -> Any:
+    async def byzantine_gradient_async(self, **overrides: Any) -> Any:
         """Run the pipeline "attack" with the inputs that `prepare_attack_inputs` returns."""
-        return await self.run_attack(inputs=self.prepare_attack_inputs(**given))
+        return await self.run_attack(inputs=self.prepare_attack_inputs(**overrides))
 
     async def run_attack(self, *, inputs: Mapping[str, Any]) -> Any:
-        """Run the pipeline "attack"."""
         return await self.application.run_attack(inputs=inputs)
 
     def half_lie(self, honest: Sequence[Tensor], place: int, f: int) -> Tensor | None:
         """Return the model that the node sends in gossip. An attack on gradients becomes a step of its own model."""
-        lie = self.lie(honest, place, f)
-        if lie is None or self.attack is None or self.attack.uses_honest_grads:
-            return lie
-        return self.get_parameters() - self.lr * lie
+        vector = self.lie(honest, place, f)
+        if vector is None or self.attack is None or self.attack.uses_honest_grads:
+            return vector
+        return self.get_parameters() - self.lr * vector
 
     def adopt(self, model: Tensor) -> None:
         """Set its own model, if it has one."""
@@ -185,7 +176,7 @@ class P2PHonestMixin(ModelOfANode):
     def half_step(self) -> Tensor:
         """Return the model after a step on the next batch. The node's model does not change."""
         x, y = self.next_batch()  # type: ignore[attr-defined]
-        return self.get_parameters() - self.lr * gradient_of(self.model, self.criterion, x, y)
+        return self.get_parameters() - self.lr * compute_flat_gradient(self.model, self.criterion, x, y)
 
     def p2p_half_step(self, lr: float) -> Tensor:
         """Take a step of size `lr`, and return the model."""
@@ -195,7 +186,7 @@ class P2PHonestMixin(ModelOfANode):
 
     def p2p_aggregate_and_set(self, self_theta_half: Tensor, neighbor_vectors: Sequence[Tensor]) -> None:
         """Set the model to the aggregate of the own and the neighbours' vectors."""
-        self.set_parameters(compose(self.p2p_pre, self.p2p_agg)([self_theta_half, *neighbor_vectors]))
+        self.set_parameters(compose_stages(self.p2p_pre, self.p2p_agg)([self_theta_half, *neighbor_vectors]))
 
     get_param_vector = ModelOfANode.get_parameters
     set_param_vector = ModelOfANode.set_parameters
@@ -210,5 +201,5 @@ class P2PByzantineMixin:
         self, *, neighbor_vectors: Sequence[Tensor] | None = None, like: Tensor | None = None
     ) -> Tensor:
         """Return the attack's vector for neighbours with these vectors, in the dtype and on the device of `like`."""
-        lie: Tensor = self.attack.apply(honest_grads=None if neighbor_vectors is None else list(neighbor_vectors))
-        return torch.as_tensor(lie) if like is None else lie.to(like)
+        vector: Tensor = self.attack.apply(honest_grads=None if neighbor_vectors is None else list(neighbor_vectors))
+        return torch.as_tensor(vector) if like is None else vector.to(like)

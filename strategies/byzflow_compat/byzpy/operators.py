@@ -18,59 +18,59 @@ from byzflow.operators import Operator
 from byzflow.registry.spec import parse
 from byzflow_compat.byzpy.custom import Aggregator, Attack, PreAggregator
 
-SEEDS = 2**31
+SEED_RANGE = 2**31
 
 
-def gradient_of(model: nn.Module, loss: Callable[[Tensor, Tensor], Tensor], x: Tensor, y: Tensor) -> Tensor:
+def compute_flat_gradient(model: nn.Module, loss: Callable[[Tensor, Tensor], Tensor], x: Tensor, y: Tensor) -> Tensor:
     """Return the flat gradient of loss(model(x), y) for all parameters. Their `grad` does not change."""
     with torch.enable_grad():
-        found = torch.autograd.grad(loss(model(x), y), list(model.parameters()), materialize_grads=True)
-    return torch.cat([each.flatten() for each in found])
+        grads = torch.autograd.grad(loss(model(x), y), list(model.parameters()), materialize_grads=True)
+    return torch.cat([grad.flatten() for grad in grads])
 
 
-def _spec(written: Callable[..., str], preset: str | None = None) -> Callable[..., Operator]:
-    """Return a constructor. `written` turns the original's arguments into byzflow's operator string."""
+def _make_constructor(format_spec: Callable[..., str], preset: str | None = None) -> Callable[..., Operator]:
+    """Return a constructor. `format_spec` turns the original's arguments into byzflow's operator string."""
 
-    def make(*args: Any, chunk_size: int = 0, feature_chunk_size: int = 0, **named: Any) -> Operator:
-        return parse(written(*args, **named), preset=preset)
+    def construct(*args: Any, chunk_size: int = 0, feature_chunk_size: int = 0, **kwargs: Any) -> Operator:
+        return parse(format_spec(*args, **kwargs), preset=preset)
 
-    return make
+    return construct
 
 
-CoordinateWiseMedian = _spec(lambda: "median")
-CoordinateWiseTrimmedMean = _spec(lambda f: f"trimmed_mean(f={f})")
-MeanOfMedians = _spec(lambda f: f"meamed(f={f})")
-Krum = _spec(lambda f: f"krum(f={f})", "byzpy")
-MultiKrum = _spec(lambda f, q: f"multi_krum(f={f}, m={q})", "byzpy")
-GeometricMedian = _spec(lambda tol=0, max_iter=256, eps=0, init="": f"geometric_median(steps={max_iter})")
-MinimumDiameterAveraging = _spec(lambda f: f"mda(f={f})")
-MoNNA = _spec(lambda f, reference_index=0: f"monna(f={f}, reference_index={reference_index})")
-SMEA = _spec(lambda f: f"smea(f={f})")
-ComparativeGradientElimination = _spec(lambda f: f"cge(f={f})")
-CAF = _spec(lambda f, power_iters=0: f"caf(f={f})")
+CoordinateWiseMedian = _make_constructor(lambda: "median")
+CoordinateWiseTrimmedMean = _make_constructor(lambda f: f"trimmed_mean(f={f})")
+MeanOfMedians = _make_constructor(lambda f: f"meamed(f={f})")
+Krum = _make_constructor(lambda f: f"krum(f={f})", "byzpy")
+MultiKrum = _make_constructor(lambda f, q: f"multi_krum(f={f}, m={q})", "byzpy")
+GeometricMedian = _make_constructor(lambda tol=0, max_iter=256, eps=0, init="": f"geometric_median(steps={max_iter})")
+MinimumDiameterAveraging = _make_constructor(lambda f: f"mda(f={f})")
+MoNNA = _make_constructor(lambda f, reference_index=0: f"monna(f={f}, reference_index={reference_index})")
+SMEA = _make_constructor(lambda f: f"smea(f={f})")
+ComparativeGradientElimination = _make_constructor(lambda f: f"cge(f={f})")
+CAF = _make_constructor(lambda f, power_iters=0: f"caf(f={f})")
 
-Clipping = _spec(lambda threshold=2.0: f"clipping(c={threshold})")
-ARC = _spec(lambda f=0: f"arc(f={f})")
-NearestNeighborMixing = _spec(lambda f: f"nnm(f={f})")
+Clipping = _make_constructor(lambda threshold=2.0: f"clipping(c={threshold})")
+ARC = _make_constructor(lambda f=0: f"arc(f={f})")
+NearestNeighborMixing = _make_constructor(lambda f: f"nnm(f={f})")
 
-EmpireAttack = _spec(lambda scale=-1.0: f"ipm(f=1, tau={-scale})")
-SignFlipAttack = _spec(
+EmpireAttack = _make_constructor(lambda scale=-1.0: f"ipm(f=1, tau={-scale})")
+SignFlipAttack = _make_constructor(
     lambda scale=-1.0: (
         f"sign_flip(f=1, scale={-scale}, knowledge=own)" if scale < 0 else f"ipm(f=1, tau={-scale}, knowledge=own)"
     )
 )
-InfAttack = _spec(lambda: "inf(f=1)")
-MimicAttack = _spec(lambda epsilon=0: f"mimic(f=1, index={epsilon})")
+InfAttack = _make_constructor(lambda: "inf(f=1)")
+MimicAttack = _make_constructor(lambda epsilon=0: f"mimic(f=1, index={epsilon})")
 
 
-def _little(f: int, N: int | None = None) -> str:
+def _format_alie_spec(f: int, N: int | None = None) -> str:
     if N is None:
         return f"alie(f={max(1, f)})"
     share = (N - max(1, N // 2 + 1 - max(1, f))) / N
     return f"alie(f={max(1, f)}, z={NormalDist().inv_cdf(min(max(share, 1e-12), 1 - 1e-12))})"
 
 
-LittleAttack = _spec(_little, "byzpy")
+LittleAttack = _make_constructor(_format_alie_spec, "byzpy")
 
 
 class CenteredClipping(Aggregator):
@@ -102,7 +102,7 @@ class Bucketing(PreAggregator):
         perm: Sequence[int] | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        self.rule = parse(f"bucketing(s={bucket_size}, seed={(rng or random).randrange(SEEDS)})")
+        self.rule = parse(f"bucketing(s={bucket_size}, seed={(rng or random).randrange(SEED_RANGE)})")
         self.extras: dict[str, Any] = {} if perm is None else {"permutation": torch.tensor([*perm])}
 
     def pre_aggregate(self, rows: Any) -> Any:
@@ -117,7 +117,7 @@ class GaussianAttack(Attack):
     uses_honest_grads = True
 
     def __init__(self, mu: float = 0.0, sigma: float = 1.0, *, seed: int | None = None, chunk_size: int = 0) -> None:
-        seed = random.randrange(SEEDS) if seed is None else seed
+        seed = random.randrange(SEED_RANGE) if seed is None else seed
         self.rule, self.calls = parse(f"gaussian(f=1, mean={mu}, sigma={sigma}, seed={seed})"), [0]
 
     def apply(self, *, honest_grads: Any = None, **others: Any) -> Any:
@@ -151,4 +151,4 @@ class LabelFlipAttack(Attack):
         wrong = self.num_classes - 1 - y if self.mapping is None else y.clone()
         for old, new in (self.mapping or {}).items():
             wrong[y == old] = new
-        return self.scale * gradient_of(model, self.loss_fn, x, wrong)
+        return self.scale * compute_flat_gradient(model, self.loss_fn, x, wrong)

@@ -6,26 +6,28 @@ from pathlib import Path
 
 import click
 
-from byzflow.cli.node import take_part
+from byzflow.cli.node import run_node
+from byzflow.cli.node_log import node_log
 from byzflow.config.typed_file import read
 from byzflow.errors import SpecError
-from byzflow_compat.byzpy.nodes_file import default_data
+from byzflow_compat.byzpy.nodes_file import choose_default_data
 
-DATA = (("data", "name"), ("training", "dataset"))
-"""The keys that name the data."""
+DATA_KEYS = (("data", "name"), ("training", "dataset"))
 
 
 @click.command(name="ps_node.py")
 @click.option("--config", type=click.Path(path_type=Path), required=True, help="The file of all nodes, YAML or JSON.")
-@click.option("--role", type=click.Choice(["server", "worker", "peer"]), required=True, help="What this process is.")
-@click.option("--worker-id", "--node-id", "id", type=click.IntRange(0), help="Which worker or peer of the file it is.")
+@click.option("--role", type=click.Choice(["server", "worker", "peer"]), required=True, help="Role of this process.")
+@click.option("--worker-id", "--node-id", "id", type=click.IntRange(0), help="Id of the worker or peer in the file.")
 @click.option(
-    "--worker-type", "--node-type", "kind", type=click.Choice(["honest", "byzantine"]), help="As in the file."
+    "--worker-type", "--node-type", "kind", type=click.Choice(["honest", "byzantine"]), help="Override the file's type."
 )
-@click.option("--rounds", type=click.IntRange(1), help="Instead of the file's.")
-@click.option("--data-root", type=click.Path(path_type=Path), default=Path("data"), show_default=True, help="Of MNIST.")
+@click.option("--rounds", type=click.IntRange(1), help="Override the file's number of rounds.")
+@click.option(
+    "--data-root", type=click.Path(path_type=Path), default=Path("data"), help="MNIST's folder. [default: data]"
+)
 @click.option("--keys", type=click.Path(path_type=Path), help="This node's folder of keys; needed beyond this machine.")
-@click.option("--plain", is_flag=True, help="Go without encryption and authentication, with a warning.")
+@click.option("--plain", is_flag=True, help="Disable encryption and authentication, with a warning.")
 @click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each round, and one at the end.")
 def command(
     config: Path,
@@ -49,18 +51,20 @@ def command(
         raise SpecError("--worker-type is for workers and peers: leave it out for a server")
     file = read(config)
     members = file.get("nodes" if role == "peer" else "workers") or []
-    known = [each.get("id") for each in members if isinstance(each, dict)]
-    if id is not None and id not in known:
-        raise SpecError(f"no id {id} among the nodes of the file: it has {', '.join(map(str, known)) or 'none'}")
+    ids = [member.get("id") for member in members if isinstance(member, dict)]
+    if id is not None and id not in ids:
+        raise SpecError(f"no id {id} among the nodes of the file: it has {', '.join(map(str, ids)) or 'none'}")
     overrides = [f"data.root={data_root}"]
-    if not any(isinstance(file.get(key), dict) and name in file[key] for key, name in DATA):
-        overrides += default_data(data_root)
+    if not any(isinstance(file.get(key), dict) and name in file[key] for key, name in DATA_KEYS):
+        overrides += choose_default_data(data_root)
     if keys is not None and role != "peer":  # earlier releases called them so
-        old = [each for each in known if (keys / "trusted" / f"worker-{each}.crt").exists()]
-        overrides += [f"nodes.addresses.{each}.name=worker-{each}" for each in old]
+        old = [worker for worker in ids if (keys / "trusted" / f"worker-{worker}.crt").exists()]
+        overrides += [f"nodes.addresses.{worker}.name=worker-{worker}" for worker in old]
     if rounds is not None:
         overrides.append(f"federation.rounds={rounds}")
     if kind is not None:
-        byzantine = {each["id"] for each in members if each.get("type") == "byzantine"} - {id}
+        byzantine = {member["id"] for member in members if member.get("type") == "byzantine"} - {id}
         overrides.append(f"nodes.byzantine={sorted({*byzantine, *([id] if kind == 'byzantine' else [])})}")
-    take_part(config, "server" if id is None else str(id), overrides, keys, plain, as_json)
+    node_id = "server" if id is None else str(id)
+    with node_log(node_id, err=as_json) as log:
+        run_node(config, node_id, overrides, keys, plain, as_json, log)

@@ -24,7 +24,7 @@ from byzflow.federation.rounds.node_context import ask, can
 from byzflow.federation.runtime.supervision import Supervision
 from byzflow.topology import topology as graphs
 from byzflow.topology.topology import Source
-from byzflow_compat.byzpy.custom import Stage, compose
+from byzflow_compat.byzpy.custom import Stage, compose_stages
 
 Nodes = Sequence[Any] | Mapping[NodeId, Any]
 Metrics = Mapping[str, Any]
@@ -52,14 +52,14 @@ class _Runner:
         f: int | None,
         settings: dict[str, Any],
     ) -> None:
-        honest = _named(honest_nodes, 0)
-        byzantine = _named(byzantine_nodes or (), len(honest))
+        honest = _index_nodes(honest_nodes, 0)
+        byzantine = _index_nodes(byzantine_nodes or (), len(honest))
         if not honest:
             raise FederationError("there is no honest node: nothing can be learned")
-        if twice := honest.keys() & byzantine.keys():
-            raise FederationError(f"two nodes have the id {', '.join(map(str, twice))}")
+        if duplicates := honest.keys() & byzantine.keys():
+            raise FederationError(f"two nodes have the id {', '.join(map(str, duplicates))}")
         begin = "copy" if all(can(node, "digest") for node in honest.values()) else "check"
-        operator = compose(pre_aggregator, aggregator, f)
+        operator = compose_stages(pre_aggregator, aggregator, f)
         f = operator.declared if f is None else f
         adversary = replace(settings.pop("adversary", Adversary()), nodes=tuple(byzantine))
         settings = {"begin": begin, "adversary": adversary, **settings}
@@ -67,13 +67,12 @@ class _Runner:
 
     @property
     def history(self) -> History:
-        """The reports of all rounds."""
         return self.federation.history
 
     async def shutdown(self) -> None:
         """End the run, the nodes' pools, and the workers of nodes that are actors. May be called twice."""
         await self.federation.stop()
-        await asyncio.gather(*(_end(member.node) for member in self.federation.members.values()))
+        await asyncio.gather(*(_shut_down_node(member.node) for member in self.federation.members.values()))
 
     async def __aenter__(self) -> Self:
         return self
@@ -82,11 +81,11 @@ class _Runner:
         await self.shutdown()
 
 
-def _named(nodes: Nodes, first: int) -> dict[NodeId, Any]:
-    return dict(nodes) if isinstance(nodes, Mapping) else dict(enumerate(nodes, first))
+def _index_nodes(nodes: Nodes, first_id: int) -> dict[NodeId, Any]:
+    return dict(nodes) if isinstance(nodes, Mapping) else dict(enumerate(nodes, first_id))
 
 
-async def _end(node: Any) -> None:
+async def _shut_down_node(node: Any) -> None:
     if can(node, "shutdown_distributed"):
         with suppress(Exception):  # a dead worker has nothing to end
             await ask(node, "shutdown_distributed")
@@ -125,9 +124,9 @@ class ParameterServer(_Runner):
         if model is not None and not can(model, "apply_server_gradient"):
             kind = type(model).__name__
             raise FederationError(f"the server's model needs apply_server_gradient, {kind} has none: see LearnerNode")
-        self._centre = _Centre(model)
+        self._server = _ServerSide(model)
         settings |= {
-            "server": self._centre,
+            "server": self._server,
             "adversary": replace(adversary, receives=update_byzantines),
             "supervision": replace(supervision, pool=actor_pool),
         }
@@ -143,14 +142,14 @@ class ParameterServer(_Runner):
 
         Raises FederationError if no step was possible. The models are then unchanged, and you can run another round.
         """
-        self._centre.step = None
+        self._server.step = None
         report = await self.federation.round()
-        if self._centre.step is None:
-            raise FederationError(f"round {report.round + 1} took no step: {report.problem or 'nobody sent anything'}")
-        return self._centre.step
+        if self._server.step is None:
+            raise FederationError(f"round {report.round + 1} took no step: {report.problem or 'no node sent a vector'}")
+        return self._server.step
 
 
-class _Centre:
+class _ServerSide:
     """The server's side: it stores the last aggregate, and updates the server's model if there is one."""
 
     def __init__(self, model: Any) -> None:
@@ -159,20 +158,20 @@ class _Centre:
 
     def apply_server_gradient(self, step: Tensor) -> None:
         self.step = step
-        self._follow("apply_server_gradient", step)
+        self._call_model("apply_server_gradient", step)
 
     def apply_server_update(self, step: Tensor) -> None:
         self.step = step
-        self._follow("apply_server_update", step)
+        self._call_model("apply_server_update", step)
 
     def set_parameters(self, vector: Tensor) -> None:
-        self._follow("set_parameters", vector)
+        self._call_model("set_parameters", vector)
 
     def digest(self) -> Any:
-        return self._follow("digest")
+        return self._call_model("digest")
 
-    def _follow(self, method: str, *given: Tensor) -> Any:
-        return getattr(self.model, method)(*given) if can(self.model, method) else None
+    def _call_model(self, method: str, *arguments: Tensor) -> Any:
+        return getattr(self.model, method)(*arguments) if can(self.model, method) else None
 
 
 class PeerToPeer(_Runner):
@@ -241,7 +240,6 @@ class Topology:
 
     @staticmethod
     def complete(n: int) -> graphs.Topology:
-        """Return a graph that joins all nodes to each other."""
         return Topology.ring(n, n // 2)
 
 
@@ -260,9 +258,9 @@ async def train_with_progress(
     """
     if rounds < 0 or eval_interval < 1:
         raise FederationError(f"rounds must be >= 0 and eval_interval >= 1, got {rounds} and {eval_interval}")
-    told: list[tuple[int, Metrics]] = []
-    shown = TextColumn("{task.fields[shown]}")
-    columns = (TextColumn("training"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), shown)
+    evaluations: list[tuple[int, Metrics]] = []
+    metrics_column = TextColumn("{task.fields[shown]}")
+    columns = (TextColumn("training"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), metrics_column)
     with Progress(*columns, console=console) as bar:
         task = bar.add_task("training", total=rounds, shown="")
         for number in range(1, rounds + 1):
@@ -270,7 +268,7 @@ async def train_with_progress(
             if number % eval_interval == 0 or number == rounds:
                 metrics = runner.history[-1].metrics if eval_callback is None else eval_callback()
                 metrics = await metrics if inspect.isawaitable(metrics) else metrics
-                told.append((number, metrics))
+                evaluations.append((number, metrics))
                 bar.update(task, shown="  ".join(f"{name} {value:.4g}" for name, value in metrics.items()))
             bar.update(task, advance=1)
-    return told
+    return evaluations

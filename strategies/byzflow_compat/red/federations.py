@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Self
 from byzflow.errors import FederationError
 from byzflow.federation.clusters import Clusters, Groups
 from byzflow.federation.network.messages import NodeId
-from byzflow_compat.red.nodes import VirtualNode, on_own_thread
+from byzflow_compat.red.nodes import VirtualNode, run_in_thread
 from byzflow_compat.red.resources import Resources, plan
 from byzflow_compat.red.topology_manager import STOP, TopologyManager
 
@@ -71,7 +71,7 @@ class FederatedBase:
 
     @property
     def running(self) -> bool:
-        return any(not each.done() for each in self._runtime_remotes)
+        return any(not future.done() for future in self._runtime_remotes)
 
     @property
     def state(self) -> str:
@@ -86,15 +86,15 @@ class FederatedBase:
     @property
     def resources(self) -> dict[NodeId, dict[str, float]]:
         """The planned CPUs and GPUs of each node."""
-        shares = [{"CPU": each.cpus} | ({"GPU": each.gpus} if each.gpus else {}) for each in self._pg.bundles]
+        shares = [{"CPU": bundle.cpus} | ({"GPU": bundle.gpus} if bundle.gpus else {}) for bundle in self._pg.bundles]
         return dict(zip(self.node_ids, shares, strict=False))
 
     def __getitem__(self, id: NodeId) -> VirtualNode:
         """Return a virtual node. Raises FederationError with the known ids."""
-        found = {node.id: node for node in self._nodes}
-        if id not in found:
-            raise FederationError(f"no node {id!r}; there are {', '.join(map(str, found))}")
-        return found[id]
+        by_id = {node.id: node for node in self._nodes}
+        if id not in by_id:
+            raise FederationError(f"no node {id!r}; there are {', '.join(map(str, by_id))}")
+        return by_id[id]
 
     def train(self, *, blocking: bool = False, **train_args: Any) -> Any:
         """Run `train(**train_args)` of all nodes with the role train or aggregate; see `run_nodes`."""
@@ -117,15 +117,15 @@ class FederatedBase:
         for node in self._nodes:
             node.handle._setup_train()
         self._runtime_remotes = [
-            on_own_thread(node.handle._train, **arguments(node))
+            run_in_thread(node.handle._train, **arguments(node))
             for node in self._nodes
             if {"train", "aggregate"} & {*node.role.split("-")}
         ]
-        for each in self._runtime_remotes:
-            each.add_done_callback(self._ended)
+        for future in self._runtime_remotes:
+            future.add_done_callback(self._stop_on_error)
         return self.wait() if blocking else None
 
-    def _ended(self, program: Future[Any]) -> None:
+    def _stop_on_error(self, program: Future[Any]) -> None:
         """Stop the other nodes after an error in one of them, because they might wait for it."""
         if program.exception() is not None:
             with suppress(FederationError):  # the run has ended already
@@ -136,19 +136,19 @@ class FederatedBase:
 
         Raises the error of a program, and TimeoutError after `timeout` seconds.
         """
-        done, left = wait(self._runtime_remotes, timeout, return_when=FIRST_EXCEPTION)
-        for each in done:
-            each.result()
-        if left:
-            raise TimeoutError(f"{len(left)} nodes still train after {timeout:g} s")
-        return [each.result() for each in self._runtime_remotes]
+        finished, pending = wait(self._runtime_remotes, timeout, return_when=FIRST_EXCEPTION)
+        for future in finished:
+            future.result()
+        if pending:
+            raise TimeoutError(f"{len(pending)} nodes still train after {timeout:g} s")
+        return [future.result() for future in self._runtime_remotes]
 
     def test(self, phase: str, **kwargs: Any) -> list[Any]:
         """Run `test(phase, ...)` of all nodes with that role, and return the results in the order of the nodes."""
         if phase not in ("train", "eval", "test"):
             raise FederationError(f"a phase is 'train', 'eval' or 'test', got {phase!r}")
         tested = [node for node in self._nodes if phase in node.role.split("-")]
-        return [each.result() for each in [node.build().test.remote(phase, **kwargs) for node in tested]]
+        return [future.result() for future in [node.build().test.remote(phase, **kwargs) for node in tested]]
 
     def pull_version(self, node_ids: NodeId | Sequence[NodeId], timeout: float | None = None) -> Any:
         """Return the newest version that a node has published, or those of several nodes in this order.
@@ -158,12 +158,12 @@ class FederatedBase:
         """
         several = not isinstance(node_ids, str | int)
         end = None if timeout is None else time.monotonic() + timeout
-        wanted: Any = node_ids if several else [node_ids]
-        found = []
-        for node in [self[id] for id in wanted]:
-            left = 0.0 if not self.running else None if end is None else max(0.0, end - time.monotonic())
-            found.append(node.handle.versions.pull(None, left) if node.built else None)
-        return found if several else found[0]
+        ids: Any = node_ids if several else [node_ids]
+        versions = []
+        for node in [self[id] for id in ids]:
+            remaining = 0.0 if not self.running else None if end is None else max(0.0, end - time.monotonic())
+            versions.append(node.handle.versions.pull(None, remaining) if node.built else None)
+        return versions if several else versions[0]
 
     def send(self, header: str, body: Any = None, to: NodeId | Sequence[NodeId] | None = None) -> None:
         """Send a message of the federation to all nodes or to some, even without an edge. STOP ends their programs.
@@ -171,7 +171,7 @@ class FederatedBase:
         Raises FederationError for unknown nodes, and before a run.
         """
         if self._tp_manager is None:
-            raise FederationError("the nodes are joined once `train` was called: there is nobody to send to yet")
+            raise FederationError("the nodes are not linked yet: call `train` before `send`")
         self._tp_manager.supervise(header, body, [to] if isinstance(to, str | int) else to)
 
     def stop(self) -> None:
@@ -200,7 +200,7 @@ class FederatedBase:
         """Return how many nodes exist and run, their shares of the machine, and the message counts."""
         return {
             "active_nodes": sum(node.built for node in self._nodes),
-            "running_nodes": sum(not each.done() for each in self._runtime_remotes),
+            "running_nodes": sum(not future.done() for future in self._runtime_remotes),
             "resource_utilization": self.get_resource_stats(),
             "message_throughput": {} if self._tp_manager is None else self._tp_manager.get_stats(),
         }

@@ -14,7 +14,7 @@ class Monitor:
 
     def __init__(self, federation: Federation) -> None:
         self.federation = federation
-        self._began, self._cpu = time.perf_counter(), time.process_time()
+        self._start_time, self._start_cpu_time = time.perf_counter(), time.process_time()
         self._sent = federation.network.traffic.sent
 
     def collect_federation_metrics(self) -> dict[str, Any]:
@@ -23,12 +23,12 @@ class Monitor:
         The utilization is the CPUs in use and the peak memory in bytes. The throughput is the number of messages sent,
         delivered and refused in total, and of those sent per second.
         """
-        seconds = max(time.perf_counter() - self._began, 1e-9)
+        seconds = max(time.perf_counter() - self._start_time, 1e-9)
         traffic = self.federation.network.traffic
         return {
             "active_nodes": sum(not member.lost for member in self.federation.members.values()),
             "resource_utilization": {
-                "cpus": (time.process_time() - self._cpu) / seconds,
+                "cpus": (time.process_time() - self._start_cpu_time) / seconds,
                 "memory": peak_memory(),
             },
             "message_throughput": {

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from byzflow.errors import FederationError, Stopped
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.runtime import members
-from byzflow_compat.messages import PATIENCE, snapshot
+from byzflow_compat.messages import SEND_TIMEOUT_S, copy_detached
 
 if TYPE_CHECKING:
     from byzflow_compat.red.topology_manager import TopologyManager
@@ -42,15 +42,15 @@ class Versions:
 
     def __init__(self, node: NodeId, keep: int = 4) -> None:
         self.node, self.number, self.ended = node, 0, False
-        self._kept: deque[dict[str, Any]] = deque(maxlen=keep)
+        self._stored: deque[dict[str, Any]] = deque(maxlen=keep)
         self._changed = threading.Condition()
 
     def publish(self, **values: Any) -> None:
         """Store a copy of these values as the next version."""
         with self._changed:
             self.number += 1
-            told = {"id": self.node, "n_version": self.number, "timestamp": time.time(), "model": snapshot(values)}
-            self._kept.append(told)
+            header = {"id": self.node, "n_version": self.number, "timestamp": time.time()}
+            self._stored.append(header | {"model": copy_detached(values)})
             self._changed.notify_all()
 
     def end(self) -> None:
@@ -68,11 +68,11 @@ class Versions:
             self._changed.wait_for(lambda: self.ended or self.number >= (number or 1), timeout)
             if self.number < (number or 1):
                 return None
-            first = self._kept[0]["n_version"]
+            first = self._stored[0]["n_version"]
             if number is not None and number < first:
                 raise FederationError(f"version {number} of {self.node} is gone: {first} to {self.number} are kept")
-            found: dict[str, Any] = snapshot(self._kept[-1 if number is None else number - first])
-            return found
+            version: dict[str, Any] = copy_detached(self._stored[-1 if number is None else number - first])
+            return version
 
 
 class FederatedNode:
@@ -113,7 +113,7 @@ class FederatedNode:
     @property
     def neighbors(self) -> list[NodeId]:
         """The nodes to which this node may send now."""
-        return self._joined().get_neighbors(self.id)
+        return self._get_manager().get_neighbors(self.id)
 
     def send(
         self,
@@ -122,14 +122,14 @@ class FederatedNode:
         to: NodeId | Sequence[NodeId] | None = None,
         *,
         round: int | None = None,
-        timeout: float = PATIENCE,
+        timeout: float = SEND_TIMEOUT_S,
     ) -> None:
         """Send a copy to some neighbours, or to all by default, once they have room for it.
 
         Raises NotANeighbour before anything is sent, MailboxFull after `timeout` seconds, and Stopped if the run is
         over.
         """
-        self._joined().publish(Message(header, self.id, snapshot(body), round=round), to, timeout)
+        self._get_manager().publish(Message(header, self.id, copy_detached(body), round=round), to, timeout)
 
     def receive(
         self, block: bool = False, timeout: float | None = None, type: str | None = None, round: int | None = None
@@ -139,15 +139,15 @@ class FederatedNode:
         Return None if there is none; with `block`, only after `timeout` seconds. Raises Stopped if the run is over,
         which ends `train`.
         """
-        return self._joined().receive(self.id, type, round, timeout if block else 0.0)
+        return self._get_manager().receive(self.id, type, round, timeout if block else 0.0)
 
     def enqueue(self, msg: Message) -> bool:
         """Put a message into this node's own mailbox. Return False if it is refused: its sender may be no neighbour."""
-        return self._joined().enqueue(self.id, msg)
+        return self._get_manager().enqueue(self.id, msg)
 
     def stop(self) -> None:
         """End the waiting calls of this node, and so its program."""
-        self._joined().supervise("STOP", None, [self.id])
+        self._get_manager().supervise("STOP", None, [self.id])
 
     def ping(self) -> str:
         return "pong"
@@ -182,28 +182,28 @@ class FederatedNode:
         self._manager = manager
 
     def _setup_train(self) -> bool:
-        self._joined()
+        self._get_manager()
         self.versions.ended = False
         return True
 
     def _train(self, **kwargs: Any) -> dict[str, Any]:
         """Run `train` to its end, or until the run is stopped."""
-        told = None
+        result = None
         try:
-            told = self.train(**kwargs)
+            result = self.train(**kwargs)
         except Stopped:
             pass
         finally:
             self.versions.end()
-        return {**self.metrics, **(told if isinstance(told, Mapping) else {})}
+        return {**self.metrics, **(result if isinstance(result, Mapping) else {})}
 
-    def _joined(self) -> TopologyManager:
+    def _get_manager(self) -> TopologyManager:
         if self._manager is None:
             raise FederationError(f"node {self.id} is in no federation yet: it has neighbours once `train` was called")
         return self._manager
 
 
-def on_own_thread(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
+def run_in_thread(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
     """Start a call on a thread that does not keep the program alive, and return its future."""
     future: Future[Any] = Future()
 
@@ -246,8 +246,8 @@ class Handle:
         self.node = node
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self.node, name)
-        if isinstance(found, MethodType | FunctionType | partial):
-            found = partial(found)
-            found.remote = partial(on_own_thread, found)  # type: ignore[attr-defined]
-        return found
+        attribute = getattr(self.node, name)
+        if isinstance(attribute, MethodType | FunctionType | partial):
+            attribute = partial(attribute)
+            attribute.remote = partial(run_in_thread, attribute)  # type: ignore[attr-defined]
+        return attribute

@@ -11,7 +11,7 @@ from typing import Any
 def get(futures: Any, timeout: float | None = None) -> Any:
     """Return the result of a future, or of several. Raises their errors, and TimeoutError."""
     if isinstance(futures, Sequence):
-        return [get(each, timeout) for each in futures]
+        return [get(future, timeout) for future in futures]
     return futures.result(timeout) if isinstance(futures, Future) else futures
 
 
@@ -41,6 +41,6 @@ class Queue(queue.Queue[Any]):
         """Insert an item at the end, or at place `index` from the front. Wait while it is full, or raise Queue.Full."""
         super().put((index, item), block, timeout)
 
-    def _put(self, placed: tuple[int | None, Any]) -> None:
-        index, item = placed
+    def _put(self, indexed_item: tuple[int | None, Any]) -> None:
+        index, item = indexed_item
         self.queue.insert(len(self.queue) if index is None else index, item)

@@ -7,8 +7,13 @@ from typing import Any
 
 from byzflow.errors import SpecError, did_you_mean
 
-MARKS = ("federated_learning_schema", "federated_learning_topology", "number_of_clients", "federated_learning_rounds")
-PLAIN = {
+MARKER_KEYS = (
+    "federated_learning_schema",
+    "federated_learning_topology",
+    "number_of_clients",
+    "federated_learning_rounds",
+)
+RENAMED = {
     "federated_learning_schema": "federation.schema",
     "federated_learning_rounds": "federation.rounds",
     "random_seed": "federation.seed",
@@ -46,18 +51,18 @@ UNUSED = {
     "device": "nodes train on the CPU of this process",
     "gpu_index": "nodes train on the CPU of this process",
     "federation_id": "a run has no id here",
-    "test_batch_size": "it does not change what is measured",
+    "test_batch_size": "it does not change the metrics",
     "mean_accuracy_to_csv": "set metrics.file to a .csv",
     "stop_avg_accuracy": "a run makes all its rounds",
-    "fed_avg": "aggregation_strategy says it",
+    "fed_avg": "aggregation_strategy decides this",
 }
 """Red's keys without an effect here, with the reason."""
-WITH_ANOTHER = ("client_k_neighbors", "dirichlet_beta")
+DEPENDENT_KEYS = ("client_k_neighbors", "dirichlet_beta")
 
 
 def recognises(data: Mapping[str, Any]) -> bool:
     """Return whether a file has Red's keys at its top level."""
-    return any(mark in data for mark in MARKS)
+    return any(mark in data for mark in MARKER_KEYS)
 
 
 def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None]) -> dict[str, Any]:
@@ -68,41 +73,41 @@ def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None])
     schema, role = (str(data.get(key, "")).lower() for key in ("federated_learning_schema", "client_role"))
     shape = str(data.get("federated_learning_topology") or "").lower().replace("-", "_")
     star = shape == "star" if shape else schema.startswith(("star", "traditional")) or not schema
-    found = {"training.momentum": 0.0, "aggregation.aggregator": "mean", "aggregation.f": 0}
-    found["federation.exchange"] = "updates" if star else ""
+    dotted = {"training.momentum": 0.0, "aggregation.aggregator": "mean", "aggregation.f": 0}
+    dotted["federation.exchange"] = "updates" if star else ""
     for key, value in data.items():
-        if value is None or key in WITH_ANOTHER:
+        if value is None or key in DEPENDENT_KEYS:
             continue
-        if key in PLAIN:
-            found[PLAIN[key]] = value
+        if key in RENAMED:
+            dotted[RENAMED[key]] = value
         elif key in NAMES:
             target, names = NAMES[key]
-            found[target] = names.get(str(value).lower(), str(value).lower())
+            dotted[target] = names.get(str(value).lower(), str(value).lower())
         elif key in VALUES:
-            known = {_plain(name): settings for name, settings in VALUES[key].items()}
-            if _plain(value) not in known:
+            choices = {_normalize_choice(name): settings for name, settings in VALUES[key].items()}
+            if _normalize_choice(value) not in choices:
                 raise SpecError(f"{source}: {key}: got {value!r}; {did_you_mean(str(value), VALUES[key])}")
-            found |= known[_plain(value)]
+            dotted |= choices[_normalize_choice(value)]
         elif key == "federated_learning_topology":
             if shape == "custom":
-                raise SpecError(f"{source}: {key}: custom is no graph: set federation.topology to a file of edges")
+                raise SpecError(f"{source}: {key}: custom names no graph: set federation.topology to a file of edges")
             regular = f"k_regular:{data.get('client_k_neighbors') or 2}"
-            found["federation.topology"] = regular if shape in ("k_connect", "k_regular") else shape
+            dotted["federation.topology"] = regular if shape in ("k_connect", "k_regular") else shape
         elif key in UNUSED:
             note(f"{source}: {key} is not used: {UNUSED[key]}")
         else:
-            understood = [*PLAIN, *NAMES, *VALUES, *UNUSED, *WITH_ANOTHER, "federated_learning_topology"]
-            raise SpecError(f"{source}: {key}: no such key of Red's is understood; {did_you_mean(key, understood)}")
-    if found.get("data.partition") == "dirichlet":
-        found["data.alpha"] = data.get("dirichlet_beta") or 0.1
+            valid_keys = [*RENAMED, *NAMES, *VALUES, *UNUSED, *DEPENDENT_KEYS, "federated_learning_topology"]
+            raise SpecError(f"{source}: {key}: unknown key of Red's; {did_you_mean(key, valid_keys)}")
+    if dotted.get("data.partition") == "dirichlet":
+        dotted["data.alpha"] = data.get("dirichlet_beta") or 0.1
     if role in ("train", "train-aggregate"):
-        note(f"{source}: client_role is train: nobody evaluates, and no accuracy is shown; write train-eval")
+        note(f"{source}: client_role is train: no node evaluates, and no accuracy is shown; write train-eval")
     sections: dict[str, Any] = {}
-    for key, value in found.items():
+    for key, value in dotted.items():
         section, name = key.split(".")
         sections.setdefault(section, {})[name] = value
     return sections
 
 
-def _plain(value: Any) -> str:
+def _normalize_choice(value: Any) -> str:
     return str(value).lower().replace("_", "").replace("-", "")

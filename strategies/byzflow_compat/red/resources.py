@@ -34,12 +34,11 @@ class Resources:
     strategy: str = "PACK"
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the plan as plain data."""
         return asdict(self)
 
     def for_ray(self) -> list[dict[str, float]]:
         """Return the bundles of a Ray placement group: the broker's first, then one per node."""
-        nodes = [{"CPU": each.cpus} | ({"GPU": each.gpus} if each.gpus else {}) for each in self.bundles]
+        nodes = [{"CPU": bundle.cpus} | ({"GPU": bundle.gpus} if bundle.gpus else {}) for bundle in self.bundles]
         return [{"CPU": self.broker}, *nodes]
 
 
@@ -72,35 +71,38 @@ def plan(
         raise FederationError(f"a plan needs num_nodes >= 1, cpus > 0, gpus >= 0, got {num_nodes}, {cpus:g}, {gpus}")
     broker = int(min(2.0, cpus / 10) * UNITS)
     rest = int(cpus * UNITS) - broker
-    each = rest // num_nodes if cpus_per_node is None else round(cpus_per_node * UNITS)
-    if each < 1 or each * num_nodes > rest:
+    share = rest // num_nodes if cpus_per_node is None else round(cpus_per_node * UNITS)
+    if share < 1 or share * num_nodes > rest:
         raise FederationError(
-            f"{num_nodes} nodes with {each / UNITS:g} CPUs each, and {broker / UNITS:g} for the broker, do not fit on "
+            f"{num_nodes} nodes with {share / UNITS:g} CPUs each, and {broker / UNITS:g} for the broker, do not fit on "
             f"{cpus:g}: at most {rest // num_nodes / UNITS:g} each"
         )
-    shares = [each] * num_nodes
+    shares = [share] * num_nodes
     if split == "random" and cpus_per_node is None:
         rng = Random(f"{seed}/resources")
         weights = [rng.expovariate(1.0) for _ in shares]
         free = (rest - num_nodes) * (1 - 1e-12) / sum(weights)
         shares = [1 + int(free * weight) for weight in weights]
-    cards = _cards(num_nodes, gpus, gpus_per_node)
+    cards = _assign_gpus(num_nodes, gpus, gpus_per_node)
     bundles = tuple(Bundle(share / UNITS, *card) for share, card in zip(shares, cards, strict=True))
     return Resources(cpus, gpus, broker / UNITS, bundles, strategy)
 
 
-def _cards(n: int, gpus: int, each: float | None) -> list[tuple[float, tuple[int, ...]]]:
+def _assign_gpus(n: int, gpus: int, per_node: float | None) -> list[tuple[float, tuple[int, ...]]]:
     """Return for each node the share of a GPU, or the number of GPUs, and their numbers."""
-    if each is not None and (each < 0 or (each > 1 and each != int(each))):
-        raise FederationError(f"gpus_per_node is a share of one GPU, 0 to 1, or a whole number, got {each:g}")
-    if not gpus or each == 0:
-        if each:
-            warnings.warn(f"there is no GPU: {n} nodes that ask for {each:g} each run on CPUs", stacklevel=3)
+    if per_node is not None and (per_node < 0 or (per_node > 1 and per_node != int(per_node))):
+        raise FederationError(f"gpus_per_node is a share of one GPU, 0 to 1, or a whole number, got {per_node:g}")
+    if not gpus or per_node == 0:
+        if per_node:
+            warnings.warn(f"there is no GPU: {n} nodes that ask for {per_node:g} each run on CPUs", stacklevel=3)
         return [(0.0, ())] * n
-    if each is None:
-        each = gpus // n or UNITS // -(-n // gpus) / UNITS
-    on_card = int(1 / each) if each < 1 else 1
-    whole = max(1, int(each))
-    if n > (fit := on_card * (gpus // whole)):
-        raise FederationError(f"{n} nodes with {each:g} GPUs each: {fit} fit on the {gpus} there are")
-    return [(float(each), tuple(range(k // on_card * whole, (k // on_card + 1) * whole))) for k in range(n)]
+    if per_node is None:
+        per_node = gpus // n or UNITS // -(-n // gpus) / UNITS
+    nodes_per_gpu = int(1 / per_node) if per_node < 1 else 1
+    gpus_each = max(1, int(per_node))
+    if n > (fit := nodes_per_gpu * (gpus // gpus_each)):
+        raise FederationError(f"{n} nodes with {per_node:g} GPUs each: {fit} fit on the {gpus} there are")
+    return [
+        (float(per_node), tuple(range(k // nodes_per_gpu * gpus_each, (k // nodes_per_gpu + 1) * gpus_each)))
+        for k in range(n)
+    ]

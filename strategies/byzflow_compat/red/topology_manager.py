@@ -17,7 +17,7 @@ from byzflow.federation.network.messages import SUPERVISOR, NodeId
 from byzflow.graph.session import ExecutionSession
 from byzflow.topology.repair import without
 from byzflow.topology.topology import Source, Topology, topology
-from byzflow_compat.messages import PATIENCE, joined
+from byzflow_compat.messages import SEND_TIMEOUT_S, make_node_context
 from byzflow_compat.red.nodes import Message
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ class TopologyManager:
         """Join nodes by a graph that `byzflow.topology.topology` reads. Raises SpecError for fewer than 2 nodes."""
         if SUPERVISOR in node_ids:
             raise FederationError(f"{SUPERVISOR!r} is the id of the federation itself: call the node otherwise")
-        self._network = LocalNetwork(_read(graph, node_ids))
+        self._network = LocalNetwork(_make_fixed_topology(graph, node_ids))
 
     def get_neighbors(self, node_id: NodeId) -> list[NodeId]:
         """Return the nodes to which a node may send. Raises SpecError for an unknown node."""
@@ -62,20 +62,22 @@ class TopologyManager:
     def update_topology(self, graph: Source) -> None:
         """Use another graph of the same nodes, from the next message on. Messages in mailboxes stay there."""
         nodes = self.network.topology.nodes
-        self._do(setattr, self.network, "topology", _read(graph, nodes))
+        self._call_on_loop(setattr, self.network, "topology", _make_fixed_topology(graph, nodes))
 
     def handle_node_failure(self, node_id: NodeId) -> None:
         """Remove a node, join its neighbours if the graph would break, and send the others a message NODE_FAILURE."""
-        self._do(setattr, self.network, "topology", without(self.network.graph(None), node_id))
+        self._call_on_loop(setattr, self.network, "topology", without(self.network.graph(None), node_id))
         self.supervise("NODE_FAILURE", {"failed_node": node_id})
 
-    def publish(self, msg: Message, ids: NodeId | Sequence[NodeId] | None = None, timeout: float = PATIENCE) -> None:
+    def publish(
+        self, msg: Message, ids: NodeId | Sequence[NodeId] | None = None, timeout: float = SEND_TIMEOUT_S
+    ) -> None:
         """Send a node's message to some neighbours, or to all by default, once they have room.
 
         See `FederatedNode.send`.
         """
         to = self.get_neighbors(msg.sender_id) if ids is None else [ids] if isinstance(ids, str | int) else [*ids]
-        self._run(joined(msg.sender_id, None, self.network).post(to, msg.header, msg, timeout))
+        self._run_on_loop(make_node_context(msg.sender_id, None, self.network).post(to, msg.header, msg, timeout))
         self.sent[msg.sender_id] += len(to)
 
     def broadcast(self, msg: Message) -> None:
@@ -85,25 +87,27 @@ class TopologyManager:
     def supervise(self, header: str, body: Any, to: Iterable[NodeId] | None = None) -> None:
         """Send a message of the federation to some nodes, or to all by default. STOP ends their waiting calls."""
         if header != STOP:
-            self._do(self.network.supervise, header, Message(header, SUPERVISOR, body), None if to is None else [*to])
+            self._call_on_loop(
+                self.network.supervise, header, Message(header, SUPERVISOR, body), None if to is None else [*to]
+            )
             return
         for node in self.network.topology.nodes if to is None else to:
-            self._do(self.network.mailbox(node).stop)
+            self._call_on_loop(self.network.mailbox(node).stop)
 
     def enqueue(self, node_id: NodeId, msg: Message) -> bool:
         """Put a message into a node's mailbox, as if its sender had sent it. Return False if it is refused."""
-        return self._do(self.network.deliver, node_id, mailbox.Message(msg.header, msg, msg.sender_id))
+        return self._call_on_loop(self.network.deliver, node_id, mailbox.Message(msg.header, msg, msg.sender_id))
 
     def receive(
         self, node_id: NodeId, header: str | None = None, round: int | None = None, timeout: float | None = None
     ) -> Message | None:
         """Take a node's oldest message, of this header and round if they are given. Return None after `timeout`."""
-        node = joined(node_id, None, self.network)
+        node = make_node_context(node_id, None, self.network)
         try:
-            taken = self._run(node.take(header, timeout, lambda kept: round in (None, kept.value.round)))
+            received = self._run_on_loop(node.take(header, timeout, lambda queued: round in (None, queued.value.round)))
         except MessageTimeout:
             return None
-        message: Message = taken.value
+        message: Message = received.value
         return message
 
     def get_stats(self) -> dict[str, Any]:
@@ -123,23 +127,23 @@ class TopologyManager:
             return
         self._loop.close()
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
-            return self._loop.run(work).result()
+            return self._loop.run(coroutine).result()
         except (GraphError, CancelledError):
             raise Stopped("the federation was stopped") from None
 
-    def _do(self, call: Callable[..., T], *arguments: Any) -> T:
+    def _call_on_loop(self, call: Callable[..., T], *arguments: Any) -> T:
         """Run a call on the event loop, because networks belong to it."""
 
-        async def work() -> T:
+        async def invoke() -> T:
             return call(*arguments)
 
-        return self._run(work())
+        return self._run_on_loop(invoke())
 
 
-def _read(source: Source, nodes: Sequence[NodeId]) -> Topology:
-    made = topology(source, nodes)
-    if not isinstance(made, Topology):
-        raise FederationError("nodes that run code of their own have no rounds for a graph to change with")
-    return made if {*made.nodes} == {*nodes} else made.renamed(nodes)
+def _make_fixed_topology(source: Source, nodes: Sequence[NodeId]) -> Topology:
+    graph = topology(source, nodes)
+    if not isinstance(graph, Topology):
+        raise FederationError("nodes with their own programs have no rounds, so their graph cannot vary")
+    return graph if {*graph.nodes} == {*nodes} else graph.renamed(nodes)
