@@ -42,7 +42,7 @@ def command(kind: str | None, as_json: bool) -> None:
         members = [operator for operator in operators if operator["kind"] == section]
         if kind is None:
             console.print(
-                f"[bold]{section}s[/]\n[cyan]{', '.join(operator['name'] for info in members)}[/]\n", highlight=False
+                f"[bold]{section}s[/]\n[cyan]{', '.join(info['name'] for info in members)}[/]\n", highlight=False
             )
         if kind is None or not members:
             continue

@@ -41,7 +41,7 @@ MIN_MEMORY_BYTES = 10**6  # no run needs less, so the user meant another unit
 @click.option("--jobs", type=click.IntRange(1), help="Runs at the same time. [default: one per available core]")
 @click.option("--on", default="process:", show_default=True, help="Workers: process:, ray: or tcp://host:port.")
 @click.option(
-    "--need", "needs", multiple=True, metavar="NAME=AMOUNT", help="A run's resources on Ray, as CPU=2 or memory=4GB."
+    "--need", "needs", multiple=True, metavar="NAME=AMOUNT", help="Ray resources per run, such as CPU=2, memory=4GB."
 )
 @click.option("--keys", type=click.Path(path_type=Path), help="Folder of keys, for workers at tcp://host:port.")
 @click.option("--plain", is_flag=True, help="Disable encryption and authentication, with a warning.")

@@ -39,7 +39,11 @@ class FederationSection(Section, frozen=True):
     name: Annotated[str, Meta(description="Name of the run. Processes with another name are refused.")] = "byzflow"
     schema: Annotated[str, Meta(description="One of star, ring, mesh, k_regular, cluster, custom, or your own.")] = ""
     topology: Annotated[
-        str, Meta(description="A file of edges, star, cluster, or a graph as k_regular:4. Default: by schema, or star.")
+        str,
+        Meta(
+            description="One of star, cluster, a graph such as k_regular:4, or a file of edges. "
+            "Default: that of the schema, or star."
+        ),
     ] = ""
     rounds: Annotated[int, Meta(ge=1, le=1_000_000, description="Number of rounds.")] = 50
     seed: Annotated[int, Meta(ge=0, le=2**63 - 1, description="Seed of data, models, batches and sampling.")] = 0
@@ -57,7 +61,10 @@ class FederationSection(Section, frozen=True):
     staleness: Annotated[int, Meta(ge=0, description="Rounds for which a model counts. With 0, peers wait.")] = 0
     exchange: Annotated[
         Literal["gradients", "updates", ""],
-        Meta(description="Vectors sent in a star. Default: updates with attackers, f or local steps, else gradients."),
+        Meta(
+            description="Whether the nodes of a star send gradients, or updates of several steps. "
+            "Default: updates if there are attackers, an f or local steps; else, or with worker_momentum, gradients."
+        ),
     ] = ""
     bits: Annotated[Literal[16], Meta(description="Bits per number. 16 halves a star's traffic.")] | None = None
     program: Annotated[str, Meta(description="Your own program for all nodes, as module:function.")] | None = None
@@ -101,7 +108,7 @@ class NodesSection(Section, frozen=True):
         str | dict[int, str], Meta(description="Roles of all nodes or by id: train, eval, test, or several with '-'.")
     ] = "train-eval"
     backend: Annotated[str, Meta(description="Backend (inline, thread:, process: or ray:) of the nodes.")] = "inline"
-    workers: Annotated[int, Meta(ge=1, description="Workers that the nodes share. Default: one each.")] | None = None
+    workers: Annotated[int, Meta(ge=1, description="Workers shared by nodes. Default: one per node.")] | None = None
     max_restarts: Annotated[int, Meta(ge=0, description="Maximum restarts of a node whose worker dies.")] = 3
     addresses: Annotated[
         dict[int, AddressSection], Meta(description="The host, port, bind_host, name and keys of each process, by id.")
@@ -151,7 +158,12 @@ class DataSection(Section, frozen=True):
     partition: Annotated[
         str, Meta(description="One of iid, gamma, dirichlet, label_skew, quantity_skew, own, or a file's column:NAME.")
     ] = "iid"
-    gamma: Annotated[float, Meta(ge=0, le=1, description="Share that gamma leaves unsorted. Default: 1.")] | None = None
+    gamma: (
+        Annotated[
+            float, Meta(ge=0, le=1, description="Share that the partition gamma does not sort by label. Default: 1.")
+        ]
+        | None
+    ) = None
     alpha: Annotated[float, Meta(gt=0, description="Alpha of dirichlet and quantity_skew. Default: 0.5.")] | None = None
     share: Annotated[float, Meta(gt=0, le=1, description="Share of a node's main label in label_skew.")] | None = None
     per_node: Annotated[int, Meta(ge=1, description="Number of labels per node in label_skew.")] | None = None
@@ -159,7 +171,7 @@ class DataSection(Section, frozen=True):
         dict[int, int], Meta(description="Part of the partition for each node, by id. Default: the parts in order.")
     ] = msgspec.field(default_factory=dict)
     validation: Annotated[float, Meta(gt=0, lt=1, description="Share of the training data for tuning.")] | None = None
-    server_share: Annotated[float, Meta(gt=0, lt=1, description="The server's share, as for fltrust.")] | None = None
+    server_share: Annotated[float, Meta(gt=0, lt=1, description="Server's share of data, for fltrust.")] | None = None
     own_test: Annotated[float, Meta(gt=0, lt=1, description="Share of a node's samples that test it.")] | None = None
     test_share: (
         Annotated[float, Meta(ge=0, le=1, description="Share of digits or of a file that tests. Default: 0.25.")] | None
@@ -168,7 +180,8 @@ class DataSection(Section, frozen=True):
     test: Annotated[int, Meta(ge=1, description="Test samples of synthetic. Default: 500.")] | None = None
     features: Annotated[int, Meta(ge=1, description="Number of features of synthetic. Default: 32.")] | None = None
     classes: (
-        Annotated[int, Meta(ge=1, description="Class count. Default: 10 in synthetic, counted in module:attr.")] | None
+        Annotated[int, Meta(ge=1, description="Number of classes. Default: 10 in synthetic, counted in module:attr.")]
+        | None
     ) = None
     spread: Annotated[float, Meta(gt=0, description="Spread of the classes of synthetic. Default: 0.55.")] | None = None
 
@@ -230,9 +243,17 @@ class TrainingSection(Section, frozen=True):
 
 
 class AggregationSection(Section, frozen=True):
-    aggregator: Annotated[str, Meta(description="Aggregator spec. Default: arc | caf, or ios in graphs.")] | None = None
+    aggregator: (
+        Annotated[
+            str, Meta(description="Aggregation rule, such as median. Default: arc | caf, or ios without a server.")
+        ]
+        | None
+    ) = None
     f: (
-        Annotated[int, Meta(ge=0, description="Attackers to tolerate. Default: the most that send to one node.")] | None
+        Annotated[
+            int, Meta(ge=0, description="Byzantine nodes to tolerate. Default: the most that send to one honest node.")
+        ]
+        | None
     ) = None
     sample_weights: Annotated[
         bool, Meta(description="Whether rules such as mean weigh nodes by their samples, up to twice the median.")

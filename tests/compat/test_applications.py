@@ -37,7 +37,7 @@ def application(pool: Any = None, kind: type[NodeApplication] = NodeApplication)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", [None, POOL, [ActorPoolConfig("process:")]])
-def test_fifty_runs_at_once(pool: Any) -> None:
+def test_fifty_pipelines_run_concurrently(pool: Any) -> None:
     """Concurrent runs of the original corrupted each other."""
 
     async def main() -> None:
@@ -50,7 +50,7 @@ def test_fifty_runs_at_once(pool: Any) -> None:
     asyncio.run(main())
 
 
-def test_names() -> None:
+def test_pipeline_names_are_checked() -> None:
     app = application()
     assert app.list_pipelines() == ("square",)
     assert app.has_pipeline("square")
@@ -65,7 +65,7 @@ def test_names() -> None:
     asyncio.run(app.shutdown())
 
 
-def test_the_steps_know_where_they_run() -> None:
+def test_steps_get_the_metadata_of_node_and_pipeline() -> None:
     from byzflow.graph import Operator
 
     class Context(Operator):
@@ -146,7 +146,7 @@ class SmallLiar(DistributedByzantineNode):
         (Flip(), ("model", "x", "y")),
     ],
 )
-def test_attacks_are_given_what_their_flags_say(attack: Any, needs: tuple[str, ...]) -> None:
+def test_attack_flags_choose_the_inputs(attack: Any, needs: tuple[str, ...]) -> None:
     async def main() -> None:
         liar = SmallLiar(attack)
         assert liar.needs == needs
@@ -162,7 +162,7 @@ def test_attacks_are_given_what_their_flags_say(attack: Any, needs: tuple[str, .
     asyncio.run(main())
 
 
-def test_what_an_attack_lacks_is_said() -> None:
+def test_missing_attack_inputs_are_named() -> None:
     liar = SmallLiar("sign_flip(f=1, knowledge=own)", trains=False)
     with pytest.raises(FederationError, match="needs base_grad: give the node a `model`"):
         liar.byzantine_gradient(torch.empty(0), torch.empty(0))

@@ -94,12 +94,12 @@ def test_keys_that_newer_releases_add_at_their_usual_value_change_nothing(tmp_pa
         ({"model__name": "resnet18"}, "model: 'resnet18' is not translated"),
     ],
 )
-def test_what_has_no_meaning_here_is_an_error(tmp_path: Path, changes: dict[str, Any], told: str) -> None:
+def test_untranslatable_settings_are_errors(tmp_path: Path, changes: dict[str, Any], told: str) -> None:
     with pytest.raises(SpecError, match=told):
         read(written(tmp_path, **changes))
 
 
-def test_one_run_is_asked_for_by_another_command(tmp_path: Path) -> None:
+def test_byzflow_run_refers_a_benchmark_to_sweep(tmp_path: Path) -> None:
     path, notes = written(tmp_path), list[str]()
     with pytest.raises(SpecError, match="start them by `byzflow sweep"):
         config.load(path, note=notes.append)

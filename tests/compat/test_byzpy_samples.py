@@ -518,6 +518,6 @@ def test_topologies() -> None:
     assert (directed.neighbours(0), directed.in_neighbours(0), directed.in_neighbours(2)) == ((1,), (), (1,))
 
 
-def test_all_names_are_there() -> None:
+def test_all_byzpy_names_import() -> None:
     assert all(hasattr(byzpy, name) for name in byzpy.__all__)
     assert len(set(byzpy.__all__)) == len(byzpy.__all__)

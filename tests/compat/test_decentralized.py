@@ -289,7 +289,7 @@ def test_any_node_may_stop_and_the_others_finish() -> None:
 
 
 @pytest.mark.slow
-def test_a_node_in_a_process_runs_all_that_is_its_own_there() -> None:
+def test_a_process_context_runs_handlers_and_pipelines_in_its_process() -> None:
     async def main() -> None:
         cluster = await cluster_of(2, "full", ProcessContext)
         made: dict[str, Any] = {}
@@ -345,7 +345,7 @@ def test_two_clusters_know_nothing_of_each_other() -> None:
     asyncio.run(main())
 
 
-def test_what_cannot_work_is_said() -> None:
+def test_invalid_use_of_nodes_raises() -> None:
     async def main() -> None:
         cluster = await cluster_of(2)
         with pytest.raises(FederationError, match="there is a node 0 already"):
@@ -436,7 +436,7 @@ def test_the_same_node_over_tcp() -> None:
     asyncio.run(main())
 
 
-def test_what_is_sent_over_tcp_is_what_it_was_when_it_was_sent() -> None:
+def test_tcp_payloads_are_copied_when_sent() -> None:
     """And what cannot cross is its author's error, and costs no link."""
 
     async def main() -> None:
@@ -458,7 +458,7 @@ def test_what_is_sent_over_tcp_is_what_it_was_when_it_was_sent() -> None:
     asyncio.run(main())
 
 
-def test_what_waits_for_a_node_is_bounded_by_its_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queued_messages_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Few large messages weigh as much as many small ones; a sender waits, and then hears of it."""
     monkeypatch.setattr(contexts, "SEND_TIMEOUT_S", 0.3)
 

@@ -220,7 +220,7 @@ def test_models_are_equal_after_each_round_and_at_the_start() -> None:
 
 
 @pytest.mark.parametrize("update", [False, True])
-def test_byzantine_nodes_see_the_honest_rows_and_are_updated_if_said(update: bool) -> None:
+def test_byzantine_nodes_see_the_honest_rows_and_are_updated_on_request(update: bool) -> None:
     async def main() -> None:
         liar = Shouting()
         async with ParameterServer(
@@ -322,7 +322,7 @@ def test_two_servers_side_by_side() -> None:
     asyncio.run(main())
 
 
-def test_poisoned_data_trains_along() -> None:
+def test_poisoned_nodes_take_part_in_training() -> None:
     async def main() -> None:
         poisoned = Fixed([7.0])
         async with ParameterServer([Fixed([1.0]), Fixed([1.0])], [PoisonedNode(Steady([7.0]))], "mean") as server:

@@ -93,7 +93,7 @@ LIARS = {
 
 
 @pytest.mark.parametrize("name", LIARS)
-def test_every_attack_can_be_used_and_is_borne(name: str) -> None:
+def test_training_withstands_every_attack(name: str) -> None:
     async def main() -> None:
         liar: ByzantineNode = LIARS[name]()
         async with PeerToPeer([learner(k) for k in range(5)], [liar], "full", "trimmed_mean", "nnm", f=1) as p2p:
@@ -106,7 +106,7 @@ def test_every_attack_can_be_used_and_is_borne(name: str) -> None:
     asyncio.run(main())
 
 
-def test_a_gradient_attack_lies_about_its_half_step() -> None:
+def test_a_gradient_attack_falsifies_its_half_step() -> None:
     """It sends its model after a step in the wrong direction, not a gradient in a model's place."""
     honest, node = learner(9), FlipsItsLabels("sign_flip(f=1, knowledge=own)", learner(9))
     before = honest.get_parameters()

@@ -161,7 +161,7 @@ def test_edges_are_enforced_at_both_ends_and_a_supervisor_reaches_all() -> None:
             federation.send("order", {}, to="z")
 
 
-def test_a_send_to_many_is_made_ready_once() -> None:
+def test_a_multicast_is_prepared_once() -> None:
     """4. send to k neighbours serialises once (counter = 1)."""
 
     def program(node: FederatedNode) -> dict[str, Any]:
@@ -492,7 +492,7 @@ def test_models_circulate_in_a_ring_of_threads() -> None:
         schema.stop()
 
 
-def test_clusters_bear_attackers_and_give_them_no_voice(digits: Split) -> None:
+def test_clusters_withstand_attackers(digits: Split) -> None:
     honest = learners(digits, 14)
     nodes = [AttackNode("sign_flip(scale=5)") if k in (0, 7) else each for k, each in enumerate(honest)]
     federation = Federation(nodes, "cluster:2", "trimmed_mean", f=1, reports=Reports(evaluate_every=15))

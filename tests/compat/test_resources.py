@@ -57,7 +57,7 @@ def test_gpus_are_never_overcommitted_card_by_card(gpus):
             assert sum(exact(each.gpus) for each in made.bundles) <= gpus
 
 
-def test_what_does_not_fit_is_told_with_numbers():
+def test_an_overcommitted_plan_raises_with_numbers():
     with pytest.raises(FederationError, match=r"2 nodes with 1 CPUs each, and 0.2 for .* fit on 2: at most 0.9"):
         plan(2, 2, 0, cpus_per_node=1)
     assert plan(2, 2, 0, cpus_per_node=0.9).bundles[0].cpus == 0.9
@@ -73,7 +73,7 @@ def test_what_does_not_fit_is_told_with_numbers():
             plan(nodes, cpus, gpus)
 
 
-def test_without_a_gpu_nodes_run_on_cpus_and_this_is_said():
+def test_without_a_gpu_nodes_run_on_cpus_with_a_warning():
     with pytest.warns(UserWarning, match=r"no GPU: 2 nodes that ask for 0.5 each run on CPUs"):
         made = plan(2, 2, 0, gpus_per_node=0.5)
     assert [each.gpus for each in made.bundles] == [0, 0]

@@ -77,9 +77,9 @@ def test_folders_are_relative_to_the_file_and_of_overrides_to_here(tmp_path: Pat
         ("[federation]\nchurn = 2", "federation.churn: must be >= 0 and < 1, got 2"),
         ("[nodes]\nbyzantine = [-1]", "nodes.byzantine[0]: must be >= 0, got -1"),
         ("[federation]\ndeadline = 0", "federation.deadline: must be > 0, got 0"),
-        ("[federation]\nexchange = 'update'", "federation.exchange: no such choice 'update'; did you mean updates?"),
+        ("[federation]\nexchange = 'update'", "federation.exchange: invalid choice 'update'; did you mean updates?"),
         ("nodes = 3", "nodes: must be object, got 3"),
-        ("[nodes]\nhonest = 5\ncount = 8", "nodes.count: honest and byzantine say it: leave one of them out"),
+        ("[nodes]\nhonest = 5\ncount = 8", "nodes.count: set nodes.count or nodes.honest"),
         ("[data]\ngamma = 1.5", "data.gamma: must be >= 0 and <= 1, got 1.5"),
     ],
 )
@@ -113,11 +113,11 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
         (["federation.schema=ring", "federation.topology=mesh"], "federation.topology: the schema 'ring' has"),
         (["federation.schema=rign"], "federation.schema: .*did you mean ring"),
         (["federation.schema=custom", "federation.topology=star"], "federation.topology: a star has a centre"),
-        (["clusters.count=2"], "clusters: mean nothing over star"),
+        (["clusters.count=2"], "clusters: has no effect over star"),
         (["federation.topology=cluster", "clusters.count=4", "aggregation.f=1"], "needs at least 3 senders, got 2"),
         (["federation.topology=cluster", "clusters.between=medan"], "clusters.between: .*did you mean"),
-        (["federation.resume=true"], "federation.resume: means nothing without a folder: set federation.checkpoint"),
-        (["federation.checkpoint_every=2"], "federation.checkpoint_every: means nothing without a folder"),
+        (["federation.resume=true"], "federation.resume: has no effect without a folder: set federation.checkpoint"),
+        (["federation.checkpoint_every=2"], "federation.checkpoint_every: has no effect without a folder"),
         (
             ["federation.ledger=kept", "aggregation.aggregator=momentum | median"],
             "federation.ledger: .*remembers momentum from round to round",
@@ -133,21 +133,21 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
         (["data.name=mnist", "data.root=/nowhere"], "data.name: mnist: no train-images"),
         (["data.alpha=2.0"], "data.partition: partition iid: unknown option 'alpha'"),
         (["data.gamma=0.5"], "data.partition: partition iid: unknown option 'gamma'"),
-        (["training.lr_decay=0.1"], "training.lr_decay: means nothing without rounds: set training.milestones"),
+        (["training.lr_decay=0.1"], "training.lr_decay: has no effect without milestones: set training.milestones"),
         (
             ["training.worker_momentum=0.9", "training.local_steps=3"],
-            "training.local_steps: means nothing where gradients are exchanged: leave out worker_momentum",
+            "training.local_steps: has no effect where gradients are exchanged: leave out worker_momentum",
         ),
-        (["training.worker_momentum=0.9", "federation.exchange=updates"], "training.worker_momentum: is of gradients"),
+        (["training.worker_momentum=0.9", "federation.exchange=updates"], "training.worker_momentum: .*updates"),
         (
             ["training.worker_momentum=0.9", "federation.topology=mesh"],
-            "training.worker_momentum: peers have it by training.momentum",
+            "training.worker_momentum: .*training.momentum",
         ),
         (["data.features=3"], "data.name: dataset digits: unknown option 'features'"),
         (["model.name=resnet"], "model.name: unknown model 'resnet'"),
-        (["model.name=nowhere:net"], "model.name: nowhere:net is no module:function"),
-        (["federation.exchange=gradients", "training.local_steps=3"], "training.local_steps: means nothing"),
-        (["training.local_epochs=1", "training.local_steps=3"], "training.local_steps: local_epochs says it too"),
+        (["model.name=nowhere:net"], "model.name: .*nowhere:net"),
+        (["federation.exchange=gradients", "training.local_steps=3"], "training.local_steps: has no effect"),
+        (["training.local_epochs=1", "training.local_steps=3"], "training.local_steps: .*local_epochs"),
         (
             ["federation.topology=ring", "aggregation.f=0", "training.server_lr=0.5"],
             "training.server_lr: there is no server",
@@ -162,7 +162,7 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
         ),
     ],
 )
-def test_what_cannot_work_together_is_told_before_anything_runs(tmp_path: Path, changes: list[str], told: str) -> None:
+def test_conflicting_settings_raise_before_anything_runs(tmp_path: Path, changes: list[str], told: str) -> None:
     found = config.load(written(tmp_path, ""), changes)
     with pytest.raises(SpecError, match=told):
         schemas.of(found)(found)
@@ -179,12 +179,12 @@ def test_what_cannot_work_together_is_told_before_anything_runs(tmp_path: Path, 
         ("a.json", "[" * 100_000, "nested too deep"),
     ],
 )
-def test_a_file_that_does_not_read_is_told_with_its_line(tmp_path: Path, name: str, text: str, told: str) -> None:
+def test_an_invalid_file_is_reported_with_its_line(tmp_path: Path, name: str, text: str, told: str) -> None:
     with pytest.raises(SpecError, match=told):
         read(written(tmp_path, text, name))
 
 
-def test_a_missing_file_and_a_missing_yaml_are_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_file_and_missing_pyyaml_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(SpecError, match="cannot be read: No such file"):
         config.load(tmp_path / "none.toml")
     monkeypatch.setitem(sys.modules, "yaml", None)
@@ -233,7 +233,7 @@ def test_the_step_size_falls_at_milestones(tmp_path: Path) -> None:
     assert [resolved.local_step(number).lr for number in range(4)] == pytest.approx([1, 1, 0.1, 0.01])
 
 
-def test_validation_data_are_nobody_s_to_learn_from(tmp_path: Path) -> None:
+def test_no_node_trains_on_validation_data(tmp_path: Path) -> None:
     found = config.load(written(tmp_path, ""), ["data.validation=0.2", "federation.rounds=1"])
     made = schemas.of(found)(found)
     learnt = sum(made[node].learner.batches.samples for node in made.members)
@@ -261,7 +261,7 @@ def test_red_s_getting_started_file_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("knowledge", ["omniscient", "own"])
-def test_attackers_know_what_the_file_says(tmp_path: Path, knowledge: str) -> None:
+def test_attack_knowledge_follows_the_file(tmp_path: Path, knowledge: str) -> None:
     """How many honest vectors the one liar of four nodes makes its own from: all three, or that of its learner."""
     file = f"attack.knowledge = '{knowledge}'\nnodes.count = 4\nnodes.byzantine = 1\naggregation.aggregator = 'mean'\n"
     found = config.load(written(tmp_path, file + "model.name = 'softmax'"))
@@ -308,7 +308,7 @@ def test_red_s_keys_have_their_meaning(tmp_path: Path, lines: dict[str, Any], ke
 @pytest.mark.parametrize(
     ("line", "told"),
     [
-        ({"encryption_method": "xmkckks"}, "encryption_method: no such key of Red's"),
+        ({"encryption_method": "xmkckks"}, "encryption_method: unknown key"),
         ({"lerning_rate": 1}, "did you mean learning_rate"),
         ({"aggregation_strategy": "FedAvgg"}, "aggregation_strategy: got 'FedAvgg'; did you mean FedAvg"),
         ({"data_distribution_kind": "fix"}, "data_distribution_kind: got 'fix'"),
@@ -335,7 +335,7 @@ BOMB = "a: &a [1, 2, 3, 4, 5, 6, 7, 8, 9]\n" + "".join(
     ],
     ids=["aliases", "lists", "mappings", "blocks"],
 )
-def test_a_hostile_yaml_file_is_told_in_one_line(text: str, words: str, tmp_path: Path) -> None:
+def test_a_hostile_yaml_file_is_refused_in_one_line(text: str, words: str, tmp_path: Path) -> None:
     """Aliases made a small file endless, and deep ones ended in a traceback."""
     with pytest.raises(SpecError, match=words):
         read(written(tmp_path, text, "run.yaml"))
@@ -384,12 +384,10 @@ def test_a_run_takes_data_model_and_graph_of_the_user_s_own(tmp_path: Path) -> N
         ("below", "train_y: labels count from 0, got -1"),
         ("other", r"samples to train and to test need one shape, got \(1,\) and \(2,\)"),
         ("Net", "own:Net must return train_x, train_y, test_x and test_y"),
-        ("missing", "own:missing is no module:function that can be imported"),
+        ("missing", "cannot import own:missing"),
     ],
 )
-def test_own_data_that_do_not_fit_are_told(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, told: str
-) -> None:
+def test_invalid_own_data_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, told: str) -> None:
     (tmp_path / "own.py").write_text(OWN)
     monkeypatch.syspath_prepend(tmp_path)
     sys.modules.pop("own", None)

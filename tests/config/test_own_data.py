@@ -65,7 +65,7 @@ def test_classes_and_shapes_are_agreed() -> None:
         ({"aggregation": {"aggregator": "mean", "sample_weights": True}}, "no node knows the others' data"),
     ],
 )
-def test_settings_that_cannot_work_are_told(more: dict[str, Any], why: str) -> None:
+def test_invalid_settings_with_own_data_are_reported(more: dict[str, Any], why: str) -> None:
     with pytest.raises(ByzflowError, match=why):
         setup(given("whole", **more))
 

@@ -72,12 +72,12 @@ def test_a_file_of_byzpy_s_peers_is_a_mesh(tmp_path: Path) -> None:
         (("rounds: 50", "rounds: many"), "line 3: training.rounds: must be int, got 'many'"),
         (("rounds: 50", "rounds: -1"), "line 3: training.rounds: must be >= 0, got -1"),
         (("learning_rate: 0.05", "learning_rate: 0"), "line 5: training.learning_rate: must be > 0"),
-        (("type: byzantine", "type: byzantin"), "line 19: workers[3].type: no such choice 'byzantin'; did you mean"),
+        (("type: byzantine", "type: byzantin"), "line 19: workers[3].type: invalid choice 'byzantin'; did you mean"),
         (("id: 3", "id: 2"), "line 19: workers[3].id: ids are 0, 1, ... in this order, got 2"),
         (("attack_scale", "atack_scale"), "line 19: workers[3].atack_scale: unknown key; did you mean attack_scale"),
         (("  host: localhost\n", ""), "line 11: server: object missing required field `host`"),
         (("port: 9000", "port: 90000"), "line 13: server.port: must be >= 1 and <= 65535, got 90000"),
-        (("workers:", "workers: ["), "not YAML"),
+        (("workers:", "workers: ["), "invalid YAML"),
         (("id: 0", "id: 7"), "workers[0].id: ids are 0, 1, ... in this order, got 7"),
         (("multi_krum", "multy_krum"), "did you mean multi_krum"),
         (("multi_krum", "sign_flip"), "is an attack"),
@@ -103,7 +103,7 @@ def test_json_needs_no_yaml_and_yaml_names_the_package(tmp_path: Path, monkeypat
     with pytest.raises(SpecError, match="needs PyYAML: pip install pyyaml; JSON works without it"):
         config.load(EXAMPLE)
     (tmp_path / "torn.json").write_text('{"run": ')
-    with pytest.raises(SpecError, match="line 1, column 9: not JSON"):
+    with pytest.raises(SpecError, match="line 1, column 9: invalid JSON"):
         config.load(tmp_path / "torn.json")
 
 
@@ -144,10 +144,10 @@ def test_mistakes_on_the_command_line_are_one_line_and_exit_code_2(arguments: li
         (["federation.lockstep=true"], "0", "federation.lockstep: `byzflow node` does not use it here"),
         (["federation.topology=cluster"], "0", "federation.topology: `byzflow node` does not use it here"),
         (["federation.topology=ring"], "1", "node 1 needs host and port"),
-        (["federation.program=nowhere:mine"], "0", "federation.program: nowhere:mine is no module:function"),
+        (["federation.program=nowhere:mine"], "0", "federation.program: cannot import nowhere:mine"),
     ],
 )
-def test_settings_that_a_process_cannot_keep_are_errors(changes: list[str], id: str, reason: str) -> None:
+def test_settings_unsupported_by_byzflow_node_are_errors(changes: list[str], id: str, reason: str) -> None:
     options = [part for change in changes for part in ("--set", change)]
     done = CliRunner().invoke(command, [str(EXAMPLE.with_name("star.toml")), "--id", id, *options])
     assert reason in str(done.exception)

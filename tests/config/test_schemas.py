@@ -52,7 +52,7 @@ def test_every_name_of_ours_and_of_red_s_trains(name: str, degrees: set[int]) ->
     assert made.train(1)[0].metrics["accuracy"] >= 0
 
 
-def test_a_typo_is_told_with_the_nearest_name() -> None:
+def test_a_misspelt_schema_gets_a_suggestion() -> None:
     with pytest.raises(UnknownOperator, match="unknown schema 'StarFederatedLerning'; did you mean StarFederatedLearn"):
         schemas.schema.find("StarFederatedLerning")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -66,6 +67,25 @@ def test_list_keys_of_a_configuration_file() -> None:
     assert max(map(len, lines)) <= 80
 
 
+def test_each_key_has_a_sentence_that_ends_with_its_default() -> None:
+    rows = json.loads(run("list", "keys", "--json").stdout)
+    for row in rows:
+        assert list(row) == ["key", "type and range", "default", "meaning"]
+        assert re.fullmatch(r"[A-Z].*\. Default: .+\.", row["meaning"]), row
+        assert row["meaning"].count("Default") == 1, row
+        if row["default"] not in ("", "()"):
+            assert row["default"].lower() in row["meaning"].partition("Default: ")[2], row
+    defaults = {row["key"]: row["meaning"].partition("Default: ")[2] for row in rows}
+    keys = ("federation.rounds", "federation.resume", "data.partition", "federation.ledger", "federation.quorum")
+    assert [defaults[key] for key in keys] == ["50.", "false.", '"iid".', "none.", "all but f."]
+
+
+def test_the_table_of_keys_shows_each_default_once() -> None:
+    text = CliRunner(env={"COLUMNS": "250"}).invoke(group, ["list", "keys"]).stdout
+    assert text.count("Default: ") == len(json.loads(run("list", "keys", "--json").stdout))
+    assert text.count("0.0.0.0") == 1
+
+
 def test_show_as_text_and_json() -> None:
     text = run("show", "multi-krum").stdout
     assert "aggregator, weighs whole updates" in text
@@ -93,11 +113,14 @@ def test_show_as_text_and_json() -> None:
         (["new", "flower_app"], "no such command 'flower_app'; did you mean flower-app? Try `byzflow new --help`."),
         (["keys", "nw"], "byzflow keys: No such command 'nw'."),
         (["keys", "new", "me", "--dir", __file__], "cannot be written to"),
-        (["keys", "list", "--dir", __file__], "is no folder of keys: name one by --dir"),
+        (["keys", "list", "--dir", __file__], "is not a folder of keys: name one by --dir"),
         (["sweep", "study", "--check", "--set", "aggregation.aggregator=nnm"], "nnm is no aggregator"),
         (["sweep", "study", "--check", "--set", "aggregation.aggregator=alie"], "alie is an attack"),
         (["doctor", "--keys", "keys"], "--keys is for --connect"),
-        (["doctor", "--connect", "http://here:1"], "no address of an actor server; write tcp://host:7000"),
+        (
+            ["doctor", "--connect", "http://here:1"],
+            "invalid address of an actor server, 'http://here:1': write tcp://host:7000",
+        ),
         (["doctor", "--connect", "tcp://here"], "no address; write tcp://host:7000"),
         (["run", "nothing"], "nothing cannot be read: No such file"),
         (["node", "x.yaml", "--id", "0"], "x.yaml cannot be read: No such file"),
@@ -142,7 +165,7 @@ def test_a_group_alone_shows_its_help(args: list[str]) -> None:
 
 
 @pytest.mark.slow
-def test_doctor_finds_this_installation_whole() -> None:
+def test_doctor_finds_this_installation_healthy() -> None:
     result = run("doctor", "--json")
     report = json.loads(result.stdout)
     assert report["healthy"], report

@@ -77,7 +77,7 @@ def says(*words: str) -> Result:
     return done
 
 
-def test_a_sound_plugin_of_this_making_is_listed(site: Path) -> None:
+def test_a_valid_test_plugin_is_listed(site: Path) -> None:
     install(site, "acme-rules", rule("acme"))
     done = run("list")
     assert done.exit_code == 0, done.output
@@ -142,7 +142,7 @@ def test_a_disabled_plugin_is_not_imported(site: Path, monkeypatch: pytest.Monke
     assert "krum" in done.stdout
 
 
-def test_other_names_of_a_disputed_one_work(site: Path) -> None:
+def test_aliases_of_a_name_claimed_twice_work(site: Path) -> None:
     install(site, "acme-rules", rule("krum"))
     says("acme-rules", "'krum'")
     with pytest.raises(UnknownOperator, match=r"unknown operator 'krum'.*acme-rules.* both claim"):
@@ -162,7 +162,7 @@ def test_workers_and_schemas_of_a_broken_plugin(site: Path) -> None:
 
 
 @pytest.mark.slow
-def test_in_a_terminal(tmp_path: Path) -> None:
+def test_a_broken_plugin_is_one_warning_in_a_terminal(tmp_path: Path) -> None:
     install(tmp_path, "acme-rules", "import no_such_module")
     done = stranger.byzflow("list", path=tmp_path)
     assert done.returncode == 0

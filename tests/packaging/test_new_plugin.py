@@ -49,7 +49,11 @@ def test_it_passes_its_own_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.parametrize(
     ("name", "words"),
-    [("krum", "'krum' is an operator of package byzflow already"), ("torch", "would hide"), ("a b", "is no name")],
+    [
+        ("krum", "'krum' is an operator of package byzflow already"),
+        ("torch", "would hide"),
+        ("a b", "invalid name 'a b'"),
+    ],
 )
 def test_a_bad_name_is_one_line(name: str, words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
