@@ -1,22 +1,4 @@
-"""Actors: objects and calls on workers, in this process or elsewhere.
-
-- `host`: the inside of a worker, with objects, calls and mailboxes
-- `backend`, `conformance`: the contract of a worker, and the tests of it
-- `schemes`: finds the worker for a URL
-- `ref`: an object on a worker
-- `subtask`: a unit of work for a worker, and the distribution of many
-- `mailbox`: a mailbox in which each message is taken once
-- `calls`: limits the errors that a call may raise across threads
-- `pool`: many workers, which start when needed, are replaced when they die, and are chosen by their capabilities
-- `tile`: some coordinates of n rows on a worker
-- `tiles`: operators on rows whose coordinates are on several workers (`aggregate_over`, `hold`, `spread`)
-- `thread`, `cuda`: workers on threads of this process, with or without their own GPU
-- `process`, `child`: both ends of a worker in its own process
-- `child_process`, `template`: start such a process and end it; on Linux a template makes the start fast
-- `rpc`, `remote`: requests and answers over a link, and the worker at its other end
-- `tcp`: workers on other machines
-- `sessions`: workers that wait for their peer after a link ended
-"""
+"""Actors: objects and calls on workers, which are threads, processes or other machines."""
 
 from __future__ import annotations
 

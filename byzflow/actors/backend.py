@@ -23,7 +23,7 @@ class Backend(ABC):
     capabilities: frozenset[str] = frozenset({"cpu"})
     """The kinds of work that it can do, unless a pool's configuration replaces them."""
     trusted: ClassVar[bool] = True
-    """Whether functions and classes may be sent. Otherwise only names that the other side knows are allowed."""
+    """Whether functions and classes may be sent. Otherwise only names that the other side allows are sent."""
 
     @classmethod
     @abstractmethod

@@ -17,7 +17,7 @@ def called(fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             raise
         # A future does not accept StopIteration, so its caller would wait forever. The others would end the event loop,
         # look like a cancellation of the caller, or could not be reported by a worker.
-        raise _as_error(error) from error
+        raise _to_runtime_error(error) from error
 
 
 async def awaited(awaitable: Awaitable[Any]) -> Any:
@@ -30,18 +30,18 @@ async def awaited(awaitable: Awaitable[Any]) -> Any:
         task = asyncio.current_task()
         if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
             raise
-        raise _as_error(error) from error
+        raise _to_runtime_error(error) from error
 
 
-BUSY = 10.0  # seconds that a cancelled caller waits for a worker of this machine, which then computes on without it
-RUNS_ON = "the worker still runs the call"
-"""The argument of a CancelledError after these seconds."""
+CANCEL_WAIT_S = 10.0  # a cancelled caller waits so long for a local worker, which then computes on without it
+STILL_RUNNING = "the worker still runs the call"
+"""The argument of a CancelledError after `CANCEL_WAIT_S`."""
 
 
-async def ended(running: asyncio.Future[Any]) -> None:
+async def ended(future: asyncio.Future[Any]) -> None:
     """Wait until a future has ended, for a caller that was cancelled. Its error is ignored, and not logged."""
-    running.add_done_callback(lambda each: each.cancelled() or each.exception())
-    await asyncio.wait([running])
+    future.add_done_callback(lambda done: done.cancelled() or done.exception())
+    await asyncio.wait([future])
 
 
 @asynccontextmanager
@@ -54,5 +54,5 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
         raise failures.exceptions[0] from None
 
 
-def _as_error(stop: BaseException) -> RuntimeError:
-    return RuntimeError(f"the call raised {type(stop).__name__}({stop}), which is no error and would end what runs it")
+def _to_runtime_error(error: BaseException) -> RuntimeError:
+    return RuntimeError(f"the call raised {type(error).__name__}({error}), which would end its worker; raise an error")

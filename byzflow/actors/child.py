@@ -15,8 +15,8 @@ def main(control: socket.socket, name: str) -> None:
 
 
 async def _serve(control: socket.socket, name: str) -> None:
-    from byzflow.actors.remote import Worker, serve
-    from byzflow.transport.memory_link import link_to
+    from byzflow.actors.remote import LinkWorker, serve_link
+    from byzflow.transport.memory_link import open_process_link
 
     control.send(b"+")  # tells the owner that everything is loaded
-    await serve(await link_to(control, "the owner of this worker"), Worker(name))
+    await serve_link(await open_process_link(control, "the owner of this worker"), LinkWorker(name))

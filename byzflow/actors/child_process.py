@@ -17,14 +17,14 @@ from weakref import finalize
 
 from byzflow.common import system
 
-PATIENCE = 2.0  # seconds for a process to end by itself
-NOT_STARTED = "a process could not be started; what it wrote to stderr says why"
+EXIT_TIMEOUT_S = 2.0  # for a process to end by itself
+NOT_STARTED = "a process could not be started; see its output on stderr"
 
 
-class Child(Protocol):
+class ChildProcess(Protocol):
     """A process that this one has started. It is killed when this object is gone."""
 
-    def started(self) -> int:
+    def wait_for_pid(self) -> int:
         """Wait until the process exists, and return its id. Raises ActorError."""
 
     def wait(self, timeout: float | None = None) -> int:
@@ -37,9 +37,9 @@ class Child(Protocol):
         """Kill the process, if it still runs."""
 
 
-def start(
+def start_child(
     main: str, arguments: Sequence[str] = (), environment: Mapping[str, str] | None = None, *, messages: bool = False
-) -> tuple[Child, socket.socket]:
+) -> tuple[ChildProcess, socket.socket]:
     """Start a process that calls `main`, such as "package.module:function", and return it with an end of a socket pair.
 
     The function gets the other end, then the arguments. The process has the environment, the folder, the module path
@@ -50,26 +50,26 @@ def start(
         from byzflow.actors.template import fork
 
         return fork(main, socket.SOCK_SEQPACKET if messages else socket.SOCK_STREAM, arguments, environment)
-    here, there = socket.socketpair()
-    with there:
+    parent_end, child_end = socket.socketpair()
+    with child_end:
         try:
-            return _Spawned(there, [main, *arguments], {**os.environ, **(environment or {})}), here
+            return _Spawned(child_end, [main, *arguments], {**os.environ, **(environment or {})}), parent_end
         except BaseException:
-            here.close()
+            parent_end.close()
             raise
 
 
-def reap(process: Child) -> int:
+def reap_child(process: ChildProcess) -> int:
     """Return the exit code of a process. After two seconds the process is killed, which counts as 0."""
     try:
-        return process.wait(PATIENCE)
+        return process.wait(EXIT_TIMEOUT_S)
     except TimeoutError:
         process.kill()
         process.wait()
         return 0
 
 
-def module_path() -> list[str]:
+def get_import_paths() -> list[str]:
     """Return the folders from which this process imports."""
     return [path or os.getcwd() for path in sys.path]
 
@@ -77,20 +77,20 @@ def module_path() -> list[str]:
 class _Spawned:
     """A new interpreter. It finds its end of the socket pair at its standard input."""
 
-    def __init__(self, end: socket.socket, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
-        quiet = "import signal, sys; signal.signal(signal.SIGINT, signal.SIG_IGN)"  # the owner handles interrupts
-        code = f"{quiet}; sys.path[:] = {module_path()!r}; from {__name__} import main; main()"
+    def __init__(self, child_end: socket.socket, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
+        setup = "import signal, sys; signal.signal(signal.SIGINT, signal.SIG_IGN)"  # the owner handles interrupts
+        code = f"{setup}; sys.path[:] = {get_import_paths()!r}; from {__name__} import main; main()"
         command = [sys.executable, "-c", code, *arguments]
         if sys.platform == "win32":
             self._process = subprocess.Popen(command, stdin=subprocess.PIPE, env=environment)
             assert self._process.stdin is not None
-            with self._process.stdin as way:
-                way.write(end.share(self._process.pid))
+            with self._process.stdin as stdin:
+                stdin.write(child_end.share(self._process.pid))
         else:
-            self._process = subprocess.Popen(command, stdin=end.fileno(), env=environment)
-        finalize(self, _kill, self._process)
+            self._process = subprocess.Popen(command, stdin=child_end.fileno(), env=environment)
+        finalize(self, _kill_and_wait, self._process)
 
-    def started(self) -> int:
+    def wait_for_pid(self) -> int:
         return self._process.pid
 
     def wait(self, timeout: float | None = None) -> int:
@@ -106,7 +106,7 @@ class _Spawned:
         self._process.kill()
 
 
-def _kill(process: subprocess.Popen[bytes]) -> None:
+def _kill_and_wait(process: subprocess.Popen[bytes]) -> None:
     process.kill()
     process.wait()
 
@@ -115,7 +115,7 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
 
 
 def main() -> None:
-    """Be the process that `start` began in a new interpreter."""
+    """Be the process that `start_child` began in a new interpreter."""
     function, *arguments = sys.argv[1:]
     if sys.platform == "win32":
         end = socket.fromshare(sys.stdin.buffer.read())
@@ -123,10 +123,10 @@ def main() -> None:
         end = socket.socket(fileno=os.dup(0))
         with open(os.devnull) as nothing:
             os.dup2(nothing.fileno(), 0)
-    leave(lambda: resolve_name(function)(end, *arguments))
+    run_and_exit(lambda: resolve_name(function)(end, *arguments))
 
 
-def leave(work: Callable[[], object]) -> NoReturn:
+def run_and_exit(work: Callable[[], object]) -> NoReturn:
     """Call a function, and end this process with its exit code, though functions may still run in threads."""
     code = 1
     try:

@@ -7,7 +7,7 @@
 
 Each check is a coroutine that takes a function to start a fresh worker. The first check that fails raises
 AssertionError with the broken rule. The checks run the functions and the class of this file on the worker. A backend
-that only accepts names must register those in `NAMED`.
+that only accepts names must register those in `NAMED`, whose names therefore never change.
 """
 
 from __future__ import annotations
@@ -29,12 +29,10 @@ from byzflow.errors import ActorError, MessageTimeout, WorkerDied
 
 
 def echo(value: Any) -> Any:
-    """Return the value."""
     return value
 
 
 def fail(message: str) -> None:
-    """Raise ValueError."""
     raise ValueError(message)
 
 
@@ -81,8 +79,6 @@ async def pass_on(to: str, channel: str, payload: Any) -> None:
 
 
 class Account:
-    """An object with state."""
-
     remote_methods = ("add", "wait")
 
     def __init__(self, balance: float = 0.0) -> None:
@@ -104,42 +100,41 @@ class Account:
         return "never"
 
 
-NAMED = {each.__name__: each for each in (echo, fail, stop, stop_inside, doze, wait_for, pass_on, Account)}
+NAMED = {target.__name__: target for target in (echo, fail, stop, stop_inside, doze, wait_for, pass_on, Account)}
 Start = Callable[..., Awaitable[Backend]]
 
 
 def check_backend(make: str | Callable[[], Backend], **options: Any) -> None:
     """Raise AssertionError if the backend breaks a rule. `make` is a URL, or a function that makes a worker."""
     for check in CHECKS:
-        asyncio.run(_checked(check, make, options))
+        asyncio.run(_run_check(check, make, options))
 
 
-async def _checked(check: Callable[[Start], Awaitable[None]], make: Any, options: dict[str, Any]) -> None:
-    started: list[Backend] = []
+async def _run_check(check: Callable[[Start], Awaitable[None]], backend_factory: Any, options: dict[str, Any]) -> None:
+    backends: list[Backend] = []
 
     async def start(name: str = "worker", route: Any = None) -> Backend:
-        backend = resolve(make, **options)
+        backend = resolve(backend_factory, **options)
         await backend.start(name, route)
-        started.append(backend)
+        backends.append(backend)
         return backend
 
     try:
         async with asyncio.timeout(600):
             await check(start)
     finally:
-        for backend in started:
+        for backend in backends:
             await backend.close()
 
 
-async def values_cross(start: Start) -> None:
-    """Check that tensors and arrays of every kind come back equal, with their dtype and shape."""
+async def _check_values_round_trip(start: Start) -> None:
     worker = await start()
     for dtype in (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.uint8, torch.bool):
         for shape in ((), (0,), (3,), (2, 0), (4, 5)):
-            sent = torch.arange(20, dtype=torch.float32)[: int(np.prod(shape))].reshape(shape).to(dtype)
-            got = await worker.call(echo, (sent,))
-            assert torch.equal(got, sent), f"{dtype} of shape {shape} changed on the way"
-            assert (got.dtype, got.shape) == (sent.dtype, sent.shape), f"{dtype} of shape {shape} became {got.dtype}"
+            tensor = torch.arange(20, dtype=torch.float32)[: int(np.prod(shape))].reshape(shape).to(dtype)
+            echoed = await worker.call(echo, (tensor,))
+            assert torch.equal(echoed, tensor), f"{dtype} of shape {shape} changed on the way"
+            assert (echoed.dtype, echoed.shape) == (dtype, shape), f"{dtype} of shape {shape} became {echoed.dtype}"
     strided = torch.arange(12.0).reshape(3, 4).T
     assert torch.equal(await worker.call(echo, (strided,)), strided), "a strided tensor changed on the way"
     assert (await worker.call(echo, (torch.ones(2, requires_grad=True),))).requires_grad, "the grad flag was lost"
@@ -150,19 +145,18 @@ async def values_cross(start: Start) -> None:
         np.array(3.5),
         np.ones(10_000),
     ):
-        got = await worker.call(echo, (array,))
-        assert isinstance(got, np.ndarray), f"an array became a {type(got).__name__}"
-        np.testing.assert_array_equal(got, array)
-        assert got.dtype == array.dtype, f"{array.dtype} became {got.dtype}"
-        assert got.flags.writeable, f"an array of {array.size} numbers came back read only"
+        echoed = await worker.call(echo, (array,))
+        assert isinstance(echoed, np.ndarray), f"an array became a {type(echoed).__name__}"
+        np.testing.assert_array_equal(echoed, array)
+        assert echoed.dtype == array.dtype, f"{array.dtype} became {echoed.dtype}"
+        assert echoed.flags.writeable, f"an array of {array.size} numbers came back read only"
     nested = {"a": [1, 2.5, None, True, "ü", b"\\x00"], "b": {"c": [torch.ones(2)]}}
-    got = await worker.call(echo, (), {"value": nested})
-    assert got["a"] == nested["a"], "plain values changed on the way"
-    assert torch.equal(got["b"]["c"][0], torch.ones(2)), "a tensor in a mapping changed on the way"
+    echoed = await worker.call(echo, (), {"value": nested})
+    assert echoed["a"] == nested["a"], "plain values changed on the way"
+    assert torch.equal(echoed["b"]["c"][0], torch.ones(2)), "a tensor in a mapping changed on the way"
 
 
-async def errors_cross_and_leave_the_worker_usable(start: Start) -> None:
-    """Check that an error of a call keeps its type, and that a hundred calls after it work."""
+async def _check_errors_keep_type_and_worker(start: Start) -> None:
     worker = await start()
     number, _ = await worker.create(Account, (1.0,), {})
     for _ in range(3):
@@ -177,11 +171,10 @@ async def errors_cross_and_leave_the_worker_usable(start: Start) -> None:
     assert await worker.invoke(number, "add", (1.0,), {}) == 2.0, "an object was lost with an error of a call"
 
 
-async def every_end_of_a_call_is_told(start: Start) -> None:
-    """Check that the caller gets an error, and the worker survives, however a call ends."""
+async def _check_base_exceptions_reach_caller(start: Start) -> None:
     worker = await start()
-    ways = product((stop, stop_inside), ("exhausted", "exit", "cancelled", "interrupted", "odd"))
-    for fn, how in ways:
+    cases = product((stop, stop_inside), ("exhausted", "exit", "cancelled", "interrupted", "odd"))
+    for fn, how in cases:
         try:
             async with asyncio.timeout(300):
                 await worker.call(fn, (how,))
@@ -194,8 +187,7 @@ async def every_end_of_a_call_is_told(start: Start) -> None:
         assert await worker.call(echo, (how,)) == how, f"a call after {how} failed"
 
 
-async def calls_on_one_object_are_serial(start: Start) -> None:
-    """Check that forty calls at the same time lose no update."""
+async def _check_calls_on_one_object_are_serial(start: Start) -> None:
     worker = await start()
     number, methods = await worker.create(Account, (), {"balance": 0.0})
     assert {"add", "wait"} <= set(methods), f"public methods are missing from {methods}"
@@ -203,8 +195,7 @@ async def calls_on_one_object_are_serial(start: Start) -> None:
     assert await worker.invoke(number, "add", (0.0,), {}) == 40.0, "updates were lost"
 
 
-async def what_is_not_there_is_an_actor_error(start: Start) -> None:
-    """Check that unknown objects and unknown or private methods raise ActorError."""
+async def _check_unknown_targets_raise_actor_error(start: Start) -> None:
     worker = await start()
     number, _ = await worker.create(Account, (), {})
     for target, method in ((number, "ad"), (number, "_inside"), (number, "__init__"), (number + 999, "add")):
@@ -222,7 +213,7 @@ async def what_is_not_there_is_an_actor_error(start: Start) -> None:
     raise AssertionError("a dropped object could be called")
 
 
-async def waiting_does_not_block(start: Start) -> None:
+async def _check_waiting_call_does_not_block(start: Start) -> None:
     """Check that other calls run while one waits for a message. The message is taken once, with its sender."""
     worker = await start()
     waiting = asyncio.create_task(worker.call(wait_for, ("news",)))
@@ -237,20 +228,18 @@ async def waiting_does_not_block(start: Start) -> None:
     raise AssertionError("a message was delivered twice, or a timeout gave a value")
 
 
-async def messages_leave_in_the_workers_name(start: Start) -> None:
-    """Check that the messages of a worker go through the route, with the worker as sender."""
-    seen: list[tuple[str, Message]] = []
+async def _check_messages_are_routed_with_sender(start: Start) -> None:
+    routed: list[tuple[str, Message]] = []
 
     async def route(to: str, message: Message) -> None:
-        seen.append((to, message))
+        routed.append((to, message))
 
     worker = await start("alice", route)
     await worker.call(pass_on, ("bob", "news", [1, 2]))
-    assert seen == [("bob", Message("news", [1, 2], "alice"))], f"routed {seen}"
+    assert routed == [("bob", Message("news", [1, 2], "alice"))], f"routed {routed}"
 
 
-async def cancelling_leaves_nothing_running(start: Start) -> None:
-    """Check that a cancelled call ends, and that the worker serves the next one."""
+async def _check_worker_survives_cancellation(start: Start) -> None:
     worker = await start()
     number, _ = await worker.create(Account, (), {})
     waiting = asyncio.create_task(worker.invoke(number, "wait", (), {}))
@@ -261,30 +250,29 @@ async def cancelling_leaves_nothing_running(start: Start) -> None:
     assert await worker.call(echo, ("next",)) == "next", "the worker did not survive a cancelled call"
 
 
-async def closing_ends_calls_in_flight(start: Start) -> None:
-    """Check that closing ends running calls by WorkerDied, and that later calls raise it, too."""
+async def _check_close_fails_running_and_later_calls(start: Start) -> None:
     worker = await start()
     number, _ = await worker.create(Account, (), {})
     waiting = asyncio.create_task(worker.invoke(number, "wait", (), {}))
     await asyncio.sleep(0.05)
     await worker.close()
     await worker.close()
-    for late in (waiting, worker.call(echo, (1,))):
+    for call in (waiting, worker.call(echo, (1,))):
         try:
-            await late
+            await call
         except WorkerDied:
             continue
         raise AssertionError("a call on a closed worker did not raise WorkerDied")
 
 
 CHECKS: tuple[Callable[[Start], Awaitable[None]], ...] = (
-    values_cross,
-    errors_cross_and_leave_the_worker_usable,
-    every_end_of_a_call_is_told,
-    calls_on_one_object_are_serial,
-    what_is_not_there_is_an_actor_error,
-    waiting_does_not_block,
-    messages_leave_in_the_workers_name,
-    cancelling_leaves_nothing_running,
-    closing_ends_calls_in_flight,
+    _check_values_round_trip,
+    _check_errors_keep_type_and_worker,
+    _check_base_exceptions_reach_caller,
+    _check_calls_on_one_object_are_serial,
+    _check_unknown_targets_raise_actor_error,
+    _check_waiting_call_does_not_block,
+    _check_messages_are_routed_with_sender,
+    _check_worker_survives_cancellation,
+    _check_close_fails_running_and_later_calls,
 )

@@ -45,7 +45,7 @@ class CudaBackend(ThreadBackend):
             self.device = torch.device("cuda", self.number)
             torch.cuda.set_per_process_memory_fraction(self.share, self.device)
             stream = torch.cuda.Stream(self.device)  # type: ignore[no-untyped-call]
-            self.around = partial(_run, self.device, stream)
+            self.around = partial(_run_on_stream, self.device, stream)
             self.capabilities = frozenset({"gpu"})
         else:
             count = torch.cuda.device_count()
@@ -53,7 +53,7 @@ class CudaBackend(ThreadBackend):
         await super().start(name, route)
 
 
-def _run(device: torch.device, stream: torch.cuda.Stream, fn: Callable[[], Any]) -> Any:
+def _run_on_stream(device: torch.device, stream: torch.cuda.Stream, fn: Callable[[], Any]) -> Any:
     with torch.cuda.device(device), torch.cuda.stream(stream):
         stream.wait_stream(torch.cuda.default_stream(device))  # it may still compute the arguments
         try:

@@ -17,7 +17,7 @@ from byzflow.actors.calls import awaited, called, ended
 from byzflow.actors.mailbox import Mailbox, Message
 from byzflow.errors import ActorError, did_you_mean
 
-ROOM = 1 << 31  # bytes of waiting messages from one sender: a remote worker could otherwise fill the memory here
+MAX_QUEUED_BYTES = 1 << 31  # waiting messages of one sender: a remote worker could otherwise fill the memory here
 
 Route = Callable[[str, Message], Awaitable[None]]
 """Carries a message to the worker of that name."""
@@ -42,10 +42,10 @@ class Host:
         self._around = around
         self._route = route
         self._actors: dict[int, tuple[Any, Mapping[str, Callable[..., Any]] | None]] = {}
-        self._numbers = count(1)
-        self._mailbox = Mailbox(mailbox_limit, ROOM, each=True)  # one type of message for each channel
-        self._turn = asyncio.Lock()
-        self._plain = ThreadPoolExecutor(1, thread_name_prefix=f"byzflow-{name}")
+        self._object_ids = count(1)
+        self._mailbox = Mailbox(mailbox_limit, MAX_QUEUED_BYTES, each=True)  # one type of message for each channel
+        self._thread_lock = asyncio.Lock()
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix=f"byzflow-{name}")
         self._closed = False
 
     async def call(
@@ -60,31 +60,30 @@ class Host:
         self, fn: Callable[..., Any], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> AsyncIterator[Any]:
         """Yield fn(*args, **kwargs). No other plain function begins within the block and changes the result."""
-        _HERE.set(self)
+        _CURRENT_HOST.set(self)
         bound = partial(fn, *args, **(kwargs or {}))
         if inspect.iscoroutinefunction(fn):
             yield await awaited(bound())
             return
-        async with AsyncExitStack() as turn:
-            await turn.enter_async_context(self._turn)
-            result = await self._run(bound)
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(self._thread_lock)
+            result = await self._run_in_thread(bound)
             if inspect.isawaitable(result):
-                await turn.aclose()  # others continue while it waits
+                await stack.aclose()  # others continue while it waits
                 result = await awaited(result)
             yield result
 
-    async def _run(self, bound: Callable[[], Any]) -> Any:
-        """Run a plain function in the worker's thread."""
-        work = bound if self._around is None else partial(self._around, bound)
-        running = self._plain.submit(copy_context().run, called, work)
-        over = asyncio.wrap_future(running)
+    async def _run_in_thread(self, fn: Callable[[], Any]) -> Any:
+        work = fn if self._around is None else partial(self._around, fn)
+        thread_future = self._executor.submit(copy_context().run, called, work)
+        future = asyncio.wrap_future(thread_future)
         try:
-            return await asyncio.shield(over)
+            return await asyncio.shield(future)
         except asyncio.CancelledError:
             if self._closed:
-                over.cancel()  # nobody waits for it any more
-            elif not running.cancel():
-                await ended(over)  # a thread cannot be stopped, and must not be left running
+                future.cancel()  # nobody waits for it any more
+            elif not thread_future.cancel():
+                await ended(future)  # a thread cannot be stopped, and must not be left running
             raise
 
     async def create(
@@ -100,9 +99,9 @@ class Host:
         call `methods`.
         """
         actor = await self.call(cls, args, kwargs)
-        number = next(self._numbers)
+        number = next(self._object_ids)
         self._actors[number] = actor, methods
-        return number, _methods(actor) if methods is None else list(methods)
+        return number, _list_public_methods(actor) if methods is None else list(methods)
 
     async def invoke(self, number: int, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Return the result of an object's public method. Raises ActorError if one of them does not exist."""
@@ -113,9 +112,9 @@ class Host:
         if number not in self._actors:
             raise ActorError(f"worker {self.name!r} has no object {number}: it was dropped, or the worker restarted")
         actor, methods = self._actors[number]
-        if not (_is_method(actor, method) if methods is None else method in methods):
-            known = did_you_mean(method, _methods(actor) if methods is None else methods)
-            raise ActorError(f"{type(actor).__name__} has no method {method!r}; {known}")
+        if not (_is_public_method(actor, method) if methods is None else method in methods):
+            suggestion = did_you_mean(method, _list_public_methods(actor) if methods is None else methods)
+            raise ActorError(f"{type(actor).__name__} has no method {method!r}; {suggestion}")
         bound: Callable[..., Any] = getattr(actor, method) if methods is None else MethodType(methods[method], actor)
         return bound
 
@@ -150,26 +149,26 @@ class Host:
         """Remove all objects, and end the thread after its current call."""
         self._closed = True
         self._actors.clear()
-        self._plain.shutdown(wait=False, cancel_futures=True)
+        self._executor.shutdown(wait=False, cancel_futures=True)
 
 
-def _methods(actor: Any) -> list[str]:
-    return [name for name in dir(actor) if _is_method(actor, name)]
+def _list_public_methods(actor: Any) -> list[str]:
+    return [name for name in dir(actor) if _is_public_method(actor, name)]
 
 
-def _is_method(actor: Any, name: str) -> bool:
-    """Return whether the name is a public method. Properties are never read, because that would run them."""
+def _is_public_method(actor: Any, name: str) -> bool:
+    """Never read a property, because that would run it."""
     if name.startswith("_") or isinstance(inspect.getattr_static(actor, name, None), property | cached_property):
         return False
     return callable(getattr(actor, name, None))
 
 
-_HERE: ContextVar[Host] = ContextVar("byzflow_worker")
+_CURRENT_HOST: ContextVar[Host] = ContextVar("byzflow_worker")
 
 
 def here() -> Host:
     """Return the worker that runs this call. Raises ActorError outside of workers."""
     try:
-        return _HERE.get()
+        return _CURRENT_HOST.get()
     except LookupError:
         raise ActorError("this code does not run in a worker of byzflow") from None

@@ -35,22 +35,22 @@ class Message(DeprecatedMessage):
 
 Fits = Callable[[Message], bool]
 STOPPED = "the run was stopped"
-EACH = 64  # bytes that any value takes at least
+MIN_VALUE_BYTES = 64
 
 
 def nbytes(value: Any) -> int:
     """Return the approximate size of plain data, arrays and tensors in bytes. Other objects count as 64 bytes."""
-    total, rest, seen = 0, [value], set[int]()
-    while rest:
-        each = rest.pop()
-        total += EACH
-        if isinstance(each, Tensor | np.ndarray):
-            total += each.nbytes
-        elif isinstance(each, str | bytes):
-            total += len(each)
-        elif isinstance(each, Mapping | list | tuple) and id(each) not in seen:
-            seen.add(id(each))
-            rest += [*each.keys(), *each.values()] if isinstance(each, Mapping) else each
+    total, stack, seen = 0, [value], set[int]()
+    while stack:
+        item = stack.pop()
+        total += MIN_VALUE_BYTES
+        if isinstance(item, Tensor | np.ndarray):
+            total += item.nbytes
+        elif isinstance(item, str | bytes):
+            total += len(item)
+        elif isinstance(item, Mapping | list | tuple) and id(item) not in seen:
+            seen.add(id(item))
+            stack += [*item.keys(), *item.values()] if isinstance(item, Mapping) else item
     return total
 
 
@@ -62,12 +62,12 @@ class Mailbox:
     """
 
     def __init__(self, limit: int = 1024, room: int | None = None, each: bool = False) -> None:
-        self.limit, self.room, self._each = limit, room, each
+        self.limit, self.room, self._per_sender = limit, room, each
         self._kept: deque[tuple[Message, int]] = deque()
         self._count: Counter[Any] = Counter()  # by sender, or all under None
         self._bytes: Counter[Any] = Counter()
         self._waiting: list[tuple[Fits, asyncio.Future[Message]]] = []
-        self._taken = asyncio.Event()
+        self._message_taken = asyncio.Event()
         self._stopped = False
 
     def __len__(self) -> int:
@@ -76,11 +76,11 @@ class Mailbox:
 
     def put(self, message: Message) -> None:
         """Give the message to the call that has waited longest for it, or keep it. Raises MailboxFull."""
-        if self._given(message):
+        if self._hand_to_waiter(message):
             return
         if fault := self.fault(message.sender):
-            raise MailboxFull(f"{fault}: {message.type!r} is refused; take messages, or raise the limit")
-        self._keep(message, self._kept.append)
+            raise MailboxFull(f"{fault}: {message.type!r} is rejected; take messages, or raise the limit")
+        self._enqueue(message, self._kept.append)
 
     @accept_old_arguments(message_type="type")
     async def take(
@@ -92,22 +92,22 @@ class Mailbox:
         """
         self._check()
 
-        def wanted(message: Message) -> bool:
+        def is_match(message: Message) -> bool:
             return type in (None, message.type) and fits(message)
 
-        for place, (message, size) in enumerate(self._kept):
-            if wanted(message):
-                del self._kept[place]  # by index, because values may not be comparable
-                whose = message.sender if self._each else None
-                self._count[whose] -= 1
-                self._bytes[whose] -= size
-                if not self._count[whose]:
-                    del self._count[whose], self._bytes[whose]
-                self._taken.set()
+        for index, (message, size) in enumerate(self._kept):
+            if is_match(message):
+                del self._kept[index]  # by index, because values may not be comparable
+                account = message.sender if self._per_sender else None
+                self._count[account] -= 1
+                self._bytes[account] -= size
+                if not self._count[account]:
+                    del self._count[account], self._bytes[account]
+                self._message_taken.set()
                 return message
         future: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
-        waiting = wanted, future
-        self._waiting.append(waiting)
+        waiter = is_match, future
+        self._waiting.append(waiter)
         try:
             async with asyncio.timeout(timeout):
                 return await future
@@ -118,7 +118,7 @@ class Mailbox:
                 raise MessageTimeout(f"no message {type or 'at all'!r} came within {timeout:g} s") from None
             raise
         finally:
-            self._waiting.remove(waiting)
+            self._waiting.remove(waiter)
 
     def put_back(self, message: Message, times: float = 2) -> None:
         """Return a message to the mailbox for a call that was cancelled, so that the next call gets it.
@@ -126,20 +126,20 @@ class Mailbox:
         The mailbox may exceed its bounds, because other messages took the room. Raises MailboxFull at `times` the
         bounds.
         """
-        if self._given(message):
+        if self._hand_to_waiter(message):
             return
         if fault := self.fault(message.sender, times):
             raise MailboxFull(f"{fault}: {message.type!r} cannot be put back")
-        self._keep(message, self._kept.appendleft)
+        self._enqueue(message, self._kept.appendleft)
 
     def fault(self, sender: Any, times: float = 1) -> str | None:
         """Return why a message of this sender would be rejected now, or None. `times` multiplies the bounds."""
-        whose = sender if self._each else None
-        by = "" if whose is None else f" of {whose}"
-        if self._count[whose] >= times * self.limit:
-            return f"{self._count[whose]} messages{by} wait and the limit is {self.limit}"
-        if self.room is not None and self._bytes[whose] >= times * self.room:
-            return f"messages{by} of {self._bytes[whose]} bytes wait and the limit is {self.room}"
+        account = sender if self._per_sender else None
+        origin = "" if account is None else f" of {account}"
+        if self._count[account] >= times * self.limit:
+            return f"{self._count[account]} messages{origin} wait and the limit is {self.limit}"
+        if self.room is not None and self._bytes[account] >= times * self.room:
+            return f"messages{origin} of {self._bytes[account]} bytes wait and the limit is {self.room}"
         return None
 
     async def until_room(self, sender: Any, timeout: float | None = None) -> None:
@@ -148,8 +148,8 @@ class Mailbox:
             async with asyncio.timeout(timeout):
                 while self.fault(sender):
                     self._check()
-                    self._taken.clear()
-                    await self._taken.wait()
+                    self._message_taken.clear()
+                    await self._message_taken.wait()
         except TimeoutError:
             raise MailboxFull(f"{self.fault(sender)}; none was taken within {timeout:g} s") from None
         self._check()
@@ -157,7 +157,7 @@ class Mailbox:
     def stop(self) -> None:
         """End all waiting and later calls by Stopped."""
         self._stopped = True
-        self._taken.set()
+        self._message_taken.set()
         for _, future in self._waiting:
             if not future.done():
                 future.set_exception(Stopped(STOPPED))
@@ -166,16 +166,16 @@ class Mailbox:
         if self._stopped:
             raise Stopped(STOPPED)
 
-    def _given(self, message: Message) -> bool:
+    def _hand_to_waiter(self, message: Message) -> bool:
         """Give the message to a call that waits for it. Return False if no call waits."""
-        for wanted, future in self._waiting:
-            if not future.done() and wanted(message):
+        for is_match, future in self._waiting:
+            if not future.done() and is_match(message):
                 future.set_result(message)
                 return True
         return False
 
-    def _keep(self, message: Message, into: Callable[[tuple[Message, int]], None]) -> None:
-        whose, size = message.sender if self._each else None, 0 if self.room is None else nbytes(message.value)
-        into((message, size))
-        self._count[whose] += 1
-        self._bytes[whose] += size
+    def _enqueue(self, message: Message, insert: Callable[[tuple[Message, int]], None]) -> None:
+        account, size = message.sender if self._per_sender else None, 0 if self.room is None else nbytes(message.value)
+        insert((message, size))
+        self._count[account] += 1
+        self._bytes[account] += size

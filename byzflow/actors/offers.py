@@ -21,22 +21,22 @@ from typing import Any
 
 from byzflow.errors import ActorError
 
-GROUP = "byzflow.remote"
+ENTRY_POINT_GROUP = "byzflow.remote"
 Methods = dict[str, Callable[..., Any]]
 
 
-def name_of(value: Any) -> str:
+def get_import_name(value: Any) -> str:
     """Return "module:name" of a function or class. Raises ActorError for a lambda, or a function inside another one."""
     name = getattr(value, "__qualname__", "")
     if not name or "<" in name:
         raise ActorError(
-            f"{value!r} has no name that another machine could know: put it into a module, and name it there by an "
-            f"entry point of the group {GROUP}"
+            f"{value!r} has no name that another machine could import: put it into a module, and name it there by an "
+            f"entry point of the group {ENTRY_POINT_GROUP}"
         )
     return f"{value.__module__}:{name}"
 
 
-def imported(name: str) -> Any:
+def import_by_name(name: str) -> Any:
     """Return the object named "module:name". Raises ActorError if it does not exist."""
     module, _, path = name.partition(":")
     try:
@@ -45,42 +45,42 @@ def imported(name: str) -> Any:
         raise ActorError(f"{name!r} cannot be imported: {error}") from None
 
 
-class Offers:
-    """The entry points of the group `byzflow.remote`, and the names in `more`."""
+class Allowlist:
+    """The names that peers may use: the entry points of the group `byzflow.remote`, and `extra_names`."""
 
-    def __init__(self, more: Iterable[str] = ()) -> None:
-        self._load: dict[str, Callable[[], Any]] = {
-            point.value.replace(" ", ""): point.load for point in entry_points(group=GROUP)
+    def __init__(self, extra_names: Iterable[str] = ()) -> None:
+        self._loaders: dict[str, Callable[[], Any]] = {
+            point.value.replace(" ", ""): point.load for point in entry_points(group=ENTRY_POINT_GROUP)
         }
-        self._load |= {name: partial(imported, name) for name in more}
+        self._loaders |= {name: partial(import_by_name, name) for name in extra_names}
 
-    def function(self, name: Any) -> Callable[..., Any]:
+    def load_function(self, name: Any) -> Callable[..., Any]:
         """Return the function of this name. Raises ActorError if peers may not call it."""
-        found = self._found(name)
-        if isinstance(found, type) or not callable(found):
+        target = self._load_allowed(name)
+        if isinstance(target, type) or not callable(target):
             raise ActorError(f"{name!r} is a class, not a function: create an object of it, and call that")
-        return found  # type: ignore[no-any-return]
+        return target  # type: ignore[no-any-return]
 
-    def kind(self, name: Any) -> tuple[type, Methods]:
+    def load_class(self, name: Any) -> tuple[type, Methods]:
         """Return the class of this name and the methods that it declares. Raises ActorError if peers may not use it."""
-        found = self._found(name)
-        if not isinstance(found, type):
+        target = self._load_allowed(name)
+        if not isinstance(target, type):
             raise ActorError(f"{name!r} is a function, not a class: call it")
-        return found, declared(found)
+        return target, get_remote_methods(target)
 
-    def _found(self, name: Any) -> Any:
-        if not isinstance(name, str) or name not in self._load:
-            shown = name[:80] if isinstance(name, str) else type(name).__name__
-            raise ActorError(f"{shown!r} may not be run here: let it in by an entry point of the group {GROUP}")
-        return self._load[name]()
+    def _load_allowed(self, name: Any) -> Any:
+        if not isinstance(name, str) or name not in self._loaders:
+            label = name[:80] if isinstance(name, str) else type(name).__name__
+            raise ActorError(f"{label!r} may not be run here: add an entry point of the group {ENTRY_POINT_GROUP}")
+        return self._loaders[name]()
 
 
-def declared(kind: type) -> Methods:
+def get_remote_methods(cls: type) -> Methods:
     """Return the methods that a class lists in `remote_methods`. Raises ActorError if it lists none or wrong ones."""
-    names = getattr(kind, "remote_methods", ())
-    found = {name: inspect.getattr_static(kind, name, None) for name in names}
-    wrong = [name for name, method in found.items() if name.startswith("_") or not isinstance(method, FunctionType)]
-    if wrong or not found or isinstance(names, str):
-        what = f"{wrong[0]!r} in remote_methods, which is no public method" if wrong else "no remote_methods"
-        raise ActorError(f'{name_of(kind)} has {what}: write remote_methods = ("name", ...) into the class')
-    return found
+    names = getattr(cls, "remote_methods", ())
+    methods = {name: inspect.getattr_static(cls, name, None) for name in names}
+    invalid = [name for name, method in methods.items() if name.startswith("_") or not isinstance(method, FunctionType)]
+    if invalid or not methods or isinstance(names, str):
+        problem = f"{invalid[0]!r} in remote_methods, which is no public method" if invalid else "no remote_methods"
+        raise ActorError(f'{get_import_name(cls)} has {problem}: write remote_methods = ("name", ...) into the class')
+    return methods

@@ -21,137 +21,137 @@ from typing import Any
 
 import msgspec
 
-from byzflow.actors.child_process import start
-from byzflow.actors.offers import Offers
-from byzflow.actors.remote import Worker
+from byzflow.actors.child_process import start_child
+from byzflow.actors.offers import Allowlist
+from byzflow.actors.remote import LinkWorker
 from byzflow.actors.rpc import Rpc
 from byzflow.actors.sessions import Sessions
 from byzflow.common import system
 from byzflow.errors import ActorError, LinkClosed, legible
 from byzflow.transport import socket_link
-from byzflow.transport.handshake import WIRE
+from byzflow.transport.handshake import WIRE_VERSION
 from byzflow.transport.link import REFUSED, Frame, Link
 from byzflow.transport.quota import Budget
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
 
 MAIN = "byzflow.actors.peer_process:main"
-START = 120.0  # seconds for a process to start
-IDLE = 10.0  # seconds that a process without a link waits for the next one, because starting takes long
-NAME = "worker"  # the kind of the first frame to the process, which holds the worker's name
+START_TIMEOUT_S = 120.0
+IDLE_TIMEOUT_S = 10.0  # a process without a link waits for the next one, because starting takes long
+WORKER_NAME_KIND = "worker"  # the kind of the first frame to the process, which holds the worker's name
 
 
-class Terms(msgspec.Struct, frozen=True):
-    """The rights of a peer, for its process."""
+class PeerLimits(msgspec.Struct, frozen=True):
+    """The limits of one peer of an actor server, which the peer's process enforces."""
 
-    allow: tuple[str, ...]
+    allow: tuple[str, ...]  # "module:name" of functions and classes, besides the entry points
     limits: Limits
     budget: int  # bytes of arrays of calls that wait or run
     memory: int  # bytes that the process may take for these, and for its objects
     seconds: float  # limit for one call of a plain function
     keep: float  # seconds that a worker without a link waits for its peer
     each: int  # workers that may wait
-    beat: float  # seconds between signs of life, the same at both ends
+    beat: float  # seconds between heartbeats, the same at both ends
 
 
 class PeerProcess:
     """The process of one peer, as the server sees it."""
 
-    def __init__(self, terms: Terms) -> None:
+    def __init__(self, peer_limits: PeerLimits) -> None:
         """Start the process. Raises ActorError."""
-        self._terms, self._links = terms, 0
+        self._peer_limits, self._link_count = peer_limits, 0
         try:
-            self._process, self._control = start(MAIN, [msgspec.json.encode(terms).decode()])
+            self._process, self._control = start_child(MAIN, [msgspec.json.encode(peer_limits).decode()])
         except OSError as error:
             raise ActorError(f"this server cannot start a process for its peer: {error.strerror}") from None
         self._control.setblocking(False)
-        self._budget = Budget(terms.budget)  # of answers on their way to the peer
-        self._up = asyncio.create_task(self._came_up())
-        self._giving = asyncio.Lock()  # held while a socket is on its way to the process
-        self._idle: asyncio.TimerHandle | None = None
-        self._ended: asyncio.Task[int] | None = None
+        self._budget = Budget(peer_limits.budget)  # of answers on their way to the peer
+        self._startup = asyncio.create_task(self._wait_until_started())
+        self._passing_socket = asyncio.Lock()  # held while a socket is on its way to the process
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self._exit_task: asyncio.Task[int] | None = None
 
     @property
-    def ended(self) -> bool:
+    def has_ended(self) -> bool:
         """Whether the process accepts no more links."""
-        return self._ended is not None or self._process.poll() is not None
+        return self._exit_task is not None or self._process.poll() is not None
 
     async def serve(self, link: SocketLink, name: str) -> None:
         """Serve a link by a new worker, until either ends. Raises ActorError if the process caused the end."""
-        self._links += 1
-        if self._idle is not None:
-            self._idle.cancel()
+        self._link_count += 1
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         try:
-            if not await asyncio.shield(self._up):
-                raise ActorError("the process for this peer did not come up on the server")
-            inside = await self._connected()
+            if not await asyncio.shield(self._startup):
+                raise ActorError("the process for this peer did not start on the server")
+            process_link = await self._open_link()
             try:
-                await inside.send(Frame(NAME, WIRE, name))
-                await _relayed(link, inside)
+                await process_link.send(Frame(WORKER_NAME_KIND, WIRE_VERSION, name))
+                await _relay_both_ways(link, process_link)
             finally:
-                await inside.close()
+                await process_link.close()
             if link.open:
-                raise ActorError(await self._blame(inside.slow))
+                raise ActorError(await self._diagnose_link_end(process_link.slow))
         finally:
-            self._links -= 1
-            if not self._links and self._ended is None:
-                self._idle = asyncio.get_running_loop().call_later(max(IDLE, self._terms.keep), self.end)
+            self._link_count -= 1
+            if not self._link_count and self._exit_task is None:
+                idle_s = max(IDLE_TIMEOUT_S, self._peer_limits.keep)
+                self._idle_timer = asyncio.get_running_loop().call_later(idle_s, self.kill)
 
-    def end(self) -> asyncio.Task[int]:
+    def kill(self) -> asyncio.Task[int]:
         """Kill the process. The returned task is done when it has ended."""
-        if self._ended is None:
-            if self._idle is not None:
-                self._idle.cancel()
+        if self._exit_task is None:
+            if self._idle_timer is not None:
+                self._idle_timer.cancel()
             self._process.kill()
-            self._up.cancel()
-            self._ended = asyncio.create_task(self._over())
-        return self._ended
+            self._startup.cancel()
+            self._exit_task = asyncio.create_task(self._wait_for_exit())
+        return self._exit_task
 
-    async def _over(self) -> int:
+    async def _wait_for_exit(self) -> int:
         code = await asyncio.to_thread(self._process.wait)
-        async with self._giving:  # until then somebody may wait for the socket, which ends with the process
+        async with self._passing_socket:  # until then a task may wait for the socket, which ends with the process
             self._control.close()
         return code
 
-    async def _came_up(self) -> bool:
+    async def _wait_until_started(self) -> bool:
         """Wait for the first byte of the process. Return False if it does not come in time."""
         with suppress(OSError, TimeoutError):
-            async with asyncio.timeout(START):
+            async with asyncio.timeout(START_TIMEOUT_S):
                 return bool(await asyncio.get_running_loop().sock_recv(self._control, 1))
         return False
 
-    async def _connected(self) -> SocketLink:
-        """Return a new link to the process."""
-        here, there = socket.socketpair()
+    async def _open_link(self) -> SocketLink:
+        server_end, child_end = socket.socketpair()
         try:
-            await asyncio.shield(self._give(there))
-            link = await _linked(here, self._terms.limits, self._budget)
+            await asyncio.shield(self._pass_socket(child_end))
+            link = await _wrap_socket(server_end, self._peer_limits.limits, self._budget)
         except BaseException:
-            here.close()
+            server_end.close()
             raise
         link.peer = "the process of this peer"
         return link
 
-    async def _give(self, end: socket.socket) -> None:
+    async def _pass_socket(self, sock: socket.socket) -> None:
         """Pass a socket to the process. Raises ActorError if the process has ended, or does not answer."""
-        silent = False
-        with end:  # until the process has answered: macOS loses a socket that is closed on its way
-            async with self._giving:
+        timed_out = False
+        with sock:  # until the process has answered: macOS loses a socket that is closed on its way
+            async with self._passing_socket:
                 try:
-                    socket.send_fds(self._control, [b"+"], [end.fileno()])
-                    async with asyncio.timeout(socket_link.DEAD):
+                    socket.send_fds(self._control, [b"+"], [sock.fileno()])
+                    async with asyncio.timeout(socket_link.SILENCE_TIMEOUT_S):
                         if await asyncio.get_running_loop().sock_recv(self._control, 1):
                             return
                 except TimeoutError:  # a call blocks the interpreter
-                    silent = True
+                    timed_out = True
                 except OSError:
                     pass
-        raise ActorError(await self._blame(silent))
+        raise ActorError(await self._diagnose_link_end(timed_out))
 
-    async def _blame(self, silent: bool) -> str:
+    async def _diagnose_link_end(self, timed_out: bool) -> str:
         """Return why the link to the process ended before the link to the peer."""
-        if silent:
-            self.end()
+        if timed_out:
+            self.kill()
             return "the process of this peer did not answer any more, and was killed"
         try:
             code = await asyncio.to_thread(self._process.wait, 1.0)
@@ -160,38 +160,39 @@ class PeerProcess:
         if code == system.TOO_LARGE:
             return "a call took more memory than this server's limit (--memory)"
         if code == -signal.SIGALRM:
-            return f"a call ran for more than {self._terms.seconds:g} s, which is this server's limit (--call-seconds)"
+            seconds = self._peer_limits.seconds
+            return f"a call ran for more than {seconds:g} s, which is this server's limit (--call-seconds)"
         return f"the process of this peer ended with code {code}, and all its objects with it"
 
 
-async def _linked(end: socket.socket, limits: Limits, budget: Budget) -> SocketLink:
+async def _wrap_socket(sock: socket.socket, limits: Limits, budget: Budget) -> SocketLink:
     _, link = await asyncio.get_running_loop().create_connection(
-        lambda: SocketLink(limits, None, lambda _: budget, lambda _: None), sock=end
+        lambda: SocketLink(limits, None, lambda _: budget, lambda _: None), sock=sock
     )
     return link
 
 
-async def _relayed(outside: Link, inside: Link) -> None:
+async def _relay_both_ways(first: Link, second: Link) -> None:
     """Pass frames on in both directions, until either link ends. Raises ActorError if the process rejects its peer."""
-    ways = [asyncio.create_task(_passed(outside, inside)), asyncio.create_task(_passed(inside, outside))]
+    tasks = [asyncio.create_task(_forward_frames(*links)) for links in ((first, second), (second, first))]
     try:
-        done, _ = await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for way in ways:
-            way.cancel()
-        await asyncio.wait(ways)
-    for way in done:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+    for task in done:
         with suppress(LinkClosed):
-            await way
+            await task
 
 
-async def _passed(source: Link, to: Link) -> None:
+async def _forward_frames(source: Link, target: Link) -> None:
     while True:
         frame, release = await source.lease()
         try:
             if frame.kind == REFUSED:
                 raise ActorError(legible(str(frame.body), 500))
-            await to.send(frame)
+            await target.send(frame)
         finally:
             release()
 
@@ -199,17 +200,17 @@ async def _passed(source: Link, to: Link) -> None:
 # ------------------------------------------------------------------------------------------ inside the process
 
 
-def main(control: socket.socket, rights: str) -> None:
-    """Serve the links that arrive at the server's socket. `rights` are the terms as JSON."""
-    terms = msgspec.json.decode(rights, type=Terms)
-    socket_link.BEAT = terms.beat
-    system.limit_memory(terms.memory)
-    asyncio.run(_main(control, terms))
+def main(control: socket.socket, limits_json: str) -> None:
+    """Serve the links that arrive at the server's socket."""
+    peer_limits = msgspec.json.decode(limits_json, type=PeerLimits)
+    socket_link.BEAT = peer_limits.beat
+    system.limit_memory(peer_limits.memory)
+    asyncio.run(_accept_links(control, peer_limits))
 
 
-async def _main(control: socket.socket, terms: Terms) -> None:
-    inside = _Inside(terms)
-    serving = set[asyncio.Task[None]]()
+async def _accept_links(control: socket.socket, peer_limits: PeerLimits) -> None:
+    workers = _PeerWorkers(peer_limits)
+    tasks = set[asyncio.Task[None]]()
     with suppress(BrokenPipeError):  # the server has ended already
         control.send(b"+")
     while True:
@@ -217,27 +218,28 @@ async def _main(control: socket.socket, terms: Terms) -> None:
         if not message:
             os._exit(0)  # a plain function that still runs in its thread would block a normal exit
         control.send(b"+")
-        task = asyncio.create_task(inside.serve(socket.socket(fileno=ends[0])))
-        serving.add(task)
-        task.add_done_callback(serving.discard)
+        task = asyncio.create_task(workers.serve(socket.socket(fileno=ends[0])))
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
 
 
-class _Inside:
+class _PeerWorkers:
     """All workers of one peer."""
 
-    def __init__(self, terms: Terms) -> None:
-        self._terms, self._offers, self._clock = terms, Offers(terms.allow), Clock(terms.seconds)
-        self._budget = Budget(terms.budget)
-        self._sessions = Sessions(terms.keep, terms.each)
+    def __init__(self, peer_limits: PeerLimits) -> None:
+        self._peer_limits = peer_limits
+        self._allowlist, self._watchdog = Allowlist(peer_limits.allow), CallWatchdog(peer_limits.seconds)
+        self._budget = Budget(peer_limits.budget)
+        self._sessions = Sessions(peer_limits.keep, peer_limits.each)
 
-    async def serve(self, end: socket.socket) -> None:
+    async def serve(self, sock: socket.socket) -> None:
         """Serve a link by a new worker, or by an earlier one of the peer."""
-        link = await _linked(end, self._terms.limits, self._budget)
+        link = await _wrap_socket(sock, self._peer_limits.limits, self._budget)
         try:
             name = str((await link.recv()).body)
         except LinkClosed:  # the peer has gone already
             return
-        worker = Worker(name, self._offers, self._clock)
+        worker = LinkWorker(name, self._allowlist, self._watchdog)
         sessions = self._sessions
 
         @asynccontextmanager
@@ -245,49 +247,48 @@ class _Inside:
             nonlocal worker
             match kind, arguments:
                 case "keep", []:
-                    yield sessions.begin(worker, link)
+                    yield sessions.begin_session(worker, link)
                 case "rejoin", [str(token)]:
-                    unused, (worker, earlier) = worker, sessions.rejoin(token, rpc)
-                    sessions.left(unused, link)
-                    if earlier is not link:
-                        await earlier.close()
+                    unused, (worker, old_link) = worker, sessions.rejoin(token, rpc)
+                    sessions.handle_link_end(unused, link)
+                    if old_link is not link:
+                        await old_link.close()
                     yield
                 case "leave", []:
-                    sessions.forget(worker)
+                    sessions.end_session(worker)
                     yield
                 case _:
-                    async with worker.answer(kind, arguments) as result:
+                    async with worker.handle_request(kind, arguments) as result:
                         yield result
 
         worker.rpc = rpc = Rpc(link, answer)
         try:
             await rpc.run()
         finally:
-            sessions.left(worker, link)
+            sessions.handle_link_end(worker, link)
 
 
-class Clock:
+class CallWatchdog:
     """Runs functions, and ends this process if one takes too long, even if it blocks the interpreter."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
-        self._due: dict[object, float] = {}  # in the order in which the calls are due
+        self._deadlines: dict[object, float] = {}  # in the order in which the calls are due
         self._lock = Lock()
 
     def __call__(self, fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Return fn(*args, **kwargs)."""
         call = object()
         with self._lock:
-            self._due[call] = time.monotonic() + self._seconds
-            self._set()
+            self._deadlines[call] = time.monotonic() + self._seconds
+            self._set_alarm()
         try:
             return fn(*args, **kwargs)
         finally:
             with self._lock:
-                del self._due[call]
-                self._set()
+                del self._deadlines[call]
+                self._set_alarm()
 
-    def _set(self) -> None:
-        first = next(iter(self._due.values()), None)
-        left = 0.0 if first is None else max(1e-3, first - time.monotonic())  # 0 stops the timer
-        signal.setitimer(signal.ITIMER_REAL, left)
+    def _set_alarm(self) -> None:
+        earliest = next(iter(self._deadlines.values()), None)
+        remaining_s = 0.0 if earliest is None else max(1e-3, earliest - time.monotonic())  # 0 stops the timer
+        signal.setitimer(signal.ITIMER_REAL, remaining_s)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Self
 
 from byzflow.actors.backend import Backend
-from byzflow.actors.calls import RUNS_ON, task_group
+from byzflow.actors.calls import STILL_RUNNING, task_group
 from byzflow.actors.host import Route
 from byzflow.actors.mailbox import Message
 from byzflow.actors.schemes import resolve
@@ -50,7 +50,7 @@ class ActorPoolConfig:
 
 @dataclass
 class Worker:
-    """A place in the pool. Its backend is replaced when it dies."""
+    """A named slot of the pool. Its backend is replaced when it dies."""
 
     name: str
     config: ActorPoolConfig
@@ -59,24 +59,25 @@ class Worker:
     restarts: int = 0
     died: bool = False  # set by users of `together`
 
-    def fits(self, subtask: SubTask) -> bool:
+    def matches_affinity(self, subtask: SubTask) -> bool:
         """Return whether the subtask's affinity is this worker's name or one of its capabilities."""
         return subtask.affinity in (None, self.name) or subtask.affinity in self.capabilities
 
-    def may(self, subtask: SubTask) -> bool:
-        """Return whether the worker may run the subtask. It need not fit unless the subtask has `require`."""
-        return not subtask.require or self.fits(subtask)
+    def can_run(self, subtask: SubTask) -> bool:
+        """Return whether the worker may run the subtask. Only with `require` must it match the affinity."""
+        return not subtask.require or self.matches_affinity(subtask)
 
     async def start(self, route: Route) -> None:
         """Start the backend. Raises ActorError."""
         backend = resolve(self.config.backend, **self.config.options)
-        given = self.config.capabilities
+        capabilities = self.config.capabilities
         try:
             await backend.start(self.name, route)
         except BaseException:
             await backend.close()  # it may be half started
             raise
-        self.backend, self.capabilities = backend, backend.capabilities if given is None else frozenset(given)
+        self.backend = backend
+        self.capabilities = backend.capabilities if capabilities is None else frozenset(capabilities)
 
     async def call(self, subtask: SubTask) -> Any:
         """Return the result of a call. A worker without an answer in time is ended, which raises WorkerDied."""
@@ -85,28 +86,28 @@ class Worker:
             raise WorkerGone(f"worker {self.name!r} is not running")
         if subtask.timeout is None:
             return await backend.call(subtask.fn, subtask.args, subtask.kwargs)
-        late = False
+        timed_out = False
 
-        async def end() -> None:
-            nonlocal late
+        async def close_after_timeout() -> None:
+            nonlocal timed_out
             await asyncio.sleep(subtask.timeout or 0.0)
-            late = True
+            timed_out = True
             await backend.close()
 
-        watch = asyncio.create_task(end())
+        watchdog = asyncio.create_task(close_after_timeout())
         try:
             return await backend.call(subtask.fn, subtask.args, subtask.kwargs)
         except WorkerDied:
-            if late:
+            if timed_out:
                 raise WorkerDied(f"no answer within {subtask.timeout:g} s") from None
             raise
         finally:
-            if not late:
-                watch.cancel()
-            await asyncio.wait([watch])
+            if not timed_out:
+                watchdog.cancel()
+            await asyncio.wait([watchdog])
 
 
-def named(configs: Sequence[ActorPoolConfig]) -> Iterator[Worker]:
+def create_workers(configs: Sequence[ActorPoolConfig]) -> Iterator[Worker]:
     """Yield the workers of these configurations. Names are numbered by scheme: thread-0, thread-1, process-0."""
     numbers: Counter[str] = Counter()
     for config in configs:
@@ -139,10 +140,10 @@ class _WorkerQueue:
 
     async def acquire(self, subtask: SubTask) -> Worker:
         """Wait for a worker that may run this subtask, and return it. Raises WorkerDied if there will be none."""
-        if not self._has(subtask):
-            raise _none_left(subtask)
-        for worker in sorted(self._idle, key=lambda each: not each.fits(subtask)):  # stable: the longest idle first
-            if worker.backend is not None and worker.may(subtask):
+        if not self._has_worker_for(subtask):
+            raise _make_no_worker_error(subtask)
+        for worker in sorted(self._idle, key=lambda idle: not idle.matches_affinity(subtask)):  # longest idle first
+            if worker.backend is not None and worker.can_run(subtask):
                 self._idle.remove(worker)
                 return worker
         future: asyncio.Future[Worker] = asyncio.get_running_loop().create_future()
@@ -159,7 +160,7 @@ class _WorkerQueue:
                 self._waiting.remove(entry)
         if self.closed:  # after the worker was given
             self.release(worker)
-            raise _none_left(subtask)
+            raise _make_no_worker_error(subtask)
         return worker
 
     def release(self, worker: Worker) -> None:
@@ -167,23 +168,24 @@ class _WorkerQueue:
         if worker.backend is not None:
             for entry in self._waiting:
                 subtask, future = entry
-                if not future.done() and worker.may(subtask):
+                if not future.done() and worker.can_run(subtask):
                     self._waiting.remove(entry)
                     future.set_result(worker)
                     return
         self._idle.append(worker)
         for subtask, future in self._waiting:
-            if worker.backend is None and not future.done() and not self._has(subtask):
-                future.set_exception(_none_left(subtask))
+            if worker.backend is None and not future.done() and not self._has_worker_for(subtask):
+                future.set_exception(_make_no_worker_error(subtask))
 
-    def _has(self, subtask: SubTask) -> bool:
+    def _has_worker_for(self, subtask: SubTask) -> bool:
         """Return whether a worker exists, or will be replaced, that may run the subtask."""
         return not self.closed and any(
-            (worker.backend is not None or worker not in self._idle) and worker.may(subtask) for worker in self._workers
+            (worker.backend is not None or worker not in self._idle) and worker.can_run(subtask)
+            for worker in self._workers
         )
 
 
-def _none_left(subtask: SubTask) -> WorkerDied:
+def _make_no_worker_error(subtask: SubTask) -> WorkerDied:
     return WorkerDied(f"no worker is left for {subtask.label}: each was replaced too often, or the pool was shut down")
 
 
@@ -203,14 +205,14 @@ class PoolChannel:
 
     async def send(self, sender: str, recipient: str, payload: Any) -> None:
         """Send one message. Raises ActorError for a name that is not in the pool, and MailboxFull."""
-        self._check(sender)
+        self._get_backend(sender)
         await self.pool.deliver(recipient, Message(self.name, payload, sender))
 
     async def broadcast(self, sender: str, payload: Any) -> dict[str, Exception]:
         """Send one message to all others. Return the errors by name, for those that it did not reach."""
-        self._check(sender)
+        self._get_backend(sender)
         others = [name for name in self.pool.workers if name != sender]
-        outcomes = await asyncio.gather(*(self.send(sender, each, payload) for each in others), return_exceptions=True)
+        outcomes = await asyncio.gather(*(self.send(sender, name, payload) for name in others), return_exceptions=True)
         return {name: error for name, error in zip(others, outcomes, strict=True) if isinstance(error, Exception)}
 
     async def recv(self, worker: str, *, timeout: float | None = None) -> Any:
@@ -219,10 +221,10 @@ class PoolChannel:
 
     async def receive(self, worker: str, *, timeout: float | None = None) -> Message:
         """Return a worker's next message, with its sender. Raises MessageTimeout."""
-        backend = self._check(worker)
+        backend = self._get_backend(worker)
         return await backend.receive(self.name, timeout)
 
-    def _check(self, name: str) -> Backend:
+    def _get_backend(self, name: str) -> Backend:
         worker = self.pool.workers.get(name)
         if worker is None or worker.backend is None:
             raise ActorError(f"no worker {name!r} on channel {self.name!r}; it connects: {', '.join(self.workers)}")
@@ -240,22 +242,22 @@ class ActorPool:
 
     def __init__(self, configs: ActorPoolConfig | Sequence[ActorPoolConfig], *, max_restarts: int = 3) -> None:
         """Raises ActorError without a configuration, or if two workers would have the same name."""
-        given = [configs] if isinstance(configs, ActorPoolConfig) else list(configs)
-        if not given:
+        config_list = [configs] if isinstance(configs, ActorPoolConfig) else list(configs)
+        if not config_list:
             raise ActorError("a pool needs at least one ActorPoolConfig")
         self.max_restarts = max_restarts
-        self.workers = {worker.name: worker for worker in named(given)}
-        if len(self.workers) < sum(config.count for config in given):
-            raise ActorError("two configurations of the pool have one name: give each its own")
+        self.workers = {worker.name: worker for worker in create_workers(config_list)}
+        if len(self.workers) < sum(config.count for config in config_list):
+            raise ActorError("two configurations of the pool have the same name: give each its own")
         self._queue = _WorkerQueue(self.workers.values())
         self._loop: asyncio.AbstractEventLoop | None = None
         self._started = False
-        self._starting = asyncio.Lock()
-        self._coming: asyncio.Task[None] | None = None  # starts all workers for the first time
+        self._start_lock = asyncio.Lock()
+        self._start_task: asyncio.Task[None] | None = None  # starts all workers for the first time
         self._replacing: set[asyncio.Task[None]] = set()
-        self._busy: set[asyncio.Task[None]] = set()
-        """Waiting for workers that still run a call whose caller was cancelled."""
-        self._ending: asyncio.Task[None] | None = None
+        self._release_tasks: set[asyncio.Task[None]] = set()
+        """Tasks that wait for workers that still run a call whose caller was cancelled."""
+        self._shutdown_task: asyncio.Task[None] | None = None
 
     @property
     def size(self) -> int:
@@ -281,16 +283,16 @@ class ActorPool:
         self._loop = loop
         if self._started:
             return
-        async with self._starting:
+        async with self._start_lock:
             if self._queue.closed:
                 raise WorkerDied("the pool was shut down")
             if self._started:
                 return
-            self._coming = loop.create_task(self._come())
+            self._start_task = loop.create_task(self._start_all())
             try:
-                await self._coming
+                await self._start_task
             except asyncio.CancelledError:
-                if self._queue.closed and not _cancelled_here():
+                if self._queue.closed and not _is_current_task_cancelled():
                     raise WorkerDied("the pool was shut down") from None
                 raise
 
@@ -301,27 +303,27 @@ class ActorPool:
         Raises ActorError at once if no worker of the pool fits the subtask.
         """
         await self.start()
-        if subtask.require and not any(worker.fits(subtask) for worker in self.workers.values()):
-            have = sorted({*self.workers, *(c for worker in self.workers.values() for c in worker.capabilities)})
-            raise ActorError(f"no worker for {subtask.affinity!r}; the pool has: {', '.join(have)}")
+        if subtask.require and not any(worker.matches_affinity(subtask) for worker in self.workers.values()):
+            affinities = sorted({*self.workers, *(c for worker in self.workers.values() for c in worker.capabilities)})
+            raise ActorError(f"no worker for {subtask.affinity!r}; the pool has: {', '.join(affinities)}")
         attempt = 0
         while True:
             worker = await self._queue.acquire(subtask)
             try:
                 result = await worker.call(subtask)
-            except WorkerDied as death:
-                await self._replaced(worker)
-                if isinstance(death, WorkerGone) and not self._queue.closed:
+            except WorkerDied as error:
+                await self._replace_shielded(worker)
+                if isinstance(error, WorkerGone) and not self._queue.closed:
                     continue
                 if attempt >= subtask.max_retries or self._queue.closed:
                     raise WorkerDied(
-                        f"{subtask.label} ended with its worker {worker.name!r} ({death}); "
+                        f"{subtask.label} ended with its worker {worker.name!r} ({error}); "
                         f"tried {attempt + 1} times, allowed retries: {subtask.max_retries}"
-                    ) from death
+                    ) from error
                 attempt += 1
             except asyncio.CancelledError as error:
-                if RUNS_ON in error.args:
-                    self._free(worker)
+                if STILL_RUNNING in error.args:
+                    self._release_when_idle(worker)
                 else:
                     self._queue.release(worker)
                 raise
@@ -344,23 +346,23 @@ class ActorPool:
         ActorError for an unknown name, and WorkerDied for a worker that is no longer replaced.
         """
         await self.start()
-        wanted = set(names)
-        if missing := sorted(wanted - self.workers.keys()):
+        requested = set(names)
+        if missing := sorted(requested - self.workers.keys()):
             raise ActorError(f"no worker {missing[0]!r} for {label}; the pool has: {', '.join(self.workers)}")
-        taken: list[Worker] = []
+        reserved: list[Worker] = []
         try:
             for name in self.workers:
-                if name in wanted:
-                    wish = SubTask(_nothing, affinity=name, require=True, name=label)
-                    taken.append(await self._queue.acquire(wish))
-            yield taken
+                if name in requested:
+                    reservation = SubTask(_nothing, affinity=name, require=True, name=label)
+                    reserved.append(await self._queue.acquire(reservation))
+            yield reserved
         finally:
-            for worker in taken:
+            for worker in reserved:
                 if not worker.died:
                     self._queue.release(worker)
-            for worker in taken:
+            for worker in reserved:
                 if worker.died:
-                    await self._replaced(worker)
+                    await self._replace_shielded(worker)
 
     async def open_channel(self, name: str) -> PoolChannel:
         """Return a channel that connects all workers of the pool."""
@@ -380,32 +382,32 @@ class ActorPool:
         A second call does nothing more. The pool may still be starting.
         """
         self._queue.close()
-        self._ending = self._ending or asyncio.create_task(self._end())
-        await asyncio.shield(self._ending)
+        self._shutdown_task = self._shutdown_task or asyncio.create_task(self._shut_down())
+        await asyncio.shield(self._shutdown_task)
 
     async def __aenter__(self) -> Self:
         await self.start()
         return self
 
-    async def __aexit__(self, *raised: object) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.shutdown()
 
-    async def _come(self) -> None:
+    async def _start_all(self) -> None:
         """Start all workers, or none."""
         try:
             async with task_group() as group:
                 for worker in self.workers.values():
                     group.create_task(worker.start(self.deliver))
         except BaseException:
-            await self._close_all()
+            await self._close_backends()
             raise
         self._queue.open()
         self._started = True
 
-    def _free(self, worker: Worker) -> None:
+    def _release_when_idle(self, worker: Worker) -> None:
         """Give the worker to others once it has ended a call without a caller."""
 
-        async def freed() -> None:
+        async def wait_and_release() -> None:
             try:
                 if worker.backend is not None:
                     with suppress(Exception):  # it is replaced when it is next used
@@ -413,23 +415,23 @@ class ActorPool:
             finally:
                 self._queue.release(worker)
 
-        task = asyncio.create_task(freed())
-        self._busy.add(task)
-        task.add_done_callback(self._busy.discard)
+        task = asyncio.create_task(wait_and_release())
+        self._release_tasks.add(task)
+        task.add_done_callback(self._release_tasks.discard)
 
-    async def _replaced(self, worker: Worker) -> None:
+    async def _replace_shielded(self, worker: Worker) -> None:
         """Replace a worker. A cancelled caller does not stop the replacement."""
-        replacing = asyncio.create_task(self._replace(worker))
+        replacing = asyncio.create_task(self._replace_backend(worker))
         self._replacing.add(replacing)
         replacing.add_done_callback(self._replacing.discard)
         await asyncio.shield(replacing)
 
-    async def _replace(self, worker: Worker) -> None:
-        """Start a new backend in the place of a dead one. After too many attempts the place stays empty."""
-        dead, worker.backend, worker.died = worker.backend, None, False
+    async def _replace_backend(self, worker: Worker) -> None:
+        """Start a new backend in place of a dead one. After too many attempts the worker stays without one."""
+        dead_backend, worker.backend, worker.died = worker.backend, None, False
         try:
-            if dead is not None:
-                await dead.close()
+            if dead_backend is not None:
+                await dead_backend.close()
             while worker.backend is None and not self._queue.closed and worker.restarts < self.max_restarts:
                 worker.restarts += 1
                 with suppress(ActorError, OSError):  # no server yet, or no memory or descriptors left
@@ -437,28 +439,27 @@ class ActorPool:
         finally:
             self._queue.release(worker)
 
-    async def _end(self) -> None:
-        if self._coming is not None and not self._coming.done():
-            self._coming.cancel()
-            await asyncio.wait([self._coming])
+    async def _shut_down(self) -> None:
+        if self._start_task is not None and not self._start_task.done():
+            self._start_task.cancel()
+            await asyncio.wait([self._start_task])
         if self._replacing:
             await asyncio.wait(self._replacing)
-        await self._close_all()
-        if self._busy:
-            await asyncio.wait(self._busy)
+        await self._close_backends()
+        if self._release_tasks:
+            await asyncio.wait(self._release_tasks)
 
-    async def _close_all(self) -> None:
+    async def _close_backends(self) -> None:
         backends = [worker.backend for worker in self.workers.values() if worker.backend is not None]
         for worker in self.workers.values():
             worker.backend = None
         await asyncio.gather(*(backend.close() for backend in backends), return_exceptions=True)
 
 
-def _cancelled_here() -> bool:
-    """Return whether the current task was cancelled."""
+def _is_current_task_cancelled() -> bool:
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
 
 
 def _nothing() -> None:
-    """Do nothing. This is the call of a worker that is only reserved."""
+    """Do nothing. This is the call of a worker that is only reserved. It is pickled by name, so keep the name."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Self
 
-from byzflow.actors.child_process import NOT_STARTED, Child, reap, start
+from byzflow.actors.child_process import NOT_STARTED, ChildProcess, reap_child, start_child
 from byzflow.actors.remote import LinkBackend
 from byzflow.errors import ActorError
 from byzflow.transport.link import Link
-from byzflow.transport.memory_link import link_to
+from byzflow.transport.memory_link import open_process_link
 
 MAIN = "byzflow.actors.child:main"
 
@@ -37,7 +37,7 @@ class ProcessBackend(LinkBackend):
         if threads < 1:
             raise ActorError(f"a process worker needs threads >= 1, got {threads}")
         self.threads = threads
-        self._process: Child | None = None
+        self._process: ChildProcess | None = None
         self._pid: int | None = None
 
     @property
@@ -49,19 +49,19 @@ class ProcessBackend(LinkBackend):
         """Start the process, and return the link to it."""
         count = str(self.threads)
         threads = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), count)
-        self._process, here = start(MAIN, [name], threads, messages=True)
-        here.setblocking(False)
+        self._process, control = start_child(MAIN, [name], threads, messages=True)
+        control.setblocking(False)
         try:
-            self._pid = await asyncio.to_thread(self._process.started)
-            if not await asyncio.get_running_loop().sock_recv(here, 1):
+            self._pid = await asyncio.to_thread(self._process.wait_for_pid)
+            if not await asyncio.get_running_loop().sock_recv(control, 1):
                 raise ActorError(NOT_STARTED)
-            return await link_to(here, f"the process of worker {name!r} (pid {self._pid})")
+            return await open_process_link(control, f"the process of worker {name!r} (pid {self._pid})")
         except BaseException:
-            here.close()
+            control.close()
             raise
 
     async def close(self) -> None:
         """End the link. A process that does not end by itself within two seconds is killed."""
         await super().close()
         if self._process is not None:
-            await asyncio.shield(asyncio.to_thread(reap, self._process))
+            await asyncio.shield(asyncio.to_thread(reap_child, self._process))

@@ -43,12 +43,12 @@ class ActorRef:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *raised: object) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.aclose()
 
 
 async def answers(ref: ActorRef) -> None:
-    """Wait until the object's worker gives a sign of life. Raises WorkerDied if it has ended.
+    """Wait until the object's worker answers. Raises WorkerDied if it has ended.
 
     A trusted worker answers at once, even while the object is busy. Elsewhere the object's own `ping` is called, if it
     has one, after all earlier calls.
@@ -60,7 +60,7 @@ async def answers(ref: ActorRef) -> None:
 
 
 async def _pong() -> str:
-    """Return an answer. This is a coroutine, so that it runs even if the worker's thread is busy."""
+    """Answer a ping, as a coroutine, which runs even if the worker's thread is busy. It is pickled by name."""
     return "pong"
 
 

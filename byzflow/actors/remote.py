@@ -11,8 +11,8 @@ from typing import Any
 from byzflow.actors.backend import Backend
 from byzflow.actors.host import Host, Route
 from byzflow.actors.mailbox import Message
-from byzflow.actors.offers import Offers
-from byzflow.actors.rpc import PATIENCE, Rpc
+from byzflow.actors.offers import Allowlist
+from byzflow.actors.rpc import CANCEL_TIMEOUT_S, Rpc
 from byzflow.errors import ActorError, WorkerDied, WorkerGone
 from byzflow.transport.link import Link
 
@@ -31,48 +31,42 @@ class LinkBackend(Backend):
         """Return a link to a new worker of this name. Raises ActorError if that fails."""
 
     async def start(self, name: str, route: Route | None = None) -> None:
-        """Connect to the worker."""
         self._name, self._route = name, route
-        self._rpc = Rpc(await self.connect(name), self._asked)
+        self._rpc = Rpc(await self.connect(name), self._handle_worker_request)
         self._running = asyncio.create_task(self._rpc.run())
 
     async def call(self, fn: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> Any:
-        """Return fn(*args, **kwargs), run on the worker."""
-        return await self._ask("call", self.named(fn), list(args), dict(kwargs or {}))
+        return await self._send_request("call", self.named(fn), list(args), dict(kwargs or {}))
 
     async def create(self, cls: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[int, list[str]]:
-        """Make an object on the worker, and return its number and method names."""
-        match await self._ask("create", self.named(cls), list(args), dict(kwargs)):
+        match await self._send_request("create", self.named(cls), list(args), dict(kwargs)):
             case [int(number), [*methods]] if all(isinstance(name, str) for name in methods):
                 return number, methods
             case answer:
-                raise self._no_answer("create", answer)
+                raise self._make_malformed_answer_error("create", answer)
 
     async def invoke(self, number: int, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Return the result of a method of an object on the worker."""
-        return await self._ask("invoke", number, method, list(args), dict(kwargs))
+        return await self._send_request("invoke", number, method, list(args), dict(kwargs))
 
     async def drop(self, number: int) -> None:
-        """Remove an object from the worker. A worker that is not trusted has PATIENCE seconds to answer."""
+        """Remove an object from the worker. An untrusted worker has `CANCEL_TIMEOUT_S` seconds to answer."""
         with suppress(WorkerDied, TimeoutError):
-            async with asyncio.timeout(None if self.trusted else PATIENCE):
-                await self._ask("drop", number)
+            async with asyncio.timeout(None if self.trusted else CANCEL_TIMEOUT_S):
+                await self._send_request("drop", number)
 
     async def deliver(self, message: Message) -> None:
-        """Put a message into the worker's mailbox."""
-        await self._ask("deliver", message.type, message.value, message.sender)
+        await self._send_request("deliver", message.type, message.value, message.sender)
 
     async def receive(self, channel: str, timeout: float | None = None) -> Message:
-        """Take a message from the worker's mailbox."""
-        late: list[Any] = []
+        late_answers: list[Any] = []
         try:
-            answer = await self._ask("receive", channel, timeout, late=late.append)
+            answer = await self._send_request("receive", channel, timeout, on_late=late_answers.append)
         except asyncio.CancelledError:
-            if late and _is_message(late[0]):
-                await self._ask("put_back", *late[0])
+            if late_answers and _is_message(late_answers[0]):
+                await self._send_request("put_back", *late_answers[0])
             raise
         if not _is_message(answer):
-            raise self._no_answer("receive", answer)
+            raise self._make_malformed_answer_error("receive", answer)
         return Message(*answer)
 
     async def close(self) -> None:
@@ -86,17 +80,17 @@ class LinkBackend(Backend):
         """Return the form in which a function or class is sent. Trusted workers get the object itself."""
         return fn
 
-    async def _ask(self, kind: str, *arguments: Any, late: Callable[[Any], object] | None = None) -> Any:
+    async def _send_request(self, kind: str, *arguments: Any, on_late: Callable[[Any], object] | None = None) -> Any:
         if self._rpc is None:
             raise WorkerGone(f"this {self.scheme} worker was never started")
-        return await self._rpc.request(kind, *arguments, late=late)
+        return await self._rpc.request(kind, *arguments, on_late=on_late)
 
-    def _no_answer(self, kind: str, answer: Any) -> ActorError:
+    def _make_malformed_answer_error(self, kind: str, answer: Any) -> ActorError:
         peer = "" if self._rpc is None else self._rpc.link.peer
-        return ActorError(f"{peer or 'the worker'} answered {kind!r} by what is no answer to it: {answer!r:.80}")
+        return ActorError(f"{peer or 'the worker'} sent a malformed answer to {kind!r}: {answer!r:.80}")
 
     @asynccontextmanager
-    async def _asked(self, kind: str, arguments: list[Any]) -> AsyncIterator[None]:
+    async def _handle_worker_request(self, kind: str, arguments: list[Any]) -> AsyncIterator[None]:
         """Handle a request of the worker. It may only send messages, under the name that its owner gave it."""
         match kind, arguments:
             case "route", [str(to), str(channel), payload] if self._route is not None:
@@ -106,12 +100,12 @@ class LinkBackend(Backend):
         yield
 
 
-class Worker:
-    """A worker at this end of a link. `answer` handles the requests that arrive."""
+class LinkWorker:
+    """A worker at this end of a link. `handle_request` handles the requests that arrive."""
 
-    def __init__(self, name: str, offers: Offers | None = None, around: Callable[..., Any] | None = None) -> None:
-        """`offers` limits an owner that is not trusted to these names. `around` is as for `Host`."""
-        self.host, self._offers = Host(name, self._route, around), offers
+    def __init__(self, name: str, allowlist: Allowlist | None = None, around: Callable[..., Any] | None = None) -> None:
+        """`allowlist` limits an owner that is not trusted to these names. `around` is as for `Host`."""
+        self.host, self._allowlist = Host(name, self._route, around), allowlist
         self.rpc: Rpc | None = None  # of the current link
 
     async def _route(self, to: str, message: Message) -> None:
@@ -119,15 +113,15 @@ class Worker:
         await self.rpc.request("route", to, message.type, message.value)
 
     @asynccontextmanager
-    async def answer(self, kind: str, arguments: list[Any]) -> AsyncIterator[Any]:
+    async def handle_request(self, kind: str, arguments: list[Any]) -> AsyncIterator[Any]:
         """Yield the result of one request, which no later call changes within the block. Raises its errors."""
         match kind, arguments:
             case "call", [fn, args, kwargs]:
-                fn = fn if self._offers is None else self._offers.function(fn)
+                fn = fn if self._allowlist is None else self._allowlist.load_function(fn)
                 async with self.host.calling(fn, args, kwargs) as result:
                     yield result
             case "create", [cls, args, kwargs]:
-                cls, methods = (cls, None) if self._offers is None else self._offers.kind(cls)
+                cls, methods = (cls, None) if self._allowlist is None else self._allowlist.load_class(cls)
                 yield list(await self.host.create(cls, args, kwargs, methods))
             case "invoke", [int(number), str(method), args, kwargs]:
                 async with self.host.calling(self.host.method(number, method), args, kwargs) as result:
@@ -155,9 +149,9 @@ def _is_message(answer: Any) -> bool:
     return False
 
 
-async def serve(link: Link, worker: Worker) -> None:
+async def serve_link(link: Link, worker: LinkWorker) -> None:
     """Serve a link by this worker until the link ends."""
-    worker.rpc = rpc = Rpc(link, worker.answer)
+    worker.rpc = rpc = Rpc(link, worker.handle_request)
     try:
         await rpc.run()
     finally:

@@ -31,12 +31,12 @@ def resolve(backend: str | Backend | Callable[[], Backend], **options: Any) -> B
     scheme = url.partition(":")[0]
     if scheme in BUILT_IN:
         module, _, name = BUILT_IN[scheme].partition(":")
-        kind: type[Backend] = getattr(import_module(module), name)
-        return kind.from_url(url, **options)
+        backend_class: type[Backend] = getattr(import_module(module), name)
+        return backend_class.from_url(url, **options)
     from byzflow.registry.plugins import installed
 
-    plugged = installed().backends
-    if scheme not in plugged:
-        near = did_you_mean(scheme, {*BUILT_IN, *plugged})
-        raise ActorError(f"no backend for {backend!r}; {near}{installed().missing}")
-    return plugged[scheme].from_url(url, **options)
+    plugin_backends = installed().backends
+    if scheme not in plugin_backends:
+        suggestion = did_you_mean(scheme, {*BUILT_IN, *plugin_backends})
+        raise ActorError(f"no backend for {backend!r}; {suggestion}{installed().missing}")
+    return plugin_backends[scheme].from_url(url, **options)

@@ -50,28 +50,26 @@ class Tasks(Pool, AbstractAsyncContextManager["Tasks"], Protocol):
     """A pool that starts and ends with a block of `async with`."""
 
 
-INFLIGHT = 8  # subtasks for each worker that are made ahead: no worker waits, and few are in memory
+SUBTASKS_PER_WORKER = 8  # made ahead: no worker waits, and few are in memory
 
 
 async def fan_out(pool: Pool, subtasks: Iterable[SubTask], limit: int | None = None) -> list[Any]:
-    """Run subtasks, at most `limit` (>= 1) at the same time, and return the results in order.
-
-    The limit is eight for each worker if not given.
+    """Run subtasks, at most `limit` (>= 1, default: 8 per worker) at the same time, and return the results in order.
 
     Subtasks are drawn from the iterable only when there is room, so there may be many. After a failure all others are
     cancelled and awaited, and then the error is raised. Raises GraphError for a limit below 1.
     """
-    limit = INFLIGHT * max(1, pool.size) if limit is None else limit
+    limit = SUBTASKS_PER_WORKER * max(1, pool.size) if limit is None else limit
     if limit < 1:
         raise GraphError(f"subtasks need a limit >= 1 of how many are in flight, got {limit}")
     results: dict[int, Any] = {}
-    waiting = enumerate(subtasks)
+    pending = enumerate(subtasks)
 
-    async def serve() -> None:
-        for place, subtask in waiting:  # all share one iterator, so each subtask is drawn once
-            results[place] = await pool.run_subtask(subtask)
+    async def run_pending() -> None:
+        for index, subtask in pending:  # all share one iterator, so each subtask is drawn once
+            results[index] = await pool.run_subtask(subtask)
 
     async with task_group() as group:
         for _ in range(limit):
-            group.create_task(serve())
-    return [results[place] for place in range(len(results))]
+            group.create_task(run_pending())
+    return [results[index] for index in range(len(results))]

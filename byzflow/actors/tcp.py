@@ -11,25 +11,24 @@ import asyncio
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from types import TracebackType
 from typing import Any, ClassVar, Self
 
 from byzflow.actors.host import Route
-from byzflow.actors.offers import declared, imported, name_of
-from byzflow.actors.peer_process import PeerProcess, Terms
+from byzflow.actors.offers import get_import_name, get_remote_methods, import_by_name
+from byzflow.actors.peer_process import PeerLimits, PeerProcess
 from byzflow.actors.remote import LinkBackend
 from byzflow.actors.rpc import Rpc
 from byzflow.common import system
 from byzflow.errors import ActorError, WorkerDied, WorkerGone
 from byzflow.transport import socket_link
-from byzflow.transport.address import address, is_here, keys_for
-from byzflow.transport.hub import ATTEMPTS, FIRST, HANDSHAKE, Hub
+from byzflow.transport.address import is_here, parse_address, resolve_keys
+from byzflow.transport.hub import DIAL_ATTEMPTS, HANDSHAKE, MIN_BACKOFF_S, Hub
 from byzflow.transport.link import Link
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
 
-LEAVING = 1.0  # seconds for the goodbye
-UCX = "actors:ucx"  # the purpose of the control link for workers of the plugin byzflow_ucx
+LEAVE_TIMEOUT_S = 1.0  # for the answer to the request that ends a session
+UCX_PURPOSE = "actors:ucx"  # the purpose of the control link for workers of the plugin byzflow_ucx
 
 
 class TcpBackend(LinkBackend):
@@ -49,7 +48,7 @@ class TcpBackend(LinkBackend):
     @classmethod
     def from_url(cls, url: str, **options: Any) -> Self:
         """Return a worker for tcp://host:port. The options are the keyword arguments of the class."""
-        return cls(*address(url, cls.scheme), **options)
+        return cls(*parse_address(url, cls.scheme), **options)
 
     def __init__(
         self,
@@ -66,18 +65,18 @@ class TcpBackend(LinkBackend):
         """`peer` is the server's name in trusted/. By default the first trusted server that answers is kept."""
         super().__init__()
         self.where, self.timeout, self.keep, self.peer = f"tcp://{host}:{port}", timeout, keep, peer
-        self._token, self._gone = "", ""  # the token of the session; why the worker is gone for good
-        self._again = asyncio.Event()  # set when a lost link was replaced, or given up
-        self._staying: asyncio.Task[None] | None = None
-        self.hub = Hub(keys=keys_for(host, keys, plain), plain=plain, purpose=self.purpose, limits=limits)
+        self._token, self._gone_reason = "", ""  # the token of the session; why the worker is gone for good
+        self._reconnect_done = asyncio.Event()  # set when a lost link was replaced, or given up
+        self._reconnect_task: asyncio.Task[None] | None = None
+        self.hub = Hub(keys=resolve_keys(host, keys, plain), plain=plain, purpose=self.purpose, limits=limits)
 
     async def connect(self, name: str) -> Link:
         """Connect to the server, in several attempts with growing pauses. Raises ActorError."""
-        return await self.enter(name)
+        return await self.dial_server(name)
 
-    async def enter(self, name: str) -> SocketLink:
+    async def dial_server(self, name: str) -> SocketLink:
         """Return a link whose handshake is complete."""
-        link = await self._reached(name, ATTEMPTS)
+        link = await self._dial_same_server(name, DIAL_ATTEMPTS)
         self.ahead = link.skew
         return link
 
@@ -86,64 +85,64 @@ class TcpBackend(LinkBackend):
         await super().start(name, route)
         if self.keep:
             try:
-                token = await self._ask("keep")
+                token = await self._send_request("keep")
                 if not isinstance(token, str) or not token:
-                    raise self._no_answer("keep", token)
+                    raise self._make_malformed_answer_error("keep", token)
                 self._token = token
             except BaseException:
                 await self.close()
                 raise
-            self._staying = asyncio.create_task(self._stay())
+            self._reconnect_task = asyncio.create_task(self._reconnect_when_lost())
 
     async def close(self) -> None:
         """End the worker and its objects."""
-        if self._staying is not None and self._rpc is not None:
-            self._staying.cancel()
-            await asyncio.wait([self._staying])
-            leaving = asyncio.create_task(self._rpc.request("leave"))
-            await asyncio.wait([leaving], timeout=LEAVING)
+        if self._reconnect_task is not None and self._rpc is not None:
+            self._reconnect_task.cancel()
+            await asyncio.wait([self._reconnect_task])
+            leave_request = asyncio.create_task(self._rpc.request("leave"))
+            await asyncio.wait([leave_request], timeout=LEAVE_TIMEOUT_S)
             await super().close()
-            await asyncio.gather(leaving, return_exceptions=True)
-            self._end("the worker was closed")
+            await asyncio.gather(leave_request, return_exceptions=True)
+            self._mark_gone("the worker was closed")
         await super().close()
 
-    async def _ask(self, kind: str, *arguments: Any, late: Callable[[Any], object] | None = None) -> Any:
-        while self._token and not self._gone and self._rpc is not None and self._rpc.ended:
-            self._again.clear()
-            await self._again.wait()
-        if self._gone:
-            raise WorkerGone(self._gone)
-        return await super()._ask(kind, *arguments, late=late)
+    async def _send_request(self, kind: str, *arguments: Any, on_late: Callable[[Any], object] | None = None) -> Any:
+        while self._token and not self._gone_reason and self._rpc is not None and self._rpc.has_ended:
+            self._reconnect_done.clear()
+            await self._reconnect_done.wait()
+        if self._gone_reason:
+            raise WorkerGone(self._gone_reason)
+        return await super()._send_request(kind, *arguments, on_late=on_late)
 
-    async def _stay(self) -> None:
+    async def _reconnect_when_lost(self) -> None:
         """Replace each lost link within `keep` seconds."""
-        while not self._gone:
+        while not self._gone_reason:
             assert self._running is not None
             await asyncio.wait([self._running])
             try:
                 async with asyncio.timeout(self.keep):
-                    while not await self._rejoined():
-                        await asyncio.sleep(FIRST)
+                    while not await self._try_rejoin():
+                        await asyncio.sleep(MIN_BACKOFF_S)
             except TimeoutError:
-                self._end(f"{self.where} was lost, and not reached again within {self.keep:g} s")
+                self._mark_gone(f"{self.where} was lost, and not reached again within {self.keep:g} s")
             except ActorError as error:
-                self._end(f"{self.where} was lost: {error}")
-            self._again.set()
+                self._mark_gone(f"{self.where} was lost: {error}")
+            self._reconnect_done.set()
 
-    async def _reached(self, name: str, attempts: int) -> SocketLink:
+    async def _dial_same_server(self, name: str, attempts: int) -> SocketLink:
         """Return a link to the same server as before. No other trusted peer may take its place."""
         link = await self.hub.dial(self.where, name, timeout=self.timeout, attempts=attempts)
         if self.hub.keys is not None:
             self.peer = self.peer or link.peer
             if link.peer != self.peer:
                 await link.close()
-                raise ActorError(f"{self.where} is answered by {link.peer}, who is not {self.peer}")
+                raise ActorError(f"{self.where} is answered by {link.peer}, expected {self.peer}")
         return link
 
-    async def _rejoined(self) -> bool:
+    async def _try_rejoin(self) -> bool:
         """Return whether a new link reached the same worker. Raises ActorError if the worker is gone."""
-        link = await self._reached(self._name, sys.maxsize)
-        rpc = Rpc(link, self._asked)
+        link = await self._dial_same_server(self._name, sys.maxsize)
+        rpc = Rpc(link, self._handle_worker_request)
         running = asyncio.create_task(rpc.run())
         try:
             await rpc.request("rejoin", self._token)
@@ -156,16 +155,16 @@ class TcpBackend(LinkBackend):
         self._rpc, self._running = rpc, running
         return True
 
-    def _end(self, why: str) -> None:
-        self._gone = self._gone or why
-        self._again.set()
+    def _mark_gone(self, reason: str) -> None:
+        self._gone_reason = self._gone_reason or reason
+        self._reconnect_done.set()
 
     def named(self, fn: Any) -> Any:
         """Return the name of a function or class. A name is returned as it is."""
-        return fn if isinstance(fn, str) else name_of(fn)
+        return fn if isinstance(fn, str) else get_import_name(fn)
 
 
-def _ucx_workers() -> Any:
+def _load_ucx_server_class() -> Any:
     """Return the server side of `ucx://` from its plugin. Raises ActorError without the plugin."""
     from byzflow.registry.plugins import installed
 
@@ -214,11 +213,11 @@ class ActorServer(Hub):
         system.require_unix("an actor server")
         super().__init__(
             url,
-            self._work,
+            self._serve_link,
             keys=keys,
             plain=plain,
             purpose=TcpBackend.purpose,
-            also=(UCX,),
+            also=(UCX_PURPOSE,),
             connections=connections,
             each=each,
             limits=limits,
@@ -226,38 +225,37 @@ class ActorServer(Hub):
         memory = system.memory() // 4 if memory is None else memory
         if min(memory, call_seconds) <= 0:
             raise ActorError(f"a peer needs memory > 0 and call_seconds > 0, got {memory} and {call_seconds:g}")
-        names = tuple(map(_importable, allow))
-        self._terms = Terms(names, self.limits, self.budget, memory, call_seconds, keep, each, socket_link.BEAT)
+        names = tuple(map(_get_importable_name, allow))
+        beat = socket_link.BEAT
+        self._peer_limits = PeerLimits(names, self.limits, self.budget, memory, call_seconds, keep, each, beat)
         self._processes: dict[str, PeerProcess] = {}
-        self.ucx: Any = _ucx_workers()(is_here(self.host), trusted_fabric, self._terms) if ucx else None
+        self.ucx: Any = _load_ucx_server_class()(is_here(self.host), trusted_fabric, self._peer_limits) if ucx else None
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
-    ) -> None:
-        ending = [process.end() for process in self._processes.values()]
-        await super().__aexit__(kind, error, at)
-        await asyncio.gather(*ending)
+    async def __aexit__(self, *exc_info: object) -> None:
+        exit_tasks = [process.kill() for process in self._processes.values()]
+        await super().__aexit__(*exc_info)
+        await asyncio.gather(*exit_tasks)
 
-    async def _work(self, link: SocketLink) -> None:
-        if link.purpose == UCX:
+    async def _serve_link(self, link: SocketLink) -> None:
+        if link.purpose == UCX_PURPOSE:
             if self.ucx is None:
                 raise ActorError("this server has no UCX: start it with --ucx --trusted-fabric")
             await self.ucx.serve(link, link.said, self.count)
             return
         peer = "" if self.keys is None else link.peer
         process = self._processes.get(peer)
-        if process is None or process.ended:
+        if process is None or process.has_ended:
             if process is not None:
-                process.end()  # ends the rest of it
-            process = self._processes[peer] = PeerProcess(self._terms)
+                process.kill()  # closes its socket and timer
+            process = self._processes[peer] = PeerProcess(self._peer_limits)
         await process.serve(link, link.said)
 
 
-def _importable(value: Any) -> str:
+def _get_importable_name(value: Any) -> str:
     """Return the name by which another process can import a function or class. Raises ActorError if it has none."""
-    name = name_of(value)
-    if imported(name) is not value:
-        raise ActorError(f"{name!r} is something else where a process of its own imports it: put it into a module")
+    name = get_import_name(value)
+    if import_by_name(name) is not value:
+        raise ActorError(f"{name!r} is another object when a new process imports it: put it into a module")
     if isinstance(value, type):
-        declared(value)
+        get_remote_methods(value)
     return name

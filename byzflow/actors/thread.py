@@ -40,29 +40,24 @@ class ThreadBackend(Backend):
 
     async def call(self, fn: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> Any:
         """Return fn(*args, **kwargs). Arguments and result are not copied."""
-        return await self._run(lambda host: host.call(fn, args, kwargs))
+        return await self._run_as_task(lambda host: host.call(fn, args, kwargs))
 
     async def create(self, cls: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[int, list[str]]:
-        """Make an object, and return its number and method names."""
-        return await self._run(lambda host: host.create(cls, args, kwargs))
+        return await self._run_as_task(lambda host: host.create(cls, args, kwargs))
 
     async def invoke(self, number: int, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Return the result of an object's method."""
-        return await self._run(lambda host: host.invoke(number, method, args, kwargs))
+        return await self._run_as_task(lambda host: host.invoke(number, method, args, kwargs))
 
     async def drop(self, number: int) -> None:
-        """Remove an object."""
         if self._host is not None:
             self._host.drop(number)
 
     async def deliver(self, message: Message) -> None:
-        """Put a message into the mailbox."""
-        self._open().deliver(message)
+        self._get_host().deliver(message)
 
     async def receive(self, channel: str, timeout: float | None = None) -> Message:
-        """Take a message from the mailbox."""
-        host = self._open()
-        return await self._run(lambda _: host.receive(channel, timeout), host.put_back)
+        host = self._get_host()
+        return await self._run_as_task(lambda _: host.receive(channel, timeout), host.put_back)
 
     async def close(self) -> None:
         """Cancel waiting calls. A running plain function continues until it returns."""
@@ -71,32 +66,33 @@ class ThreadBackend(Backend):
             host.close()
             self._closed.set_result(None)
 
-    def _open(self) -> Host:
+    def _get_host(self) -> Host:
         if self._host is None:
             raise WorkerGone("this thread worker is not running: it was closed, or never started")
         return self._host
 
-    async def _run(self, work: Callable[[Host], Coroutine[Any, Any, R]], late: Callable[[R], Any] | None = None) -> R:
+    async def _run_as_task(
+        self, work: Callable[[Host], Coroutine[Any, Any, R]], on_late: Callable[[R], Any] | None = None
+    ) -> R:
         """Run a coroutine of the worker in a task, with a context of its own.
 
-        A cancelled caller waits for its end, but at most BUSY seconds: a thread cannot be stopped.
-
-        `late` is called with a result that comes just when the caller is cancelled.
+        A cancelled caller waits for its end, but at most `CANCEL_WAIT_S`: a thread cannot be stopped.
+        `on_late` is called with a result that comes just when the caller is cancelled.
         """
-        host = self._open()
+        host = self._get_host()
         assert self._closed is not None
         task = asyncio.create_task(work(host))
-        ends: tuple[asyncio.Future[Any], ...] = (task, self._closed)
-        task.add_done_callback(lambda each: each.cancelled() or each.exception())  # marks the exception as retrieved
+        futures: tuple[asyncio.Future[Any], ...] = (task, self._closed)
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # marks the exception as retrieved
         try:
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             task.cancel()
-            done, _ = await asyncio.wait(ends, timeout=calls.BUSY, return_when=asyncio.FIRST_COMPLETED)
-            if late is not None and task.done() and not task.cancelled() and task.exception() is None:
-                late(task.result())
+            done, _ = await asyncio.wait(futures, timeout=calls.CANCEL_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
+            if on_late is not None and task.done() and not task.cancelled() and task.exception() is None:
+                on_late(task.result())
             if not done:
-                raise asyncio.CancelledError(calls.RUNS_ON) from None
+                raise asyncio.CancelledError(calls.STILL_RUNNING) from None
             raise
         if not task.done():
             task.cancel()

@@ -22,9 +22,9 @@ from byzflow.operators import Nonfinite, Operator
 from byzflow.registry.spec import parse
 from byzflow.rows import Rows
 
-ROWS = 1 << 16  # limits the memory: each row takes far more than the byte that it may have needed on the wire
+MAX_ROWS = 1 << 16  # limits the memory: each row takes far more than the byte that it may have needed on the wire
 
-Given = tuple[Sequence[int], Sequence[Tensor]]
+PackedVectors = tuple[Sequence[int], Sequence[Tensor]]
 """Vectors for a tile: a 0 or 1 for each that tells whether it exists, and the (k, b) values of each leaf."""
 
 
@@ -40,10 +40,10 @@ class Tile:
     def __init__(self, *leaves: Any) -> None:
         """Raises RowsError for leaves that do not fit each other, or for more than 65,536 rows."""
         n = max(map(len, leaves), default=0)
-        if n > ROWS:
-            raise RowsError(f"a tile of {n} rows; it may have {ROWS}: are rows and columns exchanged?")
+        if n > MAX_ROWS:
+            raise RowsError(f"a tile of {n} rows; it may have {MAX_ROWS}: are rows and columns exchanged?")
         self.rows = Rows.of([{str(k): leaf[i] for k, leaf in enumerate(leaves) if i < len(leaf)} for i in range(n)])
-        self._sums: _Sums | None = None
+        self._sums: _SumExchange | None = None
 
     def shape(self) -> list[Any]:
         """Return n, and the length and the dtype of each leaf."""
@@ -56,18 +56,18 @@ class Tile:
         """
         if self._sums is not None:
             raise ActorError("an operator runs on this tile already; one call after the other")
-        sums = self._sums = _Sums()
-        work = asyncio.ensure_future(here().call(self._run, (sums, *call)))
+        sums = self._sums = _SumExchange()
+        work = asyncio.ensure_future(here().call(self._run_operator, (sums, *call)))
         try:
             return await asyncio.shield(work)
         except asyncio.CancelledError:
-            sums.end()
+            sums.close()
             await asyncio.wait([work])
             if not work.cancelled():
                 work.exception()  # marks the exception as retrieved
             raise
         finally:
-            sums.end()
+            sums.close()
             self._sums = None
 
     async def turn(self, total: Tensor | None) -> Tensor | None:
@@ -77,98 +77,98 @@ class Tile:
         """
         if self._sums is None:
             return None
-        return await self._sums.turn(total)
+        return await self._sums.swap_total_for_part(total)
 
-    def _run(
+    def _run_operator(
         self,
-        sums: _Sums,
+        sums: _SumExchange,
         operator: str | Operator,
         nonfinite: Nonfinite,
         audit: bool,
         extras: Mapping[str, Any],
-        vectors: Mapping[str, Given],
+        vectors: Mapping[str, PackedVectors],
     ) -> dict[str, Any]:
-        rule = parse(operator)
-        given = dict(extras)
+        stage = parse(operator)
+        arguments = dict(extras)
         for name, (present, leaves) in vectors.items():
-            values = self._vectors(present, leaves)
+            values = self._unpack_vectors(present, leaves)
             if name == "own":
-                given[name] = Rows.of(values).shard(sums.total)
+                arguments[name] = Rows.of(values).shard(sums.sum_over_tiles)
             else:
-                given[name] = values if name in rule.memories else values[0]
-        result = rule.run(self.rows.shard(sums.total), nonfinite=nonfinite, audit=audit, **given)
-        cut = rule.vector_names & result.state.keys()
+                arguments[name] = values if name in stage.memories else values[0]
+        result = stage.run(self.rows.shard(sums.sum_over_tiles), nonfinite=nonfinite, audit=audit, **arguments)
+        vector_names = stage.vector_names & result.state.keys()
         return {
             "many": isinstance(result.value, list),
-            "value": self._leaves(result.value if isinstance(result.value, list) else [result.value]),
+            "value": self._stack_by_leaf(result.value if isinstance(result.value, list) else [result.value]),
             "operator": result.operator,
             "n": result.n,
             "weights": result.weights,
             "distances": result.distances,
             "rejected": list(result.rejected),
             "bound_exceeded": result.bound_exceeded,
-            "state": {name: value for name, value in result.state.items() if name not in cut},
-            "vectors": {name: self._given(result.state[name]) for name in cut},
+            "state": {name: value for name, value in result.state.items() if name not in vector_names},
+            "vectors": {name: self._pack_vectors(result.state[name]) for name in vector_names},
         }
 
-    def _vectors(self, present: Sequence[int], leaves: Sequence[Tensor]) -> list[Any]:
+    def _unpack_vectors(self, present: Sequence[int], leaves: Sequence[Tensor]) -> list[Any]:
         """Return a mapping for each vector that exists, and None for the others."""
-        found = iter(range(sum(present)))
+        indices = iter(range(sum(present)))
         return [
-            {str(k): leaf[i] for i in [next(found)] for k, leaf in enumerate(leaves)} if there else None
-            for there in present
+            {str(k): leaf[i] for i in [next(indices)] for k, leaf in enumerate(leaves)} if exists else None
+            for exists in present
         ]
 
-    def _leaves(self, answers: Sequence[Mapping[str, Any]]) -> list[Tensor]:
+    def _stack_by_leaf(self, vectors: Sequence[Mapping[str, Any]]) -> list[Tensor]:
         """Return the (m, b) values of m results for each leaf."""
         return [
-            torch.stack([torch.as_tensor(answer[str(k)]).reshape(-1) for answer in answers])
-            if answers
+            torch.stack([torch.as_tensor(vector[str(k)]).reshape(-1) for vector in vectors])
+            if vectors
             else torch.empty(0, leaf.numel, dtype=leaf.dtype)
             for k, leaf in enumerate(self.rows.layout.leaves)
         ]
 
-    def _given(self, value: Any) -> list[Any]:
+    def _pack_vectors(self, value: Any) -> list[Any]:
         """Return a vector of the state, or a list of them, as `run` takes it, after a flag for lists."""
         values = value if isinstance(value, list) else [value]
-        there = [each for each in values if each is not None]
-        return [isinstance(value, list), [int(each is not None) for each in values], self._leaves(there)]
+        existing = [vector for vector in values if vector is not None]
+        return [isinstance(value, list), [int(vector is not None) for vector in values], self._stack_by_leaf(existing)]
 
 
-class _Sums:
+class _SumExchange:
     """Passes sums between the operator's thread and the event loop on which the owner calls."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._parts: asyncio.Queue[Tensor | None] = asyncio.Queue()
         self._lock = threading.Lock()
-        self._waiting: Future[Tensor] | None = None
-        self._ended = False
+        self._pending_total: Future[Tensor] | None = None
+        self._closed = False
 
-    def total(self, part: Tensor) -> Tensor:
+    def sum_over_tiles(self, part: Tensor) -> Tensor:
         """Return the sum over all tiles. Runs in the operator's thread. Raises ActorError when the run was ended."""
-        waiting: Future[Tensor] = Future()
+        future: Future[Tensor] = Future()
         with self._lock:
-            if self._ended:
+            if self._closed:
                 raise ActorError("the call was ended before all tiles had brought their part of a sum")
-            self._waiting = waiting
+            self._pending_total = future
         self._loop.call_soon_threadsafe(self._parts.put_nowait, part)
-        return waiting.result()
+        return future.result()
 
-    async def turn(self, total: Tensor | None) -> Tensor | None:
-        """Exchange the last total for the next part, as `Tile.turn` does."""
+    async def swap_total_for_part(self, total: Tensor | None) -> Tensor | None:
+        """Deliver the last total, and return the next part, as `Tile.turn` does."""
         if total is not None:
             with self._lock:
-                waiting, self._waiting = self._waiting, None
-            if waiting is None:
+                future, self._pending_total = self._pending_total, None
+            if future is None:
                 raise ActorError("no sum of this tile waits for a total")
-            waiting.set_result(total.clone())  # the operator may modify it
+            future.set_result(total.clone())  # the operator may modify it
         return await self._parts.get()
 
-    def end(self) -> None:
+    def close(self) -> None:
         """End the exchange. A thread that waits for a total gets an error."""
         with self._lock:
-            waiting, self._waiting, self._ended = self._waiting, None, True
-        if waiting is not None:
-            waiting.set_exception(ActorError("the call was ended before all tiles had brought their part of a sum"))
+            future, self._pending_total, self._closed = self._pending_total, None, True
+        if future is not None:
+            future.set_exception(ActorError("the call was ended before all tiles had brought their part of a sum"))
         self._parts.put_nowait(None)

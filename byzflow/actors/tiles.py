@@ -11,7 +11,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from types import TracebackType
 from typing import Any, Self
 
 import torch
@@ -20,7 +19,8 @@ from torch import Tensor
 from byzflow.actors.backend import Backend
 from byzflow.actors.calls import task_group
 from byzflow.actors.pool import ActorPool, Worker
-from byzflow.actors.tile import Given, Tile
+from byzflow.actors.tile import PackedVectors, Tile
+from byzflow.common.numerics import is_finite
 from byzflow.engine.execute import check_shards
 from byzflow.engine.extras import PerRow, declared
 from byzflow.engine.result import Aggregation
@@ -31,12 +31,13 @@ from byzflow.registry.spec import parse
 from byzflow.rows import FLOATS, Rows
 
 DTYPES = {str(dtype).removeprefix("torch."): dtype for dtype in FLOATS}
-ALIKE = ("many", "operator", "n", "weights", "distances", "rejected", "bound_exceeded", "state")
+_FlaggedRows = tuple[list[int], Rows]
+REPLICATED_FIELDS = ("many", "operator", "n", "weights", "distances", "rejected", "bound_exceeded", "state")
 """The parts of a result that must be equal on all tiles."""
 
 
 @dataclass(frozen=True)
-class _Place:
+class _TileLocation:
     """The worker of a tile, and the tile's coordinates."""
 
     worker: str
@@ -44,7 +45,7 @@ class _Place:
     number: int
     spans: tuple[Span, ...]
 
-    async def ask(self, method: str, *arguments: Any) -> Any:
+    async def invoke(self, method: str, *arguments: Any) -> Any:
         """Return the result of a method of the tile. Errors get a note with the name of the worker."""
         try:
             return await self.backend.invoke(self.number, method, arguments, {})
@@ -53,19 +54,19 @@ class _Place:
             raise
 
 
-def laid_out(places: Sequence[_Place], shapes: Sequence[Any]) -> tuple[list[_Place], Layout, int]:
+def build_layout(places: Sequence[_TileLocation], shapes: Sequence[Any]) -> tuple[list[_TileLocation], Layout, int]:
     """Return the places with their spans, the layout of the rows, and n, from the shapes that the tiles report.
 
     Raises ActorError for an invalid shape, and RowsError for tiles that do not fit each other.
     """
-    found: list[_Place] = []
+    located: list[_TileLocation] = []
     start, dtype = 0, None
     for place, shape in zip(places, shapes, strict=True):
         match shape:
-            case [int(n), [*leaves]] if n > 0 and all(map(_is_leaf, leaves)):
+            case [int(n), [*leaves]] if n > 0 and all(map(_is_leaf_shape, leaves)):
                 pass
             case _:
-                raise ActorError(f"worker {place.worker!r} holds no tile: it says {_shown(shape)} of its shape")
+                raise ActorError(f"worker {place.worker!r} sent an invalid tile shape: {_describe(shape)}")
         if n != shapes[0][0]:
             raise RowsError(
                 f"the tile on {place.worker!r} has {n} rows, the one on {places[0].worker!r} has {shapes[0][0]}"
@@ -75,52 +76,54 @@ def laid_out(places: Sequence[_Place], shapes: Sequence[Any]) -> tuple[list[_Pla
             spans.append(Span(0, start, start + size))
             start += size
             dtype = DTYPES[name] if dtype is None else torch.promote_types(dtype, DTYPES[name])
-        found.append(replace(place, spans=tuple(spans)))
+        located.append(replace(place, spans=tuple(spans)))
     if not start or dtype is None:
         raise RowsError("the rows have no coordinates: there is nothing to aggregate")
-    return found, Layout((Leaf(None, (start,), dtype, start),), torch.device("cpu")), shapes[0][0]
+    return located, Layout((Leaf(None, (start,), dtype, start),), torch.device("cpu")), shapes[0][0]
 
 
-def added(places: Sequence[_Place], parts: Sequence[Any]) -> Tensor:
+def sum_parts(places: Sequence[_TileLocation], parts: Sequence[Any]) -> Tensor:
     """Return the sum of the tiles' parts, which are flat float64 tensors. Raises ActorError for an invalid part."""
     shapes = Counter(part.shape for part in parts if isinstance(part, Tensor)).most_common(1)
     shape = shapes[0][0] if shapes else torch.Size()
     total = torch.zeros(shape, dtype=torch.float64)
     for place, part in zip(places, parts, strict=True):
         if not isinstance(part, Tensor) or part.dtype != torch.float64 or part.shape != shape:
-            raise ActorError(f"worker {place.worker!r} sent no part of this sum: {_shown(part)}, not {tuple(shape)}")
+            raise ActorError(
+                f"worker {place.worker!r} sent an invalid part of a sum: {_describe(part)}, expected {tuple(shape)}"
+            )
         total += part.detach()
-        if not bool(torch.isfinite(total).all()):
+        if not is_finite(total):
             raise ActorError(f"worker {place.worker!r} sent NaN, Inf or too large numbers as its part of a sum")
     return total
 
 
-def joined(places: Sequence[_Place], parts: Sequence[Any], layout: Layout, rule: Operator) -> Aggregation:
+def join_results(places: Sequence[_TileLocation], parts: Sequence[Any], layout: Layout, rule: Operator) -> Aggregation:
     """Join the tiles' parts of a run into one result. Raises ActorError."""
     for place, part in zip(places, parts, strict=True):
-        if not _is_part(part, rule):
-            raise ActorError(f"worker {place.worker!r} sent no part of a result of {rule}: {_shown(part)}")
-        for name in ALIKE:
-            if not _same(part[name], parts[0][name]):
+        if not _is_tile_result(part, rule):
+            raise ActorError(f"worker {place.worker!r} sent an invalid result of {rule}: {_describe(part)}")
+        for name in REPLICATED_FIELDS:
+            if not _is_close(part[name], parts[0][name]):
                 raise ActorError(
                     f"workers {places[0].worker!r} and {place.worker!r} differ in {name!r} of one result of {rule}: "
-                    f"{_shown(parts[0][name])} and {_shown(part[name])}; one of them computes something else"
+                    f"{_describe(parts[0][name])} and {_describe(part[name])}; one of them is faulty"
                 )
     first = parts[0]
-    by_row = declared(rule)
+    per_row_names = declared(rule)
     state: dict[str, Any] = {
-        k: PerRow(v) if k in by_row and isinstance(v, list) else v for k, v in first["state"].items()
+        k: PerRow(v) if k in per_row_names and isinstance(v, list) else v for k, v in first["state"].items()
     }
     for name, (many, present, _) in first["vectors"].items():
-        found = [part["vectors"].get(name, [None, None, []]) for part in parts]
-        if any(each[:2] != [many, present] for each in found):
-            raise ActorError(f"workers differ in which vectors of {name!r} there are: {[each[:2] for each in found]}")
-        whole = iter(_whole(places, [each[2] for each in found], sum(present), layout))
-        values = [layout.restore(next(whole)) if there else None for there in present]
+        packed = [part["vectors"].get(name, [None, None, []]) for part in parts]
+        if any(entry[:2] != [many, present] for entry in packed):
+            raise ActorError(f"workers differ in which vectors of {name!r} exist: {[entry[:2] for entry in packed]}")
+        assembled = iter(_assemble_vectors(places, [entry[2] for entry in packed], sum(present), layout))
+        values = [layout.restore(next(assembled)) if exists else None for exists in present]
         state[name] = PerRow(values) if many else values[0]
-    answers = _whole(places, [part["value"] for part in parts], None if first["many"] else 1, layout)
+    vectors = _assemble_vectors(places, [part["value"] for part in parts], None if first["many"] else 1, layout)
     return Aggregation(
-        value=layout.restore_all(answers) if first["many"] else layout.restore(answers[0]),
+        value=layout.restore_all(vectors) if first["many"] else layout.restore(vectors[0]),
         operator=first["operator"],
         n=first["n"],
         weights=first["weights"],
@@ -131,47 +134,45 @@ def joined(places: Sequence[_Place], parts: Sequence[Any], layout: Layout, rule:
     )
 
 
-def _whole(
-    places: Sequence[_Place], parts: Sequence[Sequence[Any]], count: int | None, layout: Layout
+def _assemble_vectors(
+    places: Sequence[_TileLocation], parts: Sequence[Sequence[Any]], count: int | None, layout: Layout
 ) -> list[list[Tensor]]:
-    """Return `count` results of all coordinates, from the (count, b) leaves of each tile.
-
-    None takes the tiles' own count.
+    """Return `count` results of all coordinates, from the (count, b) leaves of each tile. None takes their own count.
 
     Memory is allocated only after all leaves were received, so a worker's claim about sizes costs nothing.
     """
     blocks: list[tuple[Span, Tensor]] = []
     for place, leaves in zip(places, parts, strict=True):
         if len(leaves) != len(place.spans):
-            raise ActorError(f"worker {place.worker!r} sent {len(leaves)} leaves of a result, and holds another number")
+            raise ActorError(f"worker {place.worker!r} sent {len(leaves)} leaves, expected {len(place.spans)}")
         for span, block in zip(place.spans, leaves, strict=True):
             size, dtype = span.stop - span.start, layout.leaves[span.leaf].dtype
             if not size:
                 continue
             if count is None and isinstance(block, Tensor) and block.ndim == 2:
                 count = len(block)
-            fits = isinstance(block, Tensor) and block.shape == (count, size) and block.dtype in FLOATS
-            if not fits or torch.promote_types(block.dtype, dtype) != dtype:
+            is_valid = isinstance(block, Tensor) and block.shape == (count, size) and block.dtype in FLOATS
+            if not is_valid or torch.promote_types(block.dtype, dtype) != dtype:
                 raise ActorError(
-                    f"worker {place.worker!r} sent no part of this result: {_shown(block)}, not {dtype} of shape "
-                    f"{(count, size)}"
+                    f"worker {place.worker!r} sent an invalid result: {_describe(block)}, expected {dtype} of "
+                    f"shape {(count, size)}"
                 )
             blocks.append((span, block.detach()))
-    answers = layout.empty(count or 0)
+    vectors = layout.empty(count or 0)
     for span, block in blocks:
-        for answer, values in zip(answers, block, strict=True):
-            answer[span.leaf][span.start : span.stop].copy_(values)
-    return answers
+        for vector, values in zip(vectors, block, strict=True):
+            vector[span.leaf][span.start : span.stop].copy_(values)
+    return vectors
 
 
-def _is_leaf(leaf: Any) -> bool:
+def _is_leaf_shape(leaf: Any) -> bool:
     match leaf:
         case [int(size), str(name)]:
             return size >= 0 and name in DTYPES
     return False
 
 
-def _is_part(part: Any, rule: Operator) -> bool:
+def _is_tile_result(part: Any, rule: Operator) -> bool:
     """Return whether this has the form of a result of `Tile.run`, with finite weights."""
     match part:
         case {
@@ -187,56 +188,56 @@ def _is_part(part: Any, rule: Operator) -> bool:
             "vectors": dict(vectors),
         }:
             return (
-                (weights is None or (_is_floats(weights) and bool(torch.isfinite(weights).all())))
-                and (distances is None or (_is_floats(distances) and not bool(distances.isnan().any())))
+                (weights is None or (_is_float64_tensor(weights) and is_finite(weights)))
+                and (distances is None or (_is_float64_tensor(distances) and not bool(distances.isnan().any())))
                 and all(isinstance(row, int) and row >= 0 for row in rejected)
                 and state.keys() <= rule.accepts
                 and vectors.keys() <= rule.vector_names
-                and all(map(_is_vectors, vectors.values()))
+                and all(map(_is_packed_vectors, vectors.values()))
             )
     return False
 
 
-def _is_floats(value: Any) -> bool:
+def _is_float64_tensor(value: Any) -> bool:
     return isinstance(value, Tensor) and value.dtype == torch.float64 and not value.requires_grad
 
 
-def _is_vectors(value: Any) -> bool:
+def _is_packed_vectors(value: Any) -> bool:
     """Return whether this is a flag for a list, a 0 or 1 for each vector, and the values."""
     match value:
         case [bool(many), [*present], [*_]]:
-            return (many or len(present) == 1) and all(isinstance(there, int) and there in (0, 1) for there in present)
+            return (many or len(present) == 1) and all(isinstance(flag, int) and flag in (0, 1) for flag in present)
     return False
 
 
-def _same(one: Any, other: Any) -> bool:
+def _is_close(one: Any, other: Any) -> bool:
     """Return whether two workers report the same. Numbers may differ by rounding."""
     if isinstance(one, Tensor) and isinstance(other, Tensor):
         if one.shape != other.shape or one.dtype != other.dtype:
             return False
         return torch.allclose(one.double(), other.double(), rtol=1e-6, atol=1e-9, equal_nan=True)
     if isinstance(one, Mapping) and isinstance(other, Mapping):
-        return one.keys() == other.keys() and all(_same(one[key], other[key]) for key in one)
+        return one.keys() == other.keys() and all(_is_close(one[key], other[key]) for key in one)
     if isinstance(one, list | tuple) and isinstance(other, list | tuple):
-        return len(one) == len(other) and all(map(_same, one, other))
+        return len(one) == len(other) and all(map(_is_close, one, other))
     if isinstance(one, float) and isinstance(other, float):
         return one == other or abs(one - other) <= 1e-6 * abs(one) or (one != one and other != other)
     plain = isinstance(one, bool | int | str | bytes)  # other objects may not support a comparison
     return type(one) is type(other) and (not plain or bool(one == other))
 
 
-def _shown(value: Any) -> str:
+def _describe(value: Any) -> str:
     return f"{value.dtype} of shape {tuple(value.shape)}" if isinstance(value, Tensor) else f"{value!r:.80}"
 
 
-LOOSE = 1000  # arrays of a tile that are sent one by one; a larger number is stacked by leaf
-TURNS = 10_000  # sums of one run; an operator needs a few for each of its stages
+MAX_UNSTACKED_ARRAYS = 1000  # of one tile; a larger number is stacked by leaf
+MAX_SUMS_PER_RUN = 10_000  # sums of one run; an operator needs a few for each of its stages
 
 
 class HeldRows:
     """n rows whose coordinates are on workers of a pool, made by `spread` or `hold`. The end of `with` removes them."""
 
-    def __init__(self, pool: ActorPool, places: Sequence[_Place], layout: Layout, n: int) -> None:
+    def __init__(self, pool: ActorPool, places: Sequence[_TileLocation], layout: Layout, n: int) -> None:
         self.pool, self.places, self.layout, self.n = pool, tuple(places), layout, n
 
     async def aggregate(
@@ -249,13 +250,13 @@ class HeldRows:
         Raises the same errors, and RowsError for an aggregator that needs whole rows. Raises WorkerDied, and ActorError
         for a tile that no longer exists. After any failure all tiles stop.
         """
-        return (await self._run(operator, f, nonfinite, False, extras)).value
+        return (await self._run_operator(operator, f, nonfinite, False, extras)).value
 
     async def explain(
         self, operator: str | Operator, f: int | None = None, *, nonfinite: Nonfinite = "reject", **extras: Any
     ) -> Aggregation:
         """Return the result of `aggregate` with the audit: weights, rejected rows and the state for the next call."""
-        return await self._run(operator, f, nonfinite, True, extras)
+        return await self._run_operator(operator, f, nonfinite, True, extras)
 
     async def drop(self) -> None:
         """Remove the tiles from their workers. No error if a worker is gone."""
@@ -264,73 +265,75 @@ class HeldRows:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.drop()
 
-    async def _run(
+    async def _run_operator(
         self, operator: str | Operator, f: int | None, nonfinite: Nonfinite, audit: bool, extras: Mapping[str, Any]
     ) -> Aggregation:
-        rule = checked(parse(operator, f=f), self.n)
+        rule = _check_tileable(parse(operator, f=f), self.n)
         extras = {name: value for name, value in extras.items() if value is not None}
-        long = {name: self._long(name, extras.pop(name)) for name in (rule.vector_names | {"own"}) & extras.keys()}
+        vector_names = (rule.vector_names | {"own"}) & extras.keys()
+        vectors = {name: self._read_vector_extra(name, extras.pop(name)) for name in vector_names}
+        call = nonfinite, audit, extras
         async with self.pool.together([place.worker for place in self.places], str(rule)) as workers:
-            at = {worker.name: worker for worker in workers}
+            by_name = {worker.name: worker for worker in workers}
             async with task_group() as group:
                 runs = [
-                    group.create_task(self._one(place, at[place.worker], rule, long, nonfinite, audit, extras))
+                    group.create_task(self._run_on_tile(place, by_name[place.worker], rule, vectors, *call))
                     for place in self.places
                 ]
-                await self._turns(runs)
-        return joined(self.places, [run.result() for run in runs], self.layout, rule)
+                await self._exchange_sums(runs)
+        return join_results(self.places, [run.result() for run in runs], self.layout, rule)
 
-    async def _one(
-        self, place: _Place, worker: Worker, rule: Operator, long: Mapping[str, tuple[list[int], Rows]], *call: Any
+    async def _run_on_tile(
+        self, place: _TileLocation, worker: Worker, rule: Operator, vectors: Mapping[str, _FlaggedRows], *call: Any
     ) -> dict[str, Any]:
-        """Return one tile's part of a run. `call` is `nonfinite`, `audit` and the short extras."""
+        """Return one tile's part of a run. `call` is `nonfinite`, `audit` and the extras that are no vectors."""
         if worker.backend is not place.backend:
-            raise ActorError(f"the tile on worker {place.worker!r} went with it when it was replaced: hold it again")
-        given = {name: _cut(present, rows, place.spans) for name, (present, rows) in long.items()}
+            raise ActorError(f"the tile on worker {place.worker!r} was lost when it was replaced: hold it again")
+        sliced = {name: _slice_vectors(present, rows, place.spans) for name, (present, rows) in vectors.items()}
         # the spec of a custom operator cannot be parsed elsewhere, so the object is sent where that is allowed
-        sent = rule if place.backend.trusted else str(rule)
+        spec = rule if place.backend.trusted else str(rule)
         try:
-            return await place.ask("run", sent, *call, given)  # type: ignore[no-any-return]
-        except WorkerDied as death:
+            return await place.invoke("run", spec, *call, sliced)  # type: ignore[no-any-return]
+        except WorkerDied as error:
             worker.died = True
-            raise WorkerDied(f"{rule} ended, because worker {place.worker!r} died with its tile: {death}") from death
+            raise WorkerDied(f"{rule} ended, because worker {place.worker!r} died with its tile: {error}") from error
 
-    async def _turns(self, runs: Sequence[asyncio.Task[dict[str, Any]]]) -> None:
+    async def _exchange_sums(self, runs: Sequence[asyncio.Task[dict[str, Any]]]) -> None:
         """Add up sums until the runs end. A run that fails cancels this."""
         total: Tensor | None = None
-        for _ in range(TURNS):
+        for _ in range(MAX_SUMS_PER_RUN):
             try:
-                parts = await asyncio.gather(*(place.ask("turn", total) for place in self.places))
+                parts = await asyncio.gather(*(place.invoke("turn", total) for place in self.places))
             except WorkerDied:
                 await asyncio.wait(runs, return_when=asyncio.FIRST_EXCEPTION)  # its error says more
                 raise
-            over = [k for k, part in enumerate(parts) if part is None]
-            if over:
-                await asyncio.wait([runs[k] for k in over])
-                if len(over) < len(runs):
-                    waits = next(place for place, part in zip(self.places, parts, strict=True) if part is not None)
+            finished = [k for k, part in enumerate(parts) if part is None]
+            if finished:
+                await asyncio.wait([runs[k] for k in finished])
+                if len(finished) < len(runs):
+                    waiting = next(place for place, part in zip(self.places, parts, strict=True) if part is not None)
                     raise ActorError(
-                        f"worker {self.places[over[0]].worker!r} has its result while worker {waits.worker!r} waits "
-                        "for a sum: another version on one of them?"
+                        f"worker {self.places[finished[0]].worker!r} has its result while worker {waiting.worker!r} "
+                        "waits for a sum: another version on one of them?"
                     )
                 return
-            total = added(self.places, parts)
-        raise ActorError(f"workers {[place.worker for place in self.places]} ask for more than {TURNS} sums in one run")
+            total = sum_parts(self.places, parts)
+        raise ActorError(
+            f"workers {[place.worker for place in self.places]} ask for more than {MAX_SUMS_PER_RUN} sums in one run"
+        )
 
-    def _long(self, name: str, value: Any) -> tuple[list[int], Rows]:
+    def _read_vector_extra(self, name: str, value: Any) -> _FlaggedRows:
         """Return a flag for each vector that tells whether it exists, and the values of those that do."""
-        like = Rows((), self.layout)
+        empty_rows = Rows((), self.layout)
         many = isinstance(value, list | tuple) or name == "own"
         values = list(value) if many else [value]
-        there = like.vectors(name, [each for each in values if each is not None])
-        if name != "own" and not all(bool(torch.isfinite(leaf).all()) for source in there.sources for leaf in source):
+        existing = empty_rows.vectors(name, [vector for vector in values if vector is not None])
+        if name != "own" and not all(is_finite(leaf) for source in existing.sources for leaf in source):
             raise ExtraError(f"{name} holds NaN or Inf")  # so that a later NaN is a worker's fault
-        return [int(each is not None) for each in values], there
+        return [int(vector is not None) for vector in values], existing
 
 
 async def aggregate_over(
@@ -347,7 +350,7 @@ async def aggregate_over(
     The result is that of `HeldRows.aggregate`. On a single host `byzflow.aggregate` is faster.
     """
     rows = Rows.of(rows)
-    checked(parse(operator, f=f), rows.n)  # before anything is sent
+    _check_tileable(parse(operator, f=f), rows.n)  # before anything is sent
     async with await spread(pool, rows) as held:
         return await held.aggregate(operator, f, nonfinite=nonfinite, **extras)
 
@@ -356,18 +359,19 @@ async def spread(pool: ActorPool, rows: Any) -> HeldRows:
     """Divide n rows into tiles of about equal size, one for each worker, and send them. There are at most d tiles."""
     rows = Rows.of(rows)
     layout = replace(rows.layout, total=None)
-    places = min(pool.size, layout.d)
-    if not places:
+    tile_count = min(pool.size, layout.d)
+    if not tile_count:
         raise RowsError("the rows have no coordinates: there is nothing to spread")
-    loose = rows.n * len(layout.leaves) <= LOOSE
+    send_unstacked = rows.n * len(layout.leaves) <= MAX_UNSTACKED_ARRAYS
     tiles = {}
-    spans = [tuple(_between(layout, layout.d * k // places, layout.d * (k + 1) // places)) for k in range(places)]
-    for worker, each in zip(pool.workers, spans, strict=False):
-        cut = [[source[span.leaf][span.start : span.stop] for source in rows.sources] for span in each]
-        tiles[worker] = tuple(cut if loose else [torch.stack(leaf) for leaf in cut])
-    numbers = await _create(pool, Tile, tiles)
-    found = [_Place(*at, each) for at, each in zip(numbers, spans, strict=True)]
-    return HeldRows(pool, found, layout, rows.n)
+    cuts = [layout.d * k // tile_count for k in range(tile_count + 1)]
+    spans = [tuple(_iter_spans(layout, cuts[k], cuts[k + 1])) for k in range(tile_count)]
+    for worker, tile_spans in zip(pool.workers, spans, strict=False):
+        slices = [[source[span.leaf][span.start : span.stop] for source in rows.sources] for span in tile_spans]
+        tiles[worker] = tuple(slices if send_unstacked else [torch.stack(leaf) for leaf in slices])
+    numbers = await _create_tiles(pool, Tile, tiles)
+    located = [_TileLocation(*location, tile_spans) for location, tile_spans in zip(numbers, spans, strict=True)]
+    return HeldRows(pool, located, layout, rows.n)
 
 
 async def hold(pool: ActorPool, tiles: Mapping[str, Sequence[Any]], kind: Any = Tile) -> HeldRows:
@@ -379,17 +383,17 @@ async def hold(pool: ActorPool, tiles: Mapping[str, Sequence[Any]], kind: Any = 
     """
     if not tiles:
         raise RowsError("no tiles: name a worker for at least one")
-    numbers = await _create(pool, kind, tiles)
-    held = HeldRows(pool, [_Place(*at, ()) for at in numbers], Layout((), torch.device("cpu")), 0)
+    numbers = await _create_tiles(pool, kind, tiles)
+    held = HeldRows(pool, [_TileLocation(*location, ()) for location in numbers], Layout((), torch.device("cpu")), 0)
     try:
-        shapes = await asyncio.gather(*(place.ask("shape") for place in held.places))
-        return HeldRows(pool, *laid_out(held.places, shapes))
+        shapes = await asyncio.gather(*(place.invoke("shape") for place in held.places))
+        return HeldRows(pool, *build_layout(held.places, shapes))
     except BaseException:
         await held.drop()
         raise
 
 
-def checked(operator: Operator, n: int) -> Operator:
+def _check_tileable(operator: Operator, n: int) -> Operator:
     """Return the operator if it can run on tiles of n rows. Raises RowsError and NotEnoughSenders."""
     check_shards(operator)
     if not isinstance(operator, Attack):
@@ -397,19 +401,21 @@ def checked(operator: Operator, n: int) -> Operator:
     return operator
 
 
-async def _create(pool: ActorPool, kind: Any, tiles: Mapping[str, Sequence[Any]]) -> list[tuple[str, Backend, int]]:
+async def _create_tiles(
+    pool: ActorPool, kind: Any, tiles: Mapping[str, Sequence[Any]]
+) -> list[tuple[str, Backend, int]]:
     """Make an object on each worker, or on none."""
     label = f"a tile ({getattr(kind, '__name__', kind)})"
-    made: list[tuple[str, Backend, int]] = []
+    created: list[tuple[str, Backend, int]] = []
 
     async def create(worker: Worker) -> None:
         assert worker.backend is not None
         try:
             number, _ = await worker.backend.create(kind, tiles[worker.name], {})
-        except WorkerDied as death:
+        except WorkerDied as error:
             worker.died = True
-            raise WorkerDied(f"worker {worker.name!r} died when it was given {label}: {death}") from death
-        made.append((worker.name, worker.backend, number))
+            raise WorkerDied(f"worker {worker.name!r} died when it was given {label}: {error}") from error
+        created.append((worker.name, worker.backend, number))
 
     async with pool.together(tiles, label) as workers:
         try:
@@ -417,23 +423,23 @@ async def _create(pool: ActorPool, kind: Any, tiles: Mapping[str, Sequence[Any]]
                 for worker in workers:
                     group.create_task(create(worker))
         except BaseException:
-            await asyncio.gather(*(backend.drop(number) for _, backend, number in made))
+            await asyncio.gather(*(backend.drop(number) for _, backend, number in created))
             raise
     order = list(tiles)
-    return sorted(made, key=lambda each: order.index(each[0]))
+    return sorted(created, key=lambda entry: order.index(entry[0]))
 
 
-def _between(layout: Layout, start: int, stop: int) -> Iterator[Span]:
+def _iter_spans(layout: Layout, start: int, stop: int) -> Iterator[Span]:
     """Yield the spans of coordinates start to stop, numbered through all leaves."""
-    before = 0
+    offset = 0
     for k, leaf in enumerate(layout.leaves):
-        a, b = max(start - before, 0), min(stop - before, leaf.numel)
+        a, b = max(start - offset, 0), min(stop - offset, leaf.numel)
         if a < b:
             yield Span(k, a, b)
-        before += leaf.numel
+        offset += leaf.numel
 
 
-def _cut(present: list[int], vectors: Rows, spans: Sequence[Span]) -> Given:
+def _slice_vectors(present: list[int], vectors: Rows, spans: Sequence[Span]) -> PackedVectors:
     """Return these coordinates of the vectors."""
     return present, [
         torch.stack([source[span.leaf][span.start : span.stop] for source in vectors.sources])

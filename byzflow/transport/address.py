@@ -11,7 +11,7 @@ from byzflow.errors import ActorError
 from byzflow.transport.keys import Keys
 
 
-def address(url: str, scheme: str = "tcp") -> tuple[str, int]:
+def parse_address(url: str, scheme: str = "tcp") -> tuple[str, int]:
     """Return host and port of scheme://host:port. Raises ActorError."""
     parts = urlsplit(url)
     try:
@@ -19,7 +19,7 @@ def address(url: str, scheme: str = "tcp") -> tuple[str, int]:
     except ValueError:
         port = None
     if parts.scheme != scheme or not parts.hostname or port is None or parts.path or parts.query:
-        raise ActorError(f"{url!r} is no address; write {scheme}://host:7000")
+        raise ActorError(f"invalid address {url!r}; expected {scheme}://host:7000")
     return parts.hostname, port
 
 
@@ -31,7 +31,7 @@ def is_here(host: str) -> bool:
         return False
 
 
-def keys_for(host: str, keys: str | Path | Keys | None, plain: bool) -> Keys | None:
+def resolve_keys(host: str, keys: str | Path | Keys | None, plain: bool) -> Keys | None:
     """Return the keys, if any. Raises ActorError without keys, unless `host` is this machine or `plain` is set."""
     if keys is not None:
         return keys if isinstance(keys, Keys) else Keys.of(keys)

@@ -10,18 +10,17 @@ import mmap
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
 from weakref import finalize
 
 import numpy as np
 import torch
 
 from byzflow.common.system import memory_file
+from byzflow.transport.buffers import Bytes
 
-Bytes = np.ndarray[Any, np.dtype[np.uint8]]
-ALIGN = 64  # bytes: vector loads do not cross cache lines
-SMALLEST = 1 << 16
-KEEP = 1 << 28  # bytes of free slots kept for reuse
+ALIGNMENT_BYTES = 64  # vector loads do not cross cache lines
+MIN_SLOT_BYTES = 1 << 16
+MAX_FREE_BYTES = 1 << 28  # of free slots kept for reuse
 
 
 @dataclass
@@ -35,29 +34,27 @@ class _Slot:
 
     @property
     def size(self) -> int:
-        """The size in bytes."""
         return self.memory.size
 
     def close(self) -> None:
-        """Close the file descriptor."""
         if self.fd is not None:
             os.close(self.fd)
             self.fd = None
 
 
-def mapped(fd: int) -> Bytes:
+def map_shared_file(fd: int) -> Bytes:
     """Map a whole file into memory while something refers to the array. Unlike `mmap`, keep no descriptor open."""
     size = os.fstat(fd).st_size
     memory: Bytes = torch.from_file(f"/proc/self/fd/{fd}", shared=True, size=size, dtype=torch.uint8).numpy()
     return memory
 
 
-def places(sizes: Sequence[int]) -> tuple[list[int], int]:
+def compute_aligned_offsets(sizes: Sequence[int]) -> tuple[list[int], int]:
     """Return the aligned offsets of buffers of these sizes in one slot, and the end of the last one."""
     offsets, end = [], 0
     for size in sizes:
         offsets.append(end)
-        end += -(-size // ALIGN) * ALIGN
+        end += -(-size // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
     return offsets, end
 
 
@@ -66,47 +63,48 @@ class Arena:
 
     def __init__(self) -> None:
         self.slots: dict[int, _Slot] = {}
-        self._next = 0
+        self._last_number = 0
 
-    def place(self, buffers: Sequence[memoryview]) -> tuple[_Slot, list[int]]:
+    def copy_to_slot(self, buffers: Sequence[memoryview]) -> tuple[_Slot, list[int]]:
         """Copy the buffers into the smallest free slot that fits, or a new one. Return it, and their offsets."""
-        offsets, total = places([buffer.nbytes for buffer in buffers])
-        fits = [slot for slot in self.slots.values() if not slot.busy and slot.size >= total]
-        slot = min(fits, key=lambda each: each.size, default=None) or self._new(total)
+        offsets, total = compute_aligned_offsets([buffer.nbytes for buffer in buffers])
+        candidates = [slot for slot in self.slots.values() if not slot.busy and slot.size >= total]
+        slot = min(candidates, key=lambda other: other.size, default=None) or self._allocate_slot(total)
         slot.busy = True
         for buffer, offset in zip(buffers, offsets, strict=True):
             source = np.frombuffer(buffer, np.uint8)
             slot.memory[offset : offset + source.size] = source
         return slot, offsets
 
-    def free(self, number: int) -> bool:
+    def free_slot(self, number: int) -> bool:
         """Mark a slot as free. Return True if its memory is released, so that the receiver must forget it."""
         slot = self.slots[number]
         slot.busy = False
-        if sum(each.size for each in self.slots.values() if not each.busy) <= KEEP:
+        if sum(other.size for other in self.slots.values() if not other.busy) <= MAX_FREE_BYTES:
             return False
-        self._drop(slot)
+        self._release_slot(slot)
         return True
 
     def close(self) -> None:
         """Release all slots. The receiver's mappings stay until it drops them."""
         for slot in tuple(self.slots.values()):
-            self._drop(slot)
+            self._release_slot(slot)
 
-    def _new(self, size: int) -> _Slot:
-        size = max(SMALLEST, 1 << (size - 1).bit_length() if size < KEEP else -(-size // mmap.PAGESIZE) * mmap.PAGESIZE)
+    def _allocate_slot(self, size: int) -> _Slot:
+        rounded = 1 << (size - 1).bit_length() if size < MAX_FREE_BYTES else -(-size // mmap.PAGESIZE) * mmap.PAGESIZE
+        size = max(MIN_SLOT_BYTES, rounded)
         fd = memory_file()
         try:
             os.ftruncate(fd, size)
-            memory = mapped(fd)
+            memory = map_shared_file(fd)
         except BaseException:
             os.close(fd)
             raise
-        self._next += 1
-        slot = self.slots[self._next] = _Slot(self._next, memory, fd)
+        self._last_number += 1
+        slot = self.slots[self._last_number] = _Slot(self._last_number, memory, fd)
         return slot
 
-    def _drop(self, slot: _Slot) -> None:
+    def _release_slot(self, slot: _Slot) -> None:
         del self.slots[slot.number]
         slot.close()  # the mapping goes with its last reference
 
@@ -114,26 +112,25 @@ class Arena:
 class Mirror:
     """The slots of a sender, as the receiver sees them."""
 
-    def __init__(self, done: Callable[[int], Any]) -> None:
-        """`done(number)` is called, on any thread, once nothing here refers to the slot's memory."""
+    def __init__(self, on_unused: Callable[[int], object]) -> None:
+        """`on_unused(number)` is called, on any thread, once nothing here refers to the slot's memory."""
         self._memory: dict[int, Bytes] = {}
-        self._done = done
+        self._on_unused = on_unused
 
-    def map(self, number: int, fd: int) -> None:
+    def map_slot(self, number: int, fd: int) -> None:
         """Map a new slot and close its descriptor."""
         try:
-            self._memory[number] = mapped(fd)
+            self._memory[number] = map_shared_file(fd)
         finally:
             os.close(fd)
 
-    def views(self, number: int, spans: Sequence[tuple[int, int]]) -> list[memoryview]:
+    def get_views(self, number: int, spans: Sequence[tuple[int, int]]) -> list[memoryview]:
         """Return the buffers at these (offset, size) spans, without a copy. The slot is free after the last one."""
         lease = np.frombuffer(self._memory[number].data, np.uint8)  # views of a slice would not keep it alive
-        finalize(lease, self._done, number).atexit = False
+        finalize(lease, self._on_unused, number).atexit = False
         return [lease[offset : offset + size].data for offset, size in spans]
 
-    def forget(self, number: int) -> None:
-        """Forget a slot that the sender released."""
+    def forget_slot(self, number: int) -> None:
         self._memory.pop(number, None)
 
     def close(self) -> None:

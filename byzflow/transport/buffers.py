@@ -11,16 +11,16 @@ from weakref import finalize
 
 import numpy as np
 
-LEAST = 1 << 20  # bytes: the heap is as fast for smaller buffers
-KEEP = 1 << 28  # bytes of free buffers kept for reuse, in the whole process
+MIN_POOLED_BYTES = 1 << 20  # the heap is as fast for smaller buffers
+MAX_FREE_BYTES = 1 << 28  # of free buffers kept for reuse, in the whole process
 
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 
 
-class Buffers:
+class BufferPool:
     """A pool of buffers for one process. All methods are thread-safe."""
 
-    def __init__(self, keep: int = KEEP) -> None:
+    def __init__(self, keep: int = MAX_FREE_BYTES) -> None:
         """Set the limit of bytes in free buffers. The buffers that have been free for longest go first."""
         self.keep = keep
         self._free: list[Bytes] = []  # the longest free first
@@ -30,23 +30,23 @@ class Buffers:
     def free(self) -> int:
         """The number of free bytes."""
         with self._lock:
-            return sum(each.nbytes for each in self._free)
+            return sum(buffer.nbytes for buffer in self._free)
 
     def take(self, size: int) -> Bytes:
         """Return an uninitialised array of `size` bytes. Its memory is reused once nothing refers to it."""
-        if size < LEAST:
+        if size < MIN_POOLED_BYTES:
             return np.empty(size, np.uint8)
         with self._lock:
-            fits = [k for k, each in enumerate(self._free) if size <= each.nbytes <= 2 * size]
-            best = min(fits, key=lambda k: self._free[k].nbytes, default=None)
+            candidates = [k for k, buffer in enumerate(self._free) if size <= buffer.nbytes <= 2 * size]
+            best = min(candidates, key=lambda k: self._free[k].nbytes, default=None)
             memory = None if best is None else self._free.pop(best)
         if memory is None:
             memory = np.empty(size, np.uint8)  # not torch.empty: numpy asks for huge pages
         lease = np.frombuffer(memory.data, np.uint8, size)  # the base of every view of it
-        finalize(lease, self._back, memory).atexit = False
+        finalize(lease, self._return_to_pool, memory).atexit = False
         return lease
 
-    def _back(self, memory: Bytes) -> None:
+    def _return_to_pool(self, memory: Bytes) -> None:
         with self._lock:
             self._free.append(memory)
             while self.free > self.keep:

@@ -18,76 +18,77 @@ import time
 from collections.abc import Sequence
 
 from byzflow.errors import ActorError, legible
-from byzflow.transport.keys import EXPIRED, NOT_YET
+from byzflow.transport.keys import EXPIRED, NOT_YET_VALID
 from byzflow.transport.link import Frame
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
 
-WIRE = 1  # version of the messages on a link
+WIRE_VERSION = 1  # version of the messages on a link
 PROTOCOL = "0.1.0"
 """The first version of byzflow that understands today's peers. Both sides send it, so they can upgrade one by one."""
 OPENING, READY = "handshake", "ready"
-NONCE = 16  # bytes
-SKEW = 60.0  # seconds that two clocks may differ without a warning
+NONCE_BYTES = 16
+SKEW = 60.0  # two clocks may differ so much without a warning
 
 
-async def greet(link: SocketLink, said: str, purpose: str) -> None:
+async def send_handshake(link: SocketLink, claimed_name: str, purpose: str) -> None:
     """Send the handshake as the dialler, and check the answer. Raises ActorError if it is refused, and LinkClosed."""
-    nonce, began = secrets.token_bytes(NONCE), time.time()
-    await link.send(Frame(OPENING, WIRE, [PROTOCOL, said[:64], purpose, began, nonce]))
+    nonce, sent_at = secrets.token_bytes(NONCE_BYTES), time.time()
+    await link.send(Frame(OPENING, WIRE_VERSION, [PROTOCOL, claimed_name[:64], purpose, sent_at, nonce]))
     match await link.recv():
-        case Frame(kind="handshake", number=1, body=[str(), float(clock), bytes(echo), bytes(theirs)]):
+        case Frame(kind="handshake", number=1, body=[str(), float(clock), bytes(echo), bytes(peer_nonce)]):
             if not secrets.compare_digest(echo, nonce):
                 raise ActorError("answered another connection's handshake: a recording, or something between the two")
-            link.skew = _skew(clock, (began + time.time()) / 2)
-            await link.send(Frame(READY, WIRE, theirs))
+            link.skew = _compute_clock_skew(clock, (sent_at + time.time()) / 2)
+            await link.send(Frame(READY, WIRE_VERSION, peer_nonce))
         case Frame(kind="refused", body=str(reason)):
             raise ActorError(f"refused: {legible(reason, 500)}")
         case _:
-            raise ActorError("refused: it speaks another wire; install the same byzflow on both sides")
+            raise ActorError(f"refused: it uses another wire format; {UPGRADE_HINT}")
 
 
-async def welcome(link: SocketLink, purposes: Sequence[str], limits: Limits) -> None:
+async def accept_handshake(link: SocketLink, purposes: Sequence[str], limits: Limits) -> None:
     """Receive the dialler's handshake as the listener, answer it, and check that it is no recording. Raises ActorError.
 
     Afterwards the link has the claimed name and the purpose, and takes frames up to `limits`.
     """
     match await link.recv():
-        case Frame(kind="handshake", number=1, body=[str(version), str(said), str(asked), float(clock), bytes(nonce)]):
-            link.said, link.purpose, link.skew = said[:64], asked[:100], _skew(clock, time.time())
+        case Frame(
+            kind="handshake", number=1, body=[str(version), str(name), str(purpose), float(clock), bytes(nonce)]
+        ):
+            link.said, link.purpose, link.skew = name[:64], purpose[:100], _compute_clock_skew(clock, time.time())
         case Frame(kind="handshake", number=int(number)):
-            raise ActorError(f"wire {number} asks, wire {WIRE} answers, or the handshake does not read; {SAME}")
+            raise ActorError(f"malformed handshake, or another wire ({number}, here {WIRE_VERSION}); {UPGRADE_HINT}")
         case _:
             raise ActorError("the first frame must be a handshake")
-    if link.lapsed:
-        raise ActorError(f"the certificate of {link.peer} {link.lapsed}")
-    if not _fits(version):
-        raise ActorError(f"versions differ: protocol {legible(version, 20)} asks, protocol {PROTOCOL} answers; {SAME}")
-    if asked not in purposes:
-        raise ActorError(
-            f"this side is here for {purposes[0]!r}, not for {link.purpose!r}: another port, or another run"
-        )
-    own, link.limits = secrets.token_bytes(NONCE), limits  # the peer's first frames may follow its answer at once
-    await link.send(Frame(OPENING, WIRE, [PROTOCOL, time.time(), nonce[:64], own]))
+    if link.certificate_error:
+        raise ActorError(f"the certificate of {link.peer} {link.certificate_error}")
+    if not _is_compatible_version(version):
+        raise ActorError(f"versions differ: got protocol {legible(version, 20)}, expected {PROTOCOL}; {UPGRADE_HINT}")
+    if purpose not in purposes:
+        raise ActorError(f"this side serves {purposes[0]!r}, not {link.purpose!r}: another port, or another run")
+    own_nonce = secrets.token_bytes(NONCE_BYTES)
+    link.limits = limits  # the peer's first frames may follow its answer at once
+    await link.send(Frame(OPENING, WIRE_VERSION, [PROTOCOL, time.time(), nonce[:64], own_nonce]))
     match await link.recv():
-        case Frame(kind="ready", number=1, body=bytes(echo)) if secrets.compare_digest(echo, own):
+        case Frame(kind="ready", number=1, body=bytes(echo)) if secrets.compare_digest(echo, own_nonce):
             return
-    raise ActorError("the second frame must give this connection's number back: a recording is not served")
+    raise ActorError("the second frame must return this connection's nonce: a recording is not served")
 
 
-def not_proven(url: str, error: ssl.SSLError) -> str:
+def describe_tls_error(url: str, error: ssl.SSLError) -> str:
     """Return an error message for a dialler whose TLS connection failed, with the next step."""
-    if why := LAPSED.get(getattr(error, "verify_code", 0)):
-        return f"the certificate of {url} {why}"
+    if reason := VALIDITY_ERRORS.get(getattr(error, "verify_code", 0)):
+        return f"the certificate of {url} {reason}"
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
-            f"{url} does not prove to be whom you trust ({error.verify_message}): "
+            f"{url} has an untrusted certificate ({error.verify_message}): "
             "is its own.crt, as it is now, in trusted/ here? (byzflow keys trust)"
         )
     return f"{url} does not speak TLS 1.3 ({error.reason}): was it started without --keys?"
 
 
-def ended(url: str, error: Exception) -> str:
+def describe_handshake_failure(url: str, error: Exception) -> str:
     """Return an error message for a dialler whose connection ended during the handshake, with the next step."""
     if isinstance(error, TimeoutError):
         return f"{url} takes connections, but does not answer a handshake: does byzflow run there, and is it busy?"
@@ -97,15 +98,15 @@ def ended(url: str, error: Exception) -> str:
     )
 
 
-LAPSED = {9: NOT_YET, 10: EXPIRED}  # by OpenSSL's numbers
-SAME = "install the same byzflow on both sides"
+VALIDITY_ERRORS = {9: NOT_YET_VALID, 10: EXPIRED}  # by OpenSSL's numbers
+UPGRADE_HINT = "install the same byzflow on both sides"
 
 
-def _skew(theirs: float, own: float) -> float:
-    return theirs - own if math.isfinite(theirs) else math.inf
+def _compute_clock_skew(peer_time: float, own_time: float) -> float:
+    return peer_time - own_time if math.isfinite(peer_time) else math.inf
 
 
-def _fits(version: str) -> bool:
-    """Return whether the other version is compatible: the same 0.x, or from 1.0 on the same major version."""
+def _is_compatible_version(version: str) -> bool:
+    """Compatible is the same 0.x, or from 1.0 on the same major version."""
     own, other = PROTOCOL.split("."), version.split(".")
     return own[:2] == other[:2] if own[0] == "0" else own[0] == other[0]

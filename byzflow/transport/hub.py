@@ -11,34 +11,33 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
-from types import TracebackType
 from typing import Self
 
 from byzflow.common.system import free_files
 from byzflow.errors import ActorError, LinkClosed
-from byzflow.transport.address import address, keys_for
-from byzflow.transport.handshake import WIRE, ended, greet, not_proven, welcome
+from byzflow.transport import handshake
+from byzflow.transport.address import parse_address, resolve_keys
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import REFUSED, Frame
 from byzflow.transport.quota import Accounts, Budget
 from byzflow.transport.socket_link import SocketLink
-from byzflow.transport.strangers import MOST, Door, Strangers
+from byzflow.transport.strangers import MAX_PENDING_HANDSHAKES, IncomingHandshake, PendingHandshakes
 from byzflow.transport.wire import Limits
 
-STRANGER = Limits(header=1 << 12, body=0, arrays=0)  # until the peer has shown its identity
-HANDSHAKE = 5.0  # seconds
-ATTEMPTS = 5
-FIRST, LONGEST = 0.2, 5.0  # seconds of pause between attempts
-RESERVE = 32  # descriptors for checkpoints, ledgers and other files of the program
+HANDSHAKE_LIMITS = Limits(header=1 << 12, body=0, arrays=0)  # until the peer has shown its identity
+HANDSHAKE = 5.0
+DIAL_ATTEMPTS = 5
+MIN_BACKOFF_S, MAX_BACKOFF_S = 0.2, 5.0  # between attempts
+RESERVED_DESCRIPTORS = 32  # for checkpoints, ledgers and other files of the program
 
 Serve = Callable[[SocketLink], Awaitable[None]]
 OnTrouble = Callable[[str, str, float], None]
 """Called after each failed attempt with host:port, the reason, and the seconds until the next attempt."""
 
 
-def pauses(random: Random, longest: float = LONGEST) -> Iterator[float]:
+def iter_backoff_delays(random: Random, longest: float = MAX_BACKOFF_S) -> Iterator[float]:
     """Yield the seconds before each further attempt. They double up to `longest`, times 0.5 to 1 at random."""
-    pause = 2 * FIRST
+    pause = 2 * MIN_BACKOFF_S
     while True:
         yield min(pause, longest) * random.uniform(0.5, 1.0)
         pause = min(2 * pause, 2 * longest)
@@ -83,14 +82,14 @@ class Hub(Accounts):
             raise ActorError("a hub that listens needs `serve`, and one that does not cannot use it")
         self.limits = limits or Limits()
         super().__init__(2 * self.limits.body if budget is None else budget, forget=keys is None)
-        self.host, self.port = ("", 0) if listen is None else address(listen)
-        self.keys = keys_for(self.host or "localhost", keys, plain)
+        self.host, self.port = ("", 0) if listen is None else parse_address(listen)
+        self.keys = resolve_keys(self.host or "localhost", keys, plain)
         self.plain, self.purpose, self.connections, self.each = plain, purpose, connections, each
         self._purposes = (purpose, *also)
         self._serve, self._random = serve, random or Random()
         self._serving: dict[SocketLink, asyncio.Task[None]] = {}  # links that came in, and the tasks that serve them
         self._server: asyncio.Server | None = None
-        self._strangers: Strangers | None = None
+        self._pending: PendingHandshakes | None = None
 
     @property
     def url(self) -> str:
@@ -105,26 +104,28 @@ class Hub(Accounts):
     async def __aenter__(self) -> Self:
         if self._serve is not None:
             names = None if self.keys is None else self.keys.names()
-            context = None if self.keys is None else self.keys.context(server=True)
+            context = None if self.keys is None else self.keys.make_tls_context(server=True)
 
-            def link() -> SocketLink:
-                return SocketLink(STRANGER, names, self._came, self._left)
+            def make_link() -> SocketLink:
+                return SocketLink(HANDSHAKE_LIMITS, names, self._admit_link, self._unregister_link)
 
-            room = max(8, free_files() - RESERVE)
-            self.connections = min(self.connections, room // 2)
-            strangers = self._strangers = Strangers(max(1, min(MOST, room // 4, self.connections // 2)), self.count)
+            def start_tls(context: ssl.SSLContext) -> IncomingHandshake:
+                return IncomingHandshake(context, HANDSHAKE, make_link, pending, self.count)
+
+            descriptors = max(8, free_files() - RESERVED_DESCRIPTORS)
+            self.connections = min(self.connections, descriptors // 2)
+            limit = max(1, min(MAX_PENDING_HANDSHAKES, descriptors // 4, self.connections // 2))
+            pending = self._pending = PendingHandshakes(limit, self.count)
             self._server = await asyncio.get_running_loop().create_server(
-                link if context is None else lambda: Door(context, HANDSHAKE, link, strangers, self.count),
+                make_link if context is None else lambda: start_tls(context),
                 self.host,
                 self.port,
-                backlog=min(100, strangers.most),  # the loop accepts so many at once, before any of them can be refused
+                backlog=min(100, pending.limit),  # the loop accepts so many at once, before any of them can be refused
             )
             self.port = self._server.sockets[0].getsockname()[1]
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         if self._server is not None:
             self._server.close()
         tasks = list(self._serving.values())
@@ -140,11 +141,11 @@ class Hub(Accounts):
 
     def way(self, url: str) -> tuple[str, int, Keys | None]:
         """Return host, port and keys for a link to `url`. Raises ActorError for settings that do not allow it."""
-        host, port = address(url)
-        return host, port, keys_for(host, self.keys, self.plain)
+        host, port = parse_address(url)
+        return host, port, resolve_keys(host, self.keys, self.plain)
 
     async def dial(
-        self, url: str, said: str = "", *, timeout: float = HANDSHAKE, attempts: int = ATTEMPTS
+        self, url: str, said: str = "", *, timeout: float = HANDSHAKE, attempts: int = DIAL_ATTEMPTS
     ) -> SocketLink:
         """Open a link and complete its handshake. Raises ActorError.
 
@@ -152,32 +153,32 @@ class Hub(Accounts):
         `attempts` times, with growing pauses.
         """
         host, port, keys = self.way(url)
-        waits = pauses(self._random)
-        problem: Exception | None = None
+        delays = iter_backoff_delays(self._random)
+        last_error: Exception | None = None
         for attempt in range(attempts):
-            await asyncio.sleep(next(waits) if attempt else 0)
+            await asyncio.sleep(next(delays) if attempt else 0)
             try:
-                link = await self._connected(host, port, keys, timeout)
+                link = await self._open_connection(host, port, keys, timeout)
             except ssl.SSLError as error:
-                raise ActorError(not_proven(url, error)) from None
+                raise ActorError(handshake.describe_tls_error(url, error)) from None
             except (OSError, TimeoutError) as error:
-                problem = error
+                last_error = error
                 continue
             try:
                 async with asyncio.timeout(timeout):
-                    await greet(link, said, self.purpose)
+                    await handshake.send_handshake(link, said, self.purpose)
             except BaseException as error:
                 await link.close()
                 match error:
                     case LinkClosed() | TimeoutError():
-                        raise ActorError(ended(url, error)) from None
+                        raise ActorError(handshake.describe_handshake_failure(url, error)) from None
                     case ActorError():
                         raise ActorError(f"{url} {error}") from None
                 raise
             return link
         program = "`byzflow actor-server`" if self.purpose.startswith("actors") else "the other side"
         raise ActorError(
-            f"{url} cannot be reached: {problem or 'no answer'}; is {program} running there, and the port open?"
+            f"{url} cannot be reached: {last_error or 'no answer'}; is {program} running there, and the port open?"
         )
 
     async def keep(
@@ -188,7 +189,7 @@ class Hub(Accounts):
         *,
         on_trouble: OnTrouble | None = None,
         timeout: float = HANDSHAKE,
-        longest: float = LONGEST,
+        longest: float = MAX_BACKOFF_S,
     ) -> None:
         """Dial until the other side answers, serve the link, and dial again when it ends, until `serve` returns True.
 
@@ -196,9 +197,9 @@ class Hub(Accounts):
         `longest` seconds. It starts again from the shortest after a link that lasted longer than that.
         """
         host, port, _ = self.way(url)  # raises mistakes in the settings, which no further attempt can correct
-        waits = pauses(self._random, longest)
+        delays = iter_backoff_delays(self._random, longest)
         while True:
-            began = asyncio.get_running_loop().time()
+            started_at = asyncio.get_running_loop().time()
             try:
                 link = await self.dial(url, said, timeout=timeout, attempts=1)
             except ActorError as error:
@@ -212,41 +213,43 @@ class Hub(Accounts):
                     reason = str(error)
                 finally:
                     await link.close()
-            if asyncio.get_running_loop().time() - began > longest:
-                waits = pauses(self._random, longest)
-            pause = next(waits)
+            if asyncio.get_running_loop().time() - started_at > longest:
+                delays = iter_backoff_delays(self._random, longest)
+            pause = next(delays)
             if on_trouble is not None:
                 on_trouble(f"{host}:{port}", reason, pause)
             await asyncio.sleep(pause)
 
-    async def _connected(self, host: str, port: int, keys: Keys | None, timeout: float) -> SocketLink:
+    async def _open_connection(self, host: str, port: int, keys: Keys | None, timeout: float) -> SocketLink:
         async with asyncio.timeout(timeout):
             _, link = await asyncio.get_running_loop().create_connection(
-                lambda: SocketLink(self.limits, None if keys is None else keys.names(), self._met, self._left),
+                lambda: SocketLink(
+                    self.limits, None if keys is None else keys.names(), self._register_link, self._unregister_link
+                ),
                 host,
                 port,
-                ssl=None if keys is None else keys.context(server=False),
+                ssl=None if keys is None else keys.make_tls_context(server=False),
                 server_hostname="" if keys is not None else None,
             )
         return link
 
-    def _came(self, link: SocketLink) -> Budget:
+    def _admit_link(self, link: SocketLink) -> Budget:
         """Serve a new connection, unless there are too many."""
-        budget = self._met(link)
-        same = sum(other.open and other.peer == link.peer for other in self._serving) if self.keys is not None else 0
+        budget = self._register_link(link)
+        peer_links = 0 if self.keys is None else sum(other.open and other.peer == link.peer for other in self._serving)
         full = self.serving >= self.connections
-        if same >= self.each or (full and (link.lapsed or not self._made_room(link))):
+        if peer_links >= self.each or (full and (link.certificate_error or not self._try_evict_lower_score(link))):
             self.count(link.peer, "too many connections")
             link.refuse("too many connections")
         else:
-            if self._strangers is not None:
-                self._strangers.came(link.where, partial(link.refuse, "too many unfinished handshakes"))
-            task = asyncio.get_running_loop().create_task(self._welcomed(link))
+            if self._pending is not None:
+                self._pending.add_connection(link.where, partial(link.refuse, "too many unfinished handshakes"))
+            task = asyncio.get_running_loop().create_task(self._handshake_and_serve(link))
             self._serving[link] = task
             task.add_done_callback(lambda _: self._serving.pop(link, None))
         return budget
 
-    def _made_room(self, link: SocketLink) -> bool:
+    def _try_evict_lower_score(self, link: SocketLink) -> bool:
         lowest = min((other for other in self._serving if other.open), key=lambda other: self.score(other.peer))
         if self.score(lowest.peer) >= self.score(link.peer):
             return False
@@ -254,13 +257,13 @@ class Hub(Accounts):
         lowest.refuse("its place went to a peer with a higher score")
         return True
 
-    async def _welcomed(self, link: SocketLink) -> None:
+    async def _handshake_and_serve(self, link: SocketLink) -> None:
         assert self._serve is not None
         try:
             async with asyncio.timeout(HANDSHAKE):
-                await welcome(link, self._purposes, self.limits)
-            if self._strangers is not None:
-                self._strangers.known(link.where)
+                await handshake.accept_handshake(link, self._purposes, self.limits)
+            if self._pending is not None:
+                self._pending.remove_connection(link.where)
             await self._serve(link)
         except TimeoutError:
             self.count(link.peer, "no handshake in time")
@@ -269,11 +272,13 @@ class Hub(Accounts):
         except ActorError as error:
             if link.open:
                 self.count(link.peer, str(error))
-                await asyncio.gather(link.send(Frame(REFUSED, WIRE, str(error))), return_exceptions=True)
+                await asyncio.gather(
+                    link.send(Frame(REFUSED, handshake.WIRE_VERSION, str(error))), return_exceptions=True
+                )
                 await asyncio.sleep(0.05)  # gives the peer time to read the reason
         finally:
-            if self._strangers is not None:
-                self._strangers.known(link.where)
+            if self._pending is not None:
+                self._pending.remove_connection(link.where)
             for reason, times in link.refused.items():
                 for _ in range(times):
                     self.count(link.peer, reason)

@@ -21,10 +21,10 @@ from pathlib import Path
 
 from byzflow.errors import ActorError
 
-NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-YEARS = 10
+NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+VALIDITY_YEARS = 10
 EXPIRED = "has expired: make a new one (byzflow keys new, in a new folder), and have it trusted"
-NOT_YET = "is not yet valid: check the clock on both machines"
+NOT_YET_VALID = "is not yet valid: check the clock on both machines"
 NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the module ssl does not name
 
 
@@ -39,29 +39,24 @@ class Keys:
         """Open an existing folder. Raises ActorError if it has no key, or if its permissions are unsafe."""
         keys = cls(Path(folder))
         if not (keys.key.exists() and keys.certificate.exists()):
-            lacking = [each.name for each in (keys.key, keys.certificate) if not each.exists()]
-            if len(lacking) == 1:
-                raise ActorError(
-                    f"{folder} has no {lacking[0]}: restore it, or make both files anew and trust them again"
-                )
-            raise ActorError(
-                f"{folder} holds no own.key and own.crt: make them by `byzflow keys new NAME --dir {folder}`"
-            )
+            missing = [file.name for file in (keys.key, keys.certificate) if not file.exists()]
+            if len(missing) == 1:
+                raise ActorError(f"{folder} has no {missing[0]}: restore it, or make new keys and trust them again")
+            raise ActorError(f"{folder} has no own.key and own.crt: run `byzflow keys new NAME --dir {folder}`")
         if keys.key.stat().st_mode & 0o077:
             raise ActorError(f"{keys.key} can be read by others: chmod 600 {keys.key}")
-        for place in (keys.folder, keys.certificate, keys.trusted, *keys.trusted.glob("*.crt")):
-            if place.exists() and place.stat().st_mode & 0o022:
-                raise ActorError(f"{place} can be written by others, who could trust themselves: chmod go-w {place}")
+        for path in (keys.folder, keys.certificate, keys.trusted, *keys.trusted.glob("*.crt")):
+            if path.exists() and path.stat().st_mode & 0o022:
+                raise ActorError(f"{path} can be written by others, who could trust themselves: chmod go-w {path}")
         return keys
 
     @classmethod
     def new(cls, name: str, folder: str | Path) -> Keys:
         """Make a key and its self-signed certificate. Raises ActorError for a bad name or an existing key."""
-        if not NAME.fullmatch(name):
-            raise ActorError(f"{name!r} is no name: 1 to 64 letters, digits, '.', '_' or '-'")
+        _check_name(name)
         keys = cls(Path(folder))
         if keys.key.exists():
-            raise ActorError(f"{keys.key} is there already; another folder, or remove it to be somebody new")
+            raise ActorError(f"{keys.key} already exists; name another folder, or remove it for a new identity")
         try:
             from cryptography import x509
             from cryptography.hazmat.primitives import hashes, serialization
@@ -78,17 +73,17 @@ class Keys:
             .public_key(secret.public_key())
             .serial_number(x509.random_serial_number())
             .not_valid_before(now - datetime.timedelta(hours=1))
-            .not_valid_after(now + datetime.timedelta(days=365 * YEARS))
+            .not_valid_after(now + datetime.timedelta(days=365 * VALIDITY_YEARS))
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .sign(secret, hashes.SHA256())
         )
         pem = serialization.Encoding.PEM
-        plain = secret.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-        with _written_to(keys.folder):
+        key_pem = secret.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+        with _translate_write_errors(keys.folder):
             keys._make_folders()
             with os.fdopen(os.open(keys.key, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-                file.write(plain)
-            _write(keys.certificate, certificate.public_bytes(pem))
+                file.write(key_pem)
+            _write_public_file(keys.certificate, certificate.public_bytes(pem))
         return keys
 
     @property
@@ -114,15 +109,14 @@ class Keys:
         """Trust certificates by name, as `trust` does. If one of them raises ActorError, none is trusted."""
         names, texts = self.names(), dict[str, str]()
         for name, file in certificates.items():
-            if not NAME.fullmatch(name):
-                raise ActorError(f"{name!r} is no name: 1 to 64 letters, digits, '.', '_' or '-'")
-            texts[name], mark = _read(file)
-            if names.setdefault(mark, name) != name:
-                raise ActorError(f"{file} is trusted already, as {names[mark]}")
-        with _written_to(self.folder):
+            _check_name(name)
+            texts[name], digest = _read_certificate(file)
+            if names.setdefault(digest, name) != name:
+                raise ActorError(f"{file} is trusted already, as {names[digest]}")
+        with _translate_write_errors(self.folder):
             self._make_folders()
             for name, text in texts.items():
-                _write(self.trusted / f"{name}.crt", text.encode())
+                _write_public_file(self.trusted / f"{name}.crt", text.encode())
 
     def _make_folders(self) -> None:
         """Make the missing folders. Only their owner may write there, whatever the umask."""
@@ -132,15 +126,15 @@ class Keys:
     def names(self) -> dict[str, str]:
         """Return the name for each trusted fingerprint."""
         return {
-            fingerprint(ssl.PEM_cert_to_DER_cert(file.read_text())): file.stem
+            compute_fingerprint(ssl.PEM_cert_to_DER_cert(file.read_text())): file.stem
             for file in sorted(self.trusted.glob("*.crt"))
         }
 
-    def context(self, server: bool) -> ssl.SSLContext:
+    def make_tls_context(self, server: bool) -> ssl.SSLContext:
         """Return a TLS 1.3 context that requires a trusted certificate from the other side.
 
-        A server's context also takes one that has expired, or is not valid yet. The server must check that by `lapsed`,
-        because only after the TLS handshake it can tell the other side why it refuses.
+        A server's context also accepts one that has expired, or is not valid yet. The server must check the dates
+        itself, because it can tell the other side why it refuses only after the TLS handshake.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -156,41 +150,46 @@ class Keys:
         return context
 
 
+def _check_name(name: str) -> None:
+    if not NAME_PATTERN.fullmatch(name):
+        raise ActorError(f"invalid name {name!r}: expected 1 to 64 letters, digits, '.', '_' or '-'")
+
+
 @contextmanager
-def _written_to(folder: Path) -> Iterator[None]:
+def _translate_write_errors(folder: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
         raise ActorError(f"keys cannot be written to {folder}: {error.strerror}; name another folder") from None
 
 
-def _read(file: str | Path) -> tuple[str, str]:
+def _read_certificate(file: str | Path) -> tuple[str, str]:
     """Return the text of a certificate, and its fingerprint."""
     try:
         text = Path(file).read_text()
-        found = ssl.PEM_cert_to_DER_cert(text)
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=found)
+        der = ssl.PEM_cert_to_DER_cert(text)
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=der)
     except (ssl.SSLError, ValueError) as error:
-        raise ActorError(f"{file} is no certificate: {error}") from None
+        raise ActorError(f"{file} is not a valid certificate: {error}") from None
     except OSError as error:
         raise ActorError(f"{file} cannot be read: {error.strerror}") from None
-    return text, fingerprint(found)
+    return text, compute_fingerprint(der)
 
 
-def _write(file: Path, data: bytes) -> None:
+def _write_public_file(file: Path, data: bytes) -> None:
     file.write_bytes(data)
     file.chmod(0o644)
 
 
-def fingerprint(certificate: bytes) -> str:
+def compute_fingerprint(certificate: bytes) -> str:
     """Return the SHA-256 of a certificate's bytes (DER), in hex."""
     return hashlib.sha256(certificate).hexdigest()
 
 
-def lapsed(session: ssl.SSLObject) -> str:
+def describe_invalid_dates(session: ssl.SSLObject) -> str:
     """Return why the certificate of the other side is not valid now, or ""."""
     certificate, now = session.getpeercert(), time.time()
     assert certificate
     if now < ssl.cert_time_to_seconds(str(certificate["notBefore"])):
-        return NOT_YET
+        return NOT_YET_VALID
     return EXPIRED if now > ssl.cert_time_to_seconds(str(certificate["notAfter"])) else ""

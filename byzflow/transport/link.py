@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 from byzflow.errors import LinkClosed
 
 REFUSED = "refused"  # the kind of a frame with the reason why the other end closes the connection
-BURST = 16  # messages or pieces before the event loop runs other tasks: a few milliseconds at most
+STEPS_PER_YIELD = 16  # messages or pieces before the event loop runs other tasks: a few milliseconds at most
 
 
 @dataclass(frozen=True)
@@ -26,9 +26,9 @@ class Frame:
 
 @dataclass(frozen=True)
 class Unreadable:
-    """The body of a complete frame whose value could not be made in this process."""
+    """The body of a complete frame whose value could not be unpickled in this process."""
 
-    why: str
+    reason: str
 
 
 class Link(ABC):
@@ -43,12 +43,12 @@ class Link(ABC):
         self.frames_in = self.bytes_in = self.bytes_out = 0
         self.refused = Counter[str]()
         """The number of rejected frames, by reason."""
-        self._passed = 0
+        self._step_count = 0
 
-    async def _share_loop(self) -> None:
+    async def _yield_to_event_loop(self) -> None:
         """Let the event loop run other tasks now and then, which a socket that is always ready would prevent."""
-        self._passed += 1
-        if self._passed % BURST == 0:
+        self._step_count += 1
+        if self._step_count % STEPS_PER_YIELD == 0:
             await asyncio.sleep(0)
 
     @abstractmethod
@@ -88,13 +88,11 @@ class MemoryLink(Link):
         return cls(one, other), cls(other, one)
 
     async def send(self, frame: Frame) -> None:
-        """Put the frame into the other end's queue."""
         if self._closed:
             raise LinkClosed("this link was closed")
         await self._outbox.put(frame)
 
     async def recv(self) -> Frame:
-        """Take the next frame from this end's queue."""
         frame = None if self._closed else await self._inbox.get()
         if frame is None:
             self._closed = True
@@ -103,7 +101,6 @@ class MemoryLink(Link):
         return frame
 
     async def close(self) -> None:
-        """Close both directions."""
         if not self._closed:
             self._closed = True
             for queue in (self._outbox, self._inbox):

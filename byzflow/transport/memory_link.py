@@ -13,20 +13,20 @@ from contextlib import suppress
 from byzflow.errors import ArgumentError, LinkClosed
 from byzflow.transport.arena import Arena, Mirror
 from byzflow.transport.link import Frame, Link
-from byzflow.transport.objects import dumps, loads
+from byzflow.transport.objects import pickle_frame, unpickle_frame
 from byzflow.transport.stream_link import StreamLink
 
-CONTROL = 1 << 15  # bytes of a control message at most; a longer one goes through shared memory
+MAX_MESSAGE_BYTES = 1 << 15  # a longer message goes through shared memory
 SMALL, SHARED, DONE, FORGET = range(4)
 HEADER = struct.Struct("=BqI")  # kind, slot, number of buffers
 SPAN = struct.Struct("=QQ")
 
 
-async def link_to(control: socket.socket, peer: str) -> Link:
+async def open_process_link(control: socket.socket, peer: str) -> Link:
     """Return the fastest link that a socket between two processes allows."""
     if control.type == socket.SOCK_SEQPACKET:
         return ProcessLink(control, peer)
-    return await StreamLink.over(control, peer)
+    return await StreamLink.from_socket(control, peer)
 
 
 class ProcessLink(Link):
@@ -41,7 +41,7 @@ class ProcessLink(Link):
         self._socket = control
         self._socket.setblocking(False)
         self._loop = asyncio.get_running_loop()
-        self._arena, self._mirror = Arena(), Mirror(self._done_anywhere)
+        self._arena, self._mirror = Arena(), Mirror(self._report_slot_unused)
         self._sending = asyncio.Lock()
         self._notices: deque[bytes] = deque()  # messages about slots to release
         self._waiting: set[asyncio.Future[None]] = set()
@@ -49,51 +49,51 @@ class ProcessLink(Link):
 
     async def send(self, frame: Frame) -> None:
         """Send a frame. Raises TypeError for a value that cannot be pickled, or that has too many arrays."""
-        head, buffers = dumps(frame)
+        head, buffers = pickle_frame(frame)
         async with self._sending:
-            await self._flush()
-            if len(head) + HEADER.size + SPAN.size * len(buffers) > CONTROL:
+            await self._flush_notices()
+            if len(head) + HEADER.size + SPAN.size * len(buffers) > MAX_MESSAGE_BYTES:
                 buffers, head = [memoryview(head), *buffers], b""
             elif not buffers:
-                await self._write(HEADER.pack(SMALL, 0, 0) + head)
+                await self._write_message(HEADER.pack(SMALL, 0, 0) + head)
                 return
-            slot, offsets = self._arena.place(buffers)
-            spans = b"".join(SPAN.pack(at, each.nbytes) for at, each in zip(offsets, buffers, strict=True))
-            if len(spans) > CONTROL:  # even the list of offsets is too long for one message
-                self._free(slot.number)
-                raise ArgumentError(f"{len(buffers)} arrays in one value; at most {CONTROL // SPAN.size} can travel")
+            slot, offsets = self._arena.copy_to_slot(buffers)
+            spans = b"".join(SPAN.pack(offset, buffer.nbytes) for offset, buffer in zip(offsets, buffers, strict=True))
+            if len(spans) > MAX_MESSAGE_BYTES:  # even the list of offsets is too long for one message
+                self._free_slot(slot.number)
+                raise ArgumentError(f"{len(buffers)} arrays in one value; limit: {MAX_MESSAGE_BYTES // SPAN.size}")
             message = HEADER.pack(SHARED, slot.number, len(buffers)) + spans + head
             try:
-                await self._write(message, () if slot.fd is None else (slot.fd,))
+                await self._write_message(message, () if slot.fd is None else (slot.fd,))
             except BaseException:  # cancelled: the receiver does not know of the slot
-                self._free(slot.number)
+                self._free_slot(slot.number)
                 raise
             slot.close()
-            self.bytes_out += sum(each.nbytes for each in buffers)
-        self._flush_soon()
+            self.bytes_out += sum(buffer.nbytes for buffer in buffers)
+        self._try_flush_notices()
 
     async def recv(self) -> Frame:
-        """Return the next frame. Its tensors and arrays lie in shared memory, which is reused once they are gone."""
+        """Return the next frame. Its tensors and arrays are in shared memory, which is reused once they are gone."""
         while True:
-            message, fds = await self._read()
+            message, fds = await self._read_message()
             kind, slot, count = HEADER.unpack_from(message)
             if kind == DONE:
-                self._free(slot)
-                self._flush_soon()
+                self._free_slot(slot)
+                self._try_flush_notices()
                 continue
             if kind == FORGET:
-                self._mirror.forget(slot)
+                self._mirror.forget_slot(slot)
                 continue
             for fd in fds:
-                self._mirror.map(slot, fd)
+                self._mirror.map_slot(slot, fd)
             spans = [SPAN.unpack_from(message, HEADER.size + SPAN.size * k) for k in range(count)]
-            views = self._mirror.views(slot, spans) if count else []
+            views = self._mirror.get_views(slot, spans) if count else []
             head = memoryview(message)[HEADER.size + SPAN.size * count :]
             if count and not head.nbytes:
                 head, *views = views
             self.frames_in += 1
             self.bytes_in += sum(size for _, size in spans)
-            return loads(head, views)
+            return unpickle_frame(head, views)
 
     async def close(self) -> None:
         """Close the socket. Memory that the other end still uses stays until it drops it."""
@@ -103,24 +103,24 @@ class ProcessLink(Link):
         self._loop.remove_reader(self._socket)
         self._loop.remove_writer(self._socket)
         for future in self._waiting:
-            _settle(future)
+            _wake_waiter(future)
         with suppress(OSError):  # the other end may have closed it first
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
         self._arena.close()
         self._mirror.close()
 
-    def _free(self, slot: int) -> None:
-        if not self._closed and self._arena.free(slot):
+    def _free_slot(self, slot: int) -> None:
+        if not self._closed and self._arena.free_slot(slot):
             self._notices.append(HEADER.pack(FORGET, slot, 0))
 
-    def _done_anywhere(self, slot: int) -> None:
+    def _report_slot_unused(self, slot: int) -> None:
         """Tell the sender that a slot is free. Runs on the thread that collects the slot's last view."""
         self._notices.append(HEADER.pack(DONE, slot, 0))
         if not self._closed and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._flush_soon)
+            self._loop.call_soon_threadsafe(self._try_flush_notices)
 
-    def _flush_soon(self) -> None:
+    def _try_flush_notices(self) -> None:
         """Send the waiting notices, unless a send is in progress: the next send takes them along."""
         while self._notices and not self._closed and not self._sending.locked():
             try:
@@ -129,13 +129,13 @@ class ProcessLink(Link):
             except OSError:  # the socket is full, or the other end is gone
                 return
 
-    async def _flush(self) -> None:
+    async def _flush_notices(self) -> None:
         while self._notices:
-            await self._write(self._notices[0])
+            await self._write_message(self._notices[0])
             self._notices.popleft()  # only now: the write may be cancelled
 
-    async def _write(self, message: bytes, fds: tuple[int, ...] = ()) -> None:
-        await self._share_loop()
+    async def _write_message(self, message: bytes, fds: tuple[int, ...] = ()) -> None:
+        await self._yield_to_event_loop()
         while not self._closed:
             try:
                 if fds:
@@ -144,18 +144,18 @@ class ProcessLink(Link):
                     self._socket.send(message)
                 return
             except BlockingIOError:
-                await self._ready(self._loop.add_writer, self._loop.remove_writer)
+                await self._wait_for_socket(self._loop.add_writer, self._loop.remove_writer)
             except OSError as error:
                 raise LinkClosed(f"{self.peer} is gone: {error.strerror}") from None
         raise LinkClosed("this link was closed")
 
-    async def _read(self) -> tuple[bytes, list[int]]:
-        await self._share_loop()
+    async def _read_message(self) -> tuple[bytes, list[int]]:
+        await self._yield_to_event_loop()
         while not self._closed:
             try:
-                message, fds, _, _ = socket.recv_fds(self._socket, 2 * CONTROL, 1)
+                message, fds, _, _ = socket.recv_fds(self._socket, 2 * MAX_MESSAGE_BYTES, 1)
             except BlockingIOError:
-                await self._ready(self._loop.add_reader, self._loop.remove_reader)
+                await self._wait_for_socket(self._loop.add_reader, self._loop.remove_reader)
                 continue
             except OSError as error:
                 raise LinkClosed(f"{self.peer} is gone: {error.strerror}") from None
@@ -166,19 +166,19 @@ class ProcessLink(Link):
             return message, fds
         raise LinkClosed(f"{self.peer} is gone" if not self._closed else "this link was closed")
 
-    async def _ready(self, add: Callable[..., object], remove: Callable[..., object]) -> None:
+    async def _wait_for_socket(self, add_watcher: Callable[..., object], remove_watcher: Callable[..., object]) -> None:
         """Wait until the socket can be read or written, or until this end is closed."""
         future = self._loop.create_future()
         self._waiting.add(future)
-        add(self._socket, _settle, future)
+        add_watcher(self._socket, _wake_waiter, future)
         try:
             await future
         finally:
             self._waiting.discard(future)
             if not self._closed:
-                remove(self._socket)
+                remove_watcher(self._socket)
 
 
-def _settle(future: asyncio.Future[None]) -> None:
+def _wake_waiter(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)

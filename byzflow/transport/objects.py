@@ -13,9 +13,10 @@ import torch
 from byzflow.errors import ArgumentError, one_line
 from byzflow.transport.link import Frame, Unreadable
 
-OUTSIDE = 1 << 14  # bytes from which a buffer travels outside the pickle: a shared slot costs two more messages
+MIN_OUT_OF_BAND_BYTES = 1 << 14  # smaller buffers stay in the pickle: a shared slot costs two more messages
 
 
+# Pickles name these two functions, also on Ray's other machines, so their names stay.
 def _parameter(*tensor: Any) -> torch.nn.Parameter:
     values = _tensor(*tensor)
     return torch.nn.Parameter(values.detach(), values.requires_grad)
@@ -33,39 +34,39 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     """A pickler that sends CPU tensors as buffers. cloudpickle handles functions and classes without a name."""
 
     def reducer_override(self, value: Any) -> Any:
-        plain = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout == torch.strided
-        if plain and value.device.type == "cpu" and not value.is_quantized and not value.is_complex():
+        is_dense = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout == torch.strided
+        if is_dense and value.device.type == "cpu" and not value.is_quantized and not value.is_complex():
             flat = value.detach().contiguous().reshape(-1).view(torch.uint8).numpy()
             rebuild: tuple[Any, ...] = (pickle.PickleBuffer(flat), value.dtype, tuple(value.shape), value.requires_grad)
             return _parameter if type(value) is torch.nn.Parameter else _tensor, rebuild
         return super().reducer_override(value)
 
 
-def dumps(frame: Frame) -> tuple[bytes, list[memoryview]]:
+def pickle_frame(frame: Frame) -> tuple[bytes, list[memoryview]]:
     """Return the pickled frame and, apart from it, its large buffers. Raises TypeError for a value such as a socket."""
     buffers: list[memoryview] = []
 
-    def outside(buffer: pickle.PickleBuffer) -> bool:
+    def is_in_band(buffer: pickle.PickleBuffer) -> bool:
         raw = buffer.raw()
-        if raw.nbytes < OUTSIDE:
+        if raw.nbytes < MIN_OUT_OF_BAND_BYTES:
             return True
         buffers.append(raw)
         return False
 
-    what = pickle.dumps((frame.kind, frame.number))
+    label = pickle.dumps((frame.kind, frame.number))
     stream = io.BytesIO()
-    stream.write(bytes([len(what)]) + what)
+    stream.write(bytes([len(label)]) + label)
     try:
-        _Pickler(stream, protocol=5, buffer_callback=outside).dump(frame.body)
+        _Pickler(stream, protocol=5, buffer_callback=is_in_band).dump(frame.body)
     except (Exception, SystemExit) as error:  # an object's own __reduce__ may raise anything
-        raise ArgumentError(f"this cannot travel to another process: {one_line(error)}") from None
+        raise ArgumentError(f"this cannot be sent to another process: {one_line(error)}") from None
     return stream.getvalue(), buffers
 
 
-def loads(head: bytes | memoryview, buffers: Sequence[memoryview]) -> Frame:
-    """Return the frame of `dumps`. Its tensors and arrays use the memory of `buffers`, without a copy.
+def unpickle_frame(head: bytes | memoryview, buffers: Sequence[memoryview]) -> Frame:
+    """Return the frame of `pickle_frame`. Its tensors and arrays use the memory of `buffers`, without a copy.
 
-    A value that cannot be made in this process becomes `Unreadable`, so that the waiting request gets an error.
+    A value that cannot be unpickled here becomes `Unreadable`, so that the waiting request gets an error.
     """
     begin = 1 + head[0]
     kind, number = pickle.loads(head[1:begin])

@@ -1,4 +1,4 @@
-"""Limits for each peer: a budget of bytes that may wait here, and a score that its conduct earns."""
+"""Limits for each peer: a budget of bytes that may wait here, and a score that its faults lower."""
 
 from __future__ import annotations
 
@@ -15,13 +15,11 @@ if TYPE_CHECKING:
     from byzflow.transport.socket_link import SocketLink
 
 log = getLogger("byzflow")
-CHOSEN = re.compile(r"'[^']*'?|-?\d+")  # numbers and quoted words in a reason, which the peer can choose
-KINDS = 100  # largest number of log lines about refusals
-BOUND = 100.0  # limits the score, so that good conduct outweighs at most ten faults
-FAULT, SLOW = (
-    10.0,
-    5.0,
-)  # points lost for each rejected frame, and for a link that was silent or ended within a frame
+PEER_TEXT_PATTERN = re.compile(r"'[^']*'?|-?\d+")  # numbers and quoted words in a reason, which the peer can choose
+MAX_LOGGED_REASONS = 100
+MAX_SCORE = 100.0  # so that valid frames outweigh at most ten faults
+FAULT_PENALTY = 10.0  # points for each rejected frame
+SLOW_PENALTY = 5.0  # points for a link that was silent, or ended within a frame
 
 
 class Budget:
@@ -34,31 +32,31 @@ class Budget:
         self.total, self.used = total, 0
         self._waiting: deque[tuple[int, Callable[[], None]]] = deque()
 
-    def take(self, size: int, ready: Callable[[], None]) -> bool:
+    def acquire(self, size: int, on_granted: Callable[[], None]) -> bool:
         """Take room and return True, if there is enough now.
 
-        Otherwise `ready` is called as soon as the room was taken. Raises WireError for a size above the whole budget.
+        Otherwise `on_granted` is called once the room was taken. Raises WireError for a size above the whole budget.
         """
         if size > self.total:
             raise WireError(f"{size} bytes of arrays in one frame; a peer may have {self.total} on their way")
         if size and (self._waiting or self.used + size > self.total):
-            self._waiting.append((size, ready))
+            self._waiting.append((size, on_granted))
             return False
         self.used += size
         return True
 
-    def give(self, size: int) -> None:
+    def release(self, size: int) -> None:
         """Give room back to the budget, after a frame was taken from the link, or after the link ended."""
         self.used -= size
         while self._waiting and self.used + self._waiting[0][0] <= self.total:
-            size, ready = self._waiting.popleft()
+            size, on_granted = self._waiting.popleft()
             self.used += size
-            ready()
+            on_granted()
 
-    def leave(self, ready: Callable[[], None]) -> None:
+    def cancel_request(self, on_granted: Callable[[], None]) -> None:
         """Remove a waiting request."""
-        self._waiting = deque(each for each in self._waiting if each[1] != ready)
-        self.give(0)
+        self._waiting = deque(entry for entry in self._waiting if entry[1] != on_granted)
+        self.release(0)
 
 
 @dataclass
@@ -67,19 +65,19 @@ class _Quota:
 
     budget: Budget
     links: list[SocketLink] = field(default_factory=list)
-    past: float = 0.0  # score from links that have ended
+    past_score: float = 0.0  # score from links that have ended
 
     @property
     def score(self) -> float:
         """The score, between -100 and 100, by which peers keep their places. Good frames raise it, faults lower it."""
-        return _bounded(self.past + sum(link.frames_in for link in self.links))
+        return _clamp_score(self.past_score + sum(link.frames_in for link in self.links))
 
-    def left(self, link: SocketLink) -> None:
-        """Add the score of a link that has ended."""
+    def remove_link(self, link: SocketLink) -> None:
+        """Remove a link that has ended, and keep its score."""
         faults = sum(link.refused.values())
         self.links.remove(link)
-        cost = SLOW if link.slow else FAULT * faults
-        self.past = _bounded(_bounded(self.past + link.frames_in) - cost)
+        cost = SLOW_PENALTY if link.slow else FAULT_PENALTY * faults
+        self.past_score = _clamp_score(_clamp_score(self.past_score + link.frames_in) - cost)
 
 
 class Accounts:
@@ -90,7 +88,7 @@ class Accounts:
         self.budget, self._forget = budget, forget
         self.refused: dict[str, dict[str, int]] = {}  # peer -> reason -> count
         self._quotas: dict[str, _Quota] = {}
-        self._told: set[str] = set()
+        self._logged_kinds: set[str] = set()
 
     @property
     def links(self) -> dict[str, list[SocketLink]]:
@@ -106,25 +104,25 @@ class Accounts:
         reasons = self.refused.setdefault(peer if peer in self.refused or len(self.refused) < 1000 else "others", {})
         reason = plain_line(reason, 100)
         reason = reason if reason in reasons or len(reasons) < 20 else "other reasons"
-        kind = CHOSEN.sub("*", reason)
-        if kind not in self._told and len(self._told) < KINDS:
-            self._told.add(kind)
-            log.warning("refused %s: %s (more of this kind are counted, not told)", peer, reason)
+        kind = PEER_TEXT_PATTERN.sub("*", reason)
+        if kind not in self._logged_kinds and len(self._logged_kinds) < MAX_LOGGED_REASONS:
+            self._logged_kinds.add(kind)
+            log.warning("refused %s: %s (more of this kind are counted, not logged)", peer, reason)
         reasons[reason] = reasons.get(reason, 0) + 1
 
-    def _met(self, link: SocketLink) -> Budget:
+    def _register_link(self, link: SocketLink) -> Budget:
         quota = self._quotas.setdefault(link.peer, _Quota(Budget(self.budget)))
         quota.links.append(link)
         return quota.budget
 
-    def _left(self, link: SocketLink) -> None:
+    def _unregister_link(self, link: SocketLink) -> None:
         if not link.peer:
             self.count("unknown", "certificate not trusted")
         elif (quota := self._quotas.get(link.peer)) is not None:
-            quota.left(link)
+            quota.remove_link(link)
             if self._forget and not quota.links:
                 del self._quotas[link.peer]
 
 
-def _bounded(score: float) -> float:
-    return max(-BOUND, min(BOUND, score))
+def _clamp_score(score: float) -> float:
+    return max(-MAX_SCORE, min(MAX_SCORE, score))

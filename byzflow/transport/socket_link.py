@@ -12,18 +12,18 @@ from typing import Any
 import numpy as np
 
 from byzflow.errors import LinkClosed, WireError
-from byzflow.transport.buffers import Buffers
-from byzflow.transport.keys import fingerprint, lapsed
+from byzflow.transport.buffers import BufferPool
+from byzflow.transport.keys import compute_fingerprint, describe_invalid_dates
 from byzflow.transport.link import Frame, Link
 from byzflow.transport.quota import Budget
-from byzflow.transport.wire import PREFIX, Header, Limits, decode, encode, lengths, pieces, read_header
+from byzflow.transport.wire import PREFIX, Header, Limits, decode, encode, lengths, pad_arrays, read_header
 
-PIECE = 120 << 10  # bytes given to the socket at a time: the fastest of 64 KiB to 1 MiB
-WAITING = 8  # received frames that may wait; then this end stops reading
-BEAT = 5.0  # seconds between signs of life
-DEAD = 15.0  # seconds without any byte before a link counts as dead
-SLOWEST = 1 << 16  # bytes per second that a peer must reach within a frame
-BUFFERS = Buffers()
+CHUNK_BYTES = 120 << 10  # given to the socket at a time: the fastest of 64 KiB to 1 MiB
+MAX_QUEUED_FRAMES = 8  # received frames that may wait; then this end stops reading
+BEAT = 5.0
+SILENCE_TIMEOUT_S = 15.0  # without any byte, before a link counts as dead
+MIN_BYTES_PER_S = 1 << 16  # a peer must reach this rate within a frame
+BUFFERS = BufferPool()
 
 
 class SocketLink(Link, asyncio.BufferedProtocol):
@@ -37,7 +37,7 @@ class SocketLink(Link, asyncio.BufferedProtocol):
     """Seconds by which the peer's clock is ahead of this one, as the peer claims."""
     where: tuple[Any, ...] = ("", 0)
     """The peer's IP address and port."""
-    lapsed: str = ""
+    certificate_error: str = ""
     """Why the peer's certificate is not valid now: it has expired, or its time has not come."""
     slow: bool = False
     """Whether the link ended because the peer was silent, too slow, or gone within a frame."""
@@ -46,47 +46,46 @@ class SocketLink(Link, asyncio.BufferedProtocol):
         self,
         limits: Limits,
         names: dict[str, str] | None,
-        met: Callable[[SocketLink], Budget],
-        left: Callable[[SocketLink], None],
+        on_connect: Callable[[SocketLink], Budget],
+        on_close: Callable[[SocketLink], None],
     ) -> None:
         """`names` gives the name for each trusted fingerprint. None is for links without encryption.
 
-        `met` is called once the peer is known, and returns its budget. `left` is called once the link has ended.
+        `on_connect` is called once the peer is identified, and returns its budget. `on_close` is called at the end.
         """
         super().__init__()
-        self.limits, self._names, self._met, self._left = limits, names, met, left
+        self.limits, self._names, self._on_connect, self._on_close = limits, names, on_connect, on_close
         self._budget: Budget | None = None
-        self._held = 0  # bytes of the budget in use by this link
+        self._held_bytes = 0  # bytes of the budget in use by this link
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
         self._sending = asyncio.Lock()
         self._writable = asyncio.Event()
         self._frames: deque[tuple[Frame, int]] = deque()  # each with the bytes of its arrays
-        self._came = asyncio.Event()
-        self._why = ""
+        self._frame_arrived = asyncio.Event()
+        self._close_reason = ""
         self._sent = self._taken = 0  # sequence numbers
         self._prefix = bytearray(PREFIX.size)
         self._header: Header | None = None
         self._body: np.ndarray[Any, Any] | None = None
-        self._into, self._filled = memoryview(self._prefix), 0
+        self._buffer, self._filled = memoryview(self._prefix), 0
         self._stage, self._body_length = "prefix", 0
-        self._crowded = self._paused = False  # crowded: a body waits for room in the budget
-        self._heard = self._began = self._due = self._loop.time()
+        self._awaits_budget = self._paused = False
+        self._last_byte_at = self._frame_started_at = self._heartbeat_due = self._loop.time()
         self._watch: asyncio.TimerHandle | None = None
 
     @property
     def open(self) -> bool:
-        """Whether the link is still open."""
-        return not self._why
+        return not self._close_reason
 
     @property
     def address(self) -> str:
         """The peer's IP address."""
         return str(self.where[0])
 
-    def refuse(self, why: str) -> None:
+    def refuse(self, message: str) -> None:
         """End the link at once."""
-        self._end(why)
+        self._abort_link(message)
 
     # ------------------------------------------------------------------ called by asyncio
 
@@ -95,77 +94,72 @@ class SocketLink(Link, asyncio.BufferedProtocol):
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
         self.where = transport.get_extra_info("peername") or self.where
-        transport.set_write_buffer_limits(high=2 * PIECE)
+        transport.set_write_buffer_limits(high=2 * CHUNK_BYTES)
         self._writable.set()
         session: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
         if self._names is None:
             self.peer = f"{self.where}"
         else:
             certificate = None if session is None else session.getpeercert(binary_form=True)
-            name = None if certificate is None else self._names.get(fingerprint(certificate))
+            name = None if certificate is None else self._names.get(compute_fingerprint(certificate))
             if session is None or name is None:
-                self._end("a peer whose certificate is not trusted")
+                self._abort_link("a peer whose certificate is not trusted")
                 return
-            self.peer, self.lapsed = name, lapsed(session)
-        self._budget = self._met(self)
-        self._due = self._loop.time()
-        self._beat()
+            self.peer, self.certificate_error = name, describe_invalid_dates(session)
+        self._budget = self._on_connect(self)
+        self._heartbeat_due = self._loop.time()
+        self._send_heartbeat()
 
     def get_buffer(self, hint: int) -> memoryview:
         """Return the memory for the next bytes: the prefix, the header, or the arrays themselves."""
-        return self._into[self._filled :] if self._filled < len(self._into) else memoryview(bytearray(1))
+        return self._buffer[self._filled :] if self._filled < len(self._buffer) else memoryview(bytearray(1))
 
     def buffer_updated(self, count: int) -> None:
-        """Process the next `count` bytes in the buffer."""
-        self._heard = self._loop.time()
+        self._last_byte_at = self._loop.time()
         self.bytes_in += count
         if self._stage == "prefix" and not self._filled:
-            self._began = self._heard
+            self._frame_started_at = self._last_byte_at
         self._filled += count
         try:
-            while not self._why and not self._crowded and self._filled == len(self._into):
-                self._next_stage()
+            while not self._close_reason and not self._awaits_budget and self._filled == len(self._buffer):
+                self._advance_stage()
         except WireError as fault:
-            self._fault(str(fault), f"{self.peer or 'the peer'} sent what is not allowed: {fault}")
+            self._close_for_fault(str(fault), f"{self.peer or 'the peer'} sent an invalid frame: {fault}")
         except MemoryError:
-            self._fault("no memory", f"there is no memory for the {self._body_length} bytes that {self.peer} sends")
+            self._close_for_fault("no memory", f"no memory for the {self._body_length} bytes that {self.peer} sends")
 
     def eof_received(self) -> None:
-        """End the link, because the other end closed it."""
-        self._gone(f"{self.peer} closed the connection")
+        self._handle_disconnect(f"{self.peer} closed the connection")
 
     def connection_lost(self, error: Exception | None) -> None:
-        """End the link, because the connection is gone."""
-        self._gone(f"{self.peer or 'the peer'} is gone" + (f": {error}" if error else ""))
+        self._handle_disconnect(f"{self.peer or 'the peer'} is gone" + (f": {error}" if error else ""))
 
     def pause_writing(self) -> None:
-        """Stop writing, because the socket is full."""
         self._writable.clear()
 
     def resume_writing(self) -> None:
-        """Write again."""
         self._writable.set()
 
     # ------------------------------------------------------------------ the link
 
     async def send(self, frame: Frame) -> None:
-        """Send a frame. Raises WireError for a value that cannot cross. Cancelling it midway ends the link."""
+        """Send a frame. Raises WireError for a value that cannot be sent. Cancelling it midway ends the link."""
         async with self._sending:
-            await self._socket_ready()  # a cancellation here has sent nothing
+            await self._wait_until_writable()  # a cancellation here has sent nothing
             head, bodies, offsets = encode(frame, self._sent, self.limits)
             self._sent += 1
             end = PREFIX.unpack(head[: PREFIX.size])[2]
-            whole = False
+            complete = False
             try:
-                self._write(memoryview(head))
-                for piece in pieces(bodies, offsets, end):
-                    for at in range(0, piece.nbytes, PIECE):
-                        await self._socket_ready()
-                        self._write(piece[at : at + PIECE])
-                whole = True
+                self._write_chunk(memoryview(head))
+                for piece in pad_arrays(bodies, offsets, end):
+                    for offset in range(0, piece.nbytes, CHUNK_BYTES):
+                        await self._wait_until_writable()
+                        self._write_chunk(piece[offset : offset + CHUNK_BYTES])
+                complete = True
             finally:
-                if not whole:
-                    self._end("a frame was cut off")
+                if not complete:
+                    self._abort_link("a frame was cut off")
 
     async def recv(self) -> Frame:
         """Return the next frame. This end stops reading while too many frames wait."""
@@ -176,145 +170,144 @@ class SocketLink(Link, asyncio.BufferedProtocol):
     async def lease(self) -> tuple[Frame, Callable[[], None]]:
         """Return the next frame and a function that releases its arrays, as `Link.lease` does."""
         while not self._frames:
-            if self._why:
-                raise LinkClosed(self._why)
-            self._came.clear()
-            await self._came.wait()
+            if self._close_reason:
+                raise LinkClosed(self._close_reason)
+            self._frame_arrived.clear()
+            await self._frame_arrived.wait()
         frame, size = self._frames.popleft()
-        if self._why or self._budget is None:  # the link returned its whole room when it ended
+        if self._close_reason or self._budget is None:  # the link returned its whole room when it ended
             return frame, lambda: None
-        self._held -= size
-        self._read_on()
-        return frame, partial(self._budget.give, size)
+        self._held_bytes -= size
+        self._resume_reading()
+        return frame, partial(self._budget.release, size)
 
     async def close(self) -> None:
-        """Close the link."""
-        self._end("this link was closed")
+        self._abort_link("this link was closed")
         await asyncio.sleep(0)
 
-    async def _socket_ready(self) -> None:
-        await self._share_loop()
+    async def _wait_until_writable(self) -> None:
+        await self._yield_to_event_loop()
         await self._writable.wait()
 
-    def _write(self, piece: memoryview) -> None:
-        if self._why or self._transport is None:
-            raise LinkClosed(self._why or "this link is not open")
+    def _write_chunk(self, piece: memoryview) -> None:
+        if self._close_reason or self._transport is None:
+            raise LinkClosed(self._close_reason or "this link is not open")
         self._transport.write(piece)
         self.bytes_out += piece.nbytes
 
-    def _next_stage(self) -> None:
+    def _advance_stage(self) -> None:
         if self._stage == "prefix":
             size, self._body_length = lengths(self._prefix, self.limits)
-            self._expect("header", memoryview(bytearray(size)))
+            self._begin_stage("header", memoryview(bytearray(size)))
         elif self._stage == "header":
-            self._header = read_header(bytes(self._into), self._body_length, self.limits)
+            self._header = read_header(bytes(self._buffer), self._body_length, self.limits)
             if self._header.sequence != self._taken:
-                raise WireError(f"frame {self._header.sequence} where {self._taken} was due: replayed or lost")
+                raise WireError(f"got frame {self._header.sequence}, expected {self._taken}: replayed or lost")
             self._taken += 1
             assert self._budget is not None
-            if self._budget.take(self._body_length, self._room):
+            if self._budget.acquire(self._body_length, self._on_budget_granted):
                 self._begin_body()
             else:
-                self._crowded = True
-                self._pause()
+                self._awaits_budget = True
+                self._pause_reading()
         else:
             header, body = self._header, self._body
             assert header is not None
             assert body is not None
             self._header = self._body = None
-            self._expect("prefix", memoryview(self._prefix))
-            if header.kind:  # an empty kind is a sign of life
-                self._take(decode(header, body), body.nbytes)
+            self._begin_stage("prefix", memoryview(self._prefix))
+            if header.kind:  # an empty kind is a heartbeat
+                self._enqueue_frame(decode(header, body), body.nbytes)
             else:
-                self._give(body.nbytes)
+                self._release_budget(body.nbytes)
 
     def _begin_body(self) -> None:
-        self._held += self._body_length
+        self._held_bytes += self._body_length
         self._body = BUFFERS.take(self._body_length)
-        self._expect("body", self._body.data)
+        self._begin_stage("body", self._body.data)
 
-    def _room(self) -> None:
+    def _on_budget_granted(self) -> None:
         """Receive the body that waited for room in the budget."""
-        self._crowded = False
+        self._awaits_budget = False
         self._begin_body()
-        self._read_on()
+        self._resume_reading()
 
-    def _give(self, size: int) -> None:
-        self._held -= size
+    def _release_budget(self, size: int) -> None:
+        self._held_bytes -= size
         if self._budget is not None:
-            self._budget.give(size)
+            self._budget.release(size)
 
-    def _pause(self) -> None:
+    def _pause_reading(self) -> None:
         if self._transport is not None:
             self._paused = True
             self._transport.pause_reading()
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         """Resume reading if there is room. Time without reading does not count against the peer."""
-        if self._paused and not self._crowded and len(self._frames) < WAITING and self._transport is not None:
+        has_room = not self._awaits_budget and len(self._frames) < MAX_QUEUED_FRAMES
+        if self._paused and has_room and self._transport is not None:
             self._paused = False
-            self._heard = self._began = self._loop.time()
+            self._last_byte_at = self._frame_started_at = self._loop.time()
             self._transport.resume_reading()
 
-    def _expect(self, stage: str, into: memoryview) -> None:
-        self._stage, self._into, self._filled = stage, into, 0
+    def _begin_stage(self, stage: str, buffer: memoryview) -> None:
+        self._stage, self._buffer, self._filled = stage, buffer, 0
 
-    def _take(self, frame: Frame, size: int) -> None:
+    def _enqueue_frame(self, frame: Frame, size: int) -> None:
         self.frames_in += 1
         self._frames.append((frame, size))
-        self._came.set()
-        if len(self._frames) >= WAITING:
-            self._pause()
+        self._frame_arrived.set()
+        if len(self._frames) >= MAX_QUEUED_FRAMES:
+            self._pause_reading()
 
-    def _beat(self) -> None:
-        """Send a sign of life, and check that the peer still sends."""
-        if self._why:
+    def _send_heartbeat(self) -> None:
+        """Send a heartbeat, and check that the peer still sends."""
+        if self._close_reason:
             return
         now = self._loop.time()
-        held_up = max(0.0, now - self._due)  # a busy event loop could not hear the peer either
-        self._heard, self._began = min(now, self._heard + held_up), min(now, self._began + held_up)
+        loop_delay = max(0.0, now - self._heartbeat_due)  # a busy event loop could not hear the peer either
+        self._last_byte_at = min(now, self._last_byte_at + loop_delay)
+        self._frame_started_at = min(now, self._frame_started_at + loop_delay)
         reading = not self._paused
-        allowed = DEAD + (self._body_length / SLOWEST if self._stage == "body" else 0)
-        if reading and now - self._heard > DEAD:
-            self._dead("silent", f"{self.peer} has been silent for {DEAD:g} s")
-        elif reading and (self._stage != "prefix" or self._filled) and now - self._began > allowed:
-            self._dead("too slow", f"{self.peer} sends slower than {SLOWEST} bytes a second")
+        allowed_s = SILENCE_TIMEOUT_S + (self._body_length / MIN_BYTES_PER_S if self._stage == "body" else 0)
+        if reading and now - self._last_byte_at > SILENCE_TIMEOUT_S:
+            self._close_as_too_slow("silent", f"{self.peer} has been silent for {SILENCE_TIMEOUT_S:g} s")
+        elif reading and (self._stage != "prefix" or self._filled) and now - self._frame_started_at > allowed_s:
+            self._close_as_too_slow("too slow", f"{self.peer} sends slower than {MIN_BYTES_PER_S} bytes a second")
         else:
             if not self._sending.locked() and self._writable.is_set() and self._transport is not None:
                 head, _, _ = encode(Frame("", 0), self._sent, self.limits)
                 self._sent += 1
                 self._transport.write(head)
-            self._due = now + BEAT
-            self._watch = self._loop.call_at(self._due, self._beat)
+            self._heartbeat_due = now + BEAT
+            self._watch = self._loop.call_at(self._heartbeat_due, self._send_heartbeat)
 
-    def _dead(self, reason: str, why: str) -> None:
-        """End the link because the peer is silent or too slow, and count the fault."""
-        self.slow = self.slow or not self._why
-        self._fault(reason, why)
+    def _close_as_too_slow(self, reason: str, message: str) -> None:
+        self.slow = self.slow or not self._close_reason
+        self._close_for_fault(reason, message)
 
-    def _fault(self, reason: str, why: str) -> None:
-        """End the link because of the peer's fault, and count it."""
-        if not self._why:
+    def _close_for_fault(self, reason: str, message: str) -> None:
+        if not self._close_reason:
             self.refused[reason] += 1
-        self._end(why)
+        self._abort_link(message)
 
-    def _gone(self, why: str) -> None:
+    def _handle_disconnect(self, message: str) -> None:
         if (self._stage != "prefix" or self._filled) and not self._paused:
-            self._dead("the connection ended within a frame", why)
+            self._close_as_too_slow("the connection ended within a frame", message)
         else:
-            self._end(why)
+            self._abort_link(message)
 
-    def _end(self, why: str) -> None:
-        if self._why:
+    def _abort_link(self, message: str) -> None:
+        if self._close_reason:
             return
-        self._why = why
-        self._came.set()
+        self._close_reason = message
+        self._frame_arrived.set()
         self._writable.set()
         if self._watch is not None:
             self._watch.cancel()
         if self._transport is not None:
             self._transport.abort()
         if self._budget is not None:
-            self._budget.leave(self._room)
-            self._give(self._held)
-        self._left(self)
+            self._budget.cancel_request(self._on_budget_granted)
+            self._release_budget(self._held_bytes)
+        self._on_close(self)

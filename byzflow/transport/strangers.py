@@ -7,100 +7,100 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
-MOST = 256  # unfinished handshakes
-EARLY = 1 << 16  # bytes that may arrive before the link takes over
+MAX_PENDING_HANDSHAKES = 256
+MAX_EARLY_BYTES = 1 << 16  # may arrive before the link takes over
 
 
-class Strangers:
-    """Connections with an unfinished handshake: at most `most`, and at most half of these from one address.
+class PendingHandshakes:
+    """Connections with an unfinished handshake: at most `limit`, and at most half of these from one address.
 
     A further connection replaces the oldest. Honest peers lose nothing, because their handshake is short.
     """
 
-    def __init__(self, most: int, count: Callable[[str, str], None]) -> None:
-        """`count(address, reason)` is called for each connection that is dropped."""
-        self.most, self._count = most, count
+    def __init__(self, limit: int, count_refusal: Callable[[str, str], None]) -> None:
+        """`count_refusal(address, reason)` is called for each connection that is dropped."""
+        self.limit, self._count_refusal = limit, count_refusal
         self._waiting: dict[str, tuple[str, Callable[[], object]]] = {}  # by address and port, the oldest first
 
-    def came(self, address: tuple[Any, ...], end: Callable[[], object]) -> None:
-        """Add a connection; `end()` closes it."""
+    def add_connection(self, address: tuple[Any, ...], abort: Callable[[], object]) -> None:
+        """Add a connection; `abort()` closes it."""
         host = str(address[0])
-        same = [each for each, (where, _) in self._waiting.items() if where == host]
-        if len(same) >= max(1, self.most // 2) or len(self._waiting) >= self.most:
-            oldest = same[0] if len(same) >= max(1, self.most // 2) else next(iter(self._waiting))
-            where, end_oldest = self._waiting.pop(oldest)
-            self._count(where, "too many unfinished handshakes")
-            end_oldest()
-        self._waiting[str(address)] = host, end
+        same_host = [key for key, (other_host, _) in self._waiting.items() if other_host == host]
+        if len(same_host) >= max(1, self.limit // 2) or len(self._waiting) >= self.limit:
+            oldest = same_host[0] if len(same_host) >= max(1, self.limit // 2) else next(iter(self._waiting))
+            other_host, abort_oldest = self._waiting.pop(oldest)
+            self._count_refusal(other_host, "too many unfinished handshakes")
+            abort_oldest()
+        self._waiting[str(address)] = host, abort
 
-    def known(self, address: tuple[Any, ...]) -> bool:
+    def remove_connection(self, address: tuple[Any, ...]) -> bool:
         """Remove a connection whose handshake has ended. Return False if it was dropped before."""
         return self._waiting.pop(str(address), None) is not None
 
 
-class Door(asyncio.Protocol):
+class IncomingHandshake(asyncio.Protocol):
     """The TLS handshake of one connection that comes in.
 
-    asyncio's own TLS listener drops failed handshakes without a report. Here `count(address, reason)` is called for
-    each. After the handshake, `link` makes the protocol that takes over.
+    asyncio's own TLS listener drops failed handshakes without a report. Here `count_refusal(address, reason)` is
+    called for each. After the handshake, `make_link` returns the protocol that takes over.
     """
 
     def __init__(
         self,
         context: ssl.SSLContext,
         timeout: float,
-        link: Callable[[], asyncio.BufferedProtocol],
-        strangers: Strangers,
-        count: Callable[[str, str], None],
+        make_link: Callable[[], asyncio.BufferedProtocol],
+        pending: PendingHandshakes,
+        count_refusal: Callable[[str, str], None],
     ) -> None:
         """`timeout` limits the handshake, in seconds."""
-        self._context, self._timeout, self._link = context, timeout, link
-        self._strangers, self._count = strangers, count
-        self._shaking: asyncio.Task[None] | None = None
-        self._early = b""
+        self._context, self._timeout, self._make_link = context, timeout, make_link
+        self._pending, self._count_refusal = pending, count_refusal
+        self._task: asyncio.Task[None] | None = None
+        self._early_data = b""
         self._lost: tuple[Exception | None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin the handshake. The second call comes from the encrypted transport, and does nothing."""
-        if self._shaking is None:
+        if self._task is None:
             assert isinstance(transport, asyncio.Transport)
             transport.pause_reading()
-            self._shaking = asyncio.get_running_loop().create_task(self._shake(transport))
+            self._task = asyncio.get_running_loop().create_task(self._run_handshake(transport))
 
     def data_received(self, data: bytes) -> None:
         """Keep bytes that arrive together with the end of the handshake."""
-        self._early += data
+        self._early_data += data
 
     def connection_lost(self, error: Exception | None) -> None:
         """Remember that the connection ended before the link took over."""
         self._lost = (error,)
 
-    async def _shake(self, plain: asyncio.Transport) -> None:
-        address = plain.get_extra_info("peername")
-        self._strangers.came(address, plain.abort)
-        problem: Exception | None = None
+    async def _run_handshake(self, tcp_transport: asyncio.Transport) -> None:
+        address = tcp_transport.get_extra_info("peername")
+        self._pending.add_connection(address, tcp_transport.abort)
+        failure: Exception | None = None
         try:
             transport = await asyncio.get_running_loop().start_tls(
-                plain, self, self._context, server_side=True, ssl_handshake_timeout=self._timeout
+                tcp_transport, self, self._context, server_side=True, ssl_handshake_timeout=self._timeout
             )
         except (OSError, TimeoutError) as error:  # ssl.SSLError is an OSError
-            problem, transport = error, None
-        in_time = self._strangers.known(address)
+            failure, transport = error, None
+        in_time = self._pending.remove_connection(address)
         if transport is None:  # also if the connection was dropped meanwhile
             if in_time:
-                why = f"no handshake: {getattr(problem, 'reason', None) or type(problem).__name__}"
-                unknown = isinstance(problem, ssl.SSLCertVerificationError)
-                self._count(str(address), "certificate not trusted" if unknown else why)
-            plain.abort()
+                reason = f"no handshake: {getattr(failure, 'reason', None) or type(failure).__name__}"
+                is_untrusted = isinstance(failure, ssl.SSLCertVerificationError)
+                self._count_refusal(str(address), "certificate not trusted" if is_untrusted else reason)
+            tcp_transport.abort()
             return
-        link = self._link()
+        link = self._make_link()
         transport.set_protocol(link)
         link.connection_made(transport)
-        early = memoryview(self._early[:EARLY])
+        early = memoryview(self._early_data[:MAX_EARLY_BYTES])
         while early and not transport.is_closing():
-            into = memoryview(link.get_buffer(-1))
-            size = min(len(into), len(early))
-            into[:size], early = early[:size], early[size:]
+            buffer = memoryview(link.get_buffer(-1))
+            size = min(len(buffer), len(early))
+            buffer[:size], early = early[:size], early[size:]
             link.buffer_updated(size)
         if self._lost is not None:
             link.connection_lost(*self._lost)

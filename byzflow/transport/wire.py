@@ -22,7 +22,7 @@ import numpy as np
 import torch
 
 from byzflow.errors import WireError
-from byzflow.transport.arena import places
+from byzflow.transport.arena import compute_aligned_offsets
 from byzflow.transport.link import Frame
 
 MAGIC = b"bzf1"
@@ -31,11 +31,11 @@ DTYPES = {
     name: getattr(torch, name)
     for name in ("float64", "float32", "float16", "bfloat16", "int64", "int32", "int16", "int8", "uint8", "bool")
 }
-NAMES = {dtype: name for name, dtype in DTYPES.items()}
+DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 ARRAY, TUPLE, MAPPING = 1, 2, 3  # extension codes in the header
-MOST = 4096  # arrays; the decoder knows the limit, and stops before it makes more
-ROWS = 1 << 16  # rows of an array without bytes: they cost the sender nothing, but each costs time here
-NESTED = 100  # depth of nested values: a thousand levels cost milliseconds and end in a RecursionError
+MAX_ARRAYS = 4096  # the decoder knows the limit, and stops before it makes more
+MAX_EMPTY_ROWS = 1 << 16  # of an array without bytes: they cost the sender nothing, but each costs time here
+MAX_DEPTH = 100  # of nested values: a thousand levels cost milliseconds and end in a RecursionError
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class Limits:
 
     header: int = 1 << 16
     body: int = 1 << 30
-    arrays: int = MOST
+    arrays: int = MAX_ARRAYS
     dims: int = 8
 
 
@@ -69,7 +69,7 @@ class Header(msgspec.Struct, forbid_unknown_fields=True, array_like=True, frozen
     kind: str
     number: int
     value: msgspec.Raw
-    arrays: Annotated[list[_Array], msgspec.Meta(max_length=MOST)]
+    arrays: Annotated[list[_Array], msgspec.Meta(max_length=MAX_ARRAYS)]
 
 
 _decoder = msgspec.msgpack.Decoder(Header)
@@ -78,22 +78,22 @@ _decoder = msgspec.msgpack.Decoder(Header)
 def encode(frame: Frame, sequence: int, limits: Limits) -> tuple[bytes, list[memoryview], list[int]]:
     """Return prefix and header as bytes, the arrays, and the offset of each array in the body.
 
-    Raises WireError for a value that cannot cross, or that exceeds the limits.
+    Raises WireError for a value that cannot be sent, or that exceeds the limits.
     """
     arrays: list[_Array] = []
     bodies: list[memoryview] = []
     try:
-        value = msgspec.Raw(msgspec.msgpack.encode(_plain(frame.body, arrays, bodies)))
+        value = msgspec.Raw(msgspec.msgpack.encode(_to_msgpack(frame.body, arrays, bodies)))
         header = msgspec.msgpack.encode(Header(sequence, frame.kind, frame.number, value, arrays))
     except (TypeError, OverflowError, RecursionError) as error:
-        raise WireError(f"this cannot cross to another machine: {error}") from None
-    offsets, end = places([body.nbytes for body in bodies])
-    _within(len(header), limits.header, "bytes of header (long lists and words belong into arrays)")
-    _within(len(arrays), limits.arrays, "arrays")
-    _within(max((len(array.shape) for array in arrays), default=0), limits.dims, "dimensions")
-    _within(end, limits.body, "bytes of arrays")
+        raise WireError(f"this cannot be sent to another machine: {error}") from None
+    offsets, end = compute_aligned_offsets([body.nbytes for body in bodies])
+    _check_limit(len(header), limits.header, "bytes of header (long lists and words belong into arrays)")
+    _check_limit(len(arrays), limits.arrays, "arrays")
+    _check_limit(max((len(array.shape) for array in arrays), default=0), limits.dims, "dimensions")
+    _check_limit(end, limits.body, "bytes of arrays")
     for array in arrays:
-        _bounded(array, limits)
+        _check_empty_shape(array, limits)
     return PREFIX.pack(MAGIC, len(header), end) + header, bodies, offsets
 
 
@@ -102,88 +102,89 @@ def lengths(prefix: bytes | bytearray, limits: Limits) -> tuple[int, int]:
     magic, header, body = PREFIX.unpack(prefix)
     if magic != MAGIC:
         raise WireError("the bytes do not begin with a frame: another program, or another version of the wire")
-    _within(header, limits.header, "bytes of header")
-    _within(body, limits.body, "bytes of arrays")
+    _check_limit(header, limits.header, "bytes of header")
+    _check_limit(body, limits.body, "bytes of arrays")
     return header, body
 
 
-def read_header(data: bytes | memoryview, body: int, limits: Limits) -> Header:
+def read_header(data: bytes | memoryview, body_bytes: int, limits: Limits) -> Header:
     """Decode a header, and check that it fits a body of this length. Raises only WireError."""
     try:
         header = _decoder.decode(data)
-        _within(len(header.arrays), limits.arrays, "arrays")
+        _check_limit(len(header.arrays), limits.arrays, "arrays")
         for array in header.arrays:
             if array.dtype not in DTYPES:
                 raise WireError(f"an array of dtype {array.dtype[:20]!r}; known: {', '.join(DTYPES)}")
-            _within(len(array.shape), limits.dims, "dimensions")
+            _check_limit(len(array.shape), limits.dims, "dimensions")
             if any(size < 0 for size in array.shape):
                 raise WireError(f"an array of shape {array.shape}")
-            _bounded(array, limits)
-        if places([array.nbytes for array in header.arrays])[1] != body:
+            _check_empty_shape(array, limits)
+        if compute_aligned_offsets([array.nbytes for array in header.arrays])[1] != body_bytes:
             raise WireError("the arrays are not as long as the body")
     except WireError:
         raise
     except Exception as error:  # msgspec also raises UnicodeDecodeError and RecursionError
-        raise WireError(f"a header that does not read: {type(error).__name__}") from None
+        raise WireError(f"malformed header: {type(error).__name__}") from None
     return header
 
 
 def decode(header: Header, body: np.ndarray[Any, Any]) -> Frame:
     """Return the frame. Its arrays use the memory of `body`, without a copy. Raises WireError."""
-    offsets, _ = places([array.nbytes for array in header.arrays])
+    offsets, _ = compute_aligned_offsets([array.nbytes for array in header.arrays])
     try:
-        arrays = [_array(each, body[at : at + each.nbytes]) for each, at in zip(header.arrays, offsets, strict=True)]
-        value = _value(header.value, arrays)
+        chunks = [body[offset : offset + item.nbytes] for item, offset in zip(header.arrays, offsets, strict=True)]
+        arrays = list(map(_decode_array, header.arrays, chunks))
+        value = _decode_value(header.value, arrays)
     except WireError:
         raise
     except Exception as error:
-        raise WireError(f"a value that does not read: {type(error).__name__}") from None
-    if arrays and _arrays_in(value) != len(arrays):  # otherwise one array would keep the memory of all
+        raise WireError(f"malformed value: {type(error).__name__}") from None
+    if arrays and _count_arrays(value) != len(arrays):  # otherwise one array would keep the memory of all
         raise WireError("the value does not hold all of the arrays")
     return Frame(header.kind, header.number, value)
 
 
-def _value(data: Any, arrays: list[Any], depth: int = 0) -> Any:
-    """Undo `_plain`, without a recursive closure: it would keep the arrays until the next garbage collection."""
-    return msgspec.msgpack.decode(data, ext_hook=partial(_extension, arrays, depth))
+def _decode_value(data: Any, arrays: list[Any], depth: int = 0) -> Any:
+    """Undo `_to_msgpack`, without a recursive closure: it would keep the arrays until the next garbage collection."""
+    return msgspec.msgpack.decode(data, ext_hook=partial(_decode_extension, arrays, depth))
 
 
-def _extension(arrays: list[Any], depth: int, code: int, data: memoryview) -> Any:
+def _decode_extension(arrays: list[Any], depth: int, code: int, data: memoryview) -> Any:
     if code == ARRAY:
         return arrays[int.from_bytes(data, "big")]
     if code in (TUPLE, MAPPING):
-        _within(depth + 1, NESTED, "values inside each other")
-        inner = _value(data, arrays, depth + 1)
+        _check_limit(depth + 1, MAX_DEPTH, "values inside each other")
+        inner = _decode_value(data, arrays, depth + 1)
         return tuple(inner) if code == TUPLE else dict(inner)
-    raise WireError(f"extension {code} is not known")
+    raise WireError(f"unknown extension {code}")
 
 
-def _arrays_in(value: Any) -> int:
-    """Return the number of different arrays in a value."""
-    found: set[int] = set()
-    rest = [value]
-    while rest:
-        each = rest.pop()
-        if isinstance(each, torch.Tensor | np.ndarray):
-            found.add(id(each))
-        if isinstance(each, dict):
-            rest += [*each.keys(), *each.values()]
-        elif isinstance(each, list | tuple):
-            rest += each
-    return len(found)
+def _count_arrays(value: Any) -> int:
+    """Count an array once, however often the value holds it."""
+    array_ids: set[int] = set()
+    stack = [value]
+    while stack:
+        item = stack.pop()
+        if isinstance(item, torch.Tensor | np.ndarray):
+            array_ids.add(id(item))
+        if isinstance(item, dict):
+            stack += [*item.keys(), *item.values()]
+        elif isinstance(item, list | tuple):
+            stack += item
+    return len(array_ids)
 
 
-def _plain(value: Any, arrays: list[_Array], bodies: list[memoryview], depth: int = 0) -> Any:
+def _to_msgpack(value: Any, arrays: list[_Array], bodies: list[memoryview], depth: int = 0) -> Any:
     """Replace values that msgpack does not support by extensions."""
-    if depth > NESTED:
-        raise TypeError(f"more than {NESTED} values inside each other")
+    if depth > MAX_DEPTH:
+        raise TypeError(f"more than {MAX_DEPTH} values inside each other")
     if value is None or isinstance(value, bool | int | float | str | bytes):
         return value
     if isinstance(value, torch.Tensor):
-        if value.dtype not in NAMES or value.layout != torch.strided:
+        if value.dtype not in DTYPE_NAMES or value.layout != torch.strided:
             raise TypeError(f"a tensor of {value.dtype}, {value.layout}")
         flat = value.detach().cpu().contiguous().reshape(-1)
-        arrays.append(_Array(NAMES[value.dtype], list(value.shape), True, value.requires_grad))
+        arrays.append(_Array(DTYPE_NAMES[value.dtype], list(value.shape), True, value.requires_grad))
         bodies.append(flat.view(torch.uint8).numpy().data)
     elif isinstance(value, np.ndarray):
         if value.dtype.name not in DTYPES or not value.dtype.isnative:
@@ -193,17 +194,17 @@ def _plain(value: Any, arrays: list[_Array], bodies: list[memoryview], depth: in
     elif isinstance(value, np.generic):
         return value.item()
     elif isinstance(value, Mapping):
-        inner = ([_plain(part, arrays, bodies, depth + 1) for part in pair] for pair in value.items())
+        inner = ([_to_msgpack(part, arrays, bodies, depth + 1) for part in pair] for pair in value.items())
         return msgspec.msgpack.Ext(MAPPING, msgspec.msgpack.encode(list(inner)))
     elif isinstance(value, list | tuple):
-        items = [_plain(each, arrays, bodies, depth + 1) for each in value]
+        items = [_to_msgpack(item, arrays, bodies, depth + 1) for item in value]
         return items if isinstance(value, list) else msgspec.msgpack.Ext(TUPLE, msgspec.msgpack.encode(items))
     else:
         raise TypeError(f"a {type(value).__name__}")
     return msgspec.msgpack.Ext(ARRAY, (len(arrays) - 1).to_bytes(2, "big"))
 
 
-def _array(array: _Array, data: np.ndarray[Any, Any]) -> Any:
+def _decode_array(array: _Array, data: np.ndarray[Any, Any]) -> Any:
     if array.dtype == "bool":  # bytes other than 0 and 1 are no valid bools
         data = data != 0
     if not array.tensor:
@@ -214,23 +215,23 @@ def _array(array: _Array, data: np.ndarray[Any, Any]) -> Any:
     return tensor.requires_grad_() if array.requires_grad and dtype.is_floating_point else tensor
 
 
-def _within(size: int, limit: int, what: str) -> None:
+def _check_limit(size: int, limit: int, unit: str) -> None:
     if size > limit:
-        raise WireError(f"{size} {what}; the limit is {limit}")
+        raise WireError(f"{size} {unit}; the limit is {limit}")
 
 
-def _bounded(array: _Array, limits: Limits) -> None:
+def _check_empty_shape(array: _Array, limits: Limits) -> None:
     """Limit the other dimensions of an empty array."""
     if 0 in array.shape:
-        _within(math.prod(array.shape[: array.shape.index(0)]), ROWS, "rows of an empty array")
-        _within(math.prod(size or 1 for size in array.shape), limits.body, "columns of an empty array")
+        _check_limit(math.prod(array.shape[: array.shape.index(0)]), MAX_EMPTY_ROWS, "rows of an empty array")
+        _check_limit(math.prod(size or 1 for size in array.shape), limits.body, "columns of an empty array")
 
 
-def pieces(bodies: Sequence[memoryview], offsets: Sequence[int], end: int) -> list[memoryview]:
+def pad_arrays(bodies: Sequence[memoryview], offsets: Sequence[int], end: int) -> list[memoryview]:
     """Return the parts of the body in order: the arrays, and the padding between them."""
-    out: list[memoryview] = []
-    for body, at, after in zip(bodies, offsets, [*offsets, end][1:], strict=True):
-        out.append(body)
-        if gap := after - at - body.nbytes:
-            out.append(memoryview(bytes(gap)))
-    return out
+    parts: list[memoryview] = []
+    for body, offset, next_offset in zip(bodies, offsets, [*offsets, end][1:], strict=True):
+        parts.append(body)
+        if gap := next_offset - offset - body.nbytes:
+            parts.append(memoryview(bytes(gap)))
+    return parts

@@ -6,19 +6,19 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Self
 
-from byzflow.actors.remote import LinkBackend, Worker, serve
+from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
 from byzflow.errors import ActorError, LinkClosed
 from byzflow.transport.link import Frame, Link, MemoryLink
-from byzflow.transport.objects import dumps, loads
-from byzflow_ray.cluster import join
-from byzflow_ray.tasks import RayTasks, asked, check_needs
+from byzflow.transport.objects import pickle_frame, unpickle_frame
+from byzflow_ray.cluster import join_cluster
+from byzflow_ray.tasks import RayTasks, await_reference, check_resources, get_resource_amounts
 
-NEEDS = ("num_cpus", "num_gpus", "memory", "resources")
-OPTIONS = {*NEEDS, "max_restarts", "placement_group", "bundle", "address"}
+RESOURCE_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources")
+OPTIONS = {*RESOURCE_OPTIONS, "max_restarts", "placement_group", "bundle", "address"}
 
 
 class RayBackend(LinkBackend):
-    """Worker that is a Ray actor, on the cluster that `byzflow_ray.cluster.join` finds or starts.
+    """Worker that is a Ray actor, on the cluster that `byzflow_ray.cluster.join_cluster` finds or starts.
 
     Options:
 
@@ -46,26 +46,26 @@ class RayBackend(LinkBackend):
         super().__init__()
         self.address = options.pop("address", None)
         self.options = {"num_cpus": 1, "num_gpus": 0, "max_restarts": 0} | options
-        check_needs(self.options)
+        check_resources(self.options)
         self.capabilities = frozenset({"gpu" if self.options["num_gpus"] else "cpu"})
         self._actor: Any = None
-        self._reserved: Any = None
+        self._placement_group: Any = None
 
     async def connect(self, name: str) -> Link:
         """Create the actor. Raises ActorError without Ray, or if the cluster has no room for it."""
-        join(self.address)
+        join_cluster(self.address)
         try:
-            return await self._placed(name)
+            return await self._create_actor(name)
         except BaseException:
             await self.close()
             raise
 
-    async def _placed(self, name: str) -> Link:
+    async def _create_actor(self, name: str) -> Link:
         import ray
 
         options = dict(self.options)
         bundle, group = options.pop("bundle", -1), options.pop("placement_group", None)
-        if group := group or await self._room(name):
+        if group := group or await self._reserve_resources(name):
             from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
             options["scheduling_strategy"] = PlacementGroupSchedulingStrategy(
@@ -73,33 +73,34 @@ class RayBackend(LinkBackend):
             )
         self._actor = ray.remote(Place).options(max_concurrency=1000, **options).remote(name)
         ready = self._actor.ready.remote()
-        done, _ = await asyncio.to_thread(ray.wait, [ready], timeout=STARTING)
+        done, _ = await asyncio.to_thread(ray.wait, [ready], timeout=START_TIMEOUT_S)
         if not done:
-            raise ActorError(f"worker {name!r} did not start on Ray within {STARTING:g} s; see `ray status`")
+            raise ActorError(f"worker {name!r} did not start on Ray within {START_TIMEOUT_S:g} s; see `ray status`")
         return RayLink(self._actor, f"worker {name!r} on Ray")
 
-    async def _room(self, name: str) -> Any:
+    async def _reserve_resources(self, name: str) -> Any:
         """Reserve room on the cluster, and return its placement group; None for a worker that needs none.
 
         Only a reservation tells a full cluster from a slow start. Raises ActorError if the cluster stays full.
         """
         from ray.util import placement_group, placement_group_table
 
-        if not (needed := asked(self.options)):
+        if not (amounts := get_resource_amounts(self.options)):
             return None
-        self._reserved = placement_group([needed])
+        self._placement_group = placement_group([amounts])
         try:
-            async with asyncio.timeout(PLACING):
-                while placement_group_table(self._reserved)["state"] != "CREATED":  # its `wait` starts a process
+            async with asyncio.timeout(PLACEMENT_TIMEOUT_S):
+                while placement_group_table(self._placement_group)["state"] != "CREATED":  # its `wait` starts a process
                     await asyncio.sleep(0.05)
         except TimeoutError:
-            told = f"Ray has no room for worker {name!r}, which needs {needed}; `ray status` shows what is free"
-            raise ActorError(told) from None
-        return self._reserved
+            message = f"Ray has no room for worker {name!r}, which needs {amounts}; `ray status` shows what is free"
+            raise ActorError(message) from None
+        return self._placement_group
 
     def tasks(self, size: int | None) -> RayTasks:
         """Return a pool for functions alone, which Ray places, queues and repeats."""
-        return RayTasks(size, self.address, {name: self.options[name] for name in NEEDS if name in self.options})
+        resources = {name: self.options[name] for name in RESOURCE_OPTIONS if name in self.options}
+        return RayTasks(size, self.address, resources)
 
     async def close(self) -> None:
         """End the link and the actor."""
@@ -110,20 +111,20 @@ class RayBackend(LinkBackend):
             with suppress(Exception):  # Ray itself may be gone
                 ray.kill(self._actor)
             self._actor = None
-        if self._reserved is not None:
+        if self._placement_group is not None:
             from ray.util import remove_placement_group
 
             with suppress(Exception):
-                remove_placement_group(self._reserved)
-            self._reserved = None
+                remove_placement_group(self._placement_group)
+            self._placement_group = None
 
 
-PLACING = 50.0  # seconds for a full cluster to get room; below `start_timeout` of `Supervision`
-STARTING = 300.0  # seconds for the process of an actor to start
+PLACEMENT_TIMEOUT_S = 50.0  # for a full cluster to get room; below `start_timeout` of `Supervision`
+START_TIMEOUT_S = 300.0  # for the process of an actor
 
 
 class Place:
-    """Actor that takes frames, passes them to a worker, and gives frames back."""
+    """Ray actor that passes frames to and from a worker. Other machines find it and its methods by name."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -131,19 +132,18 @@ class Place:
         self._link: MemoryLink | None = None
 
     async def ready(self) -> None:
-        """Start to serve."""
         self._link, inside = MemoryLink.pair(limit=0)
-        self._serving = asyncio.create_task(serve(inside, Worker(self._name)))
+        self._serving = asyncio.create_task(serve_link(inside, LinkWorker(self._name)))
 
     async def put(self, head: bytes, buffers: list[Any]) -> None:
         """Take a frame from the owner."""
         assert self._link is not None
-        await self._link.send(unpacked(head, buffers))
+        await self._link.send(unpack_frame(head, buffers))
 
     async def take(self) -> tuple[bytes, list[Any]]:
         """Return the next frame for the owner."""
         assert self._link is not None
-        return packed(await self._link.recv())
+        return pack_frame(await self._link.recv())
 
 
 class RayLink(Link):
@@ -157,49 +157,44 @@ class RayLink(Link):
 
     async def send(self, frame: Frame) -> None:
         """Send a frame. Raises TypeError for a value that cannot be sent."""
-        await self._call("put", *packed(frame))
+        await self._call_actor("put", *pack_frame(frame))
 
     async def recv(self) -> Frame:
-        """Return the next frame of the actor."""
-        head, buffers = await self._call("take")
+        head, buffers = await self._call_actor("take")
         self.frames_in += 1
-        return unpacked(head, buffers)
+        return unpack_frame(head, buffers)
 
     async def close(self) -> None:
         """Close this side. The backend ends the actor."""
         self._closed.set()
 
-    async def _call(self, method: str, *arguments: Any) -> Any:
+    async def _call_actor(self, method: str, *arguments: Any) -> Any:
         from ray.exceptions import RayError
 
         if self._closed.is_set():
             raise LinkClosed("this link was closed")
-        asked = asyncio.ensure_future(_awaited(getattr(self._actor, method).remote(*arguments)))
+        call = asyncio.ensure_future(await_reference(getattr(self._actor, method).remote(*arguments)))
         closing = asyncio.ensure_future(self._closed.wait())
         try:
-            await asyncio.wait([asked, closing], return_when=asyncio.FIRST_COMPLETED)
-            if not asked.done():
+            await asyncio.wait([call, closing], return_when=asyncio.FIRST_COMPLETED)
+            if not call.done():
                 raise LinkClosed("this link was closed")
-            return asked.result()
+            return call.result()
         except RayError as error:
             raise LinkClosed(f"{self.peer} is gone: {type(error).__name__}") from None
         finally:
             closing.cancel()
-            asked.cancel()
+            call.cancel()
 
 
-async def _awaited(reference: Any) -> Any:
-    return await reference
-
-
-def packed(frame: Frame) -> tuple[bytes, list[Any]]:
+def pack_frame(frame: Frame) -> tuple[bytes, list[Any]]:
     """Return a frame as bytes and numpy arrays."""
     import numpy as np
 
-    head, buffers = dumps(frame)
-    return head, [np.frombuffer(each, np.uint8) for each in buffers]
+    head, buffers = pickle_frame(frame)
+    return head, [np.frombuffer(buffer, np.uint8) for buffer in buffers]
 
 
-def unpacked(head: bytes, buffers: list[Any]) -> Frame:
+def unpack_frame(head: bytes, buffers: list[Any]) -> Frame:
     """Return the frame, with copies of its arrays, because Ray's shared memory is read-only."""
-    return loads(head, [memoryview(each.copy()) for each in buffers])
+    return unpickle_frame(head, [memoryview(buffer.copy()) for buffer in buffers])

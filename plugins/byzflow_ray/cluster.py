@@ -13,10 +13,10 @@ from urllib.parse import urlsplit
 
 from byzflow.errors import ActorError, one_line
 
-ANSWER = 10.0  # seconds for a cluster to accept a connection
+CONNECT_TIMEOUT_S = 10.0
 
 
-def join(address: str | None = None) -> bool:
+def join_cluster(address: str | None = None) -> bool:
     """Join the cluster at this address, or the one that `ray.init()` takes: RAY_ADDRESS, or that of `ray start`.
 
     If no cluster runs, or only that of another user of this machine, start one for this program alone. Return False if
@@ -31,15 +31,15 @@ def join(address: str | None = None) -> bool:
     services: Any = import_module("ray._private.services")
     address = address or os.environ.get("RAY_ADDRESS") or ""
     try:
-        if not address and _of_another_user():
+        if not address and _is_cluster_of_another_user():
             address = "local"
         if "://" not in address:
             address = str(services.canonicalize_bootstrap_address(address or None) or "local")
         if address == "local":
-            closed()
+            restrict_next_cluster()
         elif "://" not in address:
-            where = urlsplit(f"//{address}")
-            socket.create_connection((where.hostname, where.port), ANSWER).close()  # Ray itself tries for minutes
+            url = urlsplit(f"//{address}")
+            socket.create_connection((url.hostname, url.port), CONNECT_TIMEOUT_S).close()  # Ray tries for minutes
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", FutureWarning)  # of later versions, about GPUs that were not asked for
             ray.init(address=address, include_dashboard=False, log_to_driver=False, configure_logging=False)
@@ -53,13 +53,13 @@ def join(address: str | None = None) -> bool:
     return True
 
 
-def _of_another_user() -> bool:
+def _is_cluster_of_another_user() -> bool:
     """Return whether another user started the cluster that Ray finds here. Its owner could run code in this process."""
     file = Path(import_module("ray._private.utils").get_ray_address_file(None))
     return hasattr(os, "getuid") and file.exists() and file.stat().st_uid not in (0, os.getuid())
 
 
-def closed() -> None:
+def restrict_next_cluster() -> None:
     """Make the next cluster of this process listen on 127.0.0.1 only, and require its token.
 
     By default Ray listens on all interfaces, and runs any code that it receives there. Raises ActorError if this Ray

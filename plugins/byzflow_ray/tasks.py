@@ -12,10 +12,10 @@ from typing import Any, Self
 
 from byzflow.actors.subtask import SubTask
 from byzflow.errors import ActorError, WorkerDied, one_line
-from byzflow_ray.cluster import join
+from byzflow_ray.cluster import join_cluster
 
 log = logging.getLogger("byzflow")
-OWN_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
+OPTION_BY_RESOURCE = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
 """Resources for which Ray has an option of their own."""
 ACCELERATORS = ("GPU", "TPU", "NPU", "HPU", "RBLN", "neuron_cores")
 MIN_AMOUNT = 0.0001
@@ -32,23 +32,23 @@ class RayTasks:
     def __init__(
         self, size: int | None = None, address: str | None = None, needs: Mapping[str, Any] | None = None
     ) -> None:
-        self.size, self._counts, self._address = size or 1, size is None, address
-        self._needs = {"num_cpus": 1} | dict(needs or {})
-        check_needs(self._needs)
+        self.size, self._auto_size, self._address = size or 1, size is None, address
+        self._resources = {"num_cpus": 1} | dict(needs or {})
+        check_resources(self._resources)
         self._joined = False
 
     async def __aenter__(self) -> Self:
-        self._joined = join(self._address)
+        self._joined = join_cluster(self._address)
         ray: Any = import_module("ray")
-        amounts = asked(self._needs)
-        there, free = ray.cluster_resources(), ray.available_resources()
-        if self._counts:
-            self.size = max(1, int(min((there.get(name, 0) / amount for name, amount in amounts.items()), default=1)))
-        if lacks := [f"{amount:g} {name}" for name, amount in amounts.items() if free.get(name, 0) < amount]:
-            log.warning("the Ray cluster has no free %s: the calls wait until it has; see `ray status`", lacks[0])
+        amounts = get_resource_amounts(self._resources)
+        total, free = ray.cluster_resources(), ray.available_resources()
+        if self._auto_size:
+            self.size = max(1, int(min((total.get(name, 0) / amount for name, amount in amounts.items()), default=1)))
+        if shortages := [f"{amount:g} {name}" for name, amount in amounts.items() if free.get(name, 0) < amount]:
+            log.warning("the Ray cluster has no free %s: the calls wait until it has; see `ray status`", shortages[0])
         return self
 
-    async def __aexit__(self, *raised: object) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         """Leave the cluster, if this pool joined it."""
         if self._joined:
             import_module("ray").shutdown()
@@ -60,39 +60,40 @@ class RayTasks:
 
         if subtask.require or subtask.timeout is not None:
             raise ActorError(
-                f"a task of Ray knows no affinity and no timeout: use a pool of workers for {subtask.label}"
+                f"a Ray task supports no affinity and no timeout: use a pool of workers for {subtask.label}"
             )
-        task = ray.remote(_at_home).options(**self._needs, max_retries=subtask.max_retries, name=subtask.label)
-        running = task.remote(os.getcwd(), subtask.fn, subtask.args, subtask.kwargs)
+        task = ray.remote(_at_home).options(**self._resources, max_retries=subtask.max_retries, name=subtask.label)
+        reference = task.remote(os.getcwd(), subtask.fn, subtask.args, subtask.kwargs)
         try:
-            return await _awaited(running)
+            return await await_reference(reference)
         except asyncio.CancelledError:
             with suppress(Exception):  # Ray itself may be gone
-                ray.cancel(running, force=True)
+                ray.cancel(reference, force=True)
             raise
         except RayTaskError as error:
-            if "failed to import on the worker" in (told := str(error.cause)):
-                lacks = told.splitlines()[-1]
-                raise ActorError(f"a machine of the Ray cluster lacks a module: {lacks}; install it there") from None
+            if "failed to import on the worker" in (message := str(error.cause)):
+                cause = message.splitlines()[-1]
+                raise ActorError(f"a machine of the Ray cluster lacks a module: {cause}; install it there") from None
             raise error.cause from None
         except RayError as error:
             raise WorkerDied(f"{subtask.label} ended with its process on Ray: {one_line(error)}") from None
 
 
-def asked(options: Mapping[str, Any]) -> dict[str, float]:
+def get_resource_amounts(options: Mapping[str, Any]) -> dict[str, float]:
     """Return the amounts above 0 that these options of Ray ask for, by the name of the resource."""
-    amounts = {name: options.get(option) for name, option in OWN_OPTIONS.items()} | dict(options.get("resources") or {})
+    amounts = {name: options.get(option) for name, option in OPTION_BY_RESOURCE.items()}
+    amounts |= options.get("resources") or {}
     return {name: amount for name, amount in amounts.items() if amount}
 
 
-def check_needs(options: Mapping[str, Any]) -> None:
+def check_resources(options: Mapping[str, Any]) -> None:
     """Raise ActorError for resources that Ray would refuse in each call."""
     for name in options.get("resources") or {}:
-        if name in OWN_OPTIONS:
-            raise ActorError(f"Ray takes no {name} in `resources`: use the option {OWN_OPTIONS[name]}")
+        if name in OPTION_BY_RESOURCE:
+            raise ActorError(f"Ray takes no {name} in `resources`: use the option {OPTION_BY_RESOURCE[name]}")
         if name in ("object_store_memory", "bundle"):
             raise ActorError(f"a call on Ray cannot reserve {name}: leave it out")
-    for name, amount in asked(options).items():
+    for name, amount in get_resource_amounts(options).items():
         if amount < MIN_AMOUNT:
             raise ActorError(f"Ray reserves at least {MIN_AMOUNT:g} {name}, got {amount:g}: ask for more")
         if name in ACCELERATORS and amount > 1 and amount % 1:
@@ -100,12 +101,13 @@ def check_needs(options: Mapping[str, Any]) -> None:
             raise ActorError(f"above 1, Ray reserves a whole number of {name}, got {amount:g}: ask for {whole}")
 
 
-async def _awaited(reference: Any) -> Any:
+async def await_reference(reference: Any) -> Any:
+    """Await a reference of Ray, as a coroutine that can become a task."""
     return await reference
 
 
 def _at_home(folder: str, fn: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Return fn(...), called in the caller's folder if this machine has it."""
+    """Return fn(...), called in the caller's folder if this machine has it. Other machines find it by name."""
     with suppress(OSError):
         os.chdir(folder)
     return fn(*args, **kwargs)

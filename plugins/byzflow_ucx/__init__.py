@@ -1,14 +1,5 @@
-"""Workers over a fast, trusted network (`ucx://`).
-
-    ActorPoolConfig("ucx://lab:7000", options={"trusted_fabric": True})
-
-- `ucx`: the backend
-- `ucx_link`: a link over UCX
-- `ucx_server`: the server's side, which never loads UCX
-- `ucx_child`: the process of one worker
-
-UCX is loaded when the first worker starts.
-"""
+"""Workers over a fast, trusted network: `ActorPoolConfig("ucx://lab:7000", options={"trusted_fabric": True})`.
+UCX is loaded when the first worker starts."""
 
 from __future__ import annotations
 

@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from byzflow.actors.tcp import UCX, TcpBackend
+from byzflow.actors.tcp import UCX_PURPOSE, TcpBackend
 from byzflow.errors import ActorError, LinkClosed, legible
 from byzflow.transport.address import is_here
 from byzflow.transport.link import REFUSED, Frame, Link
 from byzflow.transport.quota import Budget
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
-from byzflow_ucx.ucx_link import CONNECT, UcxLink, check, library
+from byzflow_ucx.ucx_link import CONNECT_TIMEOUT_S, UcxLink, check_ucx_requirements, load_ucxx
 from byzflow_ucx.ucx_server import UcxWorkers
 
 
@@ -29,7 +29,7 @@ class UcxBackend(TcpBackend):
     """
 
     scheme = "ucx"
-    purpose = UCX
+    purpose = UCX_PURPOSE
     workers = UcxWorkers
     """The server's side, for an `ActorServer`."""
 
@@ -41,7 +41,7 @@ class UcxBackend(TcpBackend):
         trusted_fabric: bool = False,
         keys: str | Path | None = None,
         plain: bool = False,
-        timeout: float = CONNECT,
+        timeout: float = CONNECT_TIMEOUT_S,
         limits: Limits | None = None,
         peer: str = "",
     ) -> None:
@@ -50,34 +50,34 @@ class UcxBackend(TcpBackend):
         `timeout`, in seconds, holds for each of three steps: the TLS connection, the start of the process, and the UCX
         connection.
         """
-        check(is_here(host), trusted_fabric)
+        check_ucx_requirements(is_here(host), trusted_fabric)
         super().__init__(host, port, keys=keys, plain=plain, timeout=timeout, limits=limits, peer=peer)
 
     async def connect(self, name: str) -> Link:
         """Authenticate to the server, then open UCX with the server's token."""
-        control = await self.enter(name)
+        control = await self.dial_server(name)
         try:
-            return await self._open(control, *await self.granted(control))
+            return await self._open_ucx_link(control, *await self.receive_port_and_token(control))
         except BaseException:
             await control.close()
             raise
 
-    async def granted(self, control: Link) -> tuple[int, bytes]:
+    async def receive_port_and_token(self, control: Link) -> tuple[int, bytes]:
         """Return the port and the token once the server has started the process. Raises ActorError."""
         try:
             async with asyncio.timeout(self.timeout):
                 answer = await control.recv()
         except (LinkClosed, TimeoutError) as error:
-            raise ActorError(f"{self.where} has started no UCX worker: {error or 'no answer'}") from None
+            raise ActorError(f"{self.where} did not start a UCX worker: {error or 'no answer'}") from None
         match answer:
-            case Frame(kind=kind, number=1, body=[int(port), bytes(token)]) if kind == UCX and 0 < port < 1 << 16:
+            case Frame(kind, 1, [int(port), bytes(token)]) if kind == UCX_PURPOSE and 0 < port < 1 << 16:
                 return port, token
             case Frame(kind=kind, body=str(reason)) if kind == REFUSED:
                 raise ActorError(f"{self.where} refused: {legible(reason, 500)}")
-        raise ActorError(f"{self.where} answered by another wire")
+        raise ActorError(f"{self.where} answered in another wire format")
 
-    async def _open(self, control: SocketLink, port: int, token: bytes) -> Link:
-        ucxx = await library()
+    async def _open_ucx_link(self, control: SocketLink, port: int, token: bytes) -> Link:
+        ucxx = await load_ucxx()
         try:
             try:
                 endpoint = await ucxx.create_endpoint(control.address, port, connect_timeout=self.timeout)
@@ -98,4 +98,4 @@ class UcxBackend(TcpBackend):
             case Frame(kind="handshake", number=1):
                 return link
         await link.close()
-        raise ActorError(f"{self.where} answered by another wire")
+        raise ActorError(f"{self.where} answered in another wire format")

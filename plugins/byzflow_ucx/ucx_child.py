@@ -12,103 +12,105 @@ from typing import Any
 import msgspec
 
 from byzflow import __version__
-from byzflow.actors.offers import Offers
-from byzflow.actors.peer_process import Clock
-from byzflow.actors.remote import Worker, serve
+from byzflow.actors.offers import Allowlist
+from byzflow.actors.peer_process import CallWatchdog
+from byzflow.actors.remote import LinkWorker, serve_link
 from byzflow.common.system import limit_memory
-from byzflow.transport.handshake import OPENING, WIRE
+from byzflow.transport.handshake import OPENING, WIRE_VERSION
 from byzflow.transport.hub import HANDSHAKE
 from byzflow.transport.link import Frame
 from byzflow.transport.quota import Budget
-from byzflow_ucx.ucx_link import CONNECT, UcxLink, library
-from byzflow_ucx.ucx_server import TOKEN, Job, Report
+from byzflow_ucx.ucx_link import CONNECT_TIMEOUT_S, UcxLink, load_ucxx
+from byzflow_ucx.ucx_server import TOKEN_BYTES, Job, Report
 
-ATTEMPTS = 16  # connections without the token; then the process ends
+MAX_FAILED_CONNECTIONS = 16  # without the token; then the process ends
 
 
 def main(control: socket.socket) -> None:
-    """Serve as the job says that the server's socket brings."""
-    asyncio.run(_main(control))
+    """Read a `Job` from the server's socket, and run its worker."""
+    asyncio.run(_listen_and_serve(control))
 
 
-async def _main(control: socket.socket) -> None:
+async def _listen_and_serve(control: socket.socket) -> None:
     reader, writer = await asyncio.open_connection(sock=control)
     job = msgspec.json.decode(await reader.readline(), type=Job)
 
-    def tell(report: Report) -> None:
+    def send_report(report: Report) -> None:
         writer.write(msgspec.json.encode(report) + b"\n")
 
-    def refuse(reason: str) -> None:
-        tell(Report(refused=reason))
+    def report_refusal(reason: str) -> None:
+        send_report(Report(refused=reason))
 
-    gone = asyncio.create_task(reader.read())  # done when the owner has closed the socket
-    door = Door(job.token, refuse)
-    listener = (await library()).create_listener(door.arrived, 0, connect_timeout=CONNECT)
-    tell(Report(port=listener.port))
-    await asyncio.wait({gone, door.opened}, timeout=CONNECT, return_when=asyncio.FIRST_COMPLETED)
-    door.opened.cancel()
-    if not door.opened.cancelled():
-        terms = job.terms
-        limit_memory(terms.memory)
-        link = UcxLink(door.opened.result(), terms.limits, job.peer, Budget(terms.budget))
-        await link.send(Frame(OPENING, WIRE, [__version__]))
-        serving = asyncio.create_task(serve(link, Worker(job.name, Offers(terms.allow), Clock(terms.seconds))))
-        await asyncio.wait({gone, serving}, return_when=asyncio.FIRST_COMPLETED)
+    owner_closed = asyncio.create_task(reader.read())  # done when the owner has closed the socket
+    gate = TokenGate(job.token, report_refusal)
+    listener = (await load_ucxx()).create_listener(gate.handle_connection, 0, connect_timeout=CONNECT_TIMEOUT_S)
+    send_report(Report(port=listener.port))
+    await asyncio.wait({owner_closed, gate.accepted}, timeout=CONNECT_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
+    gate.accepted.cancel()
+    if not gate.accepted.cancelled():
+        peer_limits = job.terms
+        limit_memory(peer_limits.memory)
+        link = UcxLink(gate.accepted.result(), peer_limits.limits, job.peer, Budget(peer_limits.budget))
+        await link.send(Frame(OPENING, WIRE_VERSION, [__version__]))
+        serving = asyncio.create_task(
+            serve_link(link, LinkWorker(job.name, Allowlist(peer_limits.allow), CallWatchdog(peer_limits.seconds)))
+        )
+        await asyncio.wait({owner_closed, serving}, return_when=asyncio.FIRST_COMPLETED)
         await link.close()
         for reason, times in link.refused.items():
             for _ in range(times):
-                refuse(reason)
-    elif not gone.done():
-        refuse("nobody came with the token in time")
-    await door.empty.wait()
+                report_refusal(reason)
+    elif not owner_closed.done():
+        report_refusal("nobody came with the token in time")
+    await gate.idle.wait()
     listener.close()  # not earlier: the port stays open as long as an endpoint from it, and must answer until then
     with suppress(ConnectionError):  # the owner was killed
         await writer.drain()
 
 
-class Door:
+class TokenGate:
     """Check of new connections: the first message must be the token, which works once.
 
-    `opened` is the endpoint that showed the token. If it is cancelled, no peer is accepted any more. `empty` is set
+    `accepted` is the endpoint that showed the token. If it is cancelled, no peer is accepted any more. `idle` is set
     while no connection is being checked.
     """
 
-    def __init__(self, token: bytes, refuse: Callable[[str], None]) -> None:
-        self.opened: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self._token, self._refuse, self._attempts = token, refuse, ATTEMPTS
-        self._inside = 0
-        self.empty = asyncio.Event()
-        self.empty.set()
+    def __init__(self, token: bytes, report_refusal: Callable[[str], None]) -> None:
+        self.accepted: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        self._token, self._report_refusal, self._attempts_left = token, report_refusal, MAX_FAILED_CONNECTIONS
+        self._checks_running = 0
+        self.idle = asyncio.Event()
+        self.idle.set()
 
-    async def arrived(self, endpoint: Any) -> None:
+    async def handle_connection(self, endpoint: Any) -> None:
         """Check a new connection. This is UCX's callback."""
-        self._inside += 1
-        self.empty.clear()
+        self._checks_running += 1
+        self.idle.clear()
         try:
-            await self._ask(endpoint)
+            await self._verify_token(endpoint)
         finally:
-            self._inside -= 1
-            if not self._inside:
-                self.empty.set()
+            self._checks_running -= 1
+            if not self._checks_running:
+                self.idle.set()
 
-    async def _ask(self, endpoint: Any) -> None:
-        shown = bytearray(TOKEN)
-        late = asyncio.get_running_loop().call_later(HANDSHAKE, endpoint.abort)
+    async def _verify_token(self, endpoint: Any) -> None:
+        token = bytearray(TOKEN_BYTES)
+        timer = asyncio.get_running_loop().call_later(HANDSHAKE, endpoint.abort)
         try:
-            await endpoint.recv(shown)
+            await endpoint.recv(token)
         except Exception as error:
             error.__traceback__ = None  # see UcxLink
-            why = "no token"
+            reason = "no token"
         else:
-            why = "" if hmac.compare_digest(shown, self._token) else "a wrong token"
-            why = "a token that was used" if not why and self.opened.done() else why
+            reason = "" if hmac.compare_digest(token, self._token) else "a wrong token"
+            reason = "a token that was used" if not reason and self.accepted.done() else reason
         finally:
-            late.cancel()
-        if not why:
-            self.opened.set_result(endpoint)
+            timer.cancel()
+        if not reason:
+            self.accepted.set_result(endpoint)
             return
-        self._refuse(why)
+        self._report_refusal(reason)
         await endpoint.close()
-        self._attempts -= 1
-        if not self._attempts:
-            self.opened.cancel()  # without effect if a peer was accepted
+        self._attempts_left -= 1
+        if not self._attempts_left:
+            self.accepted.cancel()  # without effect if a peer was accepted

@@ -10,18 +10,18 @@ from dataclasses import dataclass
 
 import msgspec
 
-from byzflow.actors.child_process import Child, reap, start
-from byzflow.actors.peer_process import Terms
-from byzflow.actors.tcp import UCX
+from byzflow.actors.child_process import ChildProcess, reap_child, start_child
+from byzflow.actors.peer_process import PeerLimits
+from byzflow.actors.tcp import UCX_PURPOSE
 from byzflow.errors import ActorError, LinkClosed
-from byzflow.transport.handshake import WIRE
+from byzflow.transport.handshake import WIRE_VERSION
 from byzflow.transport.link import Frame, Link
-from byzflow_ucx.ucx_link import CONNECT, check
+from byzflow_ucx.ucx_link import CONNECT_TIMEOUT_S, check_ucx_requirements
 
 MAIN = "byzflow_ucx.ucx_child:main"
-TOKEN = 32  # bytes
+TOKEN_BYTES = 32
 
-Count = Callable[[str, str], None]
+CountRefusal = Callable[[str, str], None]
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -30,7 +30,7 @@ class Job(msgspec.Struct, frozen=True):
     token: bytes
     name: str
     peer: str
-    terms: Terms
+    terms: PeerLimits
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -46,64 +46,64 @@ class UcxWorker:
 
     port: int
     token: bytes
-    _over: asyncio.Task[None]
+    _report_task: asyncio.Task[None]
 
-    async def ended(self, link: Link) -> None:
+    async def wait_until_ended(self, link: Link) -> None:
         """Wait for the end of the process or of the link to its peer."""
-        closed = asyncio.create_task(_until_closed(link))
+        closed = asyncio.create_task(_wait_until_closed(link))
         try:
-            await asyncio.wait({closed, self._over}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({closed, self._report_task}, return_when=asyncio.FIRST_COMPLETED)
         finally:
             closed.cancel()
 
 
 class UcxWorkers:
-    """Starts a process for each worker. `terms` are the rights of a peer."""
+    """Starts a process for each worker."""
 
-    def __init__(self, local: bool, trusted_fabric: bool, terms: Terms) -> None:
-        check(local, trusted_fabric)
-        self._terms = terms
+    def __init__(self, is_local: bool, trusted_fabric: bool, peer_limits: PeerLimits) -> None:
+        check_ucx_requirements(is_local, trusted_fabric)
+        self._peer_limits = peer_limits
 
-    async def serve(self, link: Link, name: str, count: Count) -> None:
+    async def serve(self, link: Link, name: str, count_refusal: CountRefusal) -> None:
         """Send the peer the port and the token of its worker, and wait until one of the two ends."""
-        async with self._worker(name, link.peer, count) as worker:
-            await link.send(Frame(UCX, WIRE, [worker.port, worker.token]))
-            await worker.ended(link)
+        async with self._start_worker(name, link.peer, count_refusal) as worker:
+            await link.send(Frame(UCX_PURPOSE, WIRE_VERSION, [worker.port, worker.token]))
+            await worker.wait_until_ended(link)
 
     @asynccontextmanager
-    async def _worker(self, name: str, peer: str, count: Count) -> AsyncIterator[UcxWorker]:
+    async def _start_worker(self, name: str, peer: str, count_refusal: CountRefusal) -> AsyncIterator[UcxWorker]:
         """Start a process that listens, and end it with the block. Refused connections are counted."""
         try:
-            process, here = start(MAIN)
+            process, control = start_child(MAIN)
         except OSError as error:
             raise ActorError(f"no UCX here: its process cannot be started: {error.strerror}") from None
-        reader, writer = await asyncio.open_connection(sock=here)
-        over: asyncio.Task[None] | None = None
+        reader, writer = await asyncio.open_connection(sock=control)
+        report_task: asyncio.Task[None] | None = None
         try:
-            job = Job(secrets.token_bytes(TOKEN), name, peer, self._terms)
+            job = Job(secrets.token_bytes(TOKEN_BYTES), name, peer, self._peer_limits)
             writer.write(msgspec.json.encode(job) + b"\n")
-            reports = _reports(reader)
+            reports = _read_reports(reader)
             try:
-                async with asyncio.timeout(CONNECT):
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     first = await anext(reports, Report())
             except TimeoutError:
                 first = Report()
             if not first.port:
-                raise ActorError(f"no UCX here: {first.refused or 'its process did not come up'}")
-            over = asyncio.create_task(_follow(reports, lambda reason: count(peer, reason)))
-            yield UcxWorker(first.port, job.token, over)
+                raise ActorError(f"no UCX here: {first.refused or 'its process did not start'}")
+            report_task = asyncio.create_task(_forward_refusals(reports, lambda reason: count_refusal(peer, reason)))
+            yield UcxWorker(first.port, job.token, report_task)
         finally:
-            ending = asyncio.create_task(_end(process, writer, over))
+            ending = asyncio.create_task(_stop_process(process, writer, report_task))
             try:
                 code = await asyncio.shield(ending)
             except asyncio.CancelledError:  # the server is closing, and no process may be left
                 await asyncio.wait([ending])
                 raise
             if code:
-                count(peer, f"the UCX process of a worker died, with code {code}")
+                count_refusal(peer, f"the UCX process of a worker died, with code {code}")
 
 
-async def _reports(reader: asyncio.StreamReader) -> AsyncIterator[Report]:
+async def _read_reports(reader: asyncio.StreamReader) -> AsyncIterator[Report]:
     """Yield the reports of the process until it ends or sends an invalid one: hostile packets may control it."""
     try:
         while line := await reader.readline():
@@ -112,23 +112,23 @@ async def _reports(reader: asyncio.StreamReader) -> AsyncIterator[Report]:
         return
 
 
-async def _end(process: Child, writer: asyncio.StreamWriter, over: asyncio.Task[None] | None) -> int:
+async def _stop_process(process: ChildProcess, writer: asyncio.StreamWriter, reader: asyncio.Task[None] | None) -> int:
     """End a process, wait for its last reports, and return its exit code."""
     writer.write_eof()
-    code = await asyncio.to_thread(reap, process)
-    if over is not None:
-        await asyncio.wait([over])
+    code = await asyncio.to_thread(reap_child, process)
+    if reader is not None:
+        await asyncio.wait([reader])
     writer.close()
     return code
 
 
-async def _follow(reports: AsyncIterator[Report], refused: Callable[[str], None]) -> None:
+async def _forward_refusals(reports: AsyncIterator[Report], on_refusal: Callable[[str], None]) -> None:
     async for report in reports:
         if report.refused:
-            refused(report.refused)
+            on_refusal(report.refused)
 
 
-async def _until_closed(link: Link) -> None:
+async def _wait_until_closed(link: Link) -> None:
     try:
         await link.recv()  # no frame is expected here
     except LinkClosed:

@@ -24,7 +24,7 @@ import torch
 import byzflow
 from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, here, resolve
 from byzflow.actors.backend import Backend
-from byzflow.actors.conformance import Account, calls_on_one_object_are_serial, doze, echo, fail, wait_for
+from byzflow.actors.conformance import Account, _check_calls_on_one_object_are_serial, doze, echo, fail, wait_for
 from byzflow.actors.mailbox import Message
 from byzflow.actors.process import ProcessBackend
 from byzflow.actors.tcp import ActorServer, TcpBackend
@@ -133,7 +133,7 @@ def test_b10_nobody_reads_anothers_mailbox_or_sends_in_anothers_name() -> None:
             assert (await alice.receive("news", PATIENCE)).value == "for alice"
             for forged in (("bob", "news", 1, "carol"), ("bob", "news", 1)):
                 with pytest.raises(ActorError, match="no such request: 'route'"):
-                    await mallory._ask("route", *forged)
+                    await mallory._send_request("route", *forged)
             assert seen == []
             await alice.close()
             await mallory.close()
@@ -232,7 +232,7 @@ def test_b12_two_consumers_of_a_workers_channel_lose_no_message(kind: str) -> No
 def test_b13_a_body_that_takes_long_does_not_lose_what_follows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Framing slipped when a body took more than 5 s; the messages after it vanished."""
     monkeypatch.setattr(socket_link, "BEAT", 0.1)
-    monkeypatch.setattr(socket_link, "DEAD", 0.4)
+    monkeypatch.setattr(socket_link, "SILENCE_TIMEOUT_S", 0.4)
 
     async def main() -> None:
         async with ActorServer("tcp://127.0.0.1:0") as server, Proxy(server.port, rate=400_000) as proxy:
@@ -241,7 +241,7 @@ def test_b13_a_body_that_takes_long_does_not_lose_what_follows(monkeypatch: pyte
             large = torch.randn(100_000)  # 400 KB: more than a second, and longer than any silence is borne
             began = time.perf_counter()
             await asyncio.gather(*(worker.deliver(Message("news", each)) for each in (large, "second", "third")))
-            assert time.perf_counter() - began > 2 * socket_link.DEAD
+            assert time.perf_counter() - began > 2 * socket_link.SILENCE_TIMEOUT_S
             assert torch.equal((await worker.receive("news", PATIENCE)).value, large)  # and all the way back
             assert [(await worker.receive("news", PATIENCE)).value for _ in range(2)] == ["second", "third"]
             assert not server.refused
@@ -302,7 +302,7 @@ def test_b19_a_dead_worker_does_not_return_to_the_queue() -> None:
 def at_work(pool: ActorPool, name: str) -> bool:
     """If a call is on its way to the worker."""
     worker = pool.workers[name].backend
-    return isinstance(worker, ProcessBackend) and worker._rpc is not None and bool(worker._rpc._asked)
+    return isinstance(worker, ProcessBackend) and worker._rpc is not None and bool(worker._rpc._pending_answers)
 
 
 def kill(pool: ActorPool, name: str) -> asyncio.Future[Any]:
@@ -510,7 +510,7 @@ def test_b24_calls_on_one_object_of_a_gpu_worker_are_serial() -> None:
             await worker.start(name, route)
             return worker
 
-        await calls_on_one_object_are_serial(start)
+        await _check_calls_on_one_object_are_serial(start)
         await worker.close()
 
     asyncio.run(main())

@@ -86,10 +86,10 @@ def test_two_sides_meet_by_their_keys(tmp_path: Path) -> None:
     ("arguments", "words"),
     [
         (("actor-server", "--listen", "tcp://0.0.0.0:0"), "is not this host: give keys=DIR"),
-        (("actor-server", "--listen", "7000"), "is no address; write tcp://host:7000"),
-        (("actor-server", "--keys", "nowhere"), "holds no own.key and own.crt"),
+        (("actor-server", "--listen", "7000"), "invalid address '7000'"),
+        (("actor-server", "--keys", "nowhere"), "has no own.key and own.crt"),
         (("actor-server", "--ucx"), "trusted_fabric=True says that nobody else is on its network"),
-        (("keys", "new", "a b"), "is no name"),
+        (("keys", "new", "a b"), "invalid name"),
         (("keys", "list", "--dir", "nowhere"), "nowhere is no folder of keys"),
         (("sweep", "x.toml", "--need", "CPU=2"), "--need belongs to --on ray:, got --on process:"),
         (("sweep", "x.toml", "--on", "ray:", "--need", "CPU=two"), "--need is NAME=AMOUNT with an amount above 0"),

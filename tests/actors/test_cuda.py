@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, resolve
-from byzflow.actors.conformance import CHECKS, Account, _checked, echo
+from byzflow.actors.conformance import CHECKS, Account, _run_check, echo
 from byzflow.actors.cuda import _run
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError
@@ -23,7 +23,7 @@ PRESENT = torch.cuda.is_available()
 def test_contract(check: Any) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore" if not PRESENT else "error")
-        asyncio.run(_checked(check, "cuda:0", {}))
+        asyncio.run(_run_check(check, "cuda:0", {}))
 
 
 def test_without_a_gpu_it_says_so_and_counts_as_cpu() -> None:

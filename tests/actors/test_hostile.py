@@ -27,7 +27,7 @@ async def ended(reader: asyncio.StreamReader) -> None:
 @pytest.mark.slow
 def test_slow_and_silent_peers_are_closed_and_the_honest_served(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket_link, "BEAT", 0.2)
-    monkeypatch.setattr(socket_link, "DEAD", 1.0)
+    monkeypatch.setattr(socket_link, "SILENCE_TIMEOUT_S", 1.0)
 
     async def main() -> None:
         async with served() as server:

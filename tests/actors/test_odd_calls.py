@@ -143,7 +143,7 @@ class Leaves:
 def test_values_that_end_the_program_end_only_their_call() -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig("process:")) as pool:
-            for when, words in (("here", "cannot travel"), ("there", "does not read")):
+            for when, words in (("here", "cannot be sent"), ("there", "cannot be unpickled")):
                 for call in (SubTask(echo, (Leaves(when),)), SubTask(Leaves, (when,))):
                     with pytest.raises(TypeError, match=f"{words}.* SystemExit: 3"):
                         await pool.run_subtask(call)
@@ -342,7 +342,7 @@ def test_memory_that_cannot_be_had_costs_no_descriptor(monkeypatch: pytest.Monke
     def no(fd: int) -> Any:
         raise OSError("no memory")
 
-    monkeypatch.setattr("byzflow.transport.arena.mapped", no)
+    monkeypatch.setattr("byzflow.transport.arena.map_shared_file", no)
     before = os.listdir("/proc/self/fd")
     with pytest.raises(OSError, match="no memory"):
         Arena().place([memoryview(bytes(100))])

@@ -12,7 +12,7 @@ from typing import Any, Self
 
 import pytest
 
-from byzflow.actors.remote import LinkBackend, Worker, serve
+from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
 from byzflow.errors import ActorError
 from byzflow.experiments import trainer
 from byzflow.experiments.plan import read
@@ -89,8 +89,10 @@ class Streamed(LinkBackend):
 
     async def connect(self, name: str) -> Link:
         here, there = socket.socketpair()
-        self.serving = asyncio.create_task(serve(await StreamLink.over(there, "the owner"), Worker(name)))
-        return await StreamLink.over(here, "the worker")
+        self.serving = asyncio.create_task(
+            serve_link(await StreamLink.from_socket(there, "the owner"), LinkWorker(name))
+        )
+        return await StreamLink.from_socket(here, "the worker")
 
 
 def test_the_contract_holds_over_a_link_without_shared_memory() -> None:
@@ -119,7 +121,7 @@ def test_a_sweep_goes_on_threads_where_no_process_starts(
     def no(*_: Any, **__: Any) -> None:
         raise PermissionError(1, "Operation not permitted")
 
-    monkeypatch.setattr("byzflow.actors.process.start", no)
+    monkeypatch.setattr("byzflow.actors.process.start_child", no)
     (tmp_path / "sweep.toml").write_text(SWEEP)
     found = []
     with Store(tmp_path / "sweep.db") as store:

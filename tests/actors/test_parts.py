@@ -100,14 +100,14 @@ def test_a_worker_alone_that_sends_no_sum_is_named() -> None:
     async def main() -> None:
         async with asyncio.timeout(300), ActorPool([ActorPoolConfig("thread:", 1)]) as pool:
             held = await hold(pool, {"thread-0": (9, 30, 0, 30, "words for a sum")}, Liar)
-            with pytest.raises(ActorError, match="worker 'thread-0' sent no part of this sum: 'no'"):
+            with pytest.raises(ActorError, match="worker 'thread-0' sent an invalid part of a sum: 'no'"):
                 await held.aggregate("krum(f=2)")
 
     asyncio.run(main())
 
 
 def test_one_worker_alone_cannot_have_sums_added_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tiles_module, "TURNS", 50)
+    monkeypatch.setattr(tiles_module, "MAX_SUMS_PER_RUN", 50)
 
     async def main() -> None:
         async with asyncio.timeout(300), ActorPool([ActorPoolConfig("thread:", 1)]) as pool:

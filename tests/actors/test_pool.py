@@ -11,7 +11,7 @@ import torch
 
 import byzflow
 from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, here, resolve, spawn
-from byzflow.actors.conformance import CHECKS, Account, _checked, doze, echo
+from byzflow.actors.conformance import CHECKS, Account, _run_check, doze, echo
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError, MessageTimeout, WorkerDied
 from byzflow.graph import NodeScheduler, make_single_operator_graph
@@ -21,7 +21,7 @@ from byzflow.graph import NodeScheduler, make_single_operator_graph
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 @pytest.mark.parametrize("url", ["thread:", "process:"])
 def test_contract(url: str, check: Any) -> None:
-    asyncio.run(_checked(check, url, {}))
+    asyncio.run(_run_check(check, url, {}))
 
 
 def who() -> str:
@@ -55,7 +55,7 @@ def test_the_overviews_example_runs() -> None:
 
 
 def test_configurations_that_cannot_be_are_refused() -> None:
-    with pytest.raises(ActorError, match="have one name"):
+    with pytest.raises(ActorError, match="same name"):
         ActorPool([ActorPoolConfig("thread:", name="a"), ActorPoolConfig("thread:", name="a")])
     with pytest.raises(ActorError, match="count >= 1"):
         ActorPoolConfig("thread:", 0)

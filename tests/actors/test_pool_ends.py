@@ -165,7 +165,7 @@ def compute(started: str, end: str) -> None:
 def test_a_cancelled_call_does_not_wait_for_ever_for_a_busy_worker(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(calls, "BUSY", 0.1)
+    monkeypatch.setattr(calls, "CANCEL_WAIT_S", 0.1)
     started, end = tmp_path / "started", tmp_path / "end"
 
     async def main() -> None:
@@ -190,7 +190,7 @@ def test_a_cancelled_call_does_not_wait_for_ever_for_a_busy_worker(
 
 @pytest.mark.slow
 def test_a_pool_ends_while_a_cancelled_call_still_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "BUSY", 0.1)
+    monkeypatch.setattr(calls, "CANCEL_WAIT_S", 0.1)
     started = tmp_path / "started"
 
     async def main() -> None:

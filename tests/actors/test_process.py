@@ -54,7 +54,7 @@ async def started(**options: Any) -> ProcessBackend:
 
 async def asked(worker: ProcessBackend) -> None:
     """Until a call is on its way to the worker."""
-    while worker._rpc is None or not worker._rpc._asked:
+    while worker._rpc is None or not worker._rpc._pending_answers:
         await asyncio.sleep(0)
 
 

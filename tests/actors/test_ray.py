@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, resolve
-from byzflow.actors.conformance import CHECKS, _checked, echo
+from byzflow.actors.conformance import CHECKS, _run_check, echo
 from byzflow.errors import ActorError, WorkerDied
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed")]
@@ -32,10 +32,10 @@ def cluster() -> Iterator[None]:
         warnings.simplefilter("ignore")
         import ray
 
-        from byzflow_ray.cluster import closed
+        from byzflow_ray.cluster import restrict_next_cluster
 
         if TOKENS:
-            closed()
+            restrict_next_cluster()
         options = {"_temp_dir": folder} | ({} if TOKENS else {"_node_ip_address": "127.0.0.1"})
         ray.init(num_cpus=3, include_dashboard=False, log_to_driver=False, configure_logging=False, **options)
         yield
@@ -46,7 +46,7 @@ def cluster() -> Iterator[None]:
 def test_contract() -> None:
     async def main() -> None:
         for check in CHECKS:
-            await _checked(check, "ray:", {})
+            await _run_check(check, "ray:", {})
 
     asyncio.run(main())
 
@@ -83,10 +83,10 @@ def test_a_task_takes_what_it_needs() -> None:
 
 @pytest.mark.skipif(TOKENS, reason="this Ray has tokens")
 def test_without_tokens_no_cluster_is_started() -> None:
-    from byzflow_ray.cluster import closed
+    from byzflow_ray.cluster import restrict_next_cluster
 
     with pytest.raises(ActorError, match=r"cannot protect a new cluster .* install ray>=2\.52"):
-        closed()
+        restrict_next_cluster()
     assert "RAY_AUTH_MODE" not in os.environ
 
 

@@ -132,10 +132,10 @@ def test_the_cluster_of_another_user_is_not_joined(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(utils, "get_ray_address_file", lambda folder: str(file))
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setattr(ray, "init", lambda address, **options: joined.append(address))
-    monkeypatch.setattr(cluster, "closed", lambda: joined.append("closed"))
+    monkeypatch.setattr(cluster, "restrict_next_cluster", lambda: joined.append("closed"))
     os.chown(file, 4321, -1)
-    assert cluster.join()
+    assert cluster.join_cluster()
     assert joined == ["closed", "local"]
     os.chown(file, 0, -1)
     with pytest.raises(ActorError, match=r"no Ray cluster answers at [0-9.]+:9: "):
-        cluster.join()
+        cluster.join_cluster()

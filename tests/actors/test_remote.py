@@ -13,9 +13,9 @@ import torch
 from byzflow.actors import host as host_module
 from byzflow.actors import remote as remote_module
 from byzflow.actors import rpc as rpc_module
-from byzflow.actors.conformance import CHECKS, Account, _checked, echo
+from byzflow.actors.conformance import CHECKS, Account, _run_check, echo
 from byzflow.actors.mailbox import Message
-from byzflow.actors.remote import LinkBackend, Worker, serve
+from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
 from byzflow.actors.rpc import Rpc
 from byzflow.errors import (
     ActorError,
@@ -39,13 +39,13 @@ class Queued(LinkBackend):
 
     async def connect(self, name: str) -> Link:
         self.here, there = MemoryLink.pair()
-        self.serving = asyncio.create_task(serve(there, Worker(name)))
+        self.serving = asyncio.create_task(serve_link(there, LinkWorker(name)))
         return self.here
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_contract(check: Any) -> None:
-    asyncio.run(_checked(check, Queued, {}))
+    asyncio.run(_run_check(check, Queued, {}))
 
 
 def test_when_the_link_ends_what_waits_raises() -> None:
@@ -97,7 +97,7 @@ def test_a_request_that_is_cancelled_at_once_is_answered() -> None:
 
     async def main() -> None:
         here, there = MemoryLink.pair(limit=2)
-        serving = asyncio.create_task(serve(there, Worker("w")))
+        serving = asyncio.create_task(serve_link(there, LinkWorker("w")))
         await here.send(Frame("receive", 7, ["never", None]))
         await here.send(Frame("cancel", 7))
         answer = await asyncio.wait_for(here.recv(), 300)
@@ -145,7 +145,7 @@ def test_two_requests_of_one_number_end_the_link() -> None:
 
     async def main() -> None:
         here, there = MemoryLink.pair()
-        serving = asyncio.create_task(serve(there, Worker("w")))
+        serving = asyncio.create_task(serve_link(there, LinkWorker("w")))
         for _ in range(2):
             await here.send(Frame("receive", 7, ["never", None]))
         assert (await asyncio.wait_for(here.recv(), 300)).kind == "refused"
@@ -160,7 +160,7 @@ def test_two_requests_of_one_number_end_the_link() -> None:
 def test_answers_to_nothing_and_unknown_requests_do_no_harm() -> None:
     async def main() -> None:
         here, there = MemoryLink.pair()
-        serving = asyncio.create_task(serve(there, Worker("w")))
+        serving = asyncio.create_task(serve_link(there, LinkWorker("w")))
         await here.send(Frame("result", 77, None))
         await here.send(Frame("cancel", 78))
         for body in ([], [1, 2], ["x"] * 9):
@@ -218,7 +218,7 @@ class Deaf(MemoryLink):
 
 
 def test_a_machine_that_answers_no_cancellation_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rpc_module, "PATIENCE", 0.2)
+    monkeypatch.setattr(rpc_module, "CANCEL_TIMEOUT_S", 0.2)
 
     async def main() -> None:
         for room in (10, 1):  # it reads, and answers nothing; it does not even read
@@ -228,7 +228,7 @@ def test_a_machine_that_answers_no_cancellation_holds_nobody_up(monkeypatch: pyt
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.05):
                     await client.request("call")
-            with pytest.raises(WorkerDied, match=r"lab did not end within 0\.2 s what it was asked to end"):
+            with pytest.raises(WorkerDied, match=r"lab did not end .* within 0\.2 s"):
                 await client.request("call")
             await asyncio.wait_for(running, 300)
             await there.close()
@@ -237,8 +237,8 @@ def test_a_machine_that_answers_no_cancellation_holds_nobody_up(monkeypatch: pyt
 
 
 def test_a_machine_that_forgets_nothing_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote_module, "PATIENCE", 0.1)
-    monkeypatch.setattr(rpc_module, "PATIENCE", 0.1)
+    monkeypatch.setattr(remote_module, "CANCEL_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(rpc_module, "CANCEL_TIMEOUT_S", 0.1)
 
     class Silent(Queued):
         trusted = False
@@ -293,7 +293,7 @@ def test_an_answer_that_is_none_is_refused_in_its_machines_name(kind: str) -> No
                 return lie
 
             worker._rpc.request = answered  # type: ignore[method-assign]
-            with pytest.raises(ActorError, match=f"lab answered .{kind}. by what is no answer to it"):
+            with pytest.raises(ActorError, match=f"lab sent a malformed answer to .{kind}."):
                 await (worker.create(Account, (), {}) if kind == "create" else worker.receive("x"))
             await worker.close()
 
@@ -308,18 +308,18 @@ def test_what_another_machine_says_cannot_move_the_cursor() -> None:
 
 
 def test_a_worker_that_floods_a_mailbox_keeps_nobody_elses_messages_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host_module, "ROOM", 8_000)
+    monkeypatch.setattr(host_module, "MAX_QUEUED_BYTES", 8_000)
 
     async def main() -> None:
         host = host_module.Host("here", mailbox_limit=3)
         large = torch.zeros(1000)  # 4000 bytes
         for _ in range(2):
             host.deliver(Message("x", large, "lab"))
-        with pytest.raises(MailboxFull, match=r"messages of lab of 8128 bytes wait .* 'x' is refused"):
+        with pytest.raises(MailboxFull, match=r"messages of lab of 8128 bytes wait .* 'x' is rejected"):
             host.deliver(Message("x", large, "lab"))
         for k in range(3):
             host.deliver(Message("x", k, "honest"))
-        with pytest.raises(MailboxFull, match="3 messages of honest wait and the limit is 3: 'x' is refused"):
+        with pytest.raises(MailboxFull, match="3 messages of honest wait and the limit is 3: 'x' is rejected"):
             host.deliver(Message("x", 3, "honest"))
         assert [(await host.receive("x")).sender for _ in range(5)] == ["lab"] * 2 + ["honest"] * 3
         host.close()

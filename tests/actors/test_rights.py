@@ -15,7 +15,7 @@ import torch
 
 from byzflow.actors import resolve
 from byzflow.actors.conformance import Account, echo
-from byzflow.actors.offers import Offers
+from byzflow.actors.offers import Allowlist
 from byzflow.actors.rpc import Rpc
 from byzflow.actors.tcp import ActorServer
 from byzflow.errors import ActorError, SpecError, WorkerDied
@@ -106,14 +106,14 @@ def test_rights_come_from_the_class_that_was_named_and_not_from_an_object(tmp_pa
 def test_a_class_has_to_say_what_it_offers() -> None:
     with pytest.raises(ActorError, match=r"Silent has no remote_methods: write remote_methods = "):
         ActorServer(HERE, allow=[Silent])
-    with pytest.raises(ActorError, match="has no name that another machine could know"):
+    with pytest.raises(ActorError, match="has no name that another machine could import"):
         ActorServer(HERE, allow=[lambda: 1])
     other = type("Notes", (Notes,), {"__module__": __name__})
-    with pytest.raises(ActorError, match="is something else where a process of its own imports it"):
+    with pytest.raises(ActorError, match="is another object"):
         ActorServer(HERE, allow=[other])
-    for name in Offers()._load:  # what byzflow itself and its plugins let in
-        found = Offers()._found(name)
-        assert Offers().kind(name)[1] if isinstance(found, type) else Offers().function(name) is found
+    for name in Allowlist()._loaders:  # what byzflow itself and its plugins let in
+        found = Allowlist()._load_allowed(name)
+        assert Allowlist().load_class(name)[1] if isinstance(found, type) else Allowlist().load_function(name) is found
 
 
 def test_the_room_of_a_call_is_given_back_when_it_ends() -> None:
@@ -288,7 +288,7 @@ def test_a_blocked_process_does_not_keep_the_next_client_waiting(monkeypatch: py
                 await asyncio.sleep(0.5)
             await asyncio.gather(running, return_exceptions=True)
             with monkeypatch.context() as patched:
-                patched.setattr("byzflow.transport.socket_link.DEAD", 1.0)
+                patched.setattr("byzflow.transport.socket_link.SILENCE_TIMEOUT_S", 1.0)
                 with pytest.raises(WorkerDied, match="did not answer any more"):
                     await until_blocked(server)
             async with worker_of(server) as third:

@@ -59,7 +59,7 @@ def test_objects_are_found_again(encrypted: bool, folders: dict[str, Path]) -> N
                 assert await account.add(1.0) == 6.0 + k
                 lost: Any = worker._rpc
                 cut(server)
-                await until(lambda lost=lost: lost.ended)  # then the next call waits
+                await until(lambda lost=lost: lost.has_ended)  # then the next call waits
             assert await account.add(1.0) == 9.0
             await worker.close()
             with pytest.raises(WorkerDied):
@@ -109,7 +109,7 @@ def test_what_is_gone_is_said_to_be_gone() -> None:
             account = await spawn(Account, 5.0, backend=worker)
             server._server.close()
             cut(server)
-            await until(lambda: worker._rpc.ended)
+            await until(lambda: worker._rpc.has_ended)
             with pytest.raises(WorkerDied, match=r"not reached again within 0\.3 s"):
                 await account.add(1.0)
             await worker.close()
@@ -117,7 +117,7 @@ def test_what_is_gone_is_said_to_be_gone() -> None:
             worker = resolve(server.url, keep=1.0)
             with pytest.raises(ActorError, match="keeps no workers: start it with --keep"):
                 await worker.start("w")
-            assert worker._rpc.ended
+            assert worker._rpc.has_ended
 
     asyncio.run(main())
 
@@ -133,7 +133,7 @@ def test_a_token_is_of_use_to_its_owner_alone(folders: dict[str, Path]) -> None:
             account = await spawn(Account, 5.0, backend=one)
             for token in (one._token, "", "0" * 32):
                 with pytest.raises(ActorError, match="no worker has a session with this token"):
-                    await two._ask("rejoin", token)
+                    await two._send_request("rejoin", token)
             with pytest.raises(ActorError, match="has no object 1"):
                 await two.invoke(1, "add", (1.0,), {})
             assert await account.add(1.0) == 6.0
@@ -149,22 +149,22 @@ class Inside(LinkBackend):
     scheme, trusted = "inside", False
     from_url = None  # type: ignore[assignment]
 
-    def __init__(self, inside: peer_process._Inside) -> None:
+    def __init__(self, inside: peer_process._PeerWorkers) -> None:
         super().__init__()
         self.inside = inside
 
     async def connect(self, name: str) -> SocketLink:
         here, there = socket.socketpair()
         self.serving = asyncio.create_task(self.inside.serve(there))
-        link = await peer_process._linked(here, Limits(), Budget(1 << 20))
+        link = await peer_process._wrap_socket(here, Limits(), Budget(1 << 20))
         await link.send(Frame(peer_process.NAME, 1, name))
         return link
 
 
 async def inside(count: int, keep: float, each: int) -> tuple[list[Any], dict[str, Any]]:
     """Workers of one peer, and the sessions that they may have."""
-    terms = peer_process.Terms((), Limits(), 1 << 20, 1 << 30, 3600.0, keep, each, 5.0)
-    process = peer_process._Inside(terms)
+    terms = peer_process.PeerLimits((), Limits(), 1 << 20, 1 << 30, 3600.0, keep, each, 5.0)
+    process = peer_process._PeerWorkers(terms)
     workers = [Inside(process) for _ in range(count)]
     for worker in workers:
         await worker.start("w")
@@ -174,7 +174,7 @@ async def inside(count: int, keep: float, each: int) -> tuple[list[Any], dict[st
 def test_few_workers_of_one_peer_wait() -> None:
     async def main() -> None:
         workers, sessions = await inside(8, keep=300.0, each=3)
-        tokens = [await worker._ask("keep") for worker in workers]
+        tokens = [await worker._send_request("keep") for worker in workers]
         for worker in workers:
             await worker.close()
             await worker.serving
@@ -191,10 +191,10 @@ def test_a_link_that_rejoins_many_workers_or_its_own_keeps_none_for_ever() -> No
 
     async def main() -> None:
         workers, sessions = await inside(4, keep=0.3, each=32)
-        tokens = [await worker._ask("keep") for worker in workers[:3]]
-        await asyncio.gather(*(workers[3]._ask("rejoin", token) for token in tokens))
-        with pytest.raises(ActorError, match="is reached by this very link"):
-            await workers[3]._ask("rejoin", tokens[2])
+        tokens = [await worker._send_request("keep") for worker in workers[:3]]
+        await asyncio.gather(*(workers[3]._send_request("rejoin", token) for token in tokens))
+        with pytest.raises(ActorError, match="already on this link"):
+            await workers[3]._send_request("rejoin", tokens[2])
         await workers[3].close()
         await until(lambda: not sessions)
         for worker in workers:
@@ -220,10 +220,10 @@ def test_another_trusted_peer_cannot_take_the_place_of_a_server(tmp_path: Path) 
             account = await spawn(Account, 5.0, backend=worker)
             port = lab.port
         async with ActorServer(f"tcp://127.0.0.1:{port}", allow=ALLOW, keep=5.0, keys=keys["rival"].folder):
-            with pytest.raises(WorkerDied, match=f"127.0.0.1:{port} is answered by rival, who is not lab"):
+            with pytest.raises(WorkerDied, match=f"127.0.0.1:{port} is answered by rival, expected lab"):
                 await account.add(1.0)
             await worker.close()
-            with pytest.raises(ActorError, match="is answered by rival, who is not lab"):
+            with pytest.raises(ActorError, match="is answered by rival, expected lab"):
                 await TcpBackend("127.0.0.1", port, **mine, peer="lab").start("w")
             other: Any = TcpBackend("127.0.0.1", port, **mine, peer="rival")
             await other.start("w")

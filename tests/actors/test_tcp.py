@@ -20,7 +20,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, resolve, spawn
-from byzflow.actors.conformance import CHECKS, Account, _checked, echo
+from byzflow.actors.conformance import CHECKS, Account, _run_check, echo
 from byzflow.actors.tcp import ActorServer, TcpBackend
 from byzflow.errors import ActorError, WireError, WorkerDied
 from byzflow.transport.keys import Keys
@@ -55,7 +55,7 @@ def test_contract(encrypted: bool, folders: dict[str, Path]) -> None:
         async with served(keys=folders["server"] if encrypted else None) as server:
             options = {"keys": folders["client"]} if encrypted else {}
             for check in CHECKS:
-                await _checked(check, lambda: resolve(server.url, **options), {})
+                await _run_check(check, lambda: resolve(server.url, **options), {})
             assert not server.refused
 
     asyncio.run(main())
@@ -74,7 +74,7 @@ def test_who_is_not_trusted_is_not_let_in(folders: dict[str, Path], tmp_path: Pa
                     await worker.start("w")
             unknowing = Keys.new("client2", tmp_path / "client2")  # does not trust the server
             unknowing.trust("other", folders["stranger"] / "own.crt")
-            with pytest.raises(ActorError, match="does not prove to be whom you trust"):
+            with pytest.raises(ActorError, match="untrusted certificate"):
                 await TcpBackend(server.host, server.port, keys=unknowing.folder).start("w")
             assert server.serving == 0
             worker = TcpBackend(server.host, server.port, keys=folders["client"])  # others go on
@@ -96,7 +96,7 @@ def test_what_is_not_named_does_not_run() -> None:
                     await worker.call(fn, ("true",))
             with pytest.raises(ActorError, match=r"byzflow\.remote"):
                 await worker.call(lambda: 1)
-            with pytest.raises(ActorError, match="cannot cross"):
+            with pytest.raises(ActorError, match="cannot be sent"):
                 await worker.call(echo, (object(),))
             assert await worker.call("byzflow.actors.conformance:echo", (2,)) == 2
             await worker.close()
@@ -109,7 +109,7 @@ def test_other_hosts_need_keys() -> None:
         TcpBackend("10.0.0.1", 7000)
     with pytest.warns(UserWarning, match="neither encrypted nor authenticated"):
         TcpBackend("10.0.0.1", 7000, plain=True)
-    with pytest.raises(ActorError, match="is no address"):
+    with pytest.raises(ActorError, match="invalid address"):
         resolve("tcp://nowhere")
 
 
@@ -180,7 +180,7 @@ def test_values_come_back(value: Any, kind: str, number: int) -> None:
 
 def test_what_cannot_cross_is_refused_at_home() -> None:
     for value in (object(), {1, 2}, 1j, 2**70, torch.ones(2).to_sparse(), np.array(["a"]), np.array([None]), echo):
-        with pytest.raises(WireError, match="cannot cross"):
+        with pytest.raises(WireError, match="cannot be sent"):
             whole(Frame("x", 1, value))
     nested: list[Any] = []
     nested.append(nested)
@@ -312,16 +312,16 @@ def test_keys_are_private_and_named(folders: dict[str, Path], tmp_path: Path) ->
     keys = Keys.of(folders["client"])
     assert keys.key.stat().st_mode & 0o777 == 0o600
     assert list(keys.names().values()) == ["server"]
-    with pytest.raises(ActorError, match="is there already"):
+    with pytest.raises(ActorError, match="already exists"):
         Keys.new("again", folders["client"])
     for name in ("", "../x", "a b", "x" * 65):
-        with pytest.raises(ActorError, match="is no name"):
+        with pytest.raises(ActorError, match="invalid name"):
             Keys.new(name, tmp_path / "k")
     with pytest.raises(ActorError, match=r"holds no own\.key"):
         Keys.of(tmp_path)
     bad = tmp_path / "bad.crt"
     bad.write_text("nothing")
-    with pytest.raises(ActorError, match="is no certificate"):
+    with pytest.raises(ActorError, match="is not a valid certificate"):
         keys.trust("bad", bad)
     with pytest.raises(ActorError, match="is trusted already, as server"):
         keys.trust("other", folders["server"] / "own.crt")
@@ -335,7 +335,7 @@ def test_keys_are_private_and_named(folders: dict[str, Path], tmp_path: Path) ->
         with pytest.raises(ActorError, match="can be written by others, who could trust themselves: chmod go-w"):
             Keys.of(folders["client"])
         place.chmod(mode)
-    assert keys.context(server=True).minimum_version == ssl.TLSVersion.TLSv1_3
+    assert keys.make_tls_context(server=True).minimum_version == ssl.TLSVersion.TLSv1_3
 
 
 def test_the_header_is_as_documented() -> None:

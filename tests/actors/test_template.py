@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 from byzflow.actors.process import ProcessBackend
-from byzflow.actors.template import _template, fork
+from byzflow.actors.template import _start_template, fork
 from byzflow.errors import ActorError
 from tests.forked import forked
 
@@ -90,7 +90,7 @@ def test_a_killed_template_is_replaced() -> None:
 def test_files_that_a_library_left_open_are_not_kept_open(monkeypatch: pytest.MonkeyPatch) -> None:
     here, there = socket.socketpair()
     there.set_inheritable(True)
-    _template.cache_clear()
+    _start_template.cache_clear()
     answers(os.getpid)
     there.close()
     here.settimeout(300)
@@ -101,7 +101,7 @@ def test_files_that_a_library_left_open_are_not_kept_open(monkeypatch: pytest.Mo
 @pytest.mark.slow
 def test_a_process_that_ends_at_once_tells_its_code() -> None:
     process, end = fork("builtins:exit", socket.SOCK_STREAM)
-    assert process.started()
+    assert process.wait_for_pid()
     assert process.wait() == process.poll() == 1
     process.kill()
     end.close()
@@ -110,13 +110,13 @@ def test_a_process_that_ends_at_once_tells_its_code() -> None:
 @pytest.mark.slow
 def test_a_template_that_cannot_load_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/false")
-    _template.cache_clear()
+    _start_template.cache_clear()
     with pytest.raises(ActorError, match="a process could not be started"):
         answers(os.getpid)
-    _template.cache_clear()
+    _start_template.cache_clear()
     gone, other = socket.socketpair()
     with gone, other:
         gone.shutdown(socket.SHUT_WR)  # as if it had ended before its first order
-        monkeypatch.setattr("byzflow.actors.template._template", cache(lambda **environment: gone))
+        monkeypatch.setattr("byzflow.actors.template._start_template", cache(lambda **environment: gone))
         with pytest.raises(ActorError, match="a process could not be started"):
             fork("os:getpid", socket.SOCK_STREAM)

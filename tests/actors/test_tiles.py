@@ -262,7 +262,7 @@ class Halting(Tile):
     [
         ("die", WorkerDied, "ended, because worker 'process-1' died with its tile"),
         ("fail", ZeroDivisionError, "here"),
-        ("lie", ActorError, r"worker 'process-1' sent no part of this sum: torch.float64 of shape \(3,\)"),
+        ("lie", ActorError, r"worker 'process-1' sent an invalid part of a sum: torch.float64 of shape \(3,\)"),
     ],
 )
 def test_one_tile_that_fails_ends_the_call_on_all(how: str, error: type[Exception], words: str) -> None:
@@ -281,7 +281,7 @@ def test_one_tile_that_fails_ends_the_call_on_all(how: str, error: type[Exceptio
                 assert await pool.run_subtask(SubTask(echo, (1,), affinity=name, require=True)) == 1
             torch.testing.assert_close(await aggregate_over(pool, "krum", x, f=2), byzflow.aggregate("krum", x, f=2))
             if how == "die":
-                with pytest.raises(ActorError, match="'process-1' went with it when it was replaced: hold it again"):
+                with pytest.raises(ActorError, match="'process-1' was lost when it was replaced"):
                     await both.aggregate("median")
 
     asyncio.run(main())

@@ -21,7 +21,7 @@ import torch
 
 from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, resolve
 from byzflow.actors.backend import Backend
-from byzflow.actors.conformance import CHECKS, NAMED, Account, _checked, doze, echo
+from byzflow.actors.conformance import CHECKS, NAMED, Account, _run_check, doze, echo
 from byzflow.actors.remote import LinkBackend
 from byzflow.actors.tcp import ActorServer, TcpBackend
 from byzflow.errors import ActorError, LinkClosed, WorkerDied
@@ -30,7 +30,7 @@ from byzflow.transport.link import Frame
 from byzflow.transport.quota import Budget
 from byzflow.transport.wire import PREFIX, Limits, encode
 from byzflow_ucx.ucx import UcxBackend
-from byzflow_ucx.ucx_link import HEAD, UcxLink, library
+from byzflow_ucx.ucx_link import HEAD_BYTES, UcxLink, load_ucxx
 from tests.forked import forked
 
 ALLOW = tuple(NAMED.values())
@@ -75,7 +75,7 @@ def test_a_network_that_nobody_declared_trusted_is_not_used() -> None:
     for make in (lambda: resolve("ucx://127.0.0.1:7000"), lambda: ActorServer("tcp://127.0.0.1:0", ucx=True)):
         with pytest.raises(ActorError, match="no encryption and no authentication: trusted_fabric=True"):
             make()
-    with pytest.raises(ActorError, match="is no address; write ucx://host:7000"):
+    with pytest.raises(ActorError, match="expected ucx://host:7000"):
         resolve("ucx://nowhere", trusted_fabric=True)
 
 
@@ -119,7 +119,7 @@ def test_contract(folders: dict[str, Path]) -> None:
     async def main() -> None:
         async with served(keys=folders["server"]) as server:
             for check in CHECKS:
-                await _checked(check, lambda: worker_of(server, keys=folders["client"]), {})
+                await _run_check(check, lambda: worker_of(server, keys=folders["client"]), {})
             await until(lambda: not server.serving)
             assert not server.refused
 
@@ -141,7 +141,7 @@ def test_large_tensors_of_all_dtypes_cross_without_encryption_too() -> None:
             many = {f"layer{k}": torch.full((k % 7, 3), float(k)) for k in range(300)}
             got = await worker.call(echo, (many,))
             assert all(torch.equal(got[name], each) for name, each in many.items())
-            for length in (HEAD - 100, HEAD, 3 * HEAD, 60_000):  # headers of one message and of two
+            for length in (HEAD_BYTES - 100, HEAD_BYTES, 3 * HEAD_BYTES, 60_000):  # headers of one message and of two
                 assert await worker.call(echo, ("x" * length,)) == "x" * length
             odd = [np.zeros(0), np.arange(1, dtype=np.int8), np.zeros((2, 0, 3))]
             assert [each.shape for each in await worker.call(echo, (odd,))] == [each.shape for each in odd]
@@ -198,9 +198,9 @@ def test_only_the_token_opens_and_only_once() -> None:
     async def main() -> None:
         async with served() as server:
             client = worker_of(server)
-            control = await client.enter("w")
-            port, token = await client.granted(control)
-            ucxx = await library()
+            control = await client.dial_server("w")
+            port, token = await client.receive_port_and_token(control)
+            ucxx = await load_ucxx()
 
             async def come(shown: bytes) -> Any:
                 endpoint = await ucxx.create_endpoint("127.0.0.1", port, connect_timeout=30)
@@ -232,7 +232,7 @@ HOSTILE = {
     "an endless body": PREFIX.pack(b"bzf1", 10, 2**63),
     "a header that is not there": PREFIX.pack(b"bzf1", 100, 0),
     "a frame from later": PREFIX.pack(b"bzf1", 10, 0) + msgspec.msgpack.encode([7, "x", 1, None, []]),
-    "too long": b"x" * 2 * HEAD,
+    "too long": b"x" * 2 * HEAD_BYTES,
 }
 
 
@@ -366,11 +366,11 @@ class Endpoint:
         self.asked = 0  # bytes of arrays
         for sequence, frame in enumerate(frames):
             head, bodies, _ = encode(frame, sequence, Limits())
-            for message in (head.ljust(HEAD, b"\0"), *map(bytes, bodies)):
+            for message in (head.ljust(HEAD_BYTES, b"\0"), *map(bytes, bodies)):
                 self.messages.put_nowait(message)
 
     async def recv(self, memory: Any) -> None:
-        self.asked += len(memory) if len(memory) != HEAD else 0
+        self.asked += len(memory) if len(memory) != HEAD_BYTES else 0
         message = await self.messages.get()
         if message is None:
             raise ConnectionError("aborted")
@@ -428,7 +428,7 @@ def test_a_link_that_ends_gives_its_bytes_back_and_waits_no_longer() -> None:
         await third.close()
         assert budget.used == 0
         large = UcxLink(Endpoint(Frame("x", 0, np.ones(2000, np.uint8))), Limits(), "peer", budget)
-        with pytest.raises(LinkClosed, match="peer sent what is not allowed: 2048 bytes of arrays in one frame"):
+        with pytest.raises(LinkClosed, match="peer sent an invalid frame: 2048 bytes of arrays in one frame"):
             await large.recv()
         assert len(large.refused) == 1
         await large.close()

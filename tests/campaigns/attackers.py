@@ -414,7 +414,7 @@ async def _hostile_peer(server: Any, keys: Path, canary: Path, requests: int, ra
         match kind:
             case "names":
                 fn = random.choice(NAMES)
-                await worker._ask(random.choice(("call", "create")), fn, ["touch " + str(canary)], {})
+                await worker._send_request(random.choice(("call", "create")), fn, ["touch " + str(canary)], {})
                 found.violations.append(f"the server ran {fn!r}")
             case "specs":
                 await worker.call(random.choice((AGGREGATE, ATTACK)), (random.choice(SPECS), rows))
@@ -426,7 +426,9 @@ async def _hostile_peer(server: Any, keys: Path, canary: Path, requests: int, ra
                 await worker.call(TRAIN, ([config()],))
             case "requests":
                 request = random.choice(("route", "deliver", "receive", "keep", "rejoin", "leave", "drop", "x" * 999))
-                await worker._ask(request, *random.choices(("honest", 1, None, [], 0.01), k=random.randrange(5)))
+                await worker._send_request(
+                    request, *random.choices(("honest", 1, None, [], 0.01), k=random.randrange(5))
+                )
             case "memory":
                 for _ in range(10):
                     await worker.create(TILE, (torch.ones(4, 2 * MB),), {})
@@ -438,7 +440,7 @@ async def _hostile_peer(server: Any, keys: Path, canary: Path, requests: int, ra
 
     worker: Any = None
     for _ in range(requests):
-        if worker is None or worker._rpc is None or worker._rpc.ended:
+        if worker is None or worker._rpc is None or worker._rpc.has_ended:
             worker = resolve(server.url, keys=keys)
             await worker.start("honest")  # a name is no identity
         with suppress(Exception):

@@ -14,7 +14,7 @@ import torch
 
 from byzflow.errors import WireError
 from byzflow.transport.link import Frame
-from byzflow.transport.wire import PREFIX, Limits, decode, encode, lengths, pieces, read_header
+from byzflow.transport.wire import PREFIX, Limits, decode, encode, lengths, pad_arrays, read_header
 
 MAGIC = b"bzf1"
 SMALL = Limits(body=1 << 20)
@@ -23,7 +23,7 @@ SMALL = Limits(body=1 << 20)
 def whole(frame: Frame, sequence: int = 0, limits: Limits = Limits()) -> bytes:  # noqa: B008
     """A frame as the bytes that cross."""
     head, bodies, offsets = encode(frame, sequence, limits)
-    return head + b"".join(pieces(bodies, offsets, PREFIX.unpack(head[: PREFIX.size])[2]))
+    return head + b"".join(pad_arrays(bodies, offsets, PREFIX.unpack(head[: PREFIX.size])[2]))
 
 
 def parsed(data: bytes, limits: Limits = Limits()) -> Frame:  # noqa: B008

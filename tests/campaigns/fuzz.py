@@ -89,12 +89,12 @@ def at_the_parser(frames: int, random: Random, tick: Tick = lambda _: None) -> O
 @contextmanager
 def impatient(silence: float = 2.0) -> Iterator[None]:
     """Links that bear less silence than they do elsewhere, so that slow and idle peers end within a test's time."""
-    kept = socket_link.BEAT, socket_link.DEAD
-    socket_link.BEAT, socket_link.DEAD = silence / 4, silence
+    kept = socket_link.BEAT, socket_link.SILENCE_TIMEOUT_S
+    socket_link.BEAT, socket_link.SILENCE_TIMEOUT_S = silence / 4, silence
     try:
         yield
     finally:
-        socket_link.BEAT, socket_link.DEAD = kept
+        socket_link.BEAT, socket_link.SILENCE_TIMEOUT_S = kept
 
 
 async def at_a_server(connections: int, random: Random, tick: Tick = lambda _: None) -> Outcome:
@@ -218,8 +218,8 @@ async def _spoofed(server: ActorServer, random: Random) -> bool:
     await worker.start("honest")
     for ask in (
         worker.invoke(random.randint(0, 9), "add", (1.0,), {}),
-        worker._ask("route", "honest", "news", 1, "honest"),
-        worker._ask("route", "honest", "news", 1),
+        worker._send_request("route", "honest", "news", 1, "honest"),
+        worker._send_request("route", "honest", "news", 1),
     ):
         try:
             await ask
@@ -242,7 +242,7 @@ async def without_a_right_key(count: int) -> Outcome:
         folder = Path(name)
         keys = {name: Keys.new(name, folder / name) for name in ("server", "client", "stranger")}
         keys["forger"] = Keys.new("client", folder / "forger")  # the trusted name, with a key of its own
-        with patch("byzflow.transport.keys.YEARS", -1 / (365 * 48)):  # half an hour ago
+        with patch("byzflow.transport.keys.VALIDITY_YEARS", -1 / (365 * 48)):  # half an hour ago
             keys["late"] = Keys.new("late", folder / "late")
         for each in ("client", "late"):
             keys["server"].trust(each, keys[each].certificate)

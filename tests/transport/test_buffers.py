@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from byzflow.transport.buffers import LEAST, Buffers
+from byzflow.transport.buffers import MIN_POOLED_BYTES, BufferPool
 from byzflow.transport.link import Frame
 from byzflow.transport.wire import PREFIX, Limits, decode, encode, read_header
 
@@ -38,42 +38,42 @@ def test_a_frame_that_is_dropped_keeps_nothing() -> None:
 
 
 def test_a_buffer_comes_back_when_its_last_view_goes() -> None:
-    buffers = Buffers()
-    array = buffers.take(LEAST)
+    buffers = BufferPool()
+    array = buffers.take(MIN_POOLED_BYTES)
     where, tensor = array.ctypes.data, torch.from_numpy(array[64:128]).view(torch.float32)
     del array
     assert buffers.free == 0
     del tensor
-    assert buffers.free == LEAST
-    assert buffers.take(LEAST).ctypes.data == where
+    assert buffers.free == MIN_POOLED_BYTES
+    assert buffers.take(MIN_POOLED_BYTES).ctypes.data == where
 
 
 def test_two_that_live_are_two() -> None:
-    buffers = Buffers()
-    one, other = buffers.take(LEAST), buffers.take(LEAST)
+    buffers = BufferPool()
+    one, other = buffers.take(MIN_POOLED_BYTES), buffers.take(MIN_POOLED_BYTES)
     one[:], other[:] = 1, 2
     assert one.min() == one.max() == 1
 
 
 def test_what_waits_is_bounded_and_fits() -> None:
-    buffers = Buffers(keep=3 * LEAST)
-    taken = [buffers.take(LEAST) for _ in range(5)]
+    buffers = BufferPool(keep=3 * MIN_POOLED_BYTES)
+    taken = [buffers.take(MIN_POOLED_BYTES) for _ in range(5)]
     del taken
-    assert buffers.free == 3 * LEAST
-    assert buffers.take(3 * LEAST).nbytes == 3 * LEAST  # none of those
-    assert buffers.free == 3 * LEAST
+    assert buffers.free == 3 * MIN_POOLED_BYTES
+    assert buffers.take(3 * MIN_POOLED_BYTES).nbytes == 3 * MIN_POOLED_BYTES  # none of those
+    assert buffers.free == 3 * MIN_POOLED_BYTES
 
 
-@pytest.mark.parametrize("size", [0, 1, LEAST - 1])
+@pytest.mark.parametrize("size", [0, 1, MIN_POOLED_BYTES - 1])
 def test_small_ones_are_not_kept(size: int) -> None:
-    buffers = Buffers()
+    buffers = BufferPool()
     assert buffers.take(size).nbytes == size
     assert buffers.free == 0
 
 
 def test_a_large_one_is_not_held_by_a_small_array() -> None:
-    buffers = Buffers()
-    large = buffers.take(4 * LEAST)
+    buffers = BufferPool()
+    large = buffers.take(4 * MIN_POOLED_BYTES)
     del large
-    assert buffers.take(LEAST).nbytes == LEAST
-    assert buffers.free == 5 * LEAST
+    assert buffers.take(MIN_POOLED_BYTES).nbytes == MIN_POOLED_BYTES
+    assert buffers.free == 5 * MIN_POOLED_BYTES

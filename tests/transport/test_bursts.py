@@ -13,10 +13,10 @@ import pytest
 import torch
 
 from byzflow.transport.hub import Hub
-from byzflow.transport.link import BURST, Frame, Link
+from byzflow.transport.link import STEPS_PER_YIELD, Frame, Link
 from byzflow.transport.socket_link import PIECE
 
-COUNT = 10 * BURST  # small frames: a socket takes all of them before anybody reads
+COUNT = 10 * STEPS_PER_YIELD  # small frames: a socket takes all of them before anybody reads
 
 
 @asynccontextmanager
@@ -74,8 +74,8 @@ def test_a_burst_leaves_the_event_loop_to_others(
             for number in range(COUNT):
                 assert (await there.recv()).number == number
             running.cancel()
-            assert sending >= COUNT // BURST - 1
-            assert others.turns >= COUNT // BURST - 1
+            assert sending >= COUNT // STEPS_PER_YIELD - 1
+            assert others.turns >= COUNT // STEPS_PER_YIELD - 1
 
     asyncio.run(main())
 
@@ -87,7 +87,7 @@ def test_a_large_tensor_leaves_the_event_loop_to_others() -> None:
             here._transport = SimpleNamespace(write=len, abort=transport.abort)  # type: ignore[attr-defined]
             others = Others()
             running = asyncio.create_task(others.run())
-            await here.send(Frame("message", 1, torch.ones(10 * BURST * PIECE // 4)))
+            await here.send(Frame("message", 1, torch.ones(10 * STEPS_PER_YIELD * PIECE // 4)))
             running.cancel()
             assert others.turns >= 9
 

@@ -14,7 +14,7 @@ import pytest
 
 from byzflow.actors.tcp import ActorServer
 from byzflow.cli import doctor
-from byzflow.transport import handshake, hub
+from byzflow.transport import handshake
 from byzflow.transport import keys as keys_module
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
@@ -70,7 +70,7 @@ def test_the_other_side_is_somebody_else(folders: Folders, tmp_path: Path) -> No
     here.trust("server", folders["two"] / "own.crt")
     found = looked(None, here.folder, keys=folders["server"])
     assert found.state == "broken"
-    assert "does not prove to be whom you trust" in found.detail
+    assert "untrusted certificate" in found.detail
     assert "in trusted/ here? (byzflow keys trust)" in found.detail
 
 
@@ -93,7 +93,7 @@ def test_only_one_side_has_keys(folders: Folders) -> None:  # noqa: F811
 
 
 def test_versions_differ(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = handshake.welcome
+    real = handshake.accept_handshake
 
     async def older(link: Any, purpose: str, limits: Any) -> Any:
         recv = link.recv
@@ -105,17 +105,17 @@ def test_versions_differ(monkeypatch: pytest.MonkeyPatch) -> None:
         link.recv = changed
         return await real(link, purpose, limits)
 
-    monkeypatch.setattr(hub, "welcome", older)
+    monkeypatch.setattr(handshake, "accept_handshake", older)
     found = looked(None, None)
     assert found.state == "broken"
-    assert "versions differ: protocol 0.99.0 asks" in found.detail
+    assert "versions differ: got protocol 0.99.0" in found.detail
     assert "install the same byzflow on both sides" in found.detail
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "words"), [(3600.0, "3600 s ahead"), (-120.0, "120 s behind"), (30.0, "")])
 def test_clocks_differ(seconds: float, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    real = handshake.welcome
+    real = handshake.accept_handshake
 
     async def elsewhen(link: Any, purpose: str, limits: Any) -> Any:
         send = link.send
@@ -127,7 +127,7 @@ def test_clocks_differ(seconds: float, words: str, monkeypatch: pytest.MonkeyPat
         link.send = changed
         return await real(link, purpose, limits)
 
-    monkeypatch.setattr(hub, "welcome", elsewhen)
+    monkeypatch.setattr(handshake, "accept_handshake", elsewhen)
     found = looked(None, None)
     assert found.state == ("broken" if words else "ok"), found
     assert words in found.detail

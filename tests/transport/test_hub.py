@@ -17,7 +17,7 @@ import pytest
 
 from byzflow.errors import ActorError, LinkClosed, WireError
 from byzflow.transport import socket_link
-from byzflow.transport.hub import Hub, pauses
+from byzflow.transport.hub import Hub, iter_backoff_delays
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
 from byzflow.transport.quota import Accounts, Budget
@@ -81,7 +81,7 @@ def test_both_sides_know_each_other_and_their_clocks(folders: dict[str, Path]) -
 def test_another_purpose_is_refused_by_name() -> None:
     async def main() -> None:
         async with Hub(HERE, Seen(), purpose="federation:one") as hub:
-            with pytest.raises(ActorError, match="is here for 'federation:one', not for 'actors'"):
+            with pytest.raises(ActorError, match="serves 'federation:one', not 'actors'"):
                 await Hub().dial(hub.url)
             assert sum(next(iter(hub.refused.values())).values()) == 1
 
@@ -212,16 +212,16 @@ def test_a_frame_larger_than_the_budget_is_refused_and_links_that_end_give_back(
 def test_budget_serves_in_order_and_forgets_who_left() -> None:
     budget, served = Budget(10), []
     callbacks = [lambda k=k: served.append(k) for k in range(4)]
-    assert budget.take(8, callbacks[0])
-    assert not budget.take(5, callbacks[1])
-    assert not budget.take(1, callbacks[2])  # there would be room, but it is not its turn
-    assert budget.take(0, callbacks[3])
-    budget.leave(callbacks[1])
+    assert budget.acquire(8, callbacks[0])
+    assert not budget.acquire(5, callbacks[1])
+    assert not budget.acquire(1, callbacks[2])  # there would be room, but it is not its turn
+    assert budget.acquire(0, callbacks[3])
+    budget.cancel_request(callbacks[1])
     assert served == [2]
-    budget.give(8)
+    budget.release(8)
     assert budget.used == 1
     with pytest.raises(WireError, match="11 bytes of arrays in one frame; a peer may have 10"):
-        budget.take(11, callbacks[3])
+        budget.acquire(11, callbacks[3])
 
 
 def test_a_full_hub_ends_the_worst_peer_for_a_better_one(folders: dict[str, Path]) -> None:
@@ -291,7 +291,7 @@ def test_a_link_that_ends_within_a_frame_costs_what_a_dead_link_does(folders: di
 @pytest.mark.slow
 def test_a_side_that_was_held_up_itself_does_not_hold_it_against_the_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket_link, "BEAT", 0.1)
-    monkeypatch.setattr(socket_link, "DEAD", 0.4)
+    monkeypatch.setattr(socket_link, "SILENCE_TIMEOUT_S", 0.4)
 
     async def main() -> None:
         async with Hub(HERE, Seen()) as hub, Hub() as other:
@@ -357,8 +357,8 @@ def test_any_start_order_and_a_restart(folders: dict[str, Path]) -> None:
 
 
 def test_pauses_double_up_to_their_bound_and_follow_the_seed() -> None:
-    waits = list(itertools.islice(pauses(random.Random(1), 5.0), 12))
-    assert waits == list(itertools.islice(pauses(random.Random(1), 5.0), 12))
+    waits = list(itertools.islice(iter_backoff_delays(random.Random(1), 5.0), 12))
+    assert waits == list(itertools.islice(iter_backoff_delays(random.Random(1), 5.0), 12))
     assert all(low / 2 <= wait <= low for wait, low in zip(waits, [0.4, 0.8, 1.6, 3.2, *[5.0] * 8], strict=True))
 
 

@@ -61,7 +61,7 @@ def test_machines_whose_keys_have_the_same_name_know_each_other(certificate: Cer
                 with pytest.raises(ActorError, match="may not trust this side's key"):
                     await hub.dial(server.url)
         async with Hub(HERE, seen, keys=tmp_path / "impostor") as server, Hub(keys=tmp_path / "a") as hub:
-            with pytest.raises(ActorError, match="does not prove to be whom you trust"):
+            with pytest.raises(ActorError, match="untrusted certificate"):
                 await hub.dial(server.url)
         assert len(seen.links) == 3
 
@@ -78,7 +78,7 @@ def test_trusting_many_is_all_or_nothing(certificate: Certificate, tmp_path: Pat
     again.write_bytes(Path(one).read_bytes())
     same.write_bytes(Path(two).read_bytes())
     for files, words in (
-        ((one, torn), "torn.crt is no certificate"),
+        ((one, torn), "torn.crt is not a valid certificate"),
         ((one, tmp_path / "three.crt"), "three.crt cannot be read"),
         ((one, again), "again.crt is trusted already, as one"),
         ((one, same), "have the same name: rename one after its host"),
