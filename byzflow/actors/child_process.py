@@ -9,16 +9,14 @@ import os
 import socket
 import subprocess
 import sys
-import traceback
-from collections.abc import Callable, Mapping, Sequence
-from pkgutil import resolve_name
-from typing import NoReturn, Protocol
+from collections.abc import Mapping, Sequence
+from typing import Protocol
 from weakref import finalize
 
+from byzflow.actors.child_main import get_import_paths
 from byzflow.common import system
 
 EXIT_TIMEOUT_S = 2.0  # for a process to end by itself
-NOT_STARTED = "a process could not be started; see its output on stderr"
 
 
 class ChildProcess(Protocol):
@@ -69,17 +67,12 @@ def reap_child(process: ChildProcess) -> int:
         return 0
 
 
-def get_import_paths() -> list[str]:
-    """Return the folders from which this process imports."""
-    return [path or os.getcwd() for path in sys.path]
-
-
 class _Spawned:
     """A new interpreter. It finds its end of the socket pair at its standard input."""
 
     def __init__(self, child_end: socket.socket, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
         setup = "import signal, sys; signal.signal(signal.SIGINT, signal.SIG_IGN)"  # the owner handles interrupts
-        code = f"{setup}; sys.path[:] = {get_import_paths()!r}; from {__name__} import main; main()"
+        code = f"{setup}; sys.path[:] = {get_import_paths()!r}; from byzflow.actors.child_main import main; main()"
         command = [sys.executable, "-c", code, *arguments]
         if sys.platform == "win32":
             self._process = subprocess.Popen(command, stdin=subprocess.PIPE, env=environment)
@@ -109,34 +102,3 @@ class _Spawned:
 def _kill_and_wait(process: subprocess.Popen[bytes]) -> None:
     process.kill()
     process.wait()
-
-
-# ------------------------------------------------------------------------------------------ inside the process
-
-
-def main() -> None:
-    """Be the process that `start_child` began in a new interpreter."""
-    function, *arguments = sys.argv[1:]
-    if sys.platform == "win32":
-        end = socket.fromshare(sys.stdin.buffer.read())
-    else:
-        end = socket.socket(fileno=os.dup(0))
-        with open(os.devnull) as nothing:
-            os.dup2(nothing.fileno(), 0)
-    run_and_exit(lambda: resolve_name(function)(end, *arguments))
-
-
-def run_and_exit(work: Callable[[], object]) -> NoReturn:
-    """Call a function, and end this process with its exit code, though functions may still run in threads."""
-    code = 1
-    try:
-        work()
-        code = 0
-    except SystemExit as error:
-        code = error.code if isinstance(error.code, int) else 1
-    except BaseException:
-        traceback.print_exc()
-    finally:
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(code)

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from typing import Any, Self
 
-from byzflow.actors.child_process import NOT_STARTED, ChildProcess, reap_child, start_child
-from byzflow.actors.remote import LinkBackend
+from byzflow.actors.child_main import NOT_STARTED
+from byzflow.actors.child_process import ChildProcess, reap_child, start_child
+from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
 from byzflow.errors import ActorError
 from byzflow.transport.link import Link
 from byzflow.transport.memory_link import open_process_link
 
-MAIN = "byzflow.actors.child:main"
+MAIN = "byzflow.actors.process:run_worker"
 
 
 class ProcessBackend(LinkBackend):
@@ -65,3 +67,13 @@ class ProcessBackend(LinkBackend):
         await super().close()
         if self._process is not None:
             await asyncio.shield(asyncio.to_thread(reap_child, self._process))
+
+
+def run_worker(control: socket.socket, name: str) -> None:
+    """Serve the owner's socket, in the child process. This unpickles calls, so it is never used for a peer."""
+
+    async def serve_owner() -> None:
+        control.send(b"+")  # tells the owner that everything is loaded
+        await serve_link(await open_process_link(control, "the owner of this worker"), LinkWorker(name))
+
+    asyncio.run(serve_owner())

@@ -23,7 +23,7 @@ from pkgutil import resolve_name
 from threading import Lock
 from typing import Any
 
-from byzflow.actors.child_process import NOT_STARTED, get_import_paths, run_and_exit
+from byzflow.actors.child_main import NOT_STARTED, get_import_paths, run_and_exit, take_stdin_socket
 from byzflow.common import system
 from byzflow.errors import ActorError
 
@@ -135,9 +135,7 @@ def main() -> None:
         if descriptor > 2:
             with suppress(OSError):  # the folder itself is closed by now
                 os.close(descriptor)  # a library of the owner left it open
-    requests = socket.socket(fileno=os.dup(0))
-    with open(os.devnull) as devnull:
-        os.dup2(devnull.fileno(), 0)
+    requests = take_stdin_socket()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the owner handles interrupts
     for module in PRELOADED_MODULES:
         importlib.import_module(module)
