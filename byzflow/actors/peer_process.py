@@ -53,6 +53,14 @@ class PeerLimits(msgspec.Struct, frozen=True):
     each: int  # workers that may wait
     beat: float  # seconds between heartbeats, the same at both ends
 
+    def limit_memory(self) -> None:
+        """Limit the memory of the calling process."""
+        system.limit_memory(self.memory)
+
+    def make_worker(self, name: str) -> LinkWorker:
+        """Return a worker that runs allowed names only, and ends this process if a call takes too long."""
+        return LinkWorker(name, Allowlist(self.allow), CallWatchdog(self.seconds))
+
 
 class PeerProcess:
     """The process of one peer, as the server sees it."""
@@ -204,7 +212,7 @@ def main(control: socket.socket, limits_json: str) -> None:
     """Serve the links that arrive at the server's socket."""
     peer_limits = msgspec.json.decode(limits_json, type=PeerLimits)
     socket_link.BEAT = peer_limits.beat
-    system.limit_memory(peer_limits.memory)
+    peer_limits.limit_memory()
     asyncio.run(_accept_links(control, peer_limits))
 
 

@@ -27,6 +27,7 @@ from byzflow.transport.link import Frame
 
 MAGIC = b"bzf1"
 PREFIX = struct.Struct(">4sIQ")
+PREFIX_BYTES = PREFIX.size
 DTYPES = {
     name: getattr(torch, name)
     for name in ("float64", "float32", "float16", "bfloat16", "int64", "int32", "int16", "int8", "uint8", "bool")
@@ -70,6 +71,12 @@ class Header(msgspec.Struct, forbid_unknown_fields=True, array_like=True, frozen
     number: int
     value: msgspec.Raw
     arrays: Annotated[list[_Array], msgspec.Meta(max_length=MAX_ARRAYS)]
+
+    @property
+    def array_slices(self) -> list[slice]:
+        """The bytes of each array within the body."""
+        sizes = [array.nbytes for array in self.arrays]
+        return [slice(at, at + size) for at, size in zip(compute_aligned_offsets(sizes)[0], sizes, strict=True)]
 
 
 _decoder = msgspec.msgpack.Decoder(Header)
@@ -130,10 +137,9 @@ def read_header(data: bytes | memoryview, body_bytes: int, limits: Limits) -> He
 
 def decode(header: Header, body: np.ndarray[Any, Any]) -> Frame:
     """Return the frame. Its arrays use the memory of `body`, without a copy. Raises WireError."""
-    offsets, _ = compute_aligned_offsets([array.nbytes for array in header.arrays])
+    slices = header.array_slices
     try:
-        chunks = [body[offset : offset + item.nbytes] for item, offset in zip(header.arrays, offsets, strict=True)]
-        arrays = list(map(_decode_array, header.arrays, chunks))
+        arrays = [_decode_array(array, body[span]) for array, span in zip(header.arrays, slices, strict=True)]
         value = _decode_value(header.value, arrays)
     except WireError:
         raise

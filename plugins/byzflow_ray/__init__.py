@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from byzflow.hookspecs import hookimpl
 
 if TYPE_CHECKING:
-    from byzflow.actors.backend import Backend
+    from byzflow.actors import Backend
 
 
 @hookimpl

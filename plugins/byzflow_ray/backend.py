@@ -6,10 +6,17 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Self
 
-from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
+from byzflow.actors.backend_api import (
+    Frame,
+    Link,
+    LinkBackend,
+    LinkWorker,
+    MemoryLink,
+    pickle_frame,
+    serve_link,
+    unpickle_frame,
+)
 from byzflow.errors import ActorError, LinkClosed
-from byzflow.transport.link import Frame, Link, MemoryLink
-from byzflow.transport.objects import pickle_frame, unpickle_frame
 from byzflow_ray.cluster import join_cluster
 from byzflow_ray.tasks import RayTasks, await_reference, check_resources, get_resource_amounts
 

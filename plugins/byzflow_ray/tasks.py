@@ -10,7 +10,7 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any, Self
 
-from byzflow.actors.subtask import SubTask
+from byzflow.actors import SubTask
 from byzflow.errors import ActorError, WorkerDied, one_line
 from byzflow_ray.cluster import join_cluster
 

@@ -10,13 +10,18 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from byzflow.actors.tcp import UCX_PURPOSE, TcpBackend
+from byzflow.actors.backend_api import (
+    REFUSED,
+    UCX_PURPOSE,
+    Budget,
+    Frame,
+    Limits,
+    Link,
+    SocketLink,
+    TcpBackend,
+    is_loopback,
+)
 from byzflow.errors import ActorError, LinkClosed, legible
-from byzflow.transport.address import is_here
-from byzflow.transport.link import REFUSED, Frame, Link
-from byzflow.transport.quota import Budget
-from byzflow.transport.socket_link import SocketLink
-from byzflow.transport.wire import Limits
 from byzflow_ucx.ucx_link import CONNECT_TIMEOUT_S, UcxLink, check_ucx_requirements, load_ucxx
 from byzflow_ucx.ucx_server import UcxWorkers
 
@@ -50,7 +55,7 @@ class UcxBackend(TcpBackend):
         `timeout`, in seconds, holds for each of three steps: the TLS connection, the start of the process, and the UCX
         connection.
         """
-        check_ucx_requirements(is_here(host), trusted_fabric)
+        check_ucx_requirements(is_loopback(host), trusted_fabric)
         super().__init__(host, port, keys=keys, plain=plain, timeout=timeout, limits=limits, peer=peer)
 
     async def connect(self, name: str) -> Link:

@@ -12,17 +12,11 @@ from typing import Any
 import msgspec
 
 from byzflow import __version__
-from byzflow.actors.offers import Allowlist
-from byzflow.actors.peer_process import CallWatchdog
-from byzflow.actors.remote import LinkWorker, serve_link
-from byzflow.common.system import limit_memory
-from byzflow.transport.handshake import OPENING, WIRE_VERSION
-from byzflow.transport.hub import HANDSHAKE
-from byzflow.transport.link import Frame
-from byzflow.transport.quota import Budget
+from byzflow.actors.backend_api import WIRE_VERSION, Budget, Frame, serve_link
 from byzflow_ucx.ucx_link import CONNECT_TIMEOUT_S, UcxLink, load_ucxx
 from byzflow_ucx.ucx_server import TOKEN_BYTES, Job, Report
 
+TOKEN_TIMEOUT_S = 5.0
 MAX_FAILED_CONNECTIONS = 16  # without the token; then the process ends
 
 
@@ -49,12 +43,10 @@ async def _listen_and_serve(control: socket.socket) -> None:
     gate.accepted.cancel()
     if not gate.accepted.cancelled():
         peer_limits = job.terms
-        limit_memory(peer_limits.memory)
+        peer_limits.limit_memory()
         link = UcxLink(gate.accepted.result(), peer_limits.limits, job.peer, Budget(peer_limits.budget))
-        await link.send(Frame(OPENING, WIRE_VERSION, [__version__]))
-        serving = asyncio.create_task(
-            serve_link(link, LinkWorker(job.name, Allowlist(peer_limits.allow), CallWatchdog(peer_limits.seconds)))
-        )
+        await link.send(Frame("handshake", WIRE_VERSION, [__version__]))
+        serving = asyncio.create_task(serve_link(link, peer_limits.make_worker(job.name)))
         await asyncio.wait({owner_closed, serving}, return_when=asyncio.FIRST_COMPLETED)
         await link.close()
         for reason, times in link.refused.items():
@@ -95,7 +87,7 @@ class TokenGate:
 
     async def _verify_token(self, endpoint: Any) -> None:
         token = bytearray(TOKEN_BYTES)
-        timer = asyncio.get_running_loop().call_later(HANDSHAKE, endpoint.abort)
+        timer = asyncio.get_running_loop().call_later(TOKEN_TIMEOUT_S, endpoint.abort)
         try:
             await endpoint.recv(token)
         except Exception as error:

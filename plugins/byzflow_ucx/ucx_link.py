@@ -20,12 +20,21 @@ from typing import Any
 
 import numpy as np
 
+from byzflow.actors.backend_api import (
+    MAX_QUEUED_FRAMES,
+    MIN_BYTES_PER_S,
+    PREFIX_BYTES,
+    SILENCE_TIMEOUT_S,
+    Budget,
+    Frame,
+    Limits,
+    Link,
+    decode_frame,
+    encode_frame,
+    read_header,
+    read_lengths,
+)
 from byzflow.errors import ActorError, LinkClosed, WireError
-from byzflow.transport.arena import compute_aligned_offsets
-from byzflow.transport.link import Frame, Link
-from byzflow.transport.quota import Budget
-from byzflow.transport.socket_link import MAX_QUEUED_FRAMES, MIN_BYTES_PER_S, SILENCE_TIMEOUT_S
-from byzflow.transport.wire import PREFIX, Limits, decode, encode, lengths, read_header
 
 HEAD_BYTES = 512  # most frames without arrays are one message
 CONNECT_TIMEOUT_S = 30.0  # includes the start of the process
@@ -145,7 +154,7 @@ class UcxLink(Link):
         async with self._sending:
             if self._close_reason:
                 raise LinkClosed(self._close_reason)
-            head, bodies, _ = encode(frame, self._sent, self._limits)
+            head, bodies, _ = encode_frame(frame, self._sent, self._limits)
             self._sent += 1
             for piece in (head[:HEAD_BYTES].ljust(HEAD_BYTES, b"\0"), head[HEAD_BYTES:], *bodies):
                 if len(piece):
@@ -176,21 +185,20 @@ class UcxLink(Link):
     async def _receive_frame(self) -> tuple[Frame, int]:
         head = bytearray(HEAD_BYTES)
         await self._receive_into(head)
-        size, body = lengths(head[: PREFIX.size], self._limits)
+        size, body = read_lengths(head[:PREFIX_BYTES], self._limits)
         with self._limit_receive_time(size):
-            rest = bytearray(max(0, PREFIX.size + size - HEAD_BYTES))
+            rest = bytearray(max(0, PREFIX_BYTES + size - HEAD_BYTES))
             await self._receive_into(rest)
-        header = read_header(bytes(head + rest)[PREFIX.size : PREFIX.size + size], body, self._limits)
+        header = read_header(bytes(head + rest)[PREFIX_BYTES : PREFIX_BYTES + size], body, self._limits)
         if header.sequence != self._taken:
             raise WireError(f"got frame {header.sequence}, expected {self._taken}: replayed or lost")
         self._taken += 1
         await self._acquire_budget(body)
         with self._limit_receive_time(body):
             memory = np.zeros(body, np.uint8)  # zeros: a message that is too short must not show old memory
-            sizes = [array.nbytes for array in header.arrays]
-            for offset, nbytes in zip(compute_aligned_offsets(sizes)[0], sizes, strict=True):
-                await self._receive_into(memory[offset : offset + nbytes])
-        return decode(header, memory), body
+            for span in header.array_slices:
+                await self._receive_into(memory[span])
+        return decode_frame(header, memory), body
 
     @contextmanager
     def _limit_receive_time(self, size: int) -> Iterator[None]:

@@ -10,12 +10,17 @@ from dataclasses import dataclass
 
 import msgspec
 
-from byzflow.actors.child_process import ChildProcess, reap_child, start_child
-from byzflow.actors.peer_process import PeerLimits
-from byzflow.actors.tcp import UCX_PURPOSE
+from byzflow.actors.backend_api import (
+    UCX_PURPOSE,
+    WIRE_VERSION,
+    ChildProcess,
+    Frame,
+    Link,
+    PeerLimits,
+    reap_child,
+    start_child,
+)
 from byzflow.errors import ActorError, LinkClosed
-from byzflow.transport.handshake import WIRE_VERSION
-from byzflow.transport.link import Frame, Link
 from byzflow_ucx.ucx_link import CONNECT_TIMEOUT_S, check_ucx_requirements
 
 MAIN = "byzflow_ucx.ucx_child:main"

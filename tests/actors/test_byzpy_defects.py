@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import gc
 import os
@@ -144,6 +145,13 @@ def test_b10_nobody_reads_anothers_mailbox_or_sends_in_anothers_name() -> None:
 def test_b10_what_reads_peers_bytes_reaches_no_unpickler() -> None:
     """The whole wire was pickled."""
     reached: set[str] = set()
+    api = ast.parse((ROOT / "byzflow/actors/backend_api.py").read_text())
+    homes = {  # a name that `backend_api` hands on counts for the module that defines it
+        f"byzflow.actors.backend_api.{alias.asname or alias.name}": f"{node.module}.{alias.name}"
+        for node in api.body
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+    }
     waiting = ["byzflow.actors.tcp", "byzflow_ucx.ucx", "byzflow_ucx.ucx_child"]
     while waiting:
         name = waiting.pop()
@@ -153,9 +161,10 @@ def test_b10_what_reads_peers_bytes_reaches_no_unpickler() -> None:
             continue
         reached.add(name)
         found = {each for each in imports(file.read_text()) if each.startswith(("byzflow.", "byzflow_ucx."))}
+        found = {homes.get(each, each) for each in found}
         waiting += found | {each.rpartition(".")[0] for each in found}
     assert {"byzflow.transport.wire", "byzflow.actors.rpc", "byzflow_ucx.ucx_link"} <= reached
-    assert f"byzflow.transport.{OWN_CHILDREN.stem}" not in reached
+    assert not {f"byzflow.transport.{OWN_CHILDREN.stem}", "byzflow.actors.backend_api"} & reached
 
 
 class Counted(Account):
