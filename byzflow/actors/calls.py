@@ -27,8 +27,7 @@ async def awaited(awaitable: Awaitable[Any]) -> Any:
     except (Exception, GeneratorExit):  # GeneratorExit ends a coroutine that is no longer run
         raise
     except BaseException as error:
-        task = asyncio.current_task()
-        if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+        if isinstance(error, asyncio.CancelledError) and is_current_task_cancelled():
             raise
         raise _to_runtime_error(error) from error
 
@@ -52,6 +51,11 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
             yield group
     except BaseExceptionGroup as failures:
         raise failures.exceptions[0] from None
+
+
+def is_current_task_cancelled() -> bool:
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
 
 
 def _to_runtime_error(error: BaseException) -> RuntimeError:

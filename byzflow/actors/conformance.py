@@ -57,12 +57,10 @@ def stop(how: str) -> None:
 
 
 async def stop_inside(how: str) -> None:
-    """Do the same as `stop`, in a coroutine."""
     stop(how)
 
 
 def doze(seconds: float) -> float:
-    """Sleep, and block the worker's thread meanwhile."""
     time.sleep(seconds)
     return seconds
 
@@ -74,7 +72,6 @@ async def wait_for(channel: str) -> Any:
 
 
 async def pass_on(to: str, channel: str, payload: Any) -> None:
-    """Send a message to another worker."""
     await here().send(to, channel, payload)
 
 
@@ -86,7 +83,6 @@ class Account:
         self._inside = 0
 
     def add(self, amount: float) -> float:
-        """Add to the balance, and return it."""
         assert not self._inside, "two calls on one object overlap"
         self._inside += 1
         time.sleep(0.002)
@@ -95,7 +91,6 @@ class Account:
         return self.balance
 
     async def wait(self) -> str:
-        """Wait until cancelled."""
         await asyncio.sleep(3600)
         return "never"
 

@@ -40,7 +40,6 @@ class CudaBackend(ThreadBackend):
         self.device = torch.device("cpu")
 
     async def start(self, name: str, route: Route | None = None) -> None:
-        """Start the worker, on the GPU if it exists."""
         if self.number < torch.cuda.device_count():
             self.device = torch.device("cuda", self.number)
             torch.cuda.set_per_process_memory_fraction(self.share, self.device)

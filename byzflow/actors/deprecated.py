@@ -12,10 +12,8 @@ class DeprecatedMessage:
 
     @property
     def message_type(self) -> str:
-        """The type."""
         return str(warn_of_attribute(self, "message_type", "type").type)
 
     @property
     def payload(self) -> Any:
-        """The value."""
         return warn_of_attribute(self, "payload", "value").value

@@ -71,7 +71,6 @@ class Mailbox:
         self._stopped = False
 
     def __len__(self) -> int:
-        """Return the number of messages that wait to be taken."""
         return len(self._kept)
 
     def put(self, message: Message) -> None:

@@ -232,8 +232,6 @@ async def _accept_links(control: socket.socket, peer_limits: PeerLimits) -> None
 
 
 class _PeerWorkers:
-    """All workers of one peer."""
-
     def __init__(self, peer_limits: PeerLimits) -> None:
         self._peer_limits = peer_limits
         self._allowlist, self._watchdog = Allowlist(peer_limits.allow), CallWatchdog(peer_limits.seconds)

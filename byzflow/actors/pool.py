@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Self
 
 from byzflow.actors.backend import Backend
-from byzflow.actors.calls import STILL_RUNNING, task_group
+from byzflow.actors.calls import STILL_RUNNING, is_current_task_cancelled, task_group
 from byzflow.actors.host import Route
 from byzflow.actors.mailbox import Message
 from byzflow.actors.schemes import resolve
@@ -292,7 +292,7 @@ class ActorPool:
             try:
                 await self._start_task
             except asyncio.CancelledError:
-                if self._queue.closed and not _is_current_task_cancelled():
+                if self._queue.closed and not is_current_task_cancelled():
                     raise WorkerDied("the pool was shut down") from None
                 raise
 
@@ -454,11 +454,6 @@ class ActorPool:
         for worker in self.workers.values():
             worker.backend = None
         await asyncio.gather(*(backend.close() for backend in backends), return_exceptions=True)
-
-
-def _is_current_task_cancelled() -> bool:
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
 
 
 def _nothing() -> None:

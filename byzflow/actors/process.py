@@ -29,7 +29,6 @@ class ProcessBackend(LinkBackend):
 
     @classmethod
     def from_url(cls, url: str, **options: Any) -> Self:
-        """Return a worker for "process:", with the option `threads`."""
         if url != "process:" or options.keys() - {"threads"}:
             raise ActorError(f"a process worker is 'process:' with the option threads, got {url!r} {options or ''}")
         return cls(**options)
@@ -48,7 +47,6 @@ class ProcessBackend(LinkBackend):
         return self._pid
 
     async def connect(self, name: str) -> Link:
-        """Start the process, and return the link to it."""
         count = str(self.threads)
         threads = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), count)
         self._process, control = start_child(MAIN, [name], threads, messages=True)

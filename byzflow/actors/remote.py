@@ -70,7 +70,6 @@ class LinkBackend(Backend):
         return Message(*answer)
 
     async def close(self) -> None:
-        """End the link, and with it the worker."""
         if self._rpc is not None:
             await self._rpc.close()
         if self._running is not None and not self._running.done():
@@ -101,7 +100,7 @@ class LinkBackend(Backend):
 
 
 class LinkWorker:
-    """A worker at this end of a link. `handle_request` handles the requests that arrive."""
+    """A worker at this end of a link. `serve_link` passes it the requests that arrive."""
 
     def __init__(self, name: str, allowlist: Allowlist | None = None, around: Callable[..., Any] | None = None) -> None:
         """`allowlist` limits an owner that is not trusted to these names. `around` is as for `Host`."""

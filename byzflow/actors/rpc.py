@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
-from functools import partial
 from itertools import count
 from typing import Any
 
@@ -56,7 +55,6 @@ class Rpc:
 
     @property
     def has_ended(self) -> bool:
-        """Whether no more requests can be made."""
         return bool(self._close_reason)
 
     async def run(self) -> None:
@@ -71,7 +69,7 @@ class Rpc:
                     if serving is None:
                         release()
                     else:
-                        serving.add_done_callback(partial(_call_release, release))
+                        serving.add_done_callback(lambda _, release=release: release())
         except LinkClosed as error:
             self._abort_requests(str(error))
         finally:
@@ -111,7 +109,6 @@ class Rpc:
             self._pending_answers.pop(number, None)
 
     async def close(self, reason: str = "the worker was closed") -> None:
-        """End the link and all waiting requests."""
         self._abort_requests(reason)
         await self.link.close()
 
@@ -196,10 +193,6 @@ class Rpc:
                 future.set_exception(WorkerDied(reason))
         for task in self._handler_tasks.values():
             task.cancel()
-
-
-def _call_release(release: Callable[[], None], _: object) -> None:
-    release()
 
 
 def _resolve_request(future: asyncio.Future[Any], answer: Frame, peer: str) -> None:

@@ -14,8 +14,6 @@ from byzflow.transport.link import Link
 
 @dataclass
 class _Session:
-    """One worker and its current link."""
-
     worker: LinkWorker
     link: Link
     expiry: asyncio.TimerHandle | None = None

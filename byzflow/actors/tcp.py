@@ -75,7 +75,6 @@ class TcpBackend(LinkBackend):
         return await self.dial_server(name)
 
     async def dial_server(self, name: str) -> SocketLink:
-        """Return a link whose handshake is complete."""
         link = await self._dial_same_server(name, DIAL_ATTEMPTS)
         self.ahead = link.skew
         return link
@@ -95,7 +94,6 @@ class TcpBackend(LinkBackend):
             self._reconnect_task = asyncio.create_task(self._reconnect_when_lost())
 
     async def close(self) -> None:
-        """End the worker and its objects."""
         if self._reconnect_task is not None and self._rpc is not None:
             self._reconnect_task.cancel()
             await asyncio.wait([self._reconnect_task])

@@ -161,7 +161,6 @@ class _ForkServer:
         self._selector.register(self._wakeup_reader, selectors.EVENT_READ)
 
     def serve(self) -> None:
-        """Handle requests until the owner ends."""
         while os.getppid() == self._owner_pid:
             for event, _ in self._selector.select(timeout=5.0):
                 if event.fileobj is self._requests:
@@ -177,7 +176,6 @@ class _ForkServer:
             self._report_exits()
 
     def _fork_child(self, control_fd: int, status_fd: int, spec_fd: int, *output_fds: int) -> None:
-        """Fork, tell the owner the process id, and listen to the owner."""
         pid = os.fork()
         if not pid:
             run_and_exit(lambda: self._run_child(control_fd, status_fd, spec_fd, *output_fds))

@@ -22,7 +22,6 @@ class ThreadBackend(Backend):
 
     @classmethod
     def from_url(cls, url: str, **options: Any) -> Self:
-        """Return a worker for "thread:", which has no options."""
         if url != "thread:" or options:
             raise ActorError(f"a thread worker is 'thread:' without options, got {url!r} {options or ''}".rstrip())
         return cls()

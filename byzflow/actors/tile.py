@@ -156,7 +156,6 @@ class _SumExchange:
         return future.result()
 
     async def swap_total_for_part(self, total: Tensor | None) -> Tensor | None:
-        """Deliver the last total, and return the next part, as `Tile.turn` does."""
         if total is not None:
             with self._lock:
                 future, self._pending_total = self._pending_total, None

@@ -440,7 +440,6 @@ def _iter_spans(layout: Layout, start: int, stop: int) -> Iterator[Span]:
 
 
 def _slice_vectors(present: list[int], vectors: Rows, spans: Sequence[Span]) -> PackedVectors:
-    """Return these coordinates of the vectors."""
     return present, [
         torch.stack([source[span.leaf][span.start : span.stop] for source in vectors.sources])
         if vectors.sources

@@ -34,7 +34,7 @@ def is_here(host: str) -> bool:
 def resolve_keys(host: str, keys: str | Path | Keys | None, plain: bool) -> Keys | None:
     """Return the keys, if any. Raises ActorError without keys, unless `host` is this machine or `plain` is set."""
     if keys is not None:
-        return keys if isinstance(keys, Keys) else Keys.of(keys)
+        return keys if isinstance(keys, Keys) else Keys.open_folder(keys)
     if not is_here(host):
         if not plain:
             raise ActorError(

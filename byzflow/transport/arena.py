@@ -25,8 +25,6 @@ MAX_FREE_BYTES = 1 << 28  # of free slots kept for reuse
 
 @dataclass
 class _Slot:
-    """A mapped piece of shared memory."""
-
     number: int
     memory: Bytes
     fd: int | None  # None once the receiver has mapped the memory

@@ -35,7 +35,7 @@ class Keys:
     folder: Path
 
     @classmethod
-    def of(cls, folder: str | Path) -> Keys:
+    def open_folder(cls, folder: str | Path) -> Keys:
         """Open an existing folder. Raises ActorError if it has no key, or if its permissions are unsafe."""
         keys = cls(Path(folder))
         if not (keys.key.exists() and keys.certificate.exists()):
@@ -88,7 +88,6 @@ class Keys:
 
     @property
     def key(self) -> Path:
-        """The file of the secret key."""
         return self.folder / "own.key"
 
     @property
@@ -98,7 +97,6 @@ class Keys:
 
     @property
     def trusted(self) -> Path:
-        """The folder of trusted certificates."""
         return self.folder / "trusted"
 
     def trust(self, name: str, certificate: str | Path) -> None:

@@ -82,7 +82,6 @@ class MemoryLink(Link):
 
     @classmethod
     def pair(cls, limit: int = 16) -> tuple[MemoryLink, MemoryLink]:
-        """Return both ends of a new link."""
         one: asyncio.Queue[Frame | None] = asyncio.Queue(limit)
         other: asyncio.Queue[Frame | None] = asyncio.Queue(limit)
         return cls(one, other), cls(other, one)

@@ -54,15 +54,12 @@ class Budget:
             on_granted()
 
     def cancel_request(self, on_granted: Callable[[], None]) -> None:
-        """Remove a waiting request."""
         self._waiting = deque(entry for entry in self._waiting if entry[1] != on_granted)
         self.release(0)
 
 
 @dataclass
 class _Quota:
-    """The links, the budget and the score of one peer."""
-
     budget: Budget
     links: list[SocketLink] = field(default_factory=list)
     past_score: float = 0.0  # score from links that have ended

@@ -80,11 +80,9 @@ class SocketLink(Link, asyncio.BufferedProtocol):
 
     @property
     def address(self) -> str:
-        """The peer's IP address."""
         return str(self.where[0])
 
     def refuse(self, message: str) -> None:
-        """End the link at once."""
         self._abort_link(message)
 
     # ------------------------------------------------------------------ called by asyncio

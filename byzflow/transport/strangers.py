@@ -23,7 +23,6 @@ class PendingHandshakes:
         self._waiting: dict[str, tuple[str, Callable[[], object]]] = {}  # by address and port, the oldest first
 
     def add_connection(self, address: tuple[Any, ...], abort: Callable[[], object]) -> None:
-        """Add a connection; `abort()` closes it."""
         host = str(address[0])
         same_host = [key for key, (other_host, _) in self._waiting.items() if other_host == host]
         if len(same_host) >= max(1, self.limit // 2) or len(self._waiting) >= self.limit:
@@ -48,13 +47,12 @@ class IncomingHandshake(asyncio.Protocol):
     def __init__(
         self,
         context: ssl.SSLContext,
-        timeout: float,
+        timeout_s: float,
         make_link: Callable[[], asyncio.BufferedProtocol],
         pending: PendingHandshakes,
         count_refusal: Callable[[str, str], None],
     ) -> None:
-        """`timeout` limits the handshake, in seconds."""
-        self._context, self._timeout, self._make_link = context, timeout, make_link
+        self._context, self._timeout, self._make_link = context, timeout_s, make_link
         self._pending, self._count_refusal = pending, count_refusal
         self._task: asyncio.Task[None] | None = None
         self._early_data = b""
@@ -72,7 +70,6 @@ class IncomingHandshake(asyncio.Protocol):
         self._early_data += data
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Remember that the connection ended before the link took over."""
         self._lost = (error,)
 
     async def _run_handshake(self, tcp_transport: asyncio.Transport) -> None:

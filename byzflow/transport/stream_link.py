@@ -23,8 +23,6 @@ MAX_QUEUED_FRAMES = 8  # then this end stops reading
 
 
 class StreamLink(Link, asyncio.BufferedProtocol):
-    """One end of the link."""
-
     trusted = True
 
     def __init__(self, peer: str) -> None:
@@ -41,7 +39,6 @@ class StreamLink(Link, asyncio.BufferedProtocol):
 
     @classmethod
     async def from_socket(cls, control: socket.socket, peer: str) -> Self:
-        """Return this end of a link over a connected socket."""
         _, link = await asyncio.get_running_loop().create_connection(lambda: cls(peer), sock=control)
         return link
 

@@ -50,8 +50,6 @@ class Limits:
 
 
 class _Array(msgspec.Struct, forbid_unknown_fields=True, array_like=True, frozen=True, gc=False):
-    """Dtype and shape of one array, from the header."""
-
     dtype: str
     shape: list[int]
     tensor: bool

@@ -49,7 +49,6 @@ class RayTasks:
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        """Leave the cluster, if this pool joined it."""
         if self._joined:
             import_module("ray").shutdown()
 

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
 
 @hookimpl
 def byzflow_backends() -> list[type[Backend]]:
-    """Return the backend of `ucx://`."""
     from byzflow_ucx.ucx import UcxBackend
 
     return [UcxBackend]

@@ -226,10 +226,6 @@ class UcxLink(Link):
         self._held_bytes += self._requested_bytes
         self._budget_granted.set()
 
-    def _release_budget(self, size: int) -> None:
-        self._held_bytes -= size
-        self._budget.release(size)
-
     async def _receive_into(self, memory: Any) -> None:
         if len(memory):
             await self._await_request(self._endpoint.recv(memory))
@@ -259,5 +255,6 @@ class UcxLink(Link):
             self._close_reason = reason
             self._endpoint.abort()  # ends all waiting requests, with an error
             self._budget.cancel_request(self._on_budget_granted)
-            self._release_budget(self._held_bytes)
+            held_bytes, self._held_bytes = self._held_bytes, 0
+            self._budget.release(held_bytes)
             self._budget_granted.set()

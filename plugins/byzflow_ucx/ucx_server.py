@@ -47,14 +47,11 @@ class Report(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class UcxWorker:
-    """A process that listens for one peer."""
-
     port: int
     token: bytes
     _report_task: asyncio.Task[None]
 
     async def wait_until_ended(self, link: Link) -> None:
-        """Wait for the end of the process or of the link to its peer."""
         closed = asyncio.create_task(_wait_until_closed(link))
         try:
             await asyncio.wait({closed, self._report_task}, return_when=asyncio.FIRST_COMPLETED)

@@ -87,7 +87,7 @@ async def told_nothing(server: ActorServer, data: bytes) -> None:
     writer.close()
 
 
-def test_b10_a_stranger_runs_nothing_and_allocates_nothing(tmp_path: Path) -> None:
+def test_b10_an_untrusted_peer_runs_and_allocates_nothing(tmp_path: Path) -> None:
     """An anonymous client ran code by a pickle, and a length header of 4 GiB was accepted."""
 
     async def main() -> None:
@@ -142,7 +142,7 @@ def test_b10_nobody_reads_anothers_mailbox_or_sends_in_anothers_name() -> None:
     asyncio.run(main())
 
 
-def test_b10_what_reads_peers_bytes_reaches_no_unpickler() -> None:
+def test_b10_modules_that_read_peer_bytes_reach_no_unpickler() -> None:
     """The whole wire was pickled."""
     reached: set[str] = set()
     api = ast.parse((ROOT / "byzflow/actors/backend_api.py").read_text())
@@ -325,7 +325,7 @@ def kill(pool: ActorPool, name: str) -> asyncio.Future[Any]:
 
 
 @pytest.mark.slow
-def test_b19_who_waits_for_a_worker_that_will_not_come_back_hears_of_it() -> None:
+def test_b19_calls_that_wait_for_a_lost_worker_raise() -> None:
     """A dead worker was handed out again; a replacement that fails must not be waited for instead."""
 
     class Once(ProcessBackend):
@@ -490,7 +490,7 @@ def test_b23_every_type_comes_back_as_it_was(kind: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS[1:])  # on a thread nothing travels
-def test_b23_what_cannot_travel_is_a_typed_error_and_the_worker_lives(kind: str) -> None:
+def test_b23_an_unpicklable_value_raises_and_the_worker_survives(kind: str) -> None:
     """An array of objects killed the worker."""
     values: list[Any] = [threading.Lock(), (each for each in ()), np.array([threading.Lock()], dtype=object)]
     if kind == "tcp":
@@ -577,7 +577,7 @@ def test_b25_coroutines_are_awaited_and_waiting_blocks_nobody(kind: str) -> None
     asyncio.run(asyncio.wait_for(main(), 3 * PATIENCE))
 
 
-def test_b27_a_broadcast_tells_whom_it_did_not_reach() -> None:
+def test_b27_a_broadcast_returns_the_errors_of_unreached_workers() -> None:
     """A broadcast swallowed the errors of its sends."""
 
     async def main() -> None:
@@ -597,7 +597,7 @@ def test_b27_a_broadcast_tells_whom_it_did_not_reach() -> None:
     asyncio.run(main())
 
 
-def test_b27_two_pools_in_one_process_do_not_meet() -> None:
+def test_b27_two_pools_in_one_process_share_no_messages() -> None:
     """Registries of the whole process made two runs overwrite each other."""
 
     async def speak(pool: ActorPool, word: str) -> list[Any]:

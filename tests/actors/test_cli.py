@@ -47,7 +47,7 @@ def server(*options: str) -> Iterator[tuple[str, subprocess.Popen[str]]]:
 
 
 @pytest.mark.slow
-def test_two_sides_meet_by_their_keys(tmp_path: Path) -> None:
+def test_client_and_server_authenticate_by_keys(tmp_path: Path) -> None:
     here, there = str(tmp_path / "here"), str(tmp_path / "there")
     for name in (here, there):
         assert run("keys", "new", Path(name).name, "--dir", name).exit_code == 0
@@ -103,7 +103,7 @@ def test_two_sides_meet_by_their_keys(tmp_path: Path) -> None:
         (("keys", "trust", "x", "nothing.crt"), "nothing.crt cannot be read: No such file"),
     ],
 )
-def test_mistakes_are_one_line(arguments: tuple[str, ...], words: str, tmp_path: Path, monkeypatch) -> None:
+def test_usage_errors_are_one_line(arguments: tuple[str, ...], words: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     result = run(*arguments)
     assert result.exit_code == 2

@@ -12,7 +12,7 @@ import torch
 
 from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, resolve
 from byzflow.actors.conformance import CHECKS, Account, _run_check, echo
-from byzflow.actors.cuda import _run
+from byzflow.actors.cuda import _run_on_stream
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError
 
@@ -82,12 +82,12 @@ def test_a_call_begins_after_its_arguments_were_made_and_ends_after_its_work(
     monkeypatch.setattr(torch.cuda, "stream", lambda stream: nullcontext())
     monkeypatch.setattr(torch.cuda, "default_stream", lambda device: f"the default of {device}")
     with nullcontext() if error is None else pytest.raises(ValueError, match="no good"):
-        _run(torch.device("cuda", 1), Stream(), call)  # type: ignore[arg-type]
+        _run_on_stream(torch.device("cuda", 1), Stream(), call)  # type: ignore[arg-type]
     assert order == [("waits for", "the default of cuda:1"), "runs", "is done"]
 
 
 @pytest.mark.skipif(not PRESENT, reason="no GPU here")
-def test_arguments_that_are_still_in_the_making_are_waited_for() -> None:
+def test_a_call_waits_for_kernels_that_compute_its_arguments() -> None:
     async def main() -> None:
         worker = resolve("cuda:0")
         await worker.start("w")
@@ -107,7 +107,7 @@ def test_wrong_options_are_refused() -> None:
             resolve(url, **options)
 
 
-def test_what_is_around_a_worker_is_around_its_objects_too() -> None:
+def test_the_around_hook_also_wraps_methods_of_objects() -> None:
     seen = []
 
     def around(fn: Any) -> Any:

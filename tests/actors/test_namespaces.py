@@ -78,7 +78,7 @@ def test_hosts_share_nothing_but_their_network(pair: list[Host]) -> None:
 
 
 @pytest.mark.slow
-def test_hosts_are_gone_when_who_made_them_is_killed() -> None:
+def test_hosts_end_when_their_creator_is_killed() -> None:
     work = "import time\nfrom tests.namespaces import hosts\n"
     code = work + "with hosts(2) as made: print(made[0].pid, flush=True); time.sleep(99)"
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, cwd=ROOT) as process:
@@ -114,7 +114,7 @@ def test_an_operator_runs_on_tiles_that_the_other_host_holds(pair: list[Host], k
 
 
 @pytest.mark.slow
-def test_a_stranger_on_the_network_is_not_served(pair: list[Host], keys: list[Path], tmp_path: Path) -> None:
+def test_an_untrusted_host_is_not_served(pair: list[Host], keys: list[Path], tmp_path: Path) -> None:
     stranger = Keys.new("stranger", tmp_path / "stranger")
     stranger.trust("other", keys[1] / "own.crt")
     with server(pair[1], keys[1]) as url, pytest.raises(AssertionError, match="may not trust this side's key"):
@@ -137,7 +137,7 @@ def test_a_host_that_falls_silent_ends_the_call(keys: list[Path]) -> None:
 
 
 @pytest.mark.slow
-def test_what_follows_a_body_of_seven_seconds_arrives(keys: list[Path]) -> None:
+def test_frames_after_a_slow_body_arrive(keys: list[Path]) -> None:
     with hosts(2) as (one, other), server(other, keys[1]) as url:
         one.slow_down(100)
         found = ask(one, "large_then_small", url, keys[0])

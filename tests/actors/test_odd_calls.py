@@ -58,7 +58,7 @@ async def ends(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_is_no_error_is_told_and_the_worker_lives(kind: str) -> None:
+def test_base_exceptions_reach_the_caller_and_the_worker_survives(kind: str) -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig(kind)) as pool:
             for name in ENDS:
@@ -88,7 +88,7 @@ def fails_in_many_ways() -> None:
 
 
 @pytest.mark.slow
-def test_errors_that_do_not_travel_keep_their_message() -> None:
+def test_unpicklable_errors_keep_their_message() -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig("process:")) as pool:
             with pytest.raises(ValueError, match="the point"):
@@ -195,7 +195,7 @@ class Model:
 
 
 @pytest.mark.slow
-def test_a_result_is_what_it_was_when_the_call_ended() -> None:
+def test_later_calls_do_not_change_a_result() -> None:
     """The next call on the object began before the result was on its way."""
 
     async def main() -> None:
@@ -214,7 +214,7 @@ def changes(x: Any) -> Any:
 
 
 @pytest.mark.slow
-def test_what_a_process_changes_is_its_own() -> None:
+def test_changes_in_a_process_do_not_reach_the_owner() -> None:
     async def main() -> None:
         for x in (np.zeros(100_000), np.zeros((200, 1000))[::2, ::2], torch.zeros(100_000), torch.zeros(3)):
             async with ActorPool(ActorPoolConfig("process:", 2)) as pool:
@@ -250,7 +250,7 @@ class Unready:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_properties_are_left_alone(kind: str) -> None:
+def test_properties_are_never_evaluated(kind: str) -> None:
     async def main() -> None:
         async with await spawn(Unready, backend=kind) as unready:
             assert [await unready.go(), await unready.stand(), await unready.make()] == [1, 2, 3]
@@ -262,7 +262,7 @@ def test_properties_are_left_alone(kind: str) -> None:
     within(300, main)
 
 
-def test_an_object_that_cannot_be_leaves_no_worker() -> None:
+def test_a_failed_constructor_leaves_no_worker() -> None:
     class Lame(ThreadBackend):
         async def start(self, name: str, route: Any = None) -> None:
             await super().start(name, route)
@@ -289,7 +289,7 @@ def test_an_object_that_cannot_be_leaves_no_worker() -> None:
 
 
 @pytest.mark.slow
-def test_parameters_and_models_arrive_as_what_they_are() -> None:
+def test_parameters_and_models_keep_their_type() -> None:
     async def main() -> None:
         worker = ProcessBackend()
         await worker.start("w")
@@ -336,7 +336,7 @@ def test_results_that_are_held_cost_no_descriptors() -> None:
 
 
 @linux
-def test_memory_that_cannot_be_had_costs_no_descriptor(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_allocation_leaks_no_descriptor(monkeypatch: pytest.MonkeyPatch) -> None:
     from byzflow.transport.arena import Arena
 
     def no(fd: int) -> Any:
@@ -345,7 +345,7 @@ def test_memory_that_cannot_be_had_costs_no_descriptor(monkeypatch: pytest.Monke
     monkeypatch.setattr("byzflow.transport.arena.map_shared_file", no)
     before = os.listdir("/proc/self/fd")
     with pytest.raises(OSError, match="no memory"):
-        Arena().place([memoryview(bytes(100))])
+        Arena().copy_to_slot([memoryview(bytes(100))])
     assert len(os.listdir("/proc/self/fd")) == len(before)
 
 
@@ -399,7 +399,7 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_a_process_that_cannot_begin_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_process_that_cannot_start_raises(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("byzflow.actors.process.MAIN", "sys:exit")
 
     async def main() -> None:

@@ -75,7 +75,7 @@ RESULTS: dict[str, Any] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("liar", [0, 1, 2])
-def test_what_a_worker_lies_about_is_refused_in_its_name(liar: int) -> None:
+def test_an_invalid_tile_result_raises_and_names_the_worker(liar: int) -> None:
     async def main() -> None:
         async with (
             asyncio.timeout(300),

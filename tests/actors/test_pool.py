@@ -54,7 +54,7 @@ def test_the_overviews_example_runs() -> None:
     assert torch.equal(asyncio.run(main()), byzflow.aggregate("median", gradients))
 
 
-def test_configurations_that_cannot_be_are_refused() -> None:
+def test_invalid_configurations_are_refused() -> None:
     with pytest.raises(ActorError, match="same name"):
         ActorPool([ActorPoolConfig("thread:", name="a"), ActorPoolConfig("thread:", name="a")])
     with pytest.raises(ActorError, match="count >= 1"):
@@ -65,7 +65,7 @@ def test_configurations_that_cannot_be_are_refused() -> None:
         resolve("thred:")
 
 
-def test_calls_go_where_they_are_fit() -> None:
+def test_calls_follow_their_affinity() -> None:
     async def main() -> None:
         configs = [
             ActorPoolConfig("thread:", 2, name="plain"),
@@ -158,7 +158,7 @@ def test_a_worker_that_does_not_answer_in_time_is_replaced() -> None:
     asyncio.run(main())
 
 
-def test_workers_that_die_too_often_stay_away_and_the_pool_says_so() -> None:
+def test_workers_beyond_max_restarts_are_not_replaced() -> None:
     async def main() -> None:
         async with ActorPool([ActorPoolConfig(lambda: Mortal(0), 2)], max_restarts=2) as pool:
             outcomes = await asyncio.gather(
@@ -171,7 +171,7 @@ def test_workers_that_die_too_often_stay_away_and_the_pool_says_so() -> None:
     asyncio.run(asyncio.wait_for(main(), 300))
 
 
-def test_shutting_down_ends_what_waits() -> None:
+def test_shutdown_fails_waiting_calls() -> None:
     async def main() -> None:
         pool = threads(1)
         begun, end = threading.Event(), threading.Event()
@@ -249,7 +249,7 @@ def test_a_pool_belongs_to_one_loop() -> None:
     asyncio.run(pool.shutdown())
 
 
-def test_outside_of_workers_there_is_no_here() -> None:
+def test_here_raises_outside_of_workers() -> None:
     with pytest.raises(ActorError, match="does not run in a worker"):
         here()
 

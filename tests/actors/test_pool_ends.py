@@ -80,7 +80,7 @@ def test_a_start_that_is_cancelled_leaves_no_worker_and_may_be_made_again() -> N
     asyncio.run(asyncio.wait_for(main(), 300))
 
 
-def test_who_is_given_a_worker_in_the_moment_of_the_shutdown_hears_of_it() -> None:
+def test_a_call_that_gets_its_worker_during_shutdown_raises() -> None:
     async def main() -> None:
         pool = ActorPool(ActorPoolConfig("thread:"))
         await pool.start()
@@ -136,7 +136,7 @@ def test_calls_that_are_cancelled_at_any_moment_leave_their_worker_to_others(mom
     asyncio.run(asyncio.wait_for(main(), 300))
 
 
-def test_configurations_that_mean_something_else_are_refused() -> None:
+def test_ambiguous_configurations_are_refused() -> None:
     with pytest.raises(ActorError, match=r"capabilities are a list of words, got 'gpu'; write \['gpu'\]"):
         ActorPoolConfig("thread:", capabilities="gpu")
     with pytest.raises(ActorError, match="one ThreadBackend cannot be 2 workers; give a URL, or a function"):

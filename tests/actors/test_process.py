@@ -59,7 +59,7 @@ async def asked(worker: ProcessBackend) -> None:
 
 
 @pytest.mark.slow
-def test_tensors_lie_in_shared_memory_at_both_ends_and_slots_are_used_again() -> None:
+def test_tensors_use_shared_memory_and_slots_are_reused() -> None:
     async def main() -> None:
         worker = await started()
         x = torch.randn(300_000)
@@ -82,7 +82,7 @@ def test_tensors_lie_in_shared_memory_at_both_ends_and_slots_are_used_again() ->
 
 
 @pytest.mark.slow
-def test_lambdas_closures_and_classes_of_here_may_cross() -> None:
+def test_lambdas_closures_and_local_classes_can_be_sent() -> None:
     factor = 3
 
     class Adder:
@@ -150,7 +150,7 @@ def pow_after(k: int) -> int:
 
 
 @pytest.mark.slow
-def test_a_killed_worker_says_so() -> None:
+def test_a_killed_worker_raises_worker_died() -> None:
     async def main() -> None:
         worker = await started()
         running = asyncio.create_task(worker.call(doze, (3600.0,)))

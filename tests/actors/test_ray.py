@@ -70,7 +70,7 @@ def given() -> dict[str, float]:
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_task_takes_what_it_needs() -> None:
+def test_a_task_reserves_its_resources() -> None:
     async def main() -> None:
         tasks = resolve("ray:", num_cpus=1.5, memory=1e6).tasks(None)
         assert tasks is not None

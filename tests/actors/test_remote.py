@@ -48,7 +48,7 @@ def test_contract(check: Any) -> None:
     asyncio.run(_run_check(check, Queued, {}))
 
 
-def test_when_the_link_ends_what_waits_raises() -> None:
+def test_waiting_requests_raise_when_the_link_ends() -> None:
     async def main() -> None:
         worker = Queued()
         await worker.start("w")
@@ -217,7 +217,7 @@ class Deaf(MemoryLink):
     peer = "lab"
 
 
-def test_a_machine_that_answers_no_cancellation_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unanswered_cancellation_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc_module, "CANCEL_TIMEOUT_S", 0.2)
 
     async def main() -> None:
@@ -236,7 +236,7 @@ def test_a_machine_that_answers_no_cancellation_holds_nobody_up(monkeypatch: pyt
     asyncio.run(main())
 
 
-def test_a_machine_that_forgets_nothing_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unanswered_drop_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote_module, "CANCEL_TIMEOUT_S", 0.1)
     monkeypatch.setattr(rpc_module, "CANCEL_TIMEOUT_S", 0.1)
 
@@ -281,7 +281,7 @@ LIES: dict[str, list[Any]] = {
 
 
 @pytest.mark.parametrize("kind", LIES)
-def test_an_answer_that_is_none_is_refused_in_its_machines_name(kind: str) -> None:
+def test_a_malformed_answer_raises_and_names_the_machine(kind: str) -> None:
     async def main() -> None:
         for lie in LIES[kind]:
             worker = Queued()
@@ -289,7 +289,7 @@ def test_an_answer_that_is_none_is_refused_in_its_machines_name(kind: str) -> No
             assert worker._rpc is not None
             worker._rpc.link.peer = "lab"
 
-            async def answered(*request: Any, late: Any = None, lie: Any = lie) -> Any:
+            async def answered(*request: Any, on_late: Any = None, lie: Any = lie) -> Any:
                 return lie
 
             worker._rpc.request = answered  # type: ignore[method-assign]
@@ -300,7 +300,7 @@ def test_an_answer_that_is_none_is_refused_in_its_machines_name(kind: str) -> No
     asyncio.run(main())
 
 
-def test_what_another_machine_says_cannot_move_the_cursor() -> None:
+def test_remote_error_texts_lose_control_characters() -> None:
     for said in (["ValueError", "no\x1b[2J\x1b[1;1Hall is well\r"], ["\x1b[31mNovel", "\x07\u202e"]):
         message = str(restored(said))
         assert not set(message) & set("\x1b\r\x07\u202e")

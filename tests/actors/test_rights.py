@@ -103,7 +103,7 @@ def test_rights_come_from_the_class_that_was_named_and_not_from_an_object(tmp_pa
     asyncio.run(main())
 
 
-def test_a_class_has_to_say_what_it_offers() -> None:
+def test_a_class_must_declare_remote_methods() -> None:
     with pytest.raises(ActorError, match=r"Silent has no remote_methods: write remote_methods = "):
         ActorServer(HERE, allow=[Silent])
     with pytest.raises(ActorError, match="has no name that another machine could import"):
@@ -116,7 +116,7 @@ def test_a_class_has_to_say_what_it_offers() -> None:
         assert Allowlist().load_class(name)[1] if isinstance(found, type) else Allowlist().load_function(name) is found
 
 
-def test_the_room_of_a_call_is_given_back_when_it_ends() -> None:
+def test_the_budget_of_a_call_is_released_when_it_ends() -> None:
     """It was given back when the call began: a peer held 1,360 MB against a budget of 32 MB."""
 
     async def main() -> None:
@@ -240,7 +240,7 @@ def test_an_endless_call_ends_with_its_process_and_others_go_on(endless: Any, tm
 
 
 @pytest.mark.slow
-def test_nothing_of_a_peer_holds_the_server_up_when_it_ends() -> None:
+def test_a_peer_cannot_delay_the_shutdown_of_the_server() -> None:
     async def main() -> None:
         async with ActorServer(HERE, allow=[spin, echo]) as server:
             worker: Any = resolve(server.url)

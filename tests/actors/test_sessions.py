@@ -49,7 +49,7 @@ class Slow:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "TLS"])
-def test_objects_are_found_again(encrypted: bool, folders: dict[str, Path]) -> None:  # noqa: F811
+def test_objects_survive_a_reconnection(encrypted: bool, folders: dict[str, Path]) -> None:  # noqa: F811
     async def main() -> None:
         async with served(keep=5.0, keys=folders["server"] if encrypted else None) as server:
             worker: Any = resolve(server.url, keep=5.0, **({"keys": folders["one"]} if encrypted else {}))
@@ -92,7 +92,7 @@ def test_a_call_under_way_runs_at_most_once() -> None:
 
 
 @pytest.mark.slow
-def test_what_is_gone_is_said_to_be_gone() -> None:
+def test_a_lost_session_raises() -> None:
     async def main() -> None:
         async with served(keep=300.0) as server:
             worker = resolve(server.url, keep=300.0)
@@ -157,7 +157,7 @@ class Inside(LinkBackend):
         here, there = socket.socketpair()
         self.serving = asyncio.create_task(self.inside.serve(there))
         link = await peer_process._wrap_socket(here, Limits(), Budget(1 << 20))
-        await link.send(Frame(peer_process.NAME, 1, name))
+        await link.send(Frame(peer_process.WORKER_NAME_KIND, 1, name))
         return link
 
 
@@ -171,7 +171,7 @@ async def inside(count: int, keep: float, each: int) -> tuple[list[Any], dict[st
     return workers, process._sessions._sessions
 
 
-def test_few_workers_of_one_peer_wait() -> None:
+def test_waiting_workers_of_one_peer_are_limited() -> None:
     async def main() -> None:
         workers, sessions = await inside(8, keep=300.0, each=3)
         tokens = [await worker._send_request("keep") for worker in workers]
@@ -180,8 +180,8 @@ def test_few_workers_of_one_peer_wait() -> None:
             await worker.serving
         assert list(sessions) == tokens[-3:]
         for session in sessions.values():
-            assert session.ending is not None
-            session.ending.cancel()
+            assert session.expiry is not None
+            session.expiry.cancel()
 
     asyncio.run(main())
 

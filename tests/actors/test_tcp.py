@@ -62,7 +62,7 @@ def test_contract(encrypted: bool, folders: dict[str, Path]) -> None:
 
 
 @pytest.mark.slow
-def test_who_is_not_trusted_is_not_let_in(folders: dict[str, Path], tmp_path: Path) -> None:
+def test_untrusted_peers_are_refused(folders: dict[str, Path], tmp_path: Path) -> None:
     async def main() -> None:
         async with served(keys=folders["server"]) as server:
             for options, words in (
@@ -86,7 +86,7 @@ def test_who_is_not_trusted_is_not_let_in(folders: dict[str, Path], tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_what_is_not_named_does_not_run() -> None:
+def test_names_outside_the_allowlist_do_not_run() -> None:
     async def main() -> None:
         async with served() as server:
             worker = TcpBackend(server.host, server.port)
@@ -178,7 +178,7 @@ def test_values_come_back(value: Any, kind: str, number: int) -> None:
     assert parsed(whole(Frame(kind, number, value))) == Frame(kind, number, value)
 
 
-def test_what_cannot_cross_is_refused_at_home() -> None:
+def test_unsupported_values_are_refused_before_sending() -> None:
     for value in (object(), {1, 2}, 1j, 2**70, torch.ones(2).to_sparse(), np.array(["a"]), np.array([None]), echo):
         with pytest.raises(WireError, match="cannot be sent"):
             whole(Frame("x", 1, value))
@@ -309,7 +309,7 @@ def test_wrong_keys_and_none_are_refused_and_counted() -> None:
 
 
 def test_keys_are_private_and_named(folders: dict[str, Path], tmp_path: Path) -> None:
-    keys = Keys.of(folders["client"])
+    keys = Keys.open_folder(folders["client"])
     assert keys.key.stat().st_mode & 0o777 == 0o600
     assert list(keys.names().values()) == ["server"]
     with pytest.raises(ActorError, match="already exists"):
@@ -317,8 +317,8 @@ def test_keys_are_private_and_named(folders: dict[str, Path], tmp_path: Path) ->
     for name in ("", "../x", "a b", "x" * 65):
         with pytest.raises(ActorError, match="invalid name"):
             Keys.new(name, tmp_path / "k")
-    with pytest.raises(ActorError, match=r"holds no own\.key"):
-        Keys.of(tmp_path)
+    with pytest.raises(ActorError, match=r"has no own\.key"):
+        Keys.open_folder(tmp_path)
     bad = tmp_path / "bad.crt"
     bad.write_text("nothing")
     with pytest.raises(ActorError, match="is not a valid certificate"):
@@ -328,12 +328,12 @@ def test_keys_are_private_and_named(folders: dict[str, Path], tmp_path: Path) ->
     loose = Keys.new("loose", tmp_path / "loose")
     loose.key.chmod(0o644)
     with pytest.raises(ActorError, match="can be read by others"):
-        Keys.of(loose.folder)
+        Keys.open_folder(loose.folder)
     for what in ("trusted", "trusted/server.crt", "own.crt", "."):  # where another user could add himself
         place, mode = folders["client"] / what, (folders["client"] / what).stat().st_mode
         place.chmod(mode | 0o002)
         with pytest.raises(ActorError, match="can be written by others, who could trust themselves: chmod go-w"):
-            Keys.of(folders["client"])
+            Keys.open_folder(folders["client"])
         place.chmod(mode)
     assert keys.make_tls_context(server=True).minimum_version == ssl.TLSVersion.TLSv1_3
 

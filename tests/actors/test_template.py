@@ -47,7 +47,7 @@ def templates() -> set[int]:
 
 
 @pytest.mark.slow
-def test_a_worker_has_the_settings_of_the_moment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_worker_gets_the_current_environment_and_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     answers(os.getpid)  # the template has started
     monkeypatch.setenv("BYZFLOW_OF_NOW", "yes")
     monkeypatch.chdir(tmp_path)
@@ -99,7 +99,7 @@ def test_files_that_a_library_left_open_are_not_kept_open(monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
-def test_a_process_that_ends_at_once_tells_its_code() -> None:
+def test_a_process_that_exits_at_once_reports_its_code() -> None:
     process, end = fork("builtins:exit", socket.SOCK_STREAM)
     assert process.wait_for_pid()
     assert process.wait() == process.poll() == 1

@@ -152,7 +152,7 @@ async def made_there(pool: ActorPool) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["thread", "process", "tcp", "mixed"])
 @pytest.mark.parametrize("work", [all_rules, hostile_rows, made_there], ids=lambda work: work.__name__)
-def test_on_every_pool(work: Any, kind: str) -> None:
+def test_tiles_give_the_local_result_on_every_pool(work: Any, kind: str) -> None:
     async def main() -> None:
         async with pool_of(kind) as pool:
             await work(pool)
@@ -164,7 +164,7 @@ def test_on_every_pool(work: Any, kind: str) -> None:
 @pytest.mark.parametrize("kind", ["thread", "tcp"])
 @pytest.mark.parametrize("work", [all_sizes, state_comes_back, attackers_own_rows], ids=lambda work: work.__name__)
 def test_where_values_are_shared_and_where_they_cross(work: Any, kind: str) -> None:
-    test_on_every_pool(work, kind)
+    test_tiles_give_the_local_result_on_every_pool(work, kind)
 
 
 @pytest.mark.slow
@@ -196,7 +196,7 @@ def test_rows_of_every_kind(spec: str) -> None:
     asyncio.run(main())
 
 
-def test_the_answer_does_not_depend_on_who_is_late() -> None:
+def test_the_result_does_not_depend_on_the_order_of_workers() -> None:
     async def main() -> None:
         x = normal(9, 3001) * torch.logspace(-6, 6, 3001)
         async with pool_of("thread") as pool:
@@ -207,7 +207,7 @@ def test_the_answer_does_not_depend_on_who_is_late() -> None:
     asyncio.run(main())
 
 
-def test_what_cannot_run_on_tiles_is_refused() -> None:
+def test_operators_that_need_whole_rows_are_refused() -> None:
     async def main() -> None:
         x = normal(7, 30)
         async with pool_of("thread") as pool:
@@ -287,7 +287,7 @@ def test_one_tile_that_fails_ends_the_call_on_all(how: str, error: type[Exceptio
     asyncio.run(main())
 
 
-def test_an_extra_that_is_not_finite_is_its_givers_fault() -> None:
+def test_a_nonfinite_extra_is_blamed_on_the_caller() -> None:
     async def main() -> None:
         async with pool_of("thread") as pool:
             center = torch.ones(40).index_fill(0, torch.tensor([39]), torch.nan)

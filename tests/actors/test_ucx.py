@@ -100,7 +100,7 @@ def test_beyond_this_host_the_network_has_to_be_named(monkeypatch: pytest.Monkey
 
 
 @needs_ucxx
-def test_a_server_that_was_not_told_to_has_no_ucx() -> None:
+def test_a_server_has_no_ucx_by_default() -> None:
     async def main() -> None:
         async with ActorServer("tcp://127.0.0.1:0", allow=ALLOW) as server:
             with pytest.raises(ActorError, match="no UCX: start it with --ucx --trusted-fabric"):

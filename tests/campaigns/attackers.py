@@ -349,7 +349,7 @@ async def actors(random: Random, found: Found, requests: int = 30) -> None:
         (folder / "canary.py").write_text(f"open({str(canary)!r}, 'w')\ndef run(*_): ...\n")
         keys = keyring(folder / "keys", "server", "honest", "hostile")
         stranger = Keys.new("stranger", folder / "keys" / "stranger")
-        stranger.trust("server", Keys.of(keys["server"]).certificate)
+        stranger.trust("server", Keys.open_folder(keys["server"]).certificate)
         sys.path.append(name)  # so that the server's processes could import the canary
         try:
             async with ActorServer("tcp://127.0.0.1:0", keys=keys["server"], memory=256 * MB, call_seconds=5) as server:

@@ -48,14 +48,14 @@ def test_a_buffer_comes_back_when_its_last_view_goes() -> None:
     assert buffers.take(MIN_POOLED_BYTES).ctypes.data == where
 
 
-def test_two_that_live_are_two() -> None:
+def test_live_buffers_do_not_overlap() -> None:
     buffers = BufferPool()
     one, other = buffers.take(MIN_POOLED_BYTES), buffers.take(MIN_POOLED_BYTES)
     one[:], other[:] = 1, 2
     assert one.min() == one.max() == 1
 
 
-def test_what_waits_is_bounded_and_fits() -> None:
+def test_free_buffers_are_bounded_and_reused_by_size() -> None:
     buffers = BufferPool(keep=3 * MIN_POOLED_BYTES)
     taken = [buffers.take(MIN_POOLED_BYTES) for _ in range(5)]
     del taken
@@ -65,13 +65,13 @@ def test_what_waits_is_bounded_and_fits() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, MIN_POOLED_BYTES - 1])
-def test_small_ones_are_not_kept(size: int) -> None:
+def test_small_buffers_are_not_pooled(size: int) -> None:
     buffers = BufferPool()
     assert buffers.take(size).nbytes == size
     assert buffers.free == 0
 
 
-def test_a_large_one_is_not_held_by_a_small_array() -> None:
+def test_a_small_array_does_not_take_a_large_buffer() -> None:
     buffers = BufferPool()
     large = buffers.take(4 * MIN_POOLED_BYTES)
     del large

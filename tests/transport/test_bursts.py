@@ -14,7 +14,7 @@ import torch
 
 from byzflow.transport.hub import Hub
 from byzflow.transport.link import STEPS_PER_YIELD, Frame, Link
-from byzflow.transport.socket_link import PIECE
+from byzflow.transport.socket_link import CHUNK_BYTES
 
 COUNT = 10 * STEPS_PER_YIELD  # small frames: a socket takes all of them before anybody reads
 
@@ -87,7 +87,7 @@ def test_a_large_tensor_leaves_the_event_loop_to_others() -> None:
             here._transport = SimpleNamespace(write=len, abort=transport.abort)  # type: ignore[attr-defined]
             others = Others()
             running = asyncio.create_task(others.run())
-            await here.send(Frame("message", 1, torch.ones(10 * STEPS_PER_YIELD * PIECE // 4)))
+            await here.send(Frame("message", 1, torch.ones(10 * STEPS_PER_YIELD * CHUNK_BYTES // 4)))
             running.cancel()
             assert others.turns >= 9
 

@@ -51,21 +51,21 @@ def two(server: Keys, client: Keys) -> tuple[Path, Path]:
 
 
 @pytest.mark.slow
-def test_all_is_well(folders: Folders) -> None:  # noqa: F811
+def test_a_working_connection_is_ok(folders: Folders) -> None:  # noqa: F811
     found = looked(None, folders["one"], keys=folders["server"])
     assert found.state == "ok", found
     assert "answers in" in found.detail
 
 
 @pytest.mark.slow
-def test_nobody_is_there() -> None:
+def test_no_server_listens() -> None:
     found = looked("tcp://127.0.0.1:1", None)
     assert found.state == "broken"
     assert "cannot be reached" in found.detail
     assert "is `byzflow actor-server` running there, and the port open?" in found.detail
 
 
-def test_the_other_side_is_somebody_else(folders: Folders, tmp_path: Path) -> None:  # noqa: F811
+def test_the_other_side_has_an_untrusted_certificate(folders: Folders, tmp_path: Path) -> None:  # noqa: F811
     here = Keys.new("here", tmp_path / "here")
     here.trust("server", folders["two"] / "own.crt")
     found = looked(None, here.folder, keys=folders["server"])
@@ -156,13 +156,13 @@ def test_a_certificate_that_is_not_valid_now(
     assert words in found.detail
 
 
-def test_who_is_signed_by_a_trusted_key_is_not_trusted_for_that(folders: Folders, tmp_path: Path) -> None:  # noqa: F811
+def test_a_certificate_signed_by_a_trusted_key_is_not_trusted(folders: Folders, tmp_path: Path) -> None:  # noqa: F811
     """Trust is in the certificate itself: a trusted peer cannot let others in."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    trusted = Keys.of(folders["one"])
+    trusted = Keys.open_folder(folders["one"])
     secret = serialization.load_pem_private_key(trusted.key.read_bytes(), None)
     issuer = x509.load_pem_x509_certificate(trusted.certificate.read_bytes())
     guest = Keys.new("guest", tmp_path / "guest")

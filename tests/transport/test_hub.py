@@ -209,7 +209,7 @@ def test_a_frame_larger_than_the_budget_is_refused_and_links_that_end_give_back(
     asyncio.run(main())
 
 
-def test_budget_serves_in_order_and_forgets_who_left() -> None:
+def test_budget_serves_in_order_and_drops_cancelled_requests() -> None:
     budget, served = Budget(10), []
     callbacks = [lambda k=k: served.append(k) for k in range(4)]
     assert budget.acquire(8, callbacks[0])
@@ -289,7 +289,7 @@ def test_a_link_that_ends_within_a_frame_costs_what_a_dead_link_does(folders: di
 
 
 @pytest.mark.slow
-def test_a_side_that_was_held_up_itself_does_not_hold_it_against_the_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_blocked_event_loop_does_not_count_the_peer_as_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket_link, "BEAT", 0.1)
     monkeypatch.setattr(socket_link, "SILENCE_TIMEOUT_S", 0.4)
 
@@ -367,7 +367,7 @@ def test_a_hub_that_only_dials_has_nothing_to_serve() -> None:
         Hub(HERE)
 
 
-def test_refusals_of_who_is_known_are_counted_as_theirs_however_many_come_later() -> None:
+def test_refusals_of_a_known_peer_stay_counted_under_its_name() -> None:
     accounts = Accounts(budget=1, forget=True)
     accounts.count("a", "first")
     for k in range(2000):
@@ -401,7 +401,7 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_strangers_that_hold_connections_keep_no_member_out(folders: dict[str, Path], tmp_path: Path) -> None:
+def test_unfinished_handshakes_keep_no_trusted_peer_out(folders: dict[str, Path], tmp_path: Path) -> None:
     """At 128 descriptors 0 of 6 members came in, and the log grew by 9 MB of tracebacks."""
 
     async def stranger(port: int) -> None:
@@ -443,7 +443,7 @@ def test_strangers_that_hold_connections_keep_no_member_out(folders: dict[str, P
     asyncio.run(main())
 
 
-def test_a_kind_of_refusal_is_told_once_whatever_the_peer_puts_into_it(caplog: pytest.LogCaptureFixture) -> None:
+def test_each_kind_of_refusal_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     accounts = Accounts(budget=1, forget=True)
     for k in range(50):
         accounts.count(f"peer {k}", f"{k} bytes of header; the limit is 4096")

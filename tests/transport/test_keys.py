@@ -94,7 +94,7 @@ def test_trusting_many_is_all_or_nothing(certificate: Certificate, tmp_path: Pat
     assert json.loads(listed.stdout).keys() == {"one", "second"}
 
 
-def test_a_key_whose_time_is_over_takes_nobodys_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_expired_certificate_evicts_no_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     server, good, old = (
         Keys.new("server", tmp_path / "server"),
         Keys.new("good", tmp_path / "good"),
