@@ -9,7 +9,7 @@ from byzflow.actors.subtask import Pool
 from byzflow.errors import GraphError
 from byzflow.graph.operator import OpContext, Operator
 
-OF_AN_ATTACK = {"model", "x", "y", "honest_grads", "base_grad"}
+ATTACK_INPUT_NAMES = {"model", "x", "y", "honest_grads", "base_grad"}
 
 
 class RobustOp(Operator):
@@ -48,17 +48,17 @@ class RobustOp(Operator):
 
         if not isinstance(pool, ActorPool):
             raise GraphError(f"node {context.node_name!r}: spread=True needs an ActorPool, got {type(pool).__name__}")
-        rows, extras = self._rows(inputs, context)
+        rows, extras = self._split_rows_and_extras(inputs, context)
         return await aggregate_over(pool, self.operator, rows, **extras)
 
     def compute(self, inputs: Mapping[str, Any], *, context: OpContext) -> Any:
         """Aggregate, mix or attack the rows. Raises GraphError without an input."""
-        if inputs and inputs.keys() <= OF_AN_ATTACK and hasattr(self.operator, "apply"):
+        if inputs and inputs.keys() <= ATTACK_INPUT_NAMES and hasattr(self.operator, "apply"):
             return self.operator.apply(**inputs)
-        rows, extras = self._rows(inputs, context)
+        rows, extras = self._split_rows_and_extras(inputs, context)
         return self.operator(rows, **extras)
 
-    def _rows(self, inputs: Mapping[str, Any], context: OpContext) -> tuple[Any, dict[str, Any]]:
+    def _split_rows_and_extras(self, inputs: Mapping[str, Any], context: OpContext) -> tuple[Any, dict[str, Any]]:
         if not inputs:
             raise GraphError(f"node {context.node_name!r}: {self.name} needs rows, its first input")
         (_, rows), *extras = inputs.items()

@@ -42,25 +42,25 @@ class GraphBuilder:
 
     def node(self, op: Any, *, name: str | None = None, **inputs: LazyNode) -> LazyNode:
         """Add the result of `op` on these values. By default the operator gives the node its name."""
-        for key, each in inputs.items():
-            if not isinstance(each, LazyNode):
-                what = "an input is a value of this graph, and parameters belong to the operator"
-                raise GraphError(f"{key}={each!r}: {what}, such as 'trimmed_mean({key}={each})'")
-        if strangers := sorted(key for key, each in inputs.items() if each.builder is not self):
-            raise GraphError(f"the inputs {', '.join(strangers)} belong to another builder")
-        node = GraphNode(name or self._free(op), op, {key: each.source for key, each in inputs.items()})
+        for key, value in inputs.items():
+            if not isinstance(value, LazyNode):
+                rule = "an input is a value of this graph, and parameters belong to the operator"
+                raise GraphError(f"{key}={value!r}: {rule}, such as 'trimmed_mean({key}={value})'")
+        if foreign := sorted(key for key, value in inputs.items() if value.builder is not self):
+            raise GraphError(f"the inputs {', '.join(foreign)} belong to another builder")
+        node = GraphNode(name or self._choose_unused_name(op), op, {key: value.source for key, value in inputs.items()})
         self._nodes.append(node)
         return LazyNode(self, node.name)
 
     def build(self, *outputs: LazyNode) -> ComputationGraph:
         """Return the graph with these results as its outputs, by default that of the last node."""
-        names = [each.source for each in outputs if isinstance(each.source, str)]
+        names = [output.source for output in outputs if isinstance(output.source, str)]
         if len(names) < len(outputs):
             raise GraphError("an output must be the result of a node, not an input")
         return ComputationGraph(self._nodes, outputs=names or None)
 
-    def _free(self, op: Any) -> str:
-        named = op.partition("(")[0].strip() if isinstance(op, str) else getattr(op, "name", None)
-        base = str(named or getattr(op, "__name__", None) or type(op).__name__)
-        taken = {node.name for node in self._nodes}
-        return next(name for k in range(len(taken) + 1) if (name := base if not k else f"{base}_{k + 1}") not in taken)
+    def _choose_unused_name(self, op: Any) -> str:
+        op_name = op.partition("(")[0].strip() if isinstance(op, str) else getattr(op, "name", None)
+        base = str(op_name or getattr(op, "__name__", None) or type(op).__name__)
+        used = {node.name for node in self._nodes}
+        return next(name for k in range(len(used) + 1) if (name := base if not k else f"{base}_{k + 1}") not in used)

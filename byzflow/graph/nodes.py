@@ -1,4 +1,4 @@
-"""Graph inputs, nodes, and the graph itself, which is checked when it is made."""
+"""Graph inputs, nodes, and the graph itself, which is validated on construction."""
 
 from __future__ import annotations
 
@@ -46,22 +46,22 @@ class GraphNode:
     inputs: Mapping[str, str | GraphInput | GraphNode | MessageSource] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        named = {key: each.name if isinstance(each, GraphNode) else each for key, each in self.inputs.items()}
-        for key, each in named.items():
-            if not isinstance(each, str | GraphInput | MessageSource):
+        sources = {key: source.name if isinstance(source, GraphNode) else source for key, source in self.inputs.items()}
+        for key, source in sources.items():
+            if not isinstance(source, str | GraphInput | MessageSource):
                 raise GraphError(
-                    f"node {self.name!r}: its input {key!r} is of type {type(each).__name__}, not a node, a "
+                    f"node {self.name!r}: its input {key!r} is of type {type(source).__name__}, not a node, a "
                     f"GraphInput or a message; bind a constant into the operator"
                 )
-        object.__setattr__(self, "inputs", MappingProxyType(named))
-        object.__setattr__(self, "op", _step(self.name, self.op))
+        object.__setattr__(self, "inputs", MappingProxyType(sources))
+        object.__setattr__(self, "op", _as_operator(self.name, self.op))
 
     def dependencies(self) -> list[str]:
         """Return the names of the nodes on which this one depends."""
-        return [each for each in self.inputs.values() if isinstance(each, str)]
+        return [source for source in self.inputs.values() if isinstance(source, str)]
 
 
-def _step(name: str, op: Any) -> Operator:
+def _as_operator(node_name: str, op: Any) -> Operator:
     from byzflow.graph.aggregation import RobustOp  # importing it loads torch
 
     if isinstance(op, Operator):
@@ -70,7 +70,7 @@ def _step(name: str, op: Any) -> Operator:
         return RobustOp(op)
     if isinstance(op, Callable):  # type: ignore[arg-type]
         return CallableOp(op)
-    raise GraphError(f"node {name!r}: {op!r} is no operator and no function")
+    raise GraphError(f"node {node_name!r}: expected an operator or a function, got {op!r}")
 
 
 class ComputationGraph:
@@ -90,62 +90,67 @@ class ComputationGraph:
     Raises
     ------
     GraphError : no node, equal names, a node with the name of an input, no output or an unknown one; nodes that need
-        an unknown one, or each other in a circle.
+        an unknown one, or each other in a cycle.
     """
 
     def __init__(self, nodes: Sequence[GraphNode], *, outputs: Sequence[str | GraphNode] | None = None) -> None:
         if not nodes:
             raise GraphError("a graph needs at least one node")
-        named: dict[str, GraphNode] = {}
+        by_name: dict[str, GraphNode] = {}
         for node in nodes:
-            if node.name in named:
+            if node.name in by_name:
                 raise GraphError(f"two nodes are named {node.name!r}; give each its own name")
-            named[node.name] = node
+            by_name[node.name] = node
         for node in nodes:
             for dependency in node.dependencies():
-                if dependency not in named:
+                if dependency not in by_name:
                     raise GraphError(
-                        f"node {node.name!r} needs {dependency!r}, which is no node; "
-                        f"{did_you_mean(dependency, named)} Data from outside is GraphInput({dependency!r})"
+                        f"node {node.name!r} needs the unknown node {dependency!r}; "
+                        f"{did_you_mean(dependency, by_name)} Data from outside is GraphInput({dependency!r})"
                     )
-        order = _order(named)
+        order = _sort_topologically(by_name)
         if isinstance(outputs, str) or (outputs is not None and not outputs):
-            raise GraphError(f"outputs are a list of at least one node, got {outputs!r}")
-        wanted = (order[-1],) if outputs is None else outputs
-        self.outputs = tuple(each.name if isinstance(each, GraphNode) else each for each in wanted)
+            raise GraphError(f"outputs must be a list of at least one node, got {outputs!r}")
+        requested = (order[-1],) if outputs is None else outputs
+        self.outputs = tuple(output.name if isinstance(output, GraphNode) else output for output in requested)
         for name in self.outputs:
-            if name not in named:
-                raise GraphError(f"the output {name!r} is no node; {did_you_mean(name, named)}")
-        needed = _needed(named, self.outputs)
-        self.nodes: Mapping[str, GraphNode] = MappingProxyType({name: named[name] for name in order if name in needed})
-        sources = [each for node in nodes for each in node.inputs.values()]
-        if clash := sorted({each.name for each in sources if isinstance(each, GraphInput)} & named.keys()):
-            raise GraphError(f"{clash[0]!r} is the name of a node and of a graph input; rename one of them")
+            if name not in by_name:
+                raise GraphError(f"unknown output node {name!r}; {did_you_mean(name, by_name)}")
+        required = _find_required_nodes(by_name, self.outputs)
+        self.nodes: Mapping[str, GraphNode] = MappingProxyType(
+            {name: by_name[name] for name in order if name in required}
+        )
+        sources = [source for node in nodes for source in node.inputs.values()]
+        if clashes := sorted({source.name for source in sources if isinstance(source, GraphInput)} & by_name.keys()):
+            raise GraphError(f"{clashes[0]!r} is the name of a node and of a graph input; rename one of them")
         self.required_inputs = frozenset(
-            each.name for node in self.nodes.values() for each in node.inputs.values() if isinstance(each, GraphInput)
+            source.name
+            for node in self.nodes.values()
+            for source in node.inputs.values()
+            if isinstance(source, GraphInput)
         )
 
     def sorter(self) -> TopologicalSorter[str]:
-        """Return a prepared sorter, which tells the ready nodes and takes the finished ones."""
+        """Return a prepared topological sorter of the node names."""
         sorter = TopologicalSorter({name: node.dependencies() for name, node in self.nodes.items()})
         sorter.prepare()
         return sorter
 
 
-def _order(nodes: Mapping[str, GraphNode]) -> list[str]:
+def _sort_topologically(nodes: Mapping[str, GraphNode]) -> list[str]:
     try:
         return list(TopologicalSorter({name: node.dependencies() for name, node in nodes.items()}).static_order())
     except CycleError as error:
-        circle = " -> ".join(reversed(error.args[1]))
-        raise GraphError(f"these nodes need each other: {circle}") from None
+        cycle = " -> ".join(reversed(error.args[1]))
+        raise GraphError(f"the graph has a cycle: {cycle}") from None
 
 
-def _needed(nodes: Mapping[str, GraphNode], outputs: Iterable[str]) -> set[str]:
-    needed: set[str] = set()
-    waiting = list(outputs)
-    while waiting:
-        name = waiting.pop()
-        if name not in needed:
-            needed.add(name)
-            waiting += nodes[name].dependencies()
-    return needed
+def _find_required_nodes(nodes: Mapping[str, GraphNode], outputs: Iterable[str]) -> set[str]:
+    required: set[str] = set()
+    pending = list(outputs)
+    while pending:
+        name = pending.pop()
+        if name not in required:
+            required.add(name)
+            pending += nodes[name].dependencies()
+    return required

@@ -49,27 +49,27 @@ class Operator:
 
     async def run(self, inputs: Mapping[str, Any], *, context: OpContext, pool: Pool | None = None) -> Any:
         """Return the result, computed over the pool if there is one and the step has subtasks, else by `compute`."""
-        if pool is not None and self._writes("run_barriered_subtasks"):
+        if pool is not None and self._is_overridden("run_barriered_subtasks"):
             return await self.run_barriered_subtasks(inputs, context=context, pool=pool)
-        if pool is not None and self._writes("create_subtasks"):
-            pieces = await outcome(self.create_subtasks, inputs, context=context)
-            if partials := await fan_out(pool, pieces, self.max_subtasks_inflight):
-                return await outcome(self.reduce_subtasks, partials, inputs, context=context)
-        return await outcome(self.compute, inputs, context=context)
+        if pool is not None and self._is_overridden("create_subtasks"):
+            subtasks = await call_without_blocking(self.create_subtasks, inputs, context=context)
+            if partials := await fan_out(pool, subtasks, self.max_subtasks_inflight):
+                return await call_without_blocking(self.reduce_subtasks, partials, inputs, context=context)
+        return await call_without_blocking(self.compute, inputs, context=context)
 
-    def _writes(self, method: str) -> bool:
+    def _is_overridden(self, method: str) -> bool:
         return getattr(type(self), method) is not getattr(Operator, method)
 
 
-async def outcome(fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+async def call_without_blocking(fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Return fn(...): awaited if it is a coroutine, else run in a thread. A cancelled caller waits for the thread."""
     if inspect.iscoroutinefunction(fn):
         return await awaited(fn(*args, **kwargs))
-    running = asyncio.ensure_future(asyncio.to_thread(called, fn, *args, **kwargs))
+    thread_call = asyncio.ensure_future(asyncio.to_thread(called, fn, *args, **kwargs))
     try:
-        result = await asyncio.shield(running)
+        result = await asyncio.shield(thread_call)
     except asyncio.CancelledError:
-        await ended(running)  # a thread cannot be stopped, and must not be left running
+        await ended(thread_call)  # a thread cannot be stopped, and must not be left running
         raise
     return await awaited(result) if inspect.isawaitable(result) else result
 
@@ -88,10 +88,12 @@ class CallableOp(Operator):
             return dict(inputs)
         for parameter, source in self.input_mapping.items():
             if source not in inputs:
-                known = ", ".join(sorted(inputs)) or "none"
-                raise GraphError(f"{self.name}({parameter}=) wants the input {source!r}; its inputs: {known}")
+                available = ", ".join(sorted(inputs)) or "none"
+                raise GraphError(
+                    f"{self.name}({parameter}=) needs the missing input {source!r}; its inputs: {available}"
+                )
         return {parameter: inputs[source] for parameter, source in self.input_mapping.items()}
 
     async def run(self, inputs: Mapping[str, Any], *, context: OpContext, pool: Pool | None = None) -> Any:
         """Return fn(**inputs), computed in this process."""
-        return await outcome(self.fn, **self.arguments(inputs))
+        return await call_without_blocking(self.fn, **self.arguments(inputs))

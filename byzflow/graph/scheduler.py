@@ -38,41 +38,43 @@ class NodeScheduler:
 
         When a node fails, the others are cancelled. Then its error is raised, with the node's name as a note.
         """
-        given = dict(inputs or {})
-        if missing := sorted(self.graph.required_inputs - given.keys()):
-            raise GraphError(f"missing graph inputs: {', '.join(missing)}; given: {', '.join(sorted(given)) or 'none'}")
+        values = dict(inputs or {})
+        if missing := sorted(self.graph.required_inputs - values.keys()):
+            raise GraphError(f"missing graph inputs: {', '.join(missing)}; got: {', '.join(sorted(values)) or 'none'}")
         results: dict[str, Any] = {}
         sorter = self.graph.sorter()
 
-        async def step(node: GraphNode) -> None:
+        async def run_node(node: GraphNode) -> None:
             try:
-                resolved = {key: await self._resolve(source, given, results) for key, source in node.inputs.items()}
+                resolved = {
+                    key: await self._resolve_input(source, values, results) for key, source in node.inputs.items()
+                }
                 context = OpContext(node.name, self.metadata)
                 results[node.name] = await node.op.run(resolved, context=context, pool=self.pool)
             except Exception as error:
                 error.add_note(f"in graph node {node.name!r}")
                 raise
             sorter.done(node.name)
-            start_ready()
+            start_ready_nodes()
 
-        def start_ready() -> None:
+        def start_ready_nodes() -> None:
             for name in sorter.get_ready():
-                group.create_task(step(self.graph.nodes[name]), name=name)
+                group.create_task(run_node(self.graph.nodes[name]), name=name)
 
         async with task_group() as group:
-            start_ready()
+            start_ready_nodes()
         if unfinished := [name for name in self.graph.nodes if name not in results]:
             raise GraphError(f"graph node {unfinished[0]!r} cancelled its own task, so it has no result")
         return {name: results[name] for name in self.graph.outputs}
 
-    async def _resolve(self, source: Any, given: Mapping[str, Any], results: Mapping[str, Any]) -> Any:
+    async def _resolve_input(self, source: Any, graph_inputs: Mapping[str, Any], results: Mapping[str, Any]) -> Any:
         if isinstance(source, str):
             return results[source]
-        value = given[source.name] if isinstance(source, GraphInput) else source
+        value = graph_inputs[source.name] if isinstance(source, GraphInput) else source
         if not isinstance(value, MessageSource):
             return value
         if self.mailbox is None:
-            raise GraphError(f"an input is the message {value.message_type!r}: give the scheduler a mailbox")
+            raise GraphError(f"an input is the message {value.message_type!r}: pass a mailbox to the scheduler")
         payload = (await self.mailbox.take(value.message_type, value.timeout)).value
         if value.field is None:
             return payload

@@ -20,38 +20,38 @@ from byzflow.graph.nodes import ComputationGraph
 from byzflow.graph.scheduler import NodeScheduler
 
 
-def digest(value: Any) -> bytes | None:
+def hash_content(value: Any) -> bytes | None:
     """Return the SHA-256 of tensors, arrays, numbers, strings, and mappings and sequences of them, or None.
 
     The result is None for values of other types, and for tensors that are sparse, need gradients or have no data.
     """
-    total = hashlib.sha256()
+    hasher = hashlib.sha256()
     try:
-        for part in _content(value):
-            total.update(len(part).to_bytes(8, "big") + part)
+        for part in _serialize_for_hash(value):
+            hasher.update(len(part).to_bytes(8, "big") + part)
     except (TypeError, RecursionError):
         return None
-    return total.digest()
+    return hasher.digest()
 
 
-def _content(value: Any) -> Iterator[bytes]:
+def _serialize_for_hash(value: Any) -> Iterator[bytes]:
     yield type(value).__qualname__.encode()
     if type(value) is torch.Tensor and value.layout == torch.strided and not (value.requires_grad or value.is_meta):
-        whole = value.cpu().resolve_conj().resolve_neg().contiguous()
-        yield f"{whole.dtype} {tuple(whole.shape)} {value.device}".encode()
-        yield whole.flatten().view(torch.uint8).numpy().tobytes()
+        dense = value.cpu().resolve_conj().resolve_neg().contiguous()
+        yield f"{dense.dtype} {tuple(dense.shape)} {value.device}".encode()
+        yield dense.flatten().view(torch.uint8).numpy().tobytes()
     elif type(value) is np.ndarray and not value.dtype.hasobject:
         yield f"{value.dtype.descr} {value.shape}".encode()
         yield value.tobytes()
     elif isinstance(value, Mapping):
         yield str(len(value)).encode()
-        for key, each in value.items():
-            yield from _content(key)
-            yield from _content(each)
+        for key, item in value.items():
+            yield from _serialize_for_hash(key)
+            yield from _serialize_for_hash(item)
     elif isinstance(value, list | tuple):
         yield str(len(value)).encode()
-        for each in value:
-            yield from _content(each)
+        for item in value:
+            yield from _serialize_for_hash(item)
     elif value is None or isinstance(value, bool | int | float | complex | str | bytes):
         yield repr(value).encode()
     else:
@@ -79,7 +79,7 @@ class ExecutionSession:
     def __init__(self, *, pool: Pool | None = None, cache: int = 0) -> None:
         """`pool` must not be used on another event loop. `cache` is >= 0."""
         self.pool, self.cache = pool, cache
-        self._kept: WeakKeyDictionary[ComputationGraph, OrderedDict[bytes, tuple[bytes, dict[str, Any]]]] = (
+        self._results: WeakKeyDictionary[ComputationGraph, OrderedDict[bytes, tuple[bytes, dict[str, Any]]]] = (
             WeakKeyDictionary()
         )
         self._loop = asyncio.new_event_loop()
@@ -88,7 +88,7 @@ class ExecutionSession:
 
     def submit(self, graph: ComputationGraph, inputs: Mapping[str, Any] | None = None) -> ExecutionFuture:
         """Start a run, and return the future of its outputs by name. Raises GraphError after `close`."""
-        future = self.run(self._run(graph, dict(inputs or {})))
+        future = self.run(self._run_with_cache(graph, dict(inputs or {})))
         future.__class__ = ExecutionFuture  # asyncio makes the future itself
         return cast(ExecutionFuture, future)
 
@@ -96,14 +96,14 @@ class ExecutionSession:
         """Start any coroutine on the session's event loop. Raises GraphError after `close`."""
         if self._loop.is_closed():
             work.close()
-            raise GraphError("this session was closed; make another")
+            raise GraphError("this session is closed; create a new one")
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     def close(self) -> None:
         """Cancel all runs, wait for them, and end the thread. A second call does nothing."""
         if self._loop.is_closed():
             return
-        asyncio.run_coroutine_threadsafe(self._cancel_all(), self._loop).result()
+        asyncio.run_coroutine_threadsafe(self._cancel_all_tasks(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
@@ -111,25 +111,25 @@ class ExecutionSession:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *raised: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.close()
 
-    async def _run(self, graph: ComputationGraph, inputs: dict[str, Any]) -> dict[str, Any]:
-        key = digest(inputs) if self.cache else None
-        kept = self._kept.setdefault(graph, OrderedDict())
-        if key is not None and key in kept:
-            content, outputs = kept.pop(key)
-            if digest(outputs) == content:
-                kept[key] = content, outputs  # moves to the end, as the last one used
+    async def _run_with_cache(self, graph: ComputationGraph, inputs: dict[str, Any]) -> dict[str, Any]:
+        key = hash_content(inputs) if self.cache else None
+        cached = self._results.setdefault(graph, OrderedDict())
+        if key is not None and key in cached:
+            stored_digest, outputs = cached.pop(key)
+            if hash_content(outputs) == stored_digest:
+                cached[key] = stored_digest, outputs  # moves to the end, as the last one used
                 return dict(outputs)
         outputs = await NodeScheduler(graph, pool=self.pool).run(inputs)
-        if key is not None and (now := digest(outputs)):
-            kept[key] = now, outputs
-            while len(kept) > self.cache:
-                kept.popitem(last=False)
+        if key is not None and (new_digest := hash_content(outputs)):
+            cached[key] = new_digest, outputs
+            while len(cached) > self.cache:
+                cached.popitem(last=False)
         return dict(outputs)
 
-    async def _cancel_all(self) -> None:
+    async def _cancel_all_tasks(self) -> None:
         running = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
         for task in running:
             task.cancel()

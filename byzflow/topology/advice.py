@@ -11,13 +11,13 @@ import numpy as np
 from byzflow.aggregation.participation import DEFAULT_IN_GOSSIP, aggregator_for, f_of_sample
 from byzflow.errors import SpecError
 from byzflow.operators import Operator
-from byzflow.topology.analysis import MOST_CUTS, analyse
+from byzflow.topology.analysis import MAX_NODES_FOR_CUTS, analyse
 from byzflow.topology.mixing_weights import heaviest, mixing
 from byzflow.topology.topology import Edge, Node, Topology
 from byzflow.topology.varying import Varying
 
-MOST_ADDED = 50  # edges that are tried
-PROVEN = ("cs_plus", "gts")  # aggregators with a proof for some graphs, the best first
+MAX_ADDED_EDGES = 50
+PROVEN_AGGREGATORS = ("cs_plus", "gts")  # aggregators with a proof for some graphs, the best first
 
 Verdict = Literal["certified", "heuristic", "broken"]
 
@@ -27,7 +27,7 @@ class Advice:
     """The result of `advise`."""
 
     verdict: Verdict
-    """certified: proven for any places of the attackers. heuristic: not proven. broken: it fails for some places."""
+    """certified: proven wherever the attackers are. heuristic: not proven. broken: fails for some placements."""
     reason: str
     aggregator: str
     byzantine: int
@@ -49,18 +49,18 @@ class Advice:
 
     def lines(self) -> list[str]:
         """Return the advice as lines of text."""
-        found = [f"{self.verdict}: {self.reason}", f"{self.aggregator}, f = {self.f} neighbours of a node"]
+        lines = [f"{self.verdict}: {self.reason}", f"{self.aggregator}, f = {self.f} neighbours of a node"]
         if self.weight is not None and self.mu2 is not None:
-            found.append(
+            lines.append(
                 f"Byzantine weight b = {self.weight:.3g} at most, mu2 of the honest nodes at least {self.mu2:.3g}"
             )
         if self.weakest:
-            found.append(f"weakest nodes: {', '.join(map(str, self.weakest))}")
+            lines.append(f"weakest nodes: {', '.join(map(str, self.weakest))}")
         if self.add:
-            found.append(f"certified with {len(self.add)} more edges: {', '.join(f'{a}-{b}' for a, b in self.add)}")
+            lines.append(f"certified with {len(self.add)} more edges: {', '.join(f'{a}-{b}' for a, b in self.add)}")
         if self.sample is not None:
-            found.append(f"enough: {self.sample} neighbours")
-        return found
+            lines.append(f"enough: {self.sample} neighbours")
+        return lines
 
 
 def advise(
@@ -77,66 +77,68 @@ def advise(
     Raises SpecError for a directed graph, and for a number of Byzantine nodes that leaves none or all honest.
     """
     if not 0 < byzantine < len(graph):
-        raise SpecError(f"of {len(graph)} nodes, 1 to {len(graph) - 1} can be Byzantine, got {byzantine}")
+        raise SpecError(f"byzantine must be 1 to {len(graph) - 1} for a graph of {len(graph)} nodes, got {byzantine}")
     if isinstance(graph, Varying):
-        return _of_senders(graph, aggregator or "nnm | trimmed_mean", byzantine, rounds)
+        return _advise_on_sampled_graph(graph, aggregator or "nnm | trimmed_mean", byzantine, rounds)
     aggregator = aggregator or DEFAULT_IN_GOSSIP
-    if len(graph) > MOST_CUTS:
-        raise SpecError(f"advice is for graphs of at most {MOST_CUTS} nodes, got {len(graph)}")
+    if len(graph) > MAX_NODES_FOR_CUTS:
+        raise SpecError(f"advice supports graphs of at most {MAX_NODES_FOR_CUTS} nodes, got {len(graph)}")
     f = min(byzantine, max(map(graph.degree, graph.nodes)))
     operator = aggregator_for(aggregator, f, own=True)
     report = analyse(graph, f=f)
-    fewest, cut = min(report.degrees) + 1, report.vertex_connectivity or 0
-    bounds = operator.bounds(fewest, f, None)
+    min_vectors, connectivity = min(report.degrees) + 1, report.vertex_connectivity or 0
+    bounds = operator.bounds(min_vectors, f, None)
     rho = bounds.rho
-    proof = _proof(graph, f, rho)
+    condition = _check_convergence(graph, f, rho)
     verdict: Verdict = "heuristic"
-    if proof.holds:
+    if condition.is_met:
         verdict, reason = "certified", "the honest nodes agree, wherever the Byzantine ones are"
-    elif byzantine >= cut and cut < len(graph) - 1:
-        verdict, reason = "broken", f"{cut} Byzantine nodes can cut the graph"
-    elif operator.min_senders > fewest:
-        verdict, reason = "broken", f"{operator} needs {operator.min_senders} vectors, and a node has {fewest}"
+    elif byzantine >= connectivity and connectivity < len(graph) - 1:
+        verdict, reason = "broken", f"{connectivity} Byzantine nodes can cut the graph"
+    elif operator.min_senders > min_vectors:
+        verdict, reason = "broken", f"{operator} needs {operator.min_senders} vectors, and a node has {min_vectors}"
     elif rho is None:
-        told = bounds.too_heavy(proof.b)
-        reason = f"{operator}: {told}" if told else _other(graph, operator.name, f, fewest)
+        weight_warning = bounds.too_heavy(condition.b)
+        reason = (
+            f"{operator}: {weight_warning}"
+            if weight_warning
+            else _suggest_certified_aggregator(graph, operator.name, f, min_vectors)
+        )
     else:
-        reason = f"a proof needs b/mu2 < {proof.limit:.3g}, and it can be {proof.ratio:.3g}"
-    add = () if proof.holds or rho is None else _enough(graph, f, rho)
-    return Advice(verdict, reason, str(operator), byzantine, f, proof.b, proof.mu2, report.weakest, add)
+        reason = f"a proof needs b/mu2 < {condition.limit:.3g}, and it can be {condition.ratio:.3g}"
+    new_edges = () if condition.is_met or rho is None else _find_edges_to_certify(graph, f, rho)
+    return Advice(verdict, reason, str(operator), byzantine, f, condition.b, condition.mu2, report.weakest, new_edges)
 
 
-def _other(graph: Topology, aggregator: str, f: int, fewest: int) -> str:
-    """Return the aggregator to take instead of one without a proof, if another is certified on this graph."""
-    for name in PROVEN:
-        if _proof(graph, f, aggregator_for(name, f, own=True).bounds(fewest, f, None).rho).holds:
-            return f"nothing is proven for {aggregator}: take {name}, which is certified on this graph"
-    return f"nothing is proven on this graph for {aggregator}, {' or '.join(PROVEN)}"
+def _suggest_certified_aggregator(graph: Topology, aggregator: str, f: int, min_vectors: int) -> str:
+    """Return a message that names an aggregator which is certified on this graph, or says that there is none."""
+    for name in PROVEN_AGGREGATORS:
+        if _check_convergence(graph, f, aggregator_for(name, f, own=True).bounds(min_vectors, f, None).rho).is_met:
+            return f"nothing is proven for {aggregator}: use {name}, which is certified on this graph"
+    return f"nothing is proven on this graph for {aggregator}, {' or '.join(PROVEN_AGGREGATORS)}"
 
 
-class _Proof(NamedTuple):
+class _ConvergenceCondition(NamedTuple):
     """The numbers that decide whether honest nodes agree on a graph."""
 
     b: float
     mu2: float
-    """At least that of the honest nodes: their Laplacian is a part of the whole one, less at most b on its diagonal."""
+    """A lower bound for the honest nodes: their Laplacian is part of the whole, less at most b on its diagonal."""
     limit: float
-    """What b/mu2 must be below; 0 where nothing is proven."""
-    missing: Edge | None
+    """The upper bound on b/mu2; 0 where nothing is proven."""
+    best_new_edge: Edge | None
     """The edge that joins the least connected parts: its ends differ most in the Fiedler vector."""
 
     @property
     def ratio(self) -> float:
-        """b/mu2."""
         return self.b / self.mu2 if self.mu2 > 0 else math.inf
 
     @property
-    def holds(self) -> bool:
-        """Whether the honest nodes agree."""
+    def is_met(self) -> bool:
         return self.ratio < self.limit
 
 
-def _proof(graph: Topology, f: int, rho: float | None) -> _Proof:
+def _check_convergence(graph: Topology, f: int, rho: float | None) -> _ConvergenceCondition:
     """Return the numbers of a graph for f Byzantine neighbours of each node; see `advise`."""
     weights = mixing(graph)
     w = weights.matrix - np.diag(weights.matrix.diagonal())
@@ -144,43 +146,45 @@ def _proof(graph: Topology, f: int, rho: float | None) -> _Proof:
     b = heaviest(weights, f)
     limit = 0.0
     if rho is not None and weights.symmetric:
-        equal = np.ptp(w[w > 0]) < 1e-9
-        limit = min(1.0, 2 / float(values[-1]) - 1) ** 2 / (2 * (rho if equal else rho + 1))  # the last one is whole
-    apart = np.triu(np.abs(vectors[:, 1][:, None] - vectors[:, 1]).round(9), 1) * (w == 0)
-    i, j = divmod(int(apart.argmax()), len(graph))
-    missing = (graph.nodes[i], graph.nodes[j]) if apart[i, j] > 0 else None
-    return _Proof(b, max(0.0, float(values[1]) - b), limit, missing)
+        equal_weights = np.ptp(w[w > 0]) < 1e-9
+        limit = min(1.0, 2 / float(values[-1]) - 1) ** 2 / (
+            2 * (rho if equal_weights else rho + 1)
+        )  # the last neighbour counts in full
+    gaps = np.triu(np.abs(vectors[:, 1][:, None] - vectors[:, 1]).round(9), 1) * (w == 0)
+    i, j = divmod(int(gaps.argmax()), len(graph))
+    best_new_edge = (graph.nodes[i], graph.nodes[j]) if gaps[i, j] > 0 else None
+    return _ConvergenceCondition(b, max(0.0, float(values[1]) - b), limit, best_new_edge)
 
 
-def _enough(graph: Topology, f: int, rho: float) -> tuple[Edge, ...]:
-    """Return edges with which the proof holds; none if it takes more than MOST_ADDED."""
+def _find_edges_to_certify(graph: Topology, f: int, rho: float) -> tuple[Edge, ...]:
+    """Return edges with which the condition is met; none if it takes more than MAX_ADDED_EDGES."""
     added: list[Edge] = []
-    while len(added) < MOST_ADDED and (edge := _proof(graph, f, rho).missing) is not None:
+    while len(added) < MAX_ADDED_EDGES and (edge := _check_convergence(graph, f, rho).best_new_edge) is not None:
         graph = graph.changed([edge])
         added.append(edge)
-        if _proof(graph, f, rho).holds:
+        if _check_convergence(graph, f, rho).is_met:
             return tuple(added)
     return ()
 
 
-def _of_senders(graph: Varying, aggregator: str | Operator, byzantine: int, rounds: int) -> Advice:
+def _advise_on_sampled_graph(graph: Varying, aggregator: str | Operator, byzantine: int, rounds: int) -> Advice:
     """Return the advice for a graph whose neighbours are drawn in each round."""
     if not graph.drawn:
-        raise SpecError("advice is for graphs that stay, and for random ones such as random_senders:20")
+        raise SpecError("advice supports fixed graphs and randomly sampled ones, such as random_senders:20")
     n = len(graph)
     sample = max(map(graph.at(0).degree, graph.nodes))
 
-    def needed(sample: int) -> tuple[int, Operator, bool]:
+    def assess_sample_size(sample: int) -> tuple[int, Operator, bool]:
         f = f_of_sample(n - 1, byzantine, sample, rounds * (n - byzantine))
         operator = aggregator_for(aggregator, f, own=True)
         return f, operator, 2 * f < sample + 1 and operator.min_senders <= sample + 1
 
-    f, operator, enough = needed(sample)
-    if not enough:
-        reason = f"in {rounds} rounds, some honest node can hear {f} Byzantine ones among {sample} neighbours"
-        fewest = next((more for more in range(1, n) if needed(more)[2]), None)
-        return Advice("broken", reason, str(operator), byzantine, f, sample=fewest)
+    f, operator, is_enough = assess_sample_size(sample)
+    if not is_enough:
+        reason = f"in {rounds} rounds, some honest node can have {f} Byzantine nodes among {sample} neighbours"
+        min_sample = next((size for size in range(1, n) if assess_sample_size(size)[2]), None)
+        return Advice("broken", reason, str(operator), byzantine, f, sample=min_sample)
     if operator.bounds(sample + 1, f, None).kappa is None:
         return Advice("heuristic", f"no kappa is proven for {operator.name}", str(operator), byzantine, f)
-    reason = f"with 99 % chance, no honest node hears more than {f} Byzantine ones in any of {rounds} rounds"
+    reason = f"with 99 % probability, no honest node has more than {f} Byzantine neighbours in {rounds} rounds"
     return Advice("certified", reason, str(operator), byzantine, f)

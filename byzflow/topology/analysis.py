@@ -15,9 +15,9 @@ from byzflow.errors import SpecError
 from byzflow.topology.mixing_weights import Weights, mixing
 from byzflow.topology.topology import Node, Topology
 
-MOST_SPECTRAL = 2_000  # nodes: eigenvalues of a larger graph take seconds
-MOST_CUTS = 200  # nodes: vertex connectivity looks at all pairs
-WEAKEST = 5
+MAX_NODES_FOR_SPECTRUM = 2_000  # the eigenvalues of a larger graph take seconds
+MAX_NODES_FOR_CUTS = 200  # vertex connectivity checks all pairs of nodes
+NUM_WEAKEST_NODES = 5
 
 
 @dataclass(frozen=True)
@@ -51,21 +51,21 @@ class Report:
     def lines(self) -> list[str]:
         """Return the report as lines of text."""
 
-        def shown(value: float | None) -> str:
+        def format_figure(value: float | None) -> str:
             return "not computed, too many nodes" if value is None else f"{value:.4g}"
 
-        heaviest = max(self.byzantine_weight.values())
+        max_weight = max(self.byzantine_weight.values())
         return [
             f"{self.nodes} nodes, {self.edges} edges, degree {self.degrees[0]} to {self.degrees[1]}, "
             f"version {self.version}",
             "connected"
             if len(self.components) == 1
             else f"{len(self.components)} components of {self.components[:10]}",
-            f"|lambda2(W)|         {shown(self.lambda2)}",
-            f"spectral gap         {shown(self.spectral_gap)}",
-            f"mu2                  {shown(self.mu2)}",
-            f"vertex connectivity  {shown(self.vertex_connectivity)}",
-            f"Byzantine weight     {heaviest:.4g} at most",
+            f"|lambda2(W)|         {format_figure(self.lambda2)}",
+            f"spectral gap         {format_figure(self.spectral_gap)}",
+            f"mu2                  {format_figure(self.mu2)}",
+            f"vertex connectivity  {format_figure(self.vertex_connectivity)}",
+            f"Byzantine weight     {max_weight:.4g} at most",
             *([f"weakest nodes        {', '.join(map(str, self.weakest))}"] if self.weakest else []),
         ]
 
@@ -78,37 +78,37 @@ def analyse(topology: Topology, f: int = 0, byzantine: Iterable[Node] = (), weig
     """
     malicious = {topology.nodes[topology.place(node)] for node in byzantine}
     if topology.directed:
-        raise SpecError("the report is of undirected graphs")
+        raise SpecError("analyse needs an undirected graph, got a directed one")
     if f < 0 or (f and malicious) or len(malicious) == len(topology):
         raise SpecError(
-            f"give f >= 0 or Byzantine nodes, at least one node being honest; got f={f}, {len(malicious)} nodes"
+            f"expected f >= 0 or Byzantine nodes, not both, and an honest node; got f={f}, {len(malicious)} nodes"
         )
     w = mixing(topology) if weights is None else weights
     graph = topology.graph()
     n = len(topology)
     honest = [node for node in topology.nodes if node not in malicious]
-    b = {node: _byzantine(w.of[node], f, malicious) for node in honest}
+    b = {node: _sum_byzantine_weight(w.of[node], f, malicious) for node in honest}
     degree = {node: topology.degree(node) for node in topology.nodes}
     share = {node: b[node] / max(sum(w.of[node].values()), 1e-300) for node in honest}
     strength = {node: (-round(share[node], 9), degree[node]) for node in honest}
-    weakest = sorted(honest, key=strength.__getitem__)[:WEAKEST] if len({*strength.values()}) > 1 else []
-    gap = lambda2(w) if n <= MOST_SPECTRAL else None
+    weakest = sorted(honest, key=strength.__getitem__)[:NUM_WEAKEST_NODES] if len({*strength.values()}) > 1 else []
+    second_modulus = compute_lambda2(w) if n <= MAX_NODES_FOR_SPECTRUM else None
     return Report(
         nodes=n,
         edges=len(topology.edges),
         version=topology.version,
         components=tuple(sorted(map(len, nx.connected_components(graph)), reverse=True)),
         degrees=(min(degree.values()), max(degree.values())),
-        lambda2=gap,
-        spectral_gap=None if gap is None else 1 - gap,
-        mu2=mu2(w, honest) if n <= MOST_SPECTRAL else None,
-        vertex_connectivity=nx.node_connectivity(graph) if n <= MOST_CUTS else None,
+        lambda2=second_modulus,
+        spectral_gap=None if second_modulus is None else 1 - second_modulus,
+        mu2=mu2(w, honest) if n <= MAX_NODES_FOR_SPECTRUM else None,
+        vertex_connectivity=nx.node_connectivity(graph) if n <= MAX_NODES_FOR_CUTS else None,
         byzantine_weight=b,
         weakest=tuple(weakest),
     )
 
 
-def lambda2(weights: Weights) -> float:
+def compute_lambda2(weights: Weights) -> float:
     """Return the second largest modulus of W's eigenvalues, 0 to 1; 1 minus it is the spectral gap."""
     w = weights.matrix
     values = np.linalg.eigvalsh(w) if weights.symmetric else np.linalg.eigvals(w)
@@ -117,27 +117,27 @@ def lambda2(weights: Weights) -> float:
 
 def mu2(weights: Weights, honest: Iterable[Node]) -> float:
     """Return the second smallest eigenvalue of the Laplacian of (W + W.T)/2 among the honest nodes."""
-    laplacian = _laplacian(weights, honest)
+    laplacian = _build_laplacian(weights, honest)
     return float(np.linalg.eigvalsh(laplacian)[1]) if len(laplacian) > 1 else 0.0
 
 
 @lru_cache(maxsize=4)
 def fiedler(weights: Weights, honest: tuple[Node, ...]) -> Mapping[Node, float]:
-    """Return the unit eigenvector of mu2 by node: its signs part the honest nodes where they are joined least."""
-    vector = np.linalg.eigh(_laplacian(weights, honest))[1][:, min(1, len(honest) - 1)]
+    """Return the unit eigenvector of mu2 by node. Its signs divide the honest nodes along their weakest cut."""
+    vector = np.linalg.eigh(_build_laplacian(weights, honest))[1][:, min(1, len(honest) - 1)]
     return dict(zip(honest, vector.tolist(), strict=True))
 
 
-def _laplacian(weights: Weights, honest: Iterable[Node]) -> NDArray[np.float64]:
-    places = [weights.topology.place(node) for node in honest]
-    w = weights.matrix[np.ix_(places, places)].copy()
+def _build_laplacian(weights: Weights, honest: Iterable[Node]) -> NDArray[np.float64]:
+    indices = [weights.topology.place(node) for node in honest]
+    w = weights.matrix[np.ix_(indices, indices)].copy()
     np.fill_diagonal(w, 0)
     w = (w + w.T) / 2
     laplacian: NDArray[np.float64] = np.diag(w.sum(1)) - w
     return laplacian
 
 
-def _byzantine(heard: Mapping[Node, float], f: int, malicious: set[Node]) -> float:
+def _sum_byzantine_weight(neighbour_weights: Mapping[Node, float], f: int, malicious: set[Node]) -> float:
     if malicious:
-        return sum(weight for node, weight in heard.items() if node in malicious)
-    return sum(sorted(heard.values(), reverse=True)[:f])
+        return sum(weight for node, weight in neighbour_weights.items() if node in malicious)
+    return sum(sorted(neighbour_weights.values(), reverse=True)[:f])

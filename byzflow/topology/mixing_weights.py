@@ -13,9 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.errors import SpecError
-from byzflow.topology.topology import CLOSE, Node, Topology
+from byzflow.topology.topology import WEIGHT_SUM_TOLERANCE, Node, Topology
 
-MOST_DENSE = 5_000  # nodes: a larger W takes more than 200 MB
+MAX_NODES_FOR_MATRIX = 5_000  # a larger W takes more than 200 MB
 
 
 @dataclass(frozen=True, eq=False)
@@ -32,15 +32,15 @@ class Weights:
 
     def __post_init__(self) -> None:
         for node in self.topology.nodes:
-            heard = self.of.get(node, {})
-            if tuple(heard) != self.topology.in_neighbours(node):
+            row = self.of.get(node, {})
+            if tuple(row) != self.topology.in_neighbours(node):
                 raise SpecError(
                     f"node {node!r} needs one weight for each of its {self.topology.degree(node)} neighbours"
                 )
-            if not all(0 <= weight < np.inf for weight in heard.values()):
-                raise SpecError(f"the weights of node {node!r} must be finite and >= 0, got {[*heard.values()][:5]}")
-            if (total := sum(heard.values())) > 1 + CLOSE:
-                raise SpecError(f"the weights of node {node!r}'s neighbours sum to {total:.6g}, and may to at most 1")
+            if not all(0 <= weight < np.inf for weight in row.values()):
+                raise SpecError(f"the weights of node {node!r} must be finite and >= 0, got {[*row.values()][:5]}")
+            if (total := sum(row.values())) > 1 + WEIGHT_SUM_TOLERANCE:
+                raise SpecError(f"the weights of node {node!r}'s neighbours sum to {total:.6g}, expected at most 1")
 
     def own(self, node: Node) -> float:
         """Return w_ii."""
@@ -58,8 +58,8 @@ class Weights:
     def matrix(self) -> NDArray[np.float64]:
         """W as a read-only (n, n) array. Raises SpecError above 5000 nodes; use `of` or `row` there."""
         n = len(self.topology)
-        if n > MOST_DENSE:
-            raise SpecError(f"W of {n} nodes is too large as a matrix, at most {MOST_DENSE}: use row(node)")
+        if n > MAX_NODES_FOR_MATRIX:
+            raise SpecError(f"W of {n} nodes is too large as a matrix, at most {MAX_NODES_FOR_MATRIX}: use row(node)")
         w = np.zeros((n, n))
         for i, node in enumerate(self.topology.nodes):
             w[i, i] = self.own(node)
@@ -72,15 +72,15 @@ class Weights:
     def symmetric(self) -> bool:
         """Whether w_ij = w_ji. Then W is doubly stochastic, and mixing keeps the mean."""
         return all(
-            abs(weight - self.of[other].get(node, 0.0)) <= CLOSE
-            for node, heard in self.of.items()
-            for other, weight in heard.items()
+            abs(weight - self.of[other].get(node, 0.0)) <= WEIGHT_SUM_TOLERANCE
+            for node, row in self.of.items()
+            for other, weight in row.items()
         )
 
 
 def uniform(topology: Topology) -> Weights:
     """Return w_ij = 1/(1 + d_i), the plain mean of a neighbourhood. W is symmetric on regular graphs only."""
-    return Weights(topology, _Each(topology, lambda i, j: 1 / (1 + topology.degree(i))))
+    return Weights(topology, _LazyWeights(topology, lambda i, j: 1 / (1 + topology.degree(i))))
 
 
 def metropolis_hastings(topology: Topology, f: int = 0) -> Weights:
@@ -91,18 +91,21 @@ def metropolis_hastings(topology: Topology, f: int = 0) -> Weights:
     Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418.
     """
     if isinstance(f, bool) or f < 0:
-        raise SpecError(f"f, the Byzantine neighbours of a node, is >= 0, got {f}")
+        raise SpecError(f"f, the number of Byzantine neighbours of a node, must be >= 0, got {f}")
     degrees = {node: topology.degree(node) for node in topology.nodes}
-    shares = {degree: 1 / (1 + f + degree) for degree in degrees.values()}  # not one number in memory for each edge
-    return Weights(topology, _Each(topology, lambda i, j: shares[max(degrees[i], degrees[j])]))
+    shares = {degree: 1 / (1 + f + degree) for degree in degrees.values()}  # edges share these floats, to save memory
+    return Weights(topology, _LazyWeights(topology, lambda i, j: shares[max(degrees[i], degrees[j])]))
 
 
 def given(topology: Topology) -> Weights:
     """Return the weights of the edges. Raises SpecError if they have none."""
     if topology.weights is None:
-        raise SpecError("the edges of the graph have no weights: take metropolis_hastings, or give weights")
-    found = dict(zip(topology.edges, topology.weights, strict=True))
-    return Weights(topology, _Each(topology, lambda i, j: found[(j, i)] if (j, i) in found else found[(i, j)]))
+        raise SpecError("the edges of the graph have no weights: use metropolis_hastings, or set weights")
+    edge_weights = dict(zip(topology.edges, topology.weights, strict=True))
+    return Weights(
+        topology,
+        _LazyWeights(topology, lambda i, j: edge_weights[(j, i)] if (j, i) in edge_weights else edge_weights[(i, j)]),
+    )
 
 
 def mixing(topology: Topology) -> Weights:
@@ -112,11 +115,11 @@ def mixing(topology: Topology) -> Weights:
 
 def heaviest(weights: Weights, f: int) -> float:
     """Return the Byzantine weight b: the largest sum of the weights that a node gives f of its neighbours."""
-    return max(sum(sorted(heard.values(), reverse=True)[:f]) for heard in weights.of.values())
+    return max(sum(sorted(row.values(), reverse=True)[:f]) for row in weights.of.values())
 
 
 @dataclass(frozen=True, eq=False)
-class _Each(Mapping[Node, dict[Node, float]]):
+class _LazyWeights(Mapping[Node, dict[Node, float]]):
     """The weights `weight(i, j)` of each node i. They are computed at each use, to save memory in large graphs."""
 
     topology: Topology

@@ -19,17 +19,17 @@ def without(graph: Topology, node: Node, honest: Collection[Node] | None = None)
     fewer than 2 nodes would be left.
     """
     sources, targets = graph.in_neighbours(node), graph.neighbours(node)
-    around = sorted({*sources, *targets}, key=graph.place)
-    nodes = [each for each in graph.nodes if each != node]
+    neighbours = sorted({*sources, *targets}, key=graph.place)
+    nodes = [other for other in graph.nodes if other != node]
     edges = [edge for edge in graph.edges if node not in edge]
-    if not graph.directed and len(around) == 2:
-        edges += _missing(graph, edges, [(around[0], around[1])])
+    if not graph.directed and len(neighbours) == 2:
+        edges += _select_new_edges(graph, edges, [(neighbours[0], neighbours[1])])
     elif graph.directed and len(sources) == len(targets) == 1 and sources != targets:
-        edges += _missing(graph, edges, [(sources[0], targets[0])])
-    trusted = [each for each in nodes if honest is None or each in honest]
-    if not _whole(graph, trusted, edges):
-        path = list(pairwise(each for each in around if each in set(trusted)))
-        edges += _missing(graph, edges, [*path, *((b, a) for a, b in path)] if graph.directed else path)
+        edges += _select_new_edges(graph, edges, [(sources[0], targets[0])])
+    honest_nodes = [other for other in nodes if honest is None or other in honest]
+    if not _is_connected(graph, honest_nodes, edges):
+        path = list(pairwise(other for other in neighbours if other in set(honest_nodes)))
+        edges += _select_new_edges(graph, edges, [*path, *((b, a) for a, b in path)] if graph.directed else path)
     return graph.with_edges(edges, nodes)
 
 
@@ -41,7 +41,7 @@ def joined(graph: Topology, node: Node, neighbours: Sequence[Node] | None = None
     unknown neighbours.
     """
     edges = list(graph.edges)
-    degrees = [graph.degree(each) for each in graph.nodes]
+    degrees = [graph.degree(other) for other in graph.nodes]
     if neighbours is None:
         neighbours = sorted(graph.nodes, key=graph.degree)[: max(1, median_low(degrees))]
         if set(degrees) == {2} and len(graph) > 3 and graph.connected and not graph.directed:
@@ -52,23 +52,23 @@ def joined(graph: Topology, node: Node, neighbours: Sequence[Node] | None = None
         if graph.directed and set(degrees) == {1} and graph.connected:
             last = graph.nodes[-1]
             first = graph.neighbours(last)[0]
-            kept = [edge for edge in edges if edge != (last, first)]
-            return graph.with_edges([*kept, (last, node), (node, first)], [*graph.nodes, node])
-    new: list[Edge] = [(each, node) for each in neighbours]
+            remaining = [edge for edge in edges if edge != (last, first)]
+            return graph.with_edges([*remaining, (last, node), (node, first)], [*graph.nodes, node])
+    new_edges: list[Edge] = [(other, node) for other in neighbours]
     if graph.directed:
-        new += [(node, each) for each in neighbours]
-    return graph.with_edges([*edges, *new], [*graph.nodes, node])
+        new_edges += [(node, other) for other in neighbours]
+    return graph.with_edges([*edges, *new_edges], [*graph.nodes, node])
 
 
-def _whole(graph: Topology, nodes: Collection[Node], edges: Iterable[Edge]) -> bool:
+def _is_connected(graph: Topology, nodes: Collection[Node], edges: Iterable[Edge]) -> bool:
     """Return whether these nodes are connected among themselves."""
-    drawn = nx.DiGraph() if graph.directed else nx.Graph()
-    drawn.add_nodes_from(nodes)
-    drawn.add_edges_from((a, b) for a, b in edges if a in drawn and b in drawn)
-    return not nodes or bool(nx.is_strongly_connected(drawn) if graph.directed else nx.is_connected(drawn))
+    subgraph = nx.DiGraph() if graph.directed else nx.Graph()
+    subgraph.add_nodes_from(nodes)
+    subgraph.add_edges_from((a, b) for a, b in edges if a in subgraph and b in subgraph)
+    return not nodes or bool(nx.is_strongly_connected(subgraph) if graph.directed else nx.is_connected(subgraph))
 
 
-def _missing(graph: Topology, edges: Iterable[Edge], wanted: Iterable[Edge]) -> list[Edge]:
-    """Return the wanted edges that do not exist yet. In an undirected graph (a, b) is also (b, a)."""
-    there = {edge if graph.directed else frozenset(edge) for edge in edges}
-    return [edge for edge in wanted if (edge if graph.directed else frozenset(edge)) not in there]
+def _select_new_edges(graph: Topology, edges: Iterable[Edge], candidates: Iterable[Edge]) -> list[Edge]:
+    """Return the candidates that are not among the edges. In an undirected graph (a, b) is also (b, a)."""
+    existing = {edge if graph.directed else frozenset(edge) for edge in edges}
+    return [edge for edge in candidates if (edge if graph.directed else frozenset(edge)) not in existing]

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 
 Node: TypeAlias = str | int
 Edge: TypeAlias = tuple[Node, Node]
-MOST_NODES = 10_000
-MOST_EDGES = 2_000_000
-CLOSE = 1e-9  # error that sums of weights may have
+MAX_NODES = 10_000
+MAX_EDGES = 2_000_000
+WEIGHT_SUM_TOLERANCE = 1e-9  # rounding error that sums of weights may have
 
 
 @dataclass(frozen=True, repr=False)
@@ -31,7 +31,7 @@ class Topology:
 
     An edge (a, b) lets a send to b. In an undirected graph b also sends to a, and each edge is given once. `weights`
     has one finite number >= 0 for each edge, for `byzflow.topology.mixing_weights.given`. Edges are sorted by the
-    places of their nodes. The graph may be disconnected, unlike one that `topology` returns.
+    indices of their nodes. The graph may be disconnected, unlike one that `topology` returns.
 
     Raises SpecError for fewer than 2 or more than 10000 nodes, equal or unknown ids, self loops and duplicate edges.
     More than 2 million edges, and weights that do not fit, are errors, too.
@@ -44,25 +44,25 @@ class Topology:
     weights: tuple[float, ...] | None = None
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "nodes", checked_nodes(self.nodes))
-        if len(self.edges) > MOST_EDGES:
-            raise SpecError(f"a graph has at most {MOST_EDGES} edges, got {len(self.edges)}")
+        object.__setattr__(self, "nodes", validate_node_ids(self.nodes))
+        if len(self.edges) > MAX_EDGES:
+            raise SpecError(f"a graph may have at most {MAX_EDGES} edges, got {len(self.edges)}")
         if self.weights is not None and len(self.weights) != len(self.edges):
-            raise SpecError(f"weights need one number an edge: {len(self.edges)}, got {len(self.weights)}")
-        found: dict[tuple[int, int], int] = {}
+            raise SpecError(f"expected {len(self.edges)} weights, one for each edge, got {len(self.weights)}")
+        edge_numbers: dict[tuple[int, int], int] = {}
         for number, edge in enumerate(self.edges):
             a, b = (self.place(end) for end in edge)
             if a == b:
-                raise SpecError(f"edge {number} joins node {edge[0]!r} to itself: leave self loops out")
+                raise SpecError(f"edge {number} joins node {edge[0]!r} to itself: remove self loops")
             pair = (a, b) if self.directed or a < b else (b, a)
-            if (first := found.setdefault(pair, number)) != number:
+            if (first := edge_numbers.setdefault(pair, number)) != number:
                 raise SpecError(f"edges {first} and {number} both join {edge[0]!r} and {edge[1]!r}: write each once")
-        order = sorted(found)
+        order = sorted(edge_numbers)
         object.__setattr__(self, "edges", tuple((self.nodes[a], self.nodes[b]) for a, b in order))
         if self.weights is not None:
-            weights = tuple(float(self.weights[found[pair]]) for pair in order)
+            weights = tuple(float(self.weights[edge_numbers[pair]]) for pair in order)
             if not all(0 <= weight < np.inf for weight in weights):
-                raise SpecError("weights of edges are finite and >= 0")
+                raise SpecError("the weights of edges must be finite and >= 0")
             object.__setattr__(self, "weights", weights)
 
     def __len__(self) -> int:
@@ -73,23 +73,23 @@ class Topology:
         return f"Topology({len(self)} nodes, {len(self.edges)} {kind}edges, version {self.version})"
 
     def __contains__(self, node: object) -> bool:
-        return node in self._places
+        return node in self._indices
 
     def place(self, node: Node) -> int:
         """Return the index of a node. Raises SpecError for an unknown node."""
         try:
-            return self._places[node]
+            return self._indices[node]
         except (KeyError, TypeError):
-            some = ", ".join(map(repr, self.nodes[:3]))
-            raise SpecError(f"no node {node!r} in a graph of {len(self)}: its nodes are {some}, ...") from None
+            examples = ", ".join(map(repr, self.nodes[:3]))
+            raise SpecError(f"unknown node {node!r} in a graph of {len(self)}: its nodes are {examples}, ...") from None
 
     def neighbours(self, node: Node) -> tuple[Node, ...]:
         """Return the nodes to which a node sends, without itself, in the order of `nodes`."""
-        return self._out[self.place(node)]
+        return self._out_neighbours[self.place(node)]
 
     def in_neighbours(self, node: Node) -> tuple[Node, ...]:
         """Return the nodes from which a node receives. In an undirected graph these are its neighbours."""
-        return self._in[self.place(node)]
+        return self._in_neighbours[self.place(node)]
 
     def degree(self, node: Node) -> int:
         """Return the number of nodes from which a node receives."""
@@ -110,13 +110,13 @@ class Topology:
 
     def changed(self, add: Iterable[Edge] = (), remove: Iterable[Edge] = ()) -> Topology:
         """Return the next version, with some edges added or removed, and without weights. Raises SpecError."""
-        gone: set[Edge] = set()
+        removed: set[Edge] = set()
         for a, b in remove:
             edge = (a, b) if self.directed or self.place(a) < self.place(b) else (b, a)
             if self.place(b) not in map(self.place, self.neighbours(a)):
                 raise SpecError(f"no edge joins {a!r} and {b!r}: nothing to remove")
-            gone.add(edge)
-        return self.with_edges([*(edge for edge in self.edges if edge not in gone), *add])
+            removed.add(edge)
+        return self.with_edges([*(edge for edge in self.edges if edge not in removed), *add])
 
     def with_edges(self, edges: Iterable[Edge], nodes: Sequence[Node] | None = None) -> Topology:
         """Return the next version with other edges, and with other nodes if given."""
@@ -128,44 +128,44 @@ class Topology:
         """Return the same graph with other ids, in the same order."""
         if len(nodes) != len(self):
             raise SpecError(f"the graph has {len(self)} nodes, got {len(nodes)} names")
-        edges = tuple((nodes[self._places[a]], nodes[self._places[b]]) for a, b in self.edges)
+        edges = tuple((nodes[self._indices[a]], nodes[self._indices[b]]) for a, b in self.edges)
         return replace(self, nodes=tuple(nodes), edges=edges)
 
     @cached_property
-    def _places(self) -> Mapping[Node, int]:
-        return {node: place for place, node in enumerate(self.nodes)}
+    def _indices(self) -> Mapping[Node, int]:
+        return {node: index for index, node in enumerate(self.nodes)}
 
     @cached_property
-    def _out(self) -> list[tuple[Node, ...]]:
-        return self._lists(out=True)
+    def _out_neighbours(self) -> list[tuple[Node, ...]]:
+        return self._build_adjacency_lists(outgoing=True)
 
     @cached_property
-    def _in(self) -> list[tuple[Node, ...]]:
-        return self._lists(out=False) if self.directed else self._out
+    def _in_neighbours(self) -> list[tuple[Node, ...]]:
+        return self._build_adjacency_lists(outgoing=False) if self.directed else self._out_neighbours
 
-    def _lists(self, out: bool) -> list[tuple[Node, ...]]:
+    def _build_adjacency_lists(self, outgoing: bool) -> list[tuple[Node, ...]]:
         lists: list[list[int]] = [[] for _ in self.nodes]
         for a, b in self.edges:
-            i, j = self._places[a], self._places[b]
-            if out or not self.directed:
+            i, j = self._indices[a], self._indices[b]
+            if outgoing or not self.directed:
                 lists[i].append(j)
-            if not out or not self.directed:
+            if not outgoing or not self.directed:
                 lists[j].append(i)
-        return [tuple(self.nodes[place] for place in sorted(each)) for each in lists]
+        return [tuple(self.nodes[index] for index in sorted(indices)) for indices in lists]
 
 
-def checked_nodes(nodes: int | Sequence[Node]) -> tuple[Node, ...]:
+def validate_node_ids(nodes: int | Sequence[Node]) -> tuple[Node, ...]:
     """Return the ids, 0 to n - 1 for a number n. Raises SpecError for fewer than 2, over 10000 or equal ids."""
     size = int(nodes) if isinstance(nodes, int | np.integer) else len(nodes)
-    if not 2 <= size <= MOST_NODES:
-        raise SpecError(f"a graph has 2 to {MOST_NODES} nodes, got {size}")
+    if not 2 <= size <= MAX_NODES:
+        raise SpecError(f"a graph needs 2 to {MAX_NODES} nodes, got {size}")
     ids: tuple[Any, ...] = tuple(range(size)) if isinstance(nodes, int | np.integer) else tuple(nodes)
     for node in ids:
         if not isinstance(node, str | int) or isinstance(node, bool):
-            raise SpecError(f"a node's id is a str or an int, got {node!r}")
+            raise SpecError(f"a node id must be a str or an int, got {node!r}")
     if len(set(ids)) < size:
-        twice = next(node for place, node in enumerate(ids) if node in ids[:place])
-        raise SpecError(f"two nodes have the id {twice!r}")
+        duplicate = next(node for index, node in enumerate(ids) if node in ids[:index])
+        raise SpecError(f"two nodes have the id {duplicate!r}")
     return ids
 
 
@@ -188,36 +188,36 @@ def topology(spec: Source, nodes: int | Sequence[Node] | None = None, seed: int 
 
     if isinstance(spec, varying.Varying):
         return spec
-    if isinstance(spec, str) and names_file(spec):
+    if isinstance(spec, str) and is_graph_file(spec):
         spec = Path(spec)
     if isinstance(spec, str):
         if nodes is None:
-            raise SpecError(f"how many nodes has the graph? Write topology({spec!r}, nodes=...)")
-        return connected(named.read(spec, checked_nodes(nodes), seed), spec)
+            raise SpecError(f"the number of nodes is missing: write topology({spec!r}, nodes=...)")
+        return require_connected(named.build_named_graph(spec, validate_node_ids(nodes), seed), spec)
     if callable(spec) and not isinstance(spec, Topology | nx.Graph):
         if nodes is None:
-            raise SpecError("how many nodes has the graph that changes? Write topology(function, nodes=...)")
-        return varying.Varying(checked_nodes(nodes), spec, seed)
-    return connected(sources.read(spec, None if nodes is None else checked_nodes(nodes)), "the graph")
+            raise SpecError("the number of nodes is missing: write topology(function, nodes=...)")
+        return varying.Varying(validate_node_ids(nodes), spec, seed)
+    return require_connected(sources.read(spec, None if nodes is None else validate_node_ids(nodes)), "the graph")
 
 
-def names_file(spec: str) -> bool:
-    """Return whether a text is the path of a file of edges, which has an ending such as .txt, and not a name."""
+def is_graph_file(spec: str) -> bool:
+    """Return whether a spec is the path of an existing file with a suffix, such as .txt, and not a graph's name."""
     return bool(Path(spec).suffix) and Path(spec).is_file()
 
 
 def content(spec: str) -> str:
     """Return the name of a graph; for a file of edges, the SHA-256 of the file."""
-    return hashlib.sha256(Path(spec).read_bytes()).hexdigest() if names_file(spec) else spec
+    return hashlib.sha256(Path(spec).read_bytes()).hexdigest() if is_graph_file(spec) else spec
 
 
-def connected(graph: Topology | Varying, what: str) -> Topology | Varying:
+def require_connected(graph: Topology | Varying, graph_name: str) -> Topology | Varying:
     """Return the graph if it changes or every node can reach every other one. Raises SpecError otherwise."""
     if isinstance(graph, Topology) and not graph.connected:
         parts = nx.strongly_connected_components if graph.directed else nx.connected_components
         sizes = sorted(map(len, parts(graph.graph())), reverse=True)
         raise SpecError(
-            f"{what} of {len(graph)} nodes is not connected: {len(sizes)} parts, the smallest of {sizes[-1]}; add "
-            f"edges, or keep the largest part, of {sizes[0]}"
+            f"{graph_name} of {len(graph)} nodes is not connected: {len(sizes)} parts, the smallest of {sizes[-1]}; "
+            f"add edges, or keep the largest part, of {sizes[0]}"
         )
     return graph

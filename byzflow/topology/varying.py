@@ -8,9 +8,9 @@ from random import Random
 from typing import Any
 
 from byzflow.errors import SpecError
-from byzflow.topology.topology import Node, Topology, checked_nodes, topology
+from byzflow.topology.topology import Node, Topology, topology, validate_node_ids
 
-KEPT = 8  # recent graphs that are kept: each node asks for its graph many times in a round
+MAX_CACHED_GRAPHS = 8  # each node asks for its graph many times in a round
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class Varying:
     seed: int = 0
     drawn: bool = False
     """Whether each round draws the neighbours of each node from all others, with equal chances."""
-    _drawn: dict[int, Topology] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _cache: dict[int, Topology] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __len__(self) -> int:
         return len(self.nodes)
@@ -34,46 +34,46 @@ class Varying:
     def at(self, t: int) -> Topology:
         """Return the graph of round t >= 0. Raises SpecError as `topology` does."""
         if t < 0:
-            raise SpecError(f"a round is >= 0, got {t}")
-        if t in self._drawn:
-            return self._drawn[t]
-        made = self.function(t)
-        graph = made if isinstance(made, Topology) else topology(made, self.nodes, self.seed)
+            raise SpecError(f"the round must be >= 0, got {t}")
+        if t in self._cache:
+            return self._cache[t]
+        source = self.function(t)
+        graph = source if isinstance(source, Topology) else topology(source, self.nodes, self.seed)
         if isinstance(graph, Varying) or set(graph.nodes) != set(self.nodes):
             raise SpecError(f"the graph of round {t} must have the same {len(self)} nodes")
-        if len(self._drawn) >= KEPT:
-            self._drawn.clear()
-        self._drawn[t] = replace(graph, version=t)
-        return self._drawn[t]
+        if len(self._cache) >= MAX_CACHED_GRAPHS:
+            self._cache.clear()
+        self._cache[t] = replace(graph, version=t)
+        return self._cache[t]
 
 
 def random_regular_each(nodes: tuple[Node, ...], k: int, *, seed: int = 0) -> Varying:
     """Draw a new random graph in each round, in which each node has k neighbours (Epidemic Learning)."""
-    from byzflow.topology.named import random_regular
+    from byzflow.topology.named import random_regular_edges
 
-    def draw(t: int) -> Topology:
+    def draw_graph(t: int) -> Topology:
         rng = Random(f"{seed}/random_regular_each/{t}")
-        return _of(nodes, random_regular(len(nodes), k, rng=rng))
+        return _build_topology(nodes, random_regular_edges(len(nodes), k, rng=rng))
 
-    draw(0)  # raises an error for a wrong k at once
-    return Varying(nodes, draw, seed, drawn=True)
+    draw_graph(0)  # raises an error for a wrong k at once
+    return Varying(nodes, draw_graph, seed, drawn=True)
 
 
 def random_senders(nodes: tuple[Node, ...], k: int, *, seed: int = 0) -> Varying:
-    """Let each node hear k others in each round, drawn anew whatever they want (RPEL).
+    """Let each node receive from k others, drawn anew in each round, so that no node chooses its receivers (RPEL).
 
-    El Mrini et al., 2025, https://arxiv.org/abs/2510.08311. `byzflow.topology.advice` tells the f that a round needs.
+    El Mrini et al., 2025, https://arxiv.org/abs/2510.08311. `byzflow.topology.advice` computes the f of a round.
     """
     n = len(nodes)
     if not 1 <= k < n:
         raise SpecError(f"random_senders:K of {n} nodes needs 1 <= K < {n}, got {k}")
 
-    def draw(t: int) -> Topology:
+    def draw_graph(t: int) -> Topology:
         rng = Random(f"{seed}/random_senders/{t}")
-        heard = ((a + (a >= b), b) for b in range(n) for a in rng.sample(range(n - 1), k))
-        return _of(nodes, heard, directed=True)
+        pairs = ((a + (a >= b), b) for b in range(n) for a in rng.sample(range(n - 1), k))
+        return _build_topology(nodes, pairs, directed=True)
 
-    return Varying(nodes, draw, seed, drawn=True)
+    return Varying(nodes, draw_graph, seed, drawn=True)
 
 
 def fed_dec(nodes: tuple[Node, ...], k: int, every: int = 10, *, seed: int = 0) -> Varying:
@@ -82,45 +82,49 @@ def fed_dec(nodes: tuple[Node, ...], k: int, every: int = 10, *, seed: int = 0) 
     Costantini et al., 2024, https://arxiv.org/abs/2306.06715. In that round, `gossip` gives each node the mean of all
     models, as the paper's server does.
     """
-    from byzflow.topology.named import full, k_regular
+    from byzflow.topology.named import full_edges, k_regular_edges
 
     if every < 1:
-        raise SpecError(f"fed_dec joins all nodes in each every-th round, every >= 1, got {every}")
-    near, all_nodes = (_of(nodes, edges) for edges in (k_regular(len(nodes), k), full(len(nodes))))
-    return Varying(nodes, lambda t: near if (t + 1) % every else all_nodes, seed)
+        raise SpecError(f"fed_dec needs every >= 1, the number of rounds between two full graphs, got {every}")
+    sparse_graph, full_graph = (
+        _build_topology(nodes, edges) for edges in (k_regular_edges(len(nodes), k), full_edges(len(nodes)))
+    )
+    return Varying(nodes, lambda t: sparse_graph if (t + 1) % every else full_graph, seed)
 
 
 def random_matchings(nodes: tuple[Node, ...], *, seed: int = 0) -> Varying:
     """Draw random pairs in each round. With an odd number of nodes, one stays alone."""
 
-    def draw(t: int) -> Topology:
+    def draw_graph(t: int) -> Topology:
         order = list(range(len(nodes)))
         Random(f"{seed}/random_matchings/{t}").shuffle(order)
-        return _of(nodes, zip(order[::2], order[1::2], strict=False))
+        return _build_topology(nodes, zip(order[::2], order[1::2], strict=False))
 
-    return Varying(nodes, draw, seed, drawn=True)
+    return Varying(nodes, draw_graph, seed, drawn=True)
 
 
 def one_peer_exponential(nodes: tuple[Node, ...], *, seed: int = 0) -> Varying:
     """Let each node send in round t to the node 2^(t mod log2 n) places further."""
     n, jumps = len(nodes), (len(nodes) - 1).bit_length()
     return Varying(
-        nodes, lambda t: _of(nodes, ((a, (a + 2 ** (t % jumps)) % n) for a in range(n)), directed=True), seed
+        nodes,
+        lambda t: _build_topology(nodes, ((a, (a + 2 ** (t % jumps)) % n) for a in range(n)), directed=True),
+        seed,
     )
 
 
 def exponential(nodes: tuple[Node, ...], *, seed: int = 0) -> Varying:
     """Let each node send in every round to the nodes 1, 2, 4, 8, ... places further."""
     n, jumps = len(nodes), (len(nodes) - 1).bit_length()
-    graph = _of(nodes, ((a, (a + 2**k) % n) for a in range(n) for k in range(jumps)), directed=True)
+    graph = _build_topology(nodes, ((a, (a + 2**k) % n) for a in range(n) for k in range(jumps)), directed=True)
     return Varying(nodes, lambda t: graph, seed)
 
 
-CHANGING: dict[str, Callable[..., Varying]] = {
-    each.__name__: each
-    for each in (random_regular_each, random_senders, fed_dec, random_matchings, one_peer_exponential, exponential)
+VARYING_GRAPHS: dict[str, Callable[..., Varying]] = {
+    function.__name__: function
+    for function in (random_regular_each, random_senders, fed_dec, random_matchings, one_peer_exponential, exponential)
 }
 
 
-def _of(nodes: tuple[Node, ...], pairs: Any, directed: bool = False) -> Topology:
-    return Topology(checked_nodes(nodes), tuple((nodes[a], nodes[b]) for a, b in pairs), directed)
+def _build_topology(nodes: tuple[Node, ...], index_pairs: Any, directed: bool = False) -> Topology:
+    return Topology(validate_node_ids(nodes), tuple((nodes[a], nodes[b]) for a, b in index_pairs), directed)

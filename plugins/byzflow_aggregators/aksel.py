@@ -24,7 +24,9 @@ class Aksel(Mixing):
     name: ClassVar[str] = "aksel"
     paper: ClassVar[str] = "https://doi.org/10.4230/LIPIcs.OPODIS.2020.8"
     shift_invariant: ClassVar[bool] = True
-    mode: Literal["mid", "n-f"] = param("how many rows are kept: ceil(n/2) or n - f", "mid")
+    mode: Literal["number of updates to keep: ceil(n/2) or n - f", "n-f"] = param(
+        "how many rows are kept: ceil(n/2) or n - f", "mid"
+    )
     f: int | None = faults(default=None)
 
     def __post_init__(self) -> None:
@@ -32,11 +34,6 @@ class Aksel(Mixing):
         super().__post_init__()
         if self.mode == "n-f" and self.f is None:
             raise SpecError("aksel(mode=n-f) needs f, an int >= 0: write aksel(mode=n-f, f=...) or pass f=...")
-
-    @property
-    def min_senders(self) -> int:
-        """2f + 1."""
-        return 2 * self.declared + 1
 
     @property
     def pivots(self) -> Mapping[str, CoordinateWise]:

@@ -10,11 +10,11 @@ from torch import Tensor
 
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, faults, param
-from byzflow_aggregators.geometric_median import typical_distance, weiszfeld
+from byzflow_aggregators.geometric_median import compute_median_distance, run_weiszfeld
 
-ROUNDS = 200  # reweightings, at most
-STEPS = 300  # steps of Weiszfeld's iteration in each, at most
-TOL = 1e-9
+MAX_REWEIGHTINGS = 200
+MAX_WEISZFELD_STEPS = 300  # in each reweighting
+TOLERANCE = 1e-9
 
 
 @dataclass(frozen=True)
@@ -31,28 +31,25 @@ class AutoGM(Mixing):
     aliases: ClassVar[tuple[str, ...]] = ("autogm",)
     paper: ClassVar[str] = "https://doi.org/10.1109/TII.2021.3128164"
     shift_invariant: ClassVar[bool] = True
-    lam: float = param("how evenly the rows are weighted, in the unit of the rows' norm", 2.0, gt=0)
+    lam: float = param(
+        "regularisation: a larger one weights the updates more evenly; in the unit of their norm", 2.0, gt=0
+    )
     f: int | None = faults(default=None)
-
-    @property
-    def min_senders(self) -> int:
-        """2f + 1."""
-        return 2 * self.declared + 1
 
     def weights(self, gram: Gram) -> Tensor:
         """Return the (n,) weights of the median."""
         p = torch.ones(gram.n, dtype=torch.float64) / gram.n
-        nu = 1e-6 * typical_distance(gram)
+        nu = 1e-6 * compute_median_distance(gram)
         w = p
-        for _ in range(ROUNDS):
-            w = weiszfeld(gram, p.numpy(), nu, STEPS, TOL)
-            before, p = p, trust(gram.squared_distances_to(w).sqrt(), self.lam)
-            if float((p - before).abs().sum()) <= TOL:
+        for _ in range(MAX_REWEIGHTINGS):
+            w = run_weiszfeld(gram, p.numpy(), nu, MAX_WEISZFELD_STEPS, TOLERANCE)
+            previous, p = p, compute_trust_weights(gram.squared_distances_to(w).sqrt(), self.lam)
+            if float((p - previous).abs().sum()) <= TOLERANCE:
                 break
         return w
 
 
-def trust(distances: Tensor, lam: float) -> Tensor:
+def compute_trust_weights(distances: Tensor, lam: float) -> Tensor:
     """Return the (n,) p >= 0 with sum 1 that minimise sum p_i d_i + lam/2 ||p||^2: max(0, eta - d_i)/lam."""
     d = distances - distances.min()  # eta shifts by the same amount
     ranked = d.sort().values

@@ -14,10 +14,10 @@ from byzflow.bounds import Bounds
 from byzflow.gram import Gram, lowest
 from byzflow.operators import CoordinateWise, Mixing, faults, param
 from byzflow.ranks import NearestMean, median
-from byzflow_aggregators.krum import krum_scores
+from byzflow_aggregators.krum import compute_krum_scores
 
 
-def iterated(squared_distances: Tensor, count: int, f: int) -> list[int]:
+def _select_by_iterated_krum(squared_distances: Tensor, count: int, f: int) -> list[int]:
     """Return `count` rows, each with the least Krum score of the rows that are left, in O(n^2) per row.
 
     The distances of each row are sorted once. A chosen row is removed from all these lists, which stay sorted.
@@ -25,19 +25,19 @@ def iterated(squared_distances: Tensor, count: int, f: int) -> list[int]:
     others = squared_distances.clone().fill_diagonal_(-1).numpy()
     order = np.argsort(others, axis=1, kind="stable")[:, 1:]  # the row itself is first
     nearest = np.take_along_axis(others, order, axis=1)
-    left = np.arange(len(others))
-    picked: list[int] = []
-    while len(picked) < count:
-        best = int(nearest[:, : max(1, len(left) - f - 2)].sum(1).argmin())
-        picked.append(int(left[best]))
-        if len(left) == 1:
+    remaining = np.arange(len(others))
+    selected: list[int] = []
+    while len(selected) < count:
+        best = int(nearest[:, : max(1, len(remaining) - f - 2)].sum(1).argmin())
+        selected.append(int(remaining[best]))
+        if len(remaining) == 1:
             break
-        left = np.delete(left, best)
+        remaining = np.delete(remaining, best)
         order, nearest = np.delete(order, best, axis=0), np.delete(nearest, best, axis=0)
-        stays = order != picked[-1]
-        shape = (len(left), len(left) - 1)
-        order, nearest = order[stays].reshape(shape), nearest[stays].reshape(shape)
-    return picked
+        keep = order != selected[-1]
+        shape = (len(remaining), len(remaining) - 1)
+        order, nearest = order[keep].reshape(shape), nearest[keep].reshape(shape)
+    return selected
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,9 @@ class Bulyan(Mixing, CoordinateWise):
     kind: ClassVar[str] = "span, then coordinate"
     shift_invariant: ClassVar[bool] = True
     f: int = faults()
-    selection: Literal["iterated", "oneshot"] = param("whether scores are computed again after a pick", "iterated")
+    selection: Literal["iterated computes the scores again after each selection; oneshot only once", "oneshot"] = param(
+        "whether scores are computed again after a pick", "iterated"
+    )
 
     @property
     def min_senders(self) -> int:
@@ -71,10 +73,10 @@ class Bulyan(Mixing, CoordinateWise):
         """Return (n - 2f, n) weights, with one selected row per line."""
         count = gram.n - 2 * self.f
         if self.selection == "oneshot":
-            picked = lowest(krum_scores(gram, gram.n - self.f - 2), count).tolist()
+            selected = lowest(compute_krum_scores(gram, gram.n - self.f - 2), count).tolist()
         else:
-            picked = iterated(gram.squared_distances, count, self.f)
-        return torch.eye(gram.n, dtype=torch.float64)[picked]
+            selected = _select_by_iterated_krum(gram.squared_distances, count, self.f)
+        return torch.eye(gram.n, dtype=torch.float64)[selected]
 
     def rule(self, n: int) -> NearestMean:
         """Return the rule for the selected rows: the mean of the values nearest to their median."""

@@ -12,11 +12,11 @@ from torch import Tensor
 from byzflow.bounds import Bounds
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, faults
-from byzflow_aggregators.claims import heaviest
-from byzflow_aggregators.spectrum import top_direction
+from byzflow_aggregators.claims import check_heaviest_weights
+from byzflow_aggregators.spectrum import find_principal_component
 
-USED_UP = 1e-12  # of a weight that was 1
-TIED = 1e-9  # of all weight: sums that differ by less are equal, or rounding and the order of the rows would decide
+MIN_WEIGHT = 1e-12  # a weight starts at 1, and becomes 0 below this
+TIE_TOLERANCE = 1e-9  # relative to all weight; without it, rounding and the order of the rows would decide ties
 
 
 @dataclass(frozen=True)
@@ -49,27 +49,29 @@ class CAF(Mixing):
         """Return the weights of the mean with the least top variance, (..., n)."""
         c = np.ones(gram.squares.shape)
         if sample_weights is not None:
-            heaviest(self, self.f, sample_weights)  # raises if f rows could claim as much as all others
+            check_heaviest_weights(self, self.f, sample_weights)  # raises if f rows could claim as much as all others
             c = (sample_weights > 0).double().numpy()
         total = c.sum(-1, keepdims=True)
-        enough = total - 2 * self.f + TIED * total
-        best, least, projections, going = c / total, np.full_like(total, np.inf), None, np.array(True)
-        for _ in range(gram.n):  # each turn uses up a row, so 2f + 1 are enough where all weigh alike
-            left = c.sum(-1, keepdims=True)
-            going = going & (left > enough)
-            if not going.any():
+        min_total = total - 2 * self.f + TIE_TOLERANCE * total
+        best, least_variance, projections, active = c / total, np.full_like(total, np.inf), None, np.array(True)
+        for _ in range(gram.n):  # each step zeroes a weight, so 2f + 1 are enough for equal weights
+            remaining = c.sum(-1, keepdims=True)
+            active = active & (remaining > min_total)
+            if not active.any():
                 break
-            p = c / np.where(going, left, 1.0)
-            value, projections = top_direction(gram, p, projections)
-            better = going & (value < least)
-            best, least = np.where(better, p, best), np.where(better, value, least)
-            far = np.where(c > 0, projections**2, 0.0)
-            farthest = far.max(-1, keepdims=True)
-            going &= (value > 0) & (farthest > 0)
-            c = np.where(going, c * (1 - far / np.where(going, farthest, 1.0)), c)
-            c[c < USED_UP] = 0  # rounding must not keep a row alive, equal rows go together
+            p = c / np.where(active, remaining, 1.0)
+            variance, projections = find_principal_component(gram, p, projections)
+            better = active & (variance < least_variance)
+            best, least_variance = np.where(better, p, best), np.where(better, variance, least_variance)
+            outlyingness = np.where(c > 0, projections**2, 0.0)
+            max_outlyingness = outlyingness.max(-1, keepdims=True)
+            active &= (variance > 0) & (max_outlyingness > 0)
+            c = np.where(active, c * (1 - outlyingness / np.where(active, max_outlyingness, 1.0)), c)
+            c[c < MIN_WEIGHT] = 0  # rounding must not leave a weight, so that equal rows drop out together
         if sample_weights is None:
             return torch.from_numpy(best)
-        usual = float(sample_weights[sample_weights > 0].median())
-        claimed = torch.from_numpy(best) * sample_weights.clamp(max=2 * usual)  # a claim must not multiply an attack
-        return claimed / claimed.sum()
+        median_weight = float(sample_weights[sample_weights > 0].median())
+        weighted = torch.from_numpy(best) * sample_weights.clamp(
+            max=2 * median_weight
+        )  # the cap limits an attacker's gain
+        return weighted / weighted.sum()

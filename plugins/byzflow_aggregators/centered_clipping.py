@@ -30,14 +30,9 @@ class CenteredClipping(Mixing):
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {"byzfl": {"tau": 100.0}, "byzpy": {"iterations": 10}}
     vectors: ClassVar[tuple[str, ...]] = ("center",)
     stackable: ClassVar[bool] = True
-    tau: float = param("largest difference that counts whole, in the unit of the rows' norm", gt=0)
-    iterations: int = param("times the centre is moved", 1, ge=1, le=10_000)
+    tau: float = param("clipping radius around the centre, in the unit of the updates' norm", gt=0)
+    iterations: int = param("number of times that the centre is moved", 1, ge=1, le=10_000)
     f: int | None = faults(default=None)
-
-    @property
-    def min_senders(self) -> int:
-        """2f + 1."""
-        return 2 * self.declared + 1
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return the breakdown point known from practice. Nothing is proven for a fixed tau."""
@@ -46,14 +41,14 @@ class CenteredClipping(Mixing):
     def weights(self, gram: Gram) -> Tensor:
         """Return the weights of the rows and of the first centre, (..., p - 1)."""
         center = gram.point("center") if "center" in gram.vectors else gram.origin
-        inner, n = gram.inner.numpy(), gram.n  # numpy's small operations start sooner than torch's
+        inner, n = gram.inner.numpy(), gram.n  # small operations have less overhead in numpy
         w = np.zeros(inner.shape[:-1])
         w[..., center] = 1
-        far = False if gram.infinite is None else gram.infinite.numpy()
+        infinite = False if gram.infinite is None else gram.infinite.numpy()
         for _ in range(self.iterations):
             products = times(inner, w)
-            away = np.sqrt(np.maximum(gram.squares - 2 * products[..., :n] + dot(w, products), 0))
-            share = np.where(far, 0, self.tau / np.maximum(away, self.tau)) / n
+            distances = np.sqrt(np.maximum(gram.squares - 2 * products[..., :n] + dot(w, products), 0))
+            share = np.where(infinite, 0, self.tau / np.maximum(distances, self.tau)) / n
             w *= 1 - share.sum(-1, keepdims=True)
             w[..., :n] += share
         return torch.from_numpy(w[..., : gram.origin])

@@ -28,7 +28,9 @@ class CGE(Mixing):
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {"paper": {"reduce": "sum"}}
     stackable: ClassVar[bool] = True
     f: int = faults()
-    reduce: Literal["mean", "sum"] = param("how the kept rows are joined; the paper sums", "mean")
+    reduce: Literal["reduction of the kept updates; the paper sums them", "sum"] = param(
+        "how the kept rows are joined; the paper sums", "mean"
+    )
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return a breakdown point of 0."""
@@ -36,6 +38,6 @@ class CGE(Mixing):
 
     def weights(self, gram: Gram) -> Tensor:
         """Return equal weights for the kept rows."""
-        kept = gram.n - self.f
-        mean = gram.mean_of(smallest(gram.squared_norms, kept))
-        return mean * kept if self.reduce == "sum" else mean
+        num_kept = gram.n - self.f
+        mean = gram.mean_of(smallest(gram.squared_norms, num_kept))
+        return mean * num_kept if self.reduce == "sum" else mean

@@ -8,14 +8,14 @@ from byzflow.errors import ExtraError
 from byzflow.operators import Operator
 
 
-def heaviest(operator: Operator, f: int, weights: Tensor) -> float:
+def check_heaviest_weights(operator: Operator, f: int, weights: Tensor) -> float:
     """Return the weight of the f heaviest rows together.
 
     Raises ExtraError if it is half of all weight or more, because these rows could then decide alone. This is the
     weighted form of 2f < n.
     """
-    claimed, total = float(weights.topk(f).values.sum()), float(weights.sum())
-    if 2 * claimed >= total * (1 - 1e-12):
-        share = f"the {f} largest sample_weights are {claimed / total:.0%} of all"
+    top_weight, total = float(weights.topk(f).values.sum()), float(weights.sum())
+    if 2 * top_weight >= total * (1 - 1e-12):
+        share = f"the {f} largest sample_weights are {top_weight / total:.0%} of all"
         raise ExtraError(f"{operator}: {share}, so {f} Byzantine rows could decide alone: cap them below 50%")
-    return claimed
+    return top_weight

@@ -13,11 +13,11 @@ from byzflow.errors import ExtraError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Step, faults, param
 from byzflow.ranks import middle
-from byzflow_aggregators.clusters import average_linkage
-from byzflow_aggregators.cosines import cosines
-from byzflow_preaggregators.clipping import shrink
+from byzflow_aggregators.clusters import cluster_by_average_linkage
+from byzflow_aggregators.cosines import compute_cosine_similarities
+from byzflow_preaggregators.clipping import compute_clip_factors
 
-LONGEST = 10_000  # stored norms, at most
+MAX_STORED_NORMS = 10_000
 
 
 @dataclass(frozen=True)
@@ -31,31 +31,26 @@ class ClippedClustering(Mixing):
 
     name: ClassVar[str] = "clipped_clustering"
     paper: ClassVar[str] = "https://arxiv.org/abs/2302.07173"
-    max_tau: float = param("largest norm to clip to", 1e5, gt=0)
+    max_tau: float = param("upper bound on the clipping norm", 1e5, gt=0)
     f: int | None = faults(default=None)
-
-    @property
-    def min_senders(self) -> int:
-        """2f + 1."""
-        return 2 * self.declared + 1
 
     def weights(self, gram: Gram, *, history: Any = ()) -> Tensor:
         """Return equal weights for the larger cluster, times the factors of clipping."""
-        groups = average_linkage(1 - cosines(gram.products[: gram.n, : gram.n]), 2)
+        groups = cluster_by_average_linkage(1 - compute_cosine_similarities(gram.products[: gram.n, : gram.n]), 2)
         larger = max(sorted(groups), key=len)
         norms = gram.squared_norms.sqrt()
-        typical = float(middle(torch.cat([_past(history), norms])[:, None]))
-        return gram.mean_of(larger) * shrink(norms, min(self.max_tau, typical))
+        median_norm = float(middle(torch.cat([_validate_norm_history(history), norms])[:, None]))
+        return gram.mean_of(larger) * compute_clip_factors(norms, min(self.max_tau, median_norm))
 
     def remember(self, step: Step) -> Mapping[str, Any]:
         """Return the norms of all rounds so far."""
         assert step.gram is not None
-        norms = torch.cat([_past(step.extras.get("history", ())), step.gram.squared_norms.sqrt()])
-        return {"history": norms[-LONGEST:]}
+        norms = torch.cat([_validate_norm_history(step.extras.get("history", ())), step.gram.squared_norms.sqrt()])
+        return {"history": norms[-MAX_STORED_NORMS:]}
 
 
-def _past(history: Any) -> Tensor:
-    past = torch.as_tensor(history, dtype=torch.float64).flatten().cpu()
-    if not bool((torch.isfinite(past) & (past >= 0)).all()):
+def _validate_norm_history(history: Any) -> Tensor:
+    norms = torch.as_tensor(history, dtype=torch.float64).flatten().cpu()
+    if not bool((torch.isfinite(norms) & (norms >= 0)).all()):
         raise ExtraError("history must hold finite norms >= 0, those of past rounds")
-    return past
+    return norms

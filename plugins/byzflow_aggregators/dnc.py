@@ -12,8 +12,8 @@ from torch import Tensor
 from byzflow.errors import RowsError
 from byzflow.gram import Gram, smallest
 from byzflow.operators import Mixing, faults, param, seeded
-from byzflow_aggregators.sampling import sample
-from byzflow_aggregators.spectrum import top_direction
+from byzflow_aggregators.sampling import sample_coordinates
+from byzflow_aggregators.spectrum import find_principal_component
 
 
 @dataclass(frozen=True)
@@ -30,34 +30,34 @@ class DnC(Mixing):
     aliases: ClassVar[tuple[str, ...]] = ("divide_and_conquer",)
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
     f: int = faults()
-    c: float = param("rows dropped, relative to f", 1.0, ge=0)
-    r: int = param("coordinates that are looked at", 10_000, ge=1)
-    iters: int = param("times that new coordinates are drawn", 1, ge=1, le=10_000)
-    seed: int = param("seed of the coordinates", 0, ge=0)
+    c: float = param("number of updates to drop, as a multiple of f", 1.0, ge=0)
+    r: int = param("number of sampled coordinates", 10_000, ge=1)
+    iters: int = param("number of times that coordinates are sampled", 1, ge=1, le=10_000)
+    seed: int = param("seed for sampling the coordinates", 0, ge=0)
 
     @property
-    def dropped(self) -> int:
+    def num_dropped(self) -> int:
         """Number of rows dropped at a time. The tolerance corrects rounding if c f is a whole number."""
         return math.floor(self.c * self.f + 1e-9)
 
     @property
     def min_senders(self) -> int:
         """2f + 1, and floor(c f) + 1."""
-        return max(2 * self.f, self.dropped) + 1
+        return max(2 * self.f, self.num_dropped) + 1
 
     def weights(self, gram: Gram, *, round: int = 0) -> Tensor:
         """Return equal weights for the rows that were never dropped."""
-        kept = torch.ones(gram.n, dtype=torch.bool)
-        even = kept / gram.n
-        whole = gram.d <= self.r
+        keep = torch.ones(gram.n, dtype=torch.bool)
+        uniform = keep / gram.n
+        uses_all_coordinates = gram.d <= self.r
         generator = seeded(self.seed, self.name, round)
-        for _ in range(1 if whole else self.iters):
-            seen = gram if whole else gram.part(sample(gram.d, self.r, generator))
-            _, projections = top_direction(seen, even.double().numpy())
-            outstanding = torch.from_numpy(projections**2)
+        for _ in range(1 if uses_all_coordinates else self.iters):
+            sampled = gram if uses_all_coordinates else gram.part(sample_coordinates(gram.d, self.r, generator))
+            _, projections = find_principal_component(sampled, uniform.double().numpy())
+            outlier_scores = torch.from_numpy(projections**2)
             if gram.infinite is not None:
-                outstanding = outstanding.masked_fill(gram.infinite, torch.inf)
-            kept[smallest(outstanding, gram.n)[gram.n - self.dropped :]] = False
-        if not bool(kept.any()):
+                outlier_scores = outlier_scores.masked_fill(gram.infinite, torch.inf)
+            keep[smallest(outlier_scores, gram.n)[gram.n - self.num_dropped :]] = False
+        if not bool(keep.any()):
             raise RowsError(f"{self} dropped every row in one iteration or another: lower iters or c")
-        return gram.mean_of(kept.nonzero().flatten())
+        return gram.mean_of(keep.nonzero().flatten())

@@ -26,8 +26,8 @@ class FABA(Mixing):
 
     def weights(self, gram: Gram) -> Tensor:
         """Return equal weights for the rows left."""
-        left = torch.ones(gram.n, dtype=torch.float64)
+        keep = torch.ones(gram.n, dtype=torch.float64)
         for _ in range(self.f):
-            distances = gram.squared_distances_to(left / left.sum())
-            left[int(torch.where(left > 0, distances, -1.0).argmax())] = 0
-        return left / left.sum()
+            distances = gram.squared_distances_to(keep / keep.sum())
+            keep[int(torch.where(keep > 0, distances, -1.0).argmax())] = 0
+        return keep / keep.sum()

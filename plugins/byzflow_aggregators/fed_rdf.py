@@ -12,10 +12,10 @@ from torch import Tensor
 from byzflow.operators import CoordinateWise, faults, param
 from byzflow.ranks import middle, ranked
 
-EDGE = 6.0  # kernel widths from the median; values beyond are never chosen
-HALF_PERIOD = EDGE + 3.0  # the two edges are so far apart that they do not influence each other
-FREQUENCIES = 12  # beyond these, the kernel's own spectrum is below 1e-3
-BLOCK = 1 << 14  # values per block, so that all intermediate results fit into the second-level cache
+MAX_KERNEL_WIDTHS = 6.0  # values farther from the median are never chosen
+HALF_PERIOD = MAX_KERNEL_WIDTHS + 3.0  # the two edges are so far apart that they do not influence each other
+NUM_FREQUENCIES = 12  # beyond these, the kernel's own spectrum is below 1e-3
+VALUES_PER_BLOCK = 1 << 14  # so that all intermediate results fit into the second-level cache
 
 
 @dataclass(frozen=True)
@@ -35,34 +35,31 @@ class FedRDF(CoordinateWise):
     aliases: ClassVar[tuple[str, ...]] = ("fedrdf",)
     paper: ClassVar[str] = "https://arxiv.org/abs/2402.10082"
     shift_invariant: ClassVar[bool] = True
-    bandwidth: float = param("width of the kernel, relative to the spread of the rows", 1.0, gt=0)
+    bandwidth: float = param("width of the kernel, relative to the spread of the updates", 1.0, gt=0)
     f: int | None = faults(default=None)
-
-    @property
-    def min_senders(self) -> int:
-        """2f + 1."""
-        return 2 * self.declared + 1
 
     def columns(self, x: Tensor) -> Tensor:
         """Return the value of largest estimated density, or the median if most values are equal."""
-        return torch.cat([self._densest(block) for block in torch.split(x, max(1, BLOCK // len(x)), dim=1)])
+        return torch.cat(
+            [self._select_densest_values(block) for block in torch.split(x, max(1, VALUES_PER_BLOCK // len(x)), dim=1)]
+        )
 
-    def _densest(self, x: Tensor) -> Tensor:
+    def _select_densest_values(self, x: Tensor) -> Tensor:
         column = ranked(x)  # so that the order of the rows changes no bit
         median = column[(len(x) - 1) // 2 : len(x) // 2 + 1].to(torch.float64).mean(0)
-        away = column.detach() - median.detach()
-        width = self.bandwidth * 1.4826 * middle(away.abs())
-        place = torch.where(width > 0, away / width, 0.0).nan_to_num_(nan=torch.inf)
-        far = place.abs() > EDGE
-        angle = (place.clamp_(-EDGE, EDGE) * (math.pi / HALF_PERIOD)).to(x.dtype)
+        deviation = column.detach() - median.detach()
+        width = self.bandwidth * 1.4826 * middle(deviation.abs())
+        position = torch.where(width > 0, deviation / width, 0.0).nan_to_num_(nan=torch.inf)
+        far = position.abs() > MAX_KERNEL_WIDTHS
+        angle = (position.clamp_(-MAX_KERNEL_WIDTHS, MAX_KERNEL_WIDTHS) * (math.pi / HALF_PERIOD)).to(x.dtype)
         density = torch.zeros_like(angle)
         cos, sin = angle.cos(), angle.sin()
-        twice, last_cos, last_sin = 2 * cos, torch.ones_like(cos), torch.zeros_like(sin)
-        for k in range(1, FREQUENCIES + 1):
+        two_cos, last_cos, last_sin = 2 * cos, torch.ones_like(cos), torch.zeros_like(sin)
+        for k in range(1, NUM_FREQUENCIES + 1):
             kernel = math.exp(-((k * math.pi / HALF_PERIOD) ** 2) / 2)
             density.addcmul_(cos, cos.sum(0), value=kernel).addcmul_(sin, sin.sum(0), value=kernel)
-            cos, last_cos = torch.mul(twice, cos).sub_(last_cos), cos  # for the next multiple of the angle
-            sin, last_sin = torch.mul(twice, sin).sub_(last_sin), sin
+            cos, last_cos = torch.mul(two_cos, cos).sub_(last_cos), cos  # for the next multiple of the angle
+            sin, last_sin = torch.mul(two_cos, sin).sub_(last_sin), sin
         density.masked_fill_(far, -torch.inf)
         densest = torch.where(density == density.amax(0), column, torch.inf).amin(0)  # of equal ones, the lowest
         return torch.where(width > 0, densest, median)

@@ -14,11 +14,11 @@ from byzflow.gram import Gram
 from byzflow.layout import Flat
 from byzflow.operators import Mixing, faults, param, seeded
 from byzflow.ranks import middle
-from byzflow_aggregators.clusters import smallest_component
-from byzflow_aggregators.cosines import cosines
-from byzflow_preaggregators.clipping import shrink
+from byzflow_aggregators.clusters import find_tightest_cluster
+from byzflow_aggregators.cosines import compute_cosine_similarities
+from byzflow_preaggregators.clipping import compute_clip_factors
 
-BLOCK = 1 << 16  # coordinates whose noise is drawn together
+COORDINATES_PER_NOISE_BLOCK = 1 << 16
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class FLAME(Mixing):
     paper: ClassVar[str] = "https://arxiv.org/abs/2101.02281"
     vectors: ClassVar[tuple[str, ...]] = ("model",)
     f: int | None = faults(default=None)
-    lam: float = param("noise, relative to the median norm", 0.001, ge=0)
+    lam: float = param("standard deviation of the noise, relative to the median norm", 0.001, ge=0)
     epsilon: float | None = param("sets lam by the paper's formula, with delta; gives no privacy", None, gt=0)
     delta: float | None = param("sets lam, with epsilon; gives no privacy", None, gt=0, lt=1)
     seed: int = param("seed of the noise", 0, ge=0)
@@ -59,11 +59,6 @@ class FLAME(Mixing):
             )
 
     @property
-    def min_senders(self) -> int:
-        """2f + 1."""
-        return 2 * self.declared + 1
-
-    @property
     def noise(self) -> float:
         """Standard deviation of the noise, relative to the median norm."""
         if self.epsilon is None or self.delta is None:
@@ -77,24 +72,26 @@ class FLAME(Mixing):
             m = gram.point("model")
             with_model = gram.products[: gram.n, m]
             products = products + with_model[:, None] + with_model[None, :] + gram.products[m, m]
-        admitted = smallest_component(1 - cosines(products), gram.n // 2 + 1)
-        return gram.mean_of(admitted.nonzero().flatten()) * shrink(gram.squared_norms.sqrt(), _typical(gram))
+        admitted = find_tightest_cluster(1 - compute_cosine_similarities(products), gram.n // 2 + 1)
+        return gram.mean_of(admitted.nonzero().flatten()) * compute_clip_factors(
+            gram.squared_norms.sqrt(), _compute_median_norm(gram)
+        )
 
     def finish(self, answer: Flat, gram: Gram, *, round: int = 0) -> None:
         """Add the noise, which depends on (seed, round)."""
-        sigma = self.noise * _typical(gram)
+        sigma = self.noise * _compute_median_norm(gram)
         if not sigma:
             return
-        generator, drawn = seeded(self.seed, self.name, round), torch.empty(0)  # the same for every dtype
+        generator, noise = seeded(self.seed, self.name, round), torch.empty(0)  # the same for every dtype
         for leaf in answer:
-            at = 0
-            while at < leaf.numel():
-                if not drawn.numel():  # whole blocks: the division into leaves changes nothing
-                    drawn = torch.randn(BLOCK, generator=generator) * sigma
-                part = leaf[at : at + drawn.numel()]
-                part += drawn[: part.numel()].to(part.device)
-                at, drawn = at + part.numel(), drawn[part.numel() :]
+            offset = 0
+            while offset < leaf.numel():
+                if not noise.numel():  # whole blocks: the division into leaves changes nothing
+                    noise = torch.randn(COORDINATES_PER_NOISE_BLOCK, generator=generator) * sigma
+                part = leaf[offset : offset + noise.numel()]
+                part += noise[: part.numel()].to(part.device)
+                offset, noise = offset + part.numel(), noise[part.numel() :]
 
 
-def _typical(gram: Gram) -> float:
+def _compute_median_norm(gram: Gram) -> float:
     return float(middle(gram.squared_norms.sqrt()[:, None]))

@@ -11,7 +11,7 @@ from torch import Tensor
 from byzflow.errors import RowsError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, faults
-from byzflow_aggregators.cosines import cosines
+from byzflow_aggregators.cosines import compute_cosine_similarities
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class FLTrust(Mixing):
     def weights(self, gram: Gram) -> Tensor:
         """Return (n,) weights: trust / sum of trust * ||server|| / ||row||."""
         server, norms = gram.point("server"), gram.products.diagonal().clamp(min=0).sqrt()
-        trust = cosines(gram.products)[: gram.n, server].clamp(min=0)
+        trust = compute_cosine_similarities(gram.products)[: gram.n, server].clamp(min=0)
         if not bool(trust.any()):
-            raise RowsError(f"{self.name}: no row points in the direction of `server`, so none is trusted")
+            raise RowsError(f"{self.name}: no update points in the direction of `server`, so none is trusted")
         return torch.where(trust > 0, trust / trust.sum() * norms[server] / norms[: gram.n], 0.0)

@@ -10,13 +10,12 @@ import torch
 from torch import Tensor
 
 from byzflow.bounds import Bounds
-from byzflow.engine.extras import PerRow
-from byzflow.engine.passes import combine_pass
 from byzflow.errors import ExtraError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Step, param
+from byzflow.passes import PerRow, combine_pass
 from byzflow.rows import Mixed
-from byzflow_aggregators.cosines import cosines
+from byzflow_aggregators.cosines import compute_cosine_similarities
 
 
 @dataclass(frozen=True)
@@ -34,37 +33,41 @@ class FoolsGold(Mixing):
     name: ClassVar[str] = "foolsgold"
     paper: ClassVar[str] = "https://arxiv.org/abs/1808.04866"
     memories: ClassVar[frozenset[str]] = frozenset({"history"})
-    kappa: float = param("steepness between rejected and trusted", 1.0, gt=0)
-    epsilon: float = param("keeps quotients finite", 1e-5, gt=0)
-    memory: bool = param("whether past rows count", True)
-    normalize: bool = param("divide by the sum of the weights", False)
+    kappa: float = param("confidence: steepness of the logit between rejected and trusted", 1.0, gt=0)
+    epsilon: float = param("small constant against division by zero", 1e-5, gt=0)
+    memory: bool = param("whether to compare the sums of all past updates, and not the current ones alone", True)
+    normalize: bool = param("whether to divide by the sum of the weights", False)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return a breakdown point of 0."""
-        return Bounds(breakdown=0.0, note="one Byzantine row that resembles no other moves it anywhere")
+        return Bounds(breakdown=0.0, note="one Byzantine update that resembles no other moves it anywhere")
 
     def weights(self, gram: Gram) -> Tensor:
         """Return (n,) weights in [0, 1], with sum 1 if `normalize` is true."""
-        alike = cosines(self.past_and_present(gram)).fill_diagonal_(0)
-        closest = alike.max(1).values + self.epsilon
-        pardon = torch.where(closest[:, None] < closest[None, :], closest[:, None] / closest[None, :], 1.0)
-        alone = (1 - (alike * pardon).max(1).values).clamp(0, 1)
-        if not float(alone.max()) > 0:
+        similarity = compute_cosine_similarities(self._compute_history_products(gram)).fill_diagonal_(0)
+        max_similarity = similarity.max(1).values + self.epsilon
+        pardon = torch.where(
+            max_similarity[:, None] < max_similarity[None, :], max_similarity[:, None] / max_similarity[None, :], 1.0
+        )
+        uniqueness = (1 - (similarity * pardon).max(1).values).clamp(0, 1)
+        if not float(uniqueness.max()) > 0:
             return torch.zeros(gram.n, dtype=torch.float64)
-        alone = alone / alone.max()
-        w = (self.kappa * (torch.logit(alone) + 0.5)).clamp(0, 1)
+        uniqueness = uniqueness / uniqueness.max()
+        w = (self.kappa * (torch.logit(uniqueness) + 0.5)).clamp(0, 1)
         return w / w.sum() if self.normalize else w
 
-    def past_and_present(self, gram: Gram) -> Tensor:
+    def _compute_history_products(self, gram: Gram) -> Tensor:
         """Return the inner products of the clients' sums of rows, (n, n)."""
         n, products = gram.n, gram.products
         if not self.memory or "history" not in gram.vectors:
             return products[:n, :n]
         past = list(gram.points("history"))
         if len(past) != n:
-            raise ExtraError(f"foolsgold has a history of {len(past)} senders and {n} rows: put it before other stages")
-        both = torch.cat([products[:n], products[past]]).view(2, n, -1).sum(0)
-        return both[:, :n] + both[:, past]
+            raise ExtraError(
+                f"foolsgold has a history of {len(past)} clients and got {n} updates: put it first in the chain"
+            )
+        summed = torch.cat([products[:n], products[past]]).view(2, n, -1).sum(0)
+        return summed[:, :n] + summed[:, past]
 
     def remember(self, step: Step) -> Mapping[str, Any]:
         """Return the sums with this round's rows. They stay finite, because only their direction counts."""

@@ -47,12 +47,14 @@ class FoundationFL(Mixing, CoordinateWise):
     kind: ClassVar[str] = "span, then coordinate"
     shift_invariant: ClassVar[bool] = True
     f: int = faults()
-    base: Literal["trimmed_mean", "median"] = param("what is applied to rows and copies", "trimmed_mean")
-    m: int | None = param("copies; floor(n/2) if none", None, ge=0, le=10_000)
+    base: Literal["aggregator for the updates and their copies", "median"] = param(
+        "what is applied to rows and copies", "trimmed_mean"
+    )
+    m: int | None = param("number of copies; none: floor(n/2)", None, ge=0, le=10_000)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return a breakdown point of 0."""
-        return Bounds(breakdown=0.0, note="the row that is copied can be a Byzantine one, however far it lies")
+        return Bounds(breakdown=0.0, note="the copied update can be a Byzantine one, however far away it is")
 
     @property
     def pivots(self) -> Mapping[str, CoordinateWise]:
@@ -61,11 +63,13 @@ class FoundationFL(Mixing, CoordinateWise):
 
     def weights(self, gram: Gram) -> Tensor:
         """Return (n + m, n) weights: every row, then the copies."""
-        corners = [gram.squared_distances_to(gram.unit(gram.point(name))) for name in ("highest", "lowest")]
-        inmost = torch.minimum(*corners)
+        to_extremes = [gram.squared_distances_to(gram.unit(gram.point(name))) for name in ("highest", "lowest")]
+        to_nearer_extreme = torch.minimum(*to_extremes)
         if gram.infinite is not None:
-            inmost = inmost.masked_fill(gram.infinite, -1.0)
-        copies = gram.unit(int(inmost.argmax()))[: gram.n].expand(gram.n // 2 if self.m is None else self.m, -1)
+            to_nearer_extreme = to_nearer_extreme.masked_fill(gram.infinite, -1.0)
+        copies = gram.unit(int(to_nearer_extreme.argmax()))[: gram.n].expand(
+            gram.n // 2 if self.m is None else self.m, -1
+        )
         return torch.cat([torch.eye(gram.n, dtype=torch.float64), copies])
 
     def rule(self, n: int) -> RankMean:

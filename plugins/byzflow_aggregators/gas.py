@@ -12,7 +12,7 @@ from byzflow.errors import SpecError
 from byzflow.gram import Gram, smallest
 from byzflow.operators import Attack, Mixing, Operator, PreAggregator, faults, param, seeded
 
-BATCHES = 32  # the parts are read in this many batches, so that each holds a small share of the rows
+NUM_BATCHES = 32  # the parts are read in batches, so that each holds a small share of the rows
 
 
 @dataclass(frozen=True)
@@ -28,15 +28,15 @@ class GAS(Mixing):
     name: ClassVar[str] = "gas"
     paper: ClassVar[str] = "https://arxiv.org/abs/2302.06079"
     f: int = faults()
-    rule: Operator = param("the rule that is applied to every part")
-    p: int = param("parts", 1000, ge=1)
-    seed: int = param("seed of the parts", 0, ge=0)
+    rule: Operator = param("aggregator that is applied to each part")
+    p: int = param("number of parts into which the coordinates are split", 1000, ge=1)
+    seed: int = param("seed for splitting the coordinates", 0, ge=0)
 
     def __post_init__(self) -> None:
         """Raise SpecError unless the rule makes one row from the rows alone."""
         super().__post_init__()
         if isinstance(self.rule, PreAggregator | Attack) or self.rule.vector_names:
-            raise SpecError(f"gas: rule must make one row of the rows alone, which {self.rule} does not")
+            raise SpecError(f"gas: rule must be an aggregator that needs no extra vectors, got {self.rule}")
         for flag in ("shift_invariant", "permutation_equivariant"):
             object.__setattr__(self, flag, getattr(self.rule, flag))
 
@@ -60,12 +60,14 @@ class GAS(Mixing):
         """Return 1/(n - f) for the rows with the least scores."""
         score = torch.zeros(gram.n, dtype=torch.float64)
         p = max(1, min(self.p, gram.d))
-        stretches = torch.arange(0, gram.d, p)
-        turns = torch.randint(p, stretches.shape, generator=seeded(self.seed, self.name, round))
-        for some in torch.split(torch.arange(p), max(1, p // BATCHES)):
-            places = stretches + (some[:, None] + turns) % p  # one line per part; each coordinate is in one line
-            inside = places < gram.d  # the last stretch may be shorter than p
-            for x in torch.split(gram.coordinates(places[inside]), inside.sum(1).tolist(), dim=1):
+        block_starts = torch.arange(0, gram.d, p)
+        rotations = torch.randint(p, block_starts.shape, generator=seeded(self.seed, self.name, round))
+        for parts in torch.split(torch.arange(p), max(1, p // NUM_BATCHES)):
+            indices = (
+                block_starts + (parts[:, None] + rotations) % p
+            )  # one line per part; each coordinate is in one line
+            inside = indices < gram.d  # the last block may be shorter than p
+            for x in torch.split(gram.coordinates(indices[inside]), inside.sum(1).tolist(), dim=1):
                 if x.shape[1]:
                     score += torch.linalg.vector_norm(x.double() - self.rule(x).double(), dim=1).cpu()
         if gram.infinite is not None:

@@ -14,11 +14,11 @@ from torch import Tensor
 from byzflow.bounds import ROBUST_MEAN, Bounds, ratio
 from byzflow.gram import Floats, Gram, dot, product, take, times
 from byzflow.operators import Mixing, faults, param
-from byzflow_aggregators.claims import heaviest
+from byzflow_aggregators.claims import check_heaviest_weights
 
-ROUNDING = 1e-7  # of a distance from inner products, relative to the rows' own norms
-STEADY = 0.1  # change of the factor by which steps shrink, relative to its distance from 1
-TIED = 1e-12  # sums that differ by less are equal, or rounding would decide between two rows in the middle
+DISTANCE_TOLERANCE = 1e-7  # rounding error of a distance from inner products, relative to the rows' norms
+RATE_TOLERANCE = 0.1  # change of the factor by which steps shrink, relative to its distance from 1
+TIE_TOLERANCE = 1e-12  # without it, rounding would decide between two rows in the middle
 
 
 @dataclass(frozen=True)
@@ -37,14 +37,9 @@ class GeometricMedian(Mixing):
     shift_invariant: ClassVar[bool] = True
     stackable: ClassVar[bool] = True
     f: int | None = faults(default=None)
-    nu: float = param("smoothing, relative to the typical distance between rows", 1e-6, gt=0)
-    steps: int = param("iterations at most", 300, ge=1, le=1_000_000)
-    tol: float = param("step, relative to the median distance, at which to stop", 1e-8, ge=0)
-
-    @property
-    def min_senders(self) -> int:
-        """2f + 1."""
-        return 2 * self.declared + 1
+    nu: float = param("smoothing, relative to the typical distance between updates", 1e-6, gt=0)
+    steps: int = param("maximum number of iterations", 300, ge=1, le=1_000_000)
+    tol: float = param("stopping tolerance on the step, relative to the median distance", 1e-8, ge=0)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return kappa = 4(1 + a)^2 and lambda = 1 + (n - f)/sqrt(n(n - 2f)), with a = f/(n - 2f)."""
@@ -56,12 +51,12 @@ class GeometricMedian(Mixing):
         if sample_weights is None:
             p = np.full(gram.squares.shape, 1 / gram.n)
         else:
-            heaviest(self, self.declared, sample_weights)
+            check_heaviest_weights(self, self.declared, sample_weights)
             p = (sample_weights / sample_weights.sum()).numpy()
-        return weiszfeld(gram, p, self.nu * typical_distance(gram), self.steps, self.tol)
+        return run_weiszfeld(gram, p, self.nu * compute_median_distance(gram), self.steps, self.tol)
 
 
-def typical_distance(gram: Gram) -> Floats:
+def compute_median_distance(gram: Gram) -> Floats:
     """Return the median of the rows' median distances to the others, (..., 1).
 
     A few huge rows do not change it.
@@ -72,7 +67,7 @@ def typical_distance(gram: Gram) -> Floats:
     return np.sqrt(middle)
 
 
-def central(distances: Floats, p: Floats) -> Floats:
+def compute_initial_weights(distances: Floats, p: Floats) -> Floats:
     """Return the weights of a point among the rows, (..., n), with sum 1.
 
     `distances` is (..., n, n), and `p` has a weight >= 0 for each row, (..., n). The point is the first step of
@@ -87,74 +82,93 @@ def central(distances: Floats, p: Floats) -> Floats:
     return np.asarray(w / w.sum(-1, keepdims=True))
 
 
-def weiszfeld(gram: Gram, p: Floats, nu: Floats, steps: int, tol: float) -> Tensor:
+def run_weiszfeld(gram: Gram, p: Floats, nu: Floats, steps: int, tol: float) -> Tensor:
     """Return the weights of the point z with the least sum_i p_i ||z - x_i||, (..., n).
 
     `p` is (..., n), >= 0, with sum 1. `nu` is (..., 1). If the point is one of the rows, the result is exactly that
     row. That is so if the others pull it with no more than its own p.
     """
-    own = gram.squares
-    p = p if p.shape == own.shape else np.broadcast_to(p, own.shape)
+    squared_norms = gram.squares
+    p = p if p.shape == squared_norms.shape else np.broadcast_to(p, squared_norms.shape)
     if gram.infinite is not None:
         p = np.where(gram.infinite.numpy(), 0.0, p)
         p = p / p.sum(-1, keepdims=True)
-    every = p[..., None, :]
-    distances = np.where(every > 0, np.sqrt(gram.squared_distances.numpy()), 0.0)
-    unsure = ROUNDING * np.sqrt(own[..., None] + own[..., None, :])  # what rounding can make of equal rows
-    near = distances <= np.maximum(nu[..., None], unsure)
-    forces = np.where(near, 0.0, every / np.where(near, 1.0, distances))
+    row_weights = p[..., None, :]
+    distances = np.where(row_weights > 0, np.sqrt(gram.squared_distances.numpy()), 0.0)
+    rounding_error = DISTANCE_TOLERANCE * np.sqrt(
+        squared_norms[..., None] + squared_norms[..., None, :]
+    )  # between equal rows
+    near = distances <= np.maximum(nu[..., None], rounding_error)
+    forces = np.where(near, 0.0, row_weights / np.where(near, 1.0, distances))
     forces -= np.eye(gram.n) * forces.sum(-1, keepdims=True)
     inner = gram.inner.numpy()[..., : gram.n, : gram.n]  # all weights here are on rows
     strength = np.sqrt(np.maximum((product(forces, inner) * forces).sum(-1), 0.0))
-    held = (p > 0) & (strength <= (near * every).sum(-1) * (1 + TIED))
-    at_row = held.any(-1, keepdims=True)
-    total = np.where(held, (distances * every).sum(-1), np.inf)
-    nearest = (total <= total.min(-1, keepdims=True) * (1 + TIED)).argmax(-1)[..., None]
+    is_optimal = (p > 0) & (strength <= (near * row_weights).sum(-1) * (1 + TIE_TOLERANCE))
+    at_row = is_optimal.any(-1, keepdims=True)
+    total = np.where(is_optimal, (distances * row_weights).sum(-1), np.inf)
+    nearest = (total <= total.min(-1, keepdims=True) * (1 + TIE_TOLERANCE)).argmax(-1)[..., None]
     if at_row.all():
         return gram.mean_of(nearest)
     middle = (gram.n - 1) // 2
 
-    def step(
-        w: Floats, last: Floats, before: Floats, p: Floats, inner: Floats, norms: Floats, least: Floats, known: Any
+    def take_weiszfeld_step(
+        w: Floats,
+        last_length: Floats,
+        last_rate: Floats,
+        p: Floats,
+        inner: Floats,
+        norms: Floats,
+        min_square: Floats,
+        at_solution: Any,
     ) -> Any:
         to_rows = times(inner, w)
-        r = np.sqrt(np.maximum(norms - 2 * to_rows + dot(w, to_rows), least))
+        r = np.sqrt(np.maximum(norms - 2 * to_rows + dot(w, to_rows), min_square))
         b = p / r
         b /= b.sum(-1, keepdims=True)
-        moved = b - w
-        length = np.sqrt(np.maximum(dot(moved, times(inner, moved)), 0.0))
-        done = known | (length <= tol * np.partition(r, middle)[..., middle : middle + 1])
-        rate = length / last
-        ahead = ~done & (np.abs(rate - before) < STEADY * (1 - rate))
-        if ahead.any():  # steps that shrink by the same factor each time: add up all that are to come
-            far = np.maximum(b + moved * np.where(ahead, rate / (1 - np.where(ahead, rate, 0.0)), 0.0), 0.0)
-            b = np.where(ahead, far / far.sum(-1, keepdims=True), b)
-        return done, (b, np.maximum(length, 1e-300), rate)
+        change = b - w
+        length = np.sqrt(np.maximum(dot(change, times(inner, change)), 0.0))
+        converged = at_solution | (length <= tol * np.partition(r, middle)[..., middle : middle + 1])
+        rate = length / last_length
+        extrapolate = ~converged & (np.abs(rate - last_rate) < RATE_TOLERANCE * (1 - rate))
+        if extrapolate.any():  # the steps shrink by a constant factor: sum their geometric series
+            extrapolated = np.maximum(
+                b + change * np.where(extrapolate, rate / (1 - np.where(extrapolate, rate, 0.0)), 0.0), 0.0
+            )
+            b = np.where(extrapolate, extrapolated / extrapolated.sum(-1, keepdims=True), b)
+        return converged, (b, np.maximum(length, 1e-300), rate)
 
-    w = central(distances, p)
+    w = compute_initial_weights(distances, p)
     start = np.full_like(w[..., :1], np.inf)
-    found = until_done(step, steps, (w, start, start), (p, inner, own, np.maximum(nu, 1e-150) ** 2, at_row))
-    return torch.from_numpy(np.where(at_row, gram.mean_of(nearest).numpy(), found) if at_row.any() else found)
+    solution = _iterate_until_converged(
+        take_weiszfeld_step, steps, (w, start, start), (p, inner, squared_norms, np.maximum(nu, 1e-150) ** 2, at_row)
+    )
+    return torch.from_numpy(np.where(at_row, gram.mean_of(nearest).numpy(), solution) if at_row.any() else solution)
 
 
-def until_done(step: Callable[..., Any], steps: int, state: Sequence[Floats], fixed: Sequence[Floats]) -> Floats:
-    """Repeat `done, state = step(*state, *fixed)` until `done`, at most `steps` times. Return state[0].
+def _iterate_until_converged(
+    step: Callable[..., Any], max_steps: int, state: Sequence[Floats], constants: Sequence[Floats]
+) -> Floats:
+    """Repeat `converged, state = step(*state, *constants)` at most `max_steps` times. Return state[0].
 
     Each problem of a stack stops on its own, so it has the same result as alone.
     """
     if state[0].ndim == 1:
-        for _ in range(steps):
-            done, state = step(*state, *fixed)
-            if done:
+        for _ in range(max_steps):
+            converged, state = step(*state, *constants)
+            if converged:
                 break
         return state[0]
-    result, left = state[0].copy(), np.arange(len(state[0]))
-    for _ in range(steps):
-        done, state = step(*state, *fixed)
-        result[left] = state[0]
-        if done.any():
-            going = ~done[:, 0]
-            left, state, fixed = left[going], [each[going] for each in state], [each[going] for each in fixed]
-            if not len(left):
+    result, unfinished = state[0].copy(), np.arange(len(state[0]))
+    for _ in range(max_steps):
+        converged, state = step(*state, *constants)
+        result[unfinished] = state[0]
+        if converged.any():
+            active = ~converged[:, 0]
+            unfinished, state, constants = (
+                unfinished[active],
+                [array[active] for array in state],
+                [array[active] for array in constants],
+            )
+            if not len(unfinished):
                 break
     return result

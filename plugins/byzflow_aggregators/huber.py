@@ -10,11 +10,11 @@ from torch import Tensor
 
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, faults, param
-from byzflow_aggregators.claims import heaviest
-from byzflow_aggregators.geometric_median import central
+from byzflow_aggregators.claims import check_heaviest_weights
+from byzflow_aggregators.geometric_median import compute_initial_weights
 
-STEPS = 2000
-TOL = 1e-9  # step, relative to the threshold, at which to stop
+MAX_ITERATIONS = 2000
+STEP_TOLERANCE = 1e-9  # relative to the threshold
 
 
 @dataclass(frozen=True)
@@ -29,27 +29,22 @@ class Huber(Mixing):
     name: ClassVar[str] = "huber"
     paper: ClassVar[str] = "https://arxiv.org/abs/2308.12581"
     shift_invariant: ClassVar[bool] = True
-    threshold: float = param("distance at which the loss turns linear, in the unit of the rows' norm", gt=0)
+    threshold: float = param("distance at which the loss turns linear, in the unit of the updates' norm", gt=0)
     f: int | None = faults(default=None)
-
-    @property
-    def min_senders(self) -> int:
-        """2f + 1."""
-        return 2 * self.declared + 1
 
     def weights(self, gram: Gram, *, sample_weights: Tensor | None = None) -> Tensor:
         """Return the (n,) weights of the minimiser."""
         p = torch.ones(gram.n, dtype=torch.float64) if sample_weights is None else sample_weights
-        heaviest(self, self.declared, p)
+        check_heaviest_weights(self, self.declared, p)
         if gram.infinite is not None:
             p = p.masked_fill(gram.infinite, 0.0)
         distances = torch.where(p > 0, gram.squared_distances.sqrt(), 0.0)
-        w = torch.from_numpy(central(distances.numpy(), p.numpy()))
-        for _ in range(STEPS):
+        w = torch.from_numpy(compute_initial_weights(distances.numpy(), p.numpy()))
+        for _ in range(MAX_ITERATIONS):
             r = gram.squared_distances_to(w).sqrt()
             b = p * torch.where(r > self.threshold, self.threshold / r, 1.0)
-            before, w = w, b / b.sum()
-            step = w - before
-            if float(step @ gram.inner[: gram.n, : gram.n] @ step) <= (TOL * self.threshold) ** 2:
+            previous, w = w, b / b.sum()
+            step = w - previous
+            if float(step @ gram.inner[: gram.n, : gram.n] @ step) <= (STEP_TOLERANCE * self.threshold) ** 2:
                 break
         return w

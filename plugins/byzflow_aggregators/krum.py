@@ -16,7 +16,7 @@ from byzflow.gram import Floats, Gram, lowest
 from byzflow.operators import Mixing, faults, param
 
 
-def krum_scores(gram: Gram, neighbors: int, power: int = 2) -> Floats:
+def compute_krum_scores(gram: Gram, neighbors: int, power: int = 2) -> Floats:
     """Return (..., n): sum of distance^power to the `neighbors` nearest other rows."""
     nearest = gram.new_distances()
     if power != 2:
@@ -45,8 +45,10 @@ class Krum(Mixing):
     shift_invariant: ClassVar[bool] = True
     stackable: ClassVar[bool] = True
     f: int = faults()
-    neighbors: Literal["n-f-2", "n-f-1"] = param("nearest other rows that count", "n-f-2")
-    power: Literal[1, 2, 4] = param("power of the distance that is summed", 2)
+    neighbors: Literal["number of nearest neighbours in a score", "n-f-1"] = param(
+        "nearest other rows that count", "n-f-2"
+    )
+    power: Literal[1, 2, 4] = param("power of the distances in a score", 2)
     strict: bool = param("if false, n >= 2f + 1 is enough as long as one neighbour counts", True)
 
     @property
@@ -67,14 +69,14 @@ class Krum(Mixing):
         lam = 1 + math.sqrt((n - f) / (n - 2 * f))
         return Bounds(6 * (1 + ratio(n, f)), lam, breakdown, "", ROBUST_MEAN)
 
-    def averaged(self, n: int) -> int:
+    def count_selected(self, n: int) -> int:
         """Return 1: the number of rows to average."""
         return 1
 
     def weights(self, gram: Gram) -> Tensor:
         """Return equal weights for the rows with the least scores."""
-        scores = krum_scores(gram, gram.n - self.f - int(self.neighbors[-1]), self.power)
-        return gram.mean_of(lowest(scores, self.averaged(gram.n)))
+        scores = compute_krum_scores(gram, gram.n - self.f - int(self.neighbors[-1]), self.power)
+        return gram.mean_of(lowest(scores, self.count_selected(gram.n)))
 
 
 @dataclass(frozen=True)
@@ -93,19 +95,21 @@ class MultiKrum(Krum):
         "garfield": {"neighbors": "n-f-1", "power": 1, "m": "n-f-2"},
     }
     stackable: ClassVar[bool] = True
-    m: int | Literal["n-f-2", "n-f"] | None = param("rows to average, at most n - f; as many as neighbours", None, ge=1)
+    m: int | Literal["number of updates to average, at most n - f; none: set by neighbors", "n-f"] | None = param(
+        "rows to average, at most n - f; as many as neighbours", None, ge=1
+    )
 
     def check(self, n: int) -> None:
         """Check also that m is at most n - f."""
         super().check(n)
-        if self.averaged(n) > n - self.f:
-            raise SpecError(f"{self} averages {self.averaged(n)} rows, more than n - f = {n - self.f}")
+        if self.count_selected(n) > n - self.f:
+            raise SpecError(f"{self} averages {self.count_selected(n)} updates, more than n - f = {n - self.f}")
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return the breakdown point alone."""
         return Bounds(breakdown=max(0, n - 3) / (2 * n), note="no constant is proven here")
 
-    def averaged(self, n: int) -> int:
+    def count_selected(self, n: int) -> int:
         """Return m for n rows."""
         if isinstance(self.m, int):
             return self.m

@@ -9,8 +9,7 @@ from typing import Any, ClassVar, Self
 import torch
 from torch import Tensor
 
-from byzflow.engine.execute import execute
-from byzflow.engine.result import Aggregation
+from byzflow import Aggregation
 from byzflow.errors import SpecError
 from byzflow.layout import Flat, Span
 from byzflow.operators import Attack, Operator, PreAggregator, RowsOperator, Step, param
@@ -29,14 +28,14 @@ class Layerwise(RowsOperator):
 
     name: ClassVar[str] = "layerwise"
     by_leaf: ClassVar[bool] = True
-    rule: Operator = param("the rule, or chain")
+    rule: Operator = param("aggregator or chain that is applied to each layer")
 
     def __post_init__(self) -> None:
         """Raise SpecError if the rule does not make one row, or would need a state for each layer."""
         super().__post_init__()
         stages = self.rule.parts
         if isinstance(stages[-1], PreAggregator | Attack):
-            raise SpecError(f"layerwise: rule must make one row, {self.rule} does not")
+            raise SpecError(f"layerwise: rule must be an aggregator, got {self.rule}")
         if self.rule.memories or "history" in self.rule.accepts:
             raise SpecError(f"layerwise cannot keep the state of {self.rule} for every layer")
         for flag in ("vectors", "shift_invariant", "permutation_equivariant", "starts_from_own"):
@@ -73,11 +72,11 @@ class Layerwise(RowsOperator):
 
     def produce(self, rows: AnyRows, **extras: Any) -> list[Flat]:
         """Return the rule's result for each leaf."""
-        return [[part.value.view(-1) for part in self._parts(rows, extras, audit=False)]]
+        return [[part.value.view(-1) for part in self._aggregate_leaves(rows, extras, audit=False)]]
 
     def explained(self, rows: AnyRows, **extras: Any) -> tuple[list[Flat], Tensor | None]:
         """Return also the weights: their mean over the leaves, by size."""
-        parts = self._parts(rows, extras, audit=True)
+        parts = self._aggregate_leaves(rows, extras, audit=True)
         total = torch.zeros(rows.n, dtype=torch.float64)
         (sizes,) = rows.layout.everywhere(torch.tensor([leaf.numel for leaf in rows.layout.leaves]))
         d = float(sizes.sum())
@@ -87,13 +86,16 @@ class Layerwise(RowsOperator):
             total += 0 if part.weights is None else part.weights * (size / d)
         return [[part.value.view(-1) for part in parts]], total
 
-    def _parts(self, rows: AnyRows, extras: Mapping[str, Any], audit: bool) -> list[Aggregation]:
+    def _aggregate_leaves(self, rows: AnyRows, extras: Mapping[str, Any], audit: bool) -> list[Aggregation]:
         parts = []
         for k, leaf in enumerate(rows.layout.leaves):
             if not leaf.numel and rows.layout.total is None:  # nothing to measure here, nor on other shards
                 parts.append(Aggregation(rows.layout.empty(1)[0][k], str(self.rule), rows.n))
                 continue
-            own = {name: value.sources[0][k] if isinstance(value, Rows) else value for name, value in extras.items()}
+            leaf_extras = {
+                name: value.sources[0][k] if isinstance(value, Rows) else value for name, value in extras.items()
+            }
             # The rows were filtered before. Those that are not finite are here because the caller keeps them.
-            parts.append(execute(self.rule, rows.cut(Span(k, 0, leaf.numel)), "keep", own, audit))
+            leaf_rows = rows.cut(Span(k, 0, leaf.numel))
+            parts.append(Operator.run(self.rule, leaf_rows, nonfinite="keep", audit=audit, **leaf_extras))
         return parts

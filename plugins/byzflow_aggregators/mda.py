@@ -28,7 +28,7 @@ class MDA(Mixing):
     paper: ClassVar[str] = "https://arxiv.org/abs/1802.07927"
     shift_invariant: ClassVar[bool] = True
     f: int = faults()
-    limit: int = param("search steps after which it gives up", 1_000_000, ge=1, le=10**9)
+    limit: int = param("maximum number of search steps", 1_000_000, ge=1, le=10**9)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return lambda = 2f/(n - f), which is reached at d = 1, and kappa = 8f^2/(n - f), which follows from it."""
@@ -36,24 +36,26 @@ class MDA(Mixing):
 
     def weights(self, gram: Gram) -> Tensor:
         """Return 1/(n - f) for the chosen rows."""
-        return gram.mean_of(least_diameter(gram.squared_distances, gram.n - self.f, Budget(str(self), self.limit)))
+        return gram.mean_of(
+            _find_min_diameter_subset(gram.squared_distances, gram.n - self.f, SearchBudget(str(self), self.limit))
+        )
 
 
 @dataclass
-class Budget:
+class SearchBudget:
     """The number of steps that a search may still take."""
 
     operator: str
-    left: int
+    steps_left: int
 
-    def spend(self) -> None:
+    def spend_step(self) -> None:
         """Count one step. Raises LimitExceeded if none is left."""
-        self.left -= 1
-        if self.left < 0:
+        self.steps_left -= 1
+        if self.steps_left < 0:
             raise LimitExceeded(f"{self.operator}: the search reached its limit; raise limit=..., or use caf")
 
 
-def least_diameter(squared_distances: Tensor, size: int, budget: Budget) -> list[int]:
+def _find_min_diameter_subset(squared_distances: Tensor, size: int, budget: SearchBudget) -> list[int]:
     """Return the `size` rows with the least diameter.
 
     The diameter is the least distance at which the graph of near rows has a clique of that size.
@@ -65,38 +67,38 @@ def least_diameter(squared_distances: Tensor, size: int, budget: Budget) -> list
         middle = (low + high) // 2
         far = (squared_distances > levels[middle]).tolist()
         conflicts = [sum(1 << j for j in range(n) if far[i][j]) for i in range(n)]
-        found = independent(conflicts, (1 << n) - 1, n - size, budget)
-        if found is None:
+        subset = _find_independent_set(conflicts, (1 << n) - 1, n - size, budget)
+        if subset is None:
             low = middle + 1
         else:
-            best, high = [i for i in range(n) if found >> i & 1][:size], middle - 1
+            best, high = [i for i in range(n) if subset >> i & 1][:size], middle - 1
     return best
 
 
-def independent(conflicts: list[int], candidates: int, spare: int, budget: Budget) -> int | None:
-    """Return the candidates (a bit set) without conflicts after at most `spare` are dropped, or None.
+def _find_independent_set(conflicts: list[int], candidates: int, max_dropped: int, budget: SearchBudget) -> int | None:
+    """Return the candidates (a bit set) without conflicts after at most `max_dropped` are dropped, or None.
 
     This is a search for a vertex cover. The candidate with the most conflicts is dropped, or it is kept and its
     conflicts are dropped.
     """
-    budget.spend()
-    worst, most, total = 0, 0, 0
+    budget.spend_step()
+    worst, max_conflicts, total = 0, 0, 0
     rest = candidates
     while rest:
-        low = rest & -rest
-        rest ^= low
-        count = (conflicts[low.bit_length() - 1] & candidates).bit_count()
+        lowest_bit = rest & -rest
+        rest ^= lowest_bit
+        count = (conflicts[lowest_bit.bit_length() - 1] & candidates).bit_count()
         total += count
-        if count > most:
-            most, worst = count, low
-    if not most:
+        if count > max_conflicts:
+            max_conflicts, worst = count, lowest_bit
+    if not max_conflicts:
         return candidates
-    if total > 2 * spare * most:  # each drop removes at most `most` conflicts
+    if total > 2 * max_dropped * max_conflicts:  # each drop removes at most `max_conflicts`
         return None
-    if most > spare:
-        return independent(conflicts, candidates & ~worst, spare - 1, budget)
-    against = conflicts[worst.bit_length() - 1] & candidates
-    kept = independent(conflicts, candidates & ~against, spare - most, budget)
-    if kept is not None or most == 1:  # in a pair without other conflicts, either may be dropped
-        return kept
-    return independent(conflicts, candidates & ~worst, spare - 1, budget)
+    if max_conflicts > max_dropped:
+        return _find_independent_set(conflicts, candidates & ~worst, max_dropped - 1, budget)
+    worst_conflicts = conflicts[worst.bit_length() - 1] & candidates
+    with_worst = _find_independent_set(conflicts, candidates & ~worst_conflicts, max_dropped - max_conflicts, budget)
+    if with_worst is not None or max_conflicts == 1:  # in a pair without other conflicts, either may be dropped
+        return with_worst
+    return _find_independent_set(conflicts, candidates & ~worst, max_dropped - 1, budget)

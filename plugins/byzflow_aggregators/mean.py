@@ -26,7 +26,7 @@ class Mean(Mixing):
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return a breakdown point of 0."""
-        return Bounds(breakdown=0.0, note="one Byzantine row moves it anywhere")
+        return Bounds(breakdown=0.0, note="one Byzantine update moves it anywhere")
 
     def weights(self, gram: Gram, *, sample_weights: Tensor | None = None) -> Tensor:
         """Return 1/n for each row, (..., n), or the sample weights divided by their sum."""

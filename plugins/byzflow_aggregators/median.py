@@ -10,7 +10,7 @@ from torch import Tensor
 from byzflow.bounds import ROBUST_MEAN, Bounds, dimension_factor, ratio
 from byzflow.operators import CoordinateWise, faults
 from byzflow.ranks import RankMean, median, weighted_middle
-from byzflow_aggregators.claims import heaviest
+from byzflow_aggregators.claims import check_heaviest_weights
 
 
 @dataclass(frozen=True)
@@ -28,11 +28,6 @@ class Median(CoordinateWise):
     shift_invariant: ClassVar[bool] = True
     f: int | None = faults(default=None)
 
-    @property
-    def min_senders(self) -> int:
-        """2f + 1."""
-        return 2 * self.declared + 1
-
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return kappa = 4(1 + a)^2 and lambda = n/(2(n - f)) min(2 sqrt(n - f), sqrt d).
 
@@ -49,5 +44,5 @@ class Median(CoordinateWise):
         """Return the median of each column."""
         if sample_weights is None:
             return super().columns(x)
-        heaviest(self, self.declared, sample_weights)
+        check_heaviest_weights(self, self.declared, sample_weights)
         return weighted_middle(x, sample_weights)

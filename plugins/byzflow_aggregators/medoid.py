@@ -23,11 +23,6 @@ class Medoid(Mixing):
     stackable: ClassVar[bool] = True
     f: int | None = faults(default=None)
 
-    @property
-    def min_senders(self) -> int:
-        """2f + 1."""
-        return 2 * self.declared + 1
-
     def weights(self, gram: Gram) -> Tensor:
         """Return weight 1 for the medoid."""
         return gram.mean_of(smallest(gram.squared_distances.sqrt().sum(-1), 1))

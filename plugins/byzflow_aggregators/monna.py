@@ -31,7 +31,7 @@ class MoNNA(Mixing):
     stackable: ClassVar[bool] = True
     measures: ClassVar[Measures] = "own"
     f: int = faults()
-    reference_index: int | None = param("the participant's own row; gossip fills it in", None, ge=0)
+    reference_index: int | None = param("index of the node's own update; set automatically in gossip", None, ge=0)
 
     @property
     def min_senders(self) -> int:
@@ -43,14 +43,16 @@ class MoNNA(Mixing):
         if self.reference_index is None:
             return self
         if self.reference_index in rejected:
-            raise SpecError(f"{self}: the reference row holds NaN or Inf")
-        before = sum(row < self.reference_index for row in rejected)
-        return replace(self, reference_index=self.reference_index - before)
+            raise SpecError(f"{self}: the reference update holds NaN or Inf")
+        num_before = sum(row < self.reference_index for row in rejected)
+        return replace(self, reference_index=self.reference_index - num_before)
 
     def weights(self, gram: Gram) -> Tensor:
         """Return 1/(n - f) for the rows nearest to the reference."""
         if self.reference_index is None:
-            raise SpecError(f"{self} needs reference_index, the participant's own row: write monna(reference_index=0)")
+            raise SpecError(
+                f"{self} needs reference_index, the index of the own update: write monna(reference_index=0)"
+            )
         distances = gram.squared_distances_from(self.reference_index).numpy()
         distances[..., self.reference_index] = -1
         return gram.mean_of(lowest(distances, gram.n - self.f))

@@ -11,7 +11,7 @@ from torch import Tensor
 from byzflow.bounds import Bounds, ratio
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, faults, param
-from byzflow_aggregators.subsets import subsets
+from byzflow_aggregators.subsets import iterate_subset_batches
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class MVA(Mixing):
     paper: ClassVar[str] = "https://arxiv.org/abs/2209.10931"
     shift_invariant: ClassVar[bool] = True
     f: int = faults()
-    limit: int = param("most subsets that are scored", 1_000_000, ge=1, le=10**9)
+    limit: int = param("maximum number of subsets to score", 1_000_000, ge=1, le=10**9)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return kappa = 4a, with a = f/(n - 2f).
@@ -35,14 +35,14 @@ class MVA(Mixing):
         The chosen rows share n - 2f rows with any set S of n - f honest ones. Neither mean is far from the mean of
         these.
         """
-        return Bounds(4 * ratio(n, f), None, 0.5, "by the overlap of the chosen rows with S")
+        return Bounds(4 * ratio(n, f), None, 0.5, "by the overlap of the chosen updates with S")
 
     def weights(self, gram: Gram) -> Tensor:
         """Return 1/(n - f) for the chosen rows."""
         best, chosen = torch.inf, torch.arange(gram.n - self.f)
-        for batch in subsets(str(self), gram.n, gram.n - self.f, self.limit):
+        for batch in iterate_subset_batches(str(self), gram.n, gram.n - self.f, self.limit):
             spread = gram.squared_distances[batch[:, :, None], batch[:, None, :]].sum((1, 2))
-            least = int(spread.argmin())
-            if float(spread[least]) < best:
-                best, chosen = float(spread[least]), batch[least]
+            index = int(spread.argmin())
+            if float(spread[index]) < best:
+                best, chosen = float(spread[index]), batch[index]
         return gram.mean_of(chosen)

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from byzflow.bounds import Bounds
 from byzflow.operators import CoordinateWise, param
-from byzflow_aggregators.sign_majority import votes
+from byzflow_aggregators.sign_majority import sum_column_signs
 
 
 @dataclass(frozen=True)
@@ -25,13 +25,13 @@ class RLR(CoordinateWise):
     name: ClassVar[str] = "rlr"
     aliases: ClassVar[tuple[str, ...]] = ("robust_learning_rate",)
     paper: ClassVar[str] = "https://arxiv.org/abs/2007.03767"
-    threshold: float = param("least |sum of signs| at which a coordinate's step is trusted", ge=0)
+    threshold: float = param("minimum |sum of signs| at which a coordinate keeps its direction", ge=0)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return a breakdown point of 0."""
-        return Bounds(breakdown=0.0, note="one Byzantine row moves it anywhere")
+        return Bounds(breakdown=0.0, note="one Byzantine update moves it anywhere")
 
     def columns(self, x: Tensor) -> Tensor:
         """Return the mean, negated where its sign is not trusted."""
         mean = sum(x, start=x.new_zeros(x.shape[1], dtype=torch.float64)) / len(x)
-        return torch.where(votes(x).abs() >= self.threshold, mean, -mean)
+        return torch.where(sum_column_signs(x).abs() >= self.threshold, mean, -mean)

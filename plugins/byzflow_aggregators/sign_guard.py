@@ -13,12 +13,12 @@ from byzflow.errors import RowsError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Step, faults, param, seeded
 from byzflow.ranks import middle
-from byzflow_aggregators.clusters import mean_shift, two_means
-from byzflow_aggregators.cosines import cosines
-from byzflow_aggregators.sampling import sample
-from byzflow_preaggregators.clipping import shrink
+from byzflow_aggregators.clusters import cluster_by_mean_shift, cluster_by_two_means
+from byzflow_aggregators.cosines import compute_cosine_similarities
+from byzflow_aggregators.sampling import sample_coordinates
+from byzflow_preaggregators.clipping import compute_clip_factors
 
-BATCH = 1 << 17  # values that are read together
+VALUES_PER_BATCH = 1 << 17
 
 
 @dataclass(frozen=True)
@@ -39,40 +39,37 @@ class SignGuard(Mixing):
     paper: ClassVar[str] = "https://arxiv.org/abs/2109.05872"
     vectors: ClassVar[tuple[str, ...]] = ("previous",)
     f: int | None = faults(default=None)
-    lower: float = param("least norm, relative to the median norm", 0.1, ge=0, le=1)
-    upper: float = param("largest norm, relative to the median norm", 3.0, ge=1)
-    clustering: Literal["meanshift", "2-means"] = param("how the signs are clustered", "meanshift")
+    lower: float = param("minimum norm, relative to the median norm", 0.1, ge=0, le=1)
+    upper: float = param("maximum norm, relative to the median norm", 3.0, ge=1)
+    clustering: Literal["clustering algorithm for the sign statistics", "2-means"] = param(
+        "how the signs are clustered", "meanshift"
+    )
     variant: Literal["plain", "sim"] = param("sim: the cosine to the previous result is clustered too", "plain")
     share: float = param("share of the coordinates whose signs are counted", 0.1, gt=0, le=1)
-    seed: int = param("seed of the coordinates", 0, ge=0)
-
-    @property
-    def min_senders(self) -> int:
-        """2f + 1."""
-        return 2 * self.declared + 1
+    seed: int = param("seed for sampling the coordinates", 0, ge=0)
 
     def weights(self, gram: Gram, *, round: int = 0) -> Tensor:
         """Return equal weights for the kept rows, times the factors of clipping."""
         norms = gram.squared_norms.sqrt()
-        typical = middle(norms[:, None])[0]
-        features = self.signs(gram, seeded(self.seed, self.name, round))
+        median_norm = middle(norms[:, None])[0]
+        features = self._compute_sign_shares(gram, seeded(self.seed, self.name, round))
         if self.variant == "sim" and "previous" in gram.vectors:
-            similar = cosines(gram.products)[: gram.n, gram.point("previous")]
-            features = torch.cat([features, similar[:, None]], dim=1)
-        label = mean_shift(features) if self.clustering == "meanshift" else two_means(features)
-        usual = label == label[label >= 0].bincount().argmax()
-        kept = usual & (norms >= self.lower * typical) & (norms <= self.upper * typical)
-        if not bool(kept.any()):
-            raise RowsError(f"{self}: no row has both a usual norm and usual signs")
-        return gram.mean_of(kept.nonzero().flatten()) * shrink(norms, typical)
+            similarity = compute_cosine_similarities(gram.products)[: gram.n, gram.point("previous")]
+            features = torch.cat([features, similarity[:, None]], dim=1)
+        label = cluster_by_mean_shift(features) if self.clustering == "meanshift" else cluster_by_two_means(features)
+        in_largest_cluster = label == label[label >= 0].bincount().argmax()
+        keep = in_largest_cluster & (norms >= self.lower * median_norm) & (norms <= self.upper * median_norm)
+        if not bool(keep.any()):
+            raise RowsError(f"{self}: no update passes both the norm test and the sign test")
+        return gram.mean_of(keep.nonzero().flatten()) * compute_clip_factors(norms, median_norm)
 
-    def signs(self, gram: Gram, generator: torch.Generator) -> Tensor:
+    def _compute_sign_shares(self, gram: Gram, generator: torch.Generator) -> Tensor:
         """Return each row's shares of +, 0 and - in some of the coordinates, (n, 3)."""
         count = max(1, round(self.share * gram.d)) if gram.d else 0
         total = torch.zeros(gram.n, 3, dtype=torch.float64)
-        together = max(1, BATCH // gram.n)
-        for start in range(0, count, together):
-            x = gram.coordinates(sample(gram.d, count, generator, start, start + together))
+        batch_size = max(1, VALUES_PER_BATCH // gram.n)
+        for start in range(0, count, batch_size):
+            x = gram.coordinates(sample_coordinates(gram.d, count, generator, start, start + batch_size))
             total += torch.stack([(x > 0).sum(1), (x == 0).sum(1), (x < 0).sum(1)], dim=1).cpu()
         return total / max(1, count)
 

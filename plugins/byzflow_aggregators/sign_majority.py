@@ -22,19 +22,14 @@ class SignMajority(CoordinateWise):
     name: ClassVar[str] = "sign_majority"
     aliases: ClassVar[tuple[str, ...]] = ("signsgd_mv", "majority_vote")
     paper: ClassVar[str] = "https://arxiv.org/abs/1810.05291"
-    scale: float = param("size of every coordinate of the result", 1.0, gt=0)
+    scale: float = param("magnitude of each coordinate of the result", 1.0, gt=0)
     f: int | None = faults(default=None)
-
-    @property
-    def min_senders(self) -> int:
-        """2f + 1."""
-        return 2 * self.declared + 1
 
     def columns(self, x: Tensor) -> Tensor:
         """Return the sign of the sum of signs. Single rows have no weight in it."""
-        return self.scale * votes(x).sign()
+        return self.scale * sum_column_signs(x).sign()
 
 
-def votes(x: Tensor) -> Tensor:
+def sum_column_signs(x: Tensor) -> Tensor:
     """Return the sum of signs in each column, (n, b) -> (b,), row by row to save memory."""
     return sum((row.sign() for row in x.detach()), start=torch.zeros_like(x[0]))

@@ -11,7 +11,7 @@ from torch import Tensor
 from byzflow.bounds import Bounds, ratio
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, faults, param
-from byzflow_aggregators.subsets import BATCH, subsets
+from byzflow_aggregators.subsets import SUBSETS_PER_BATCH, iterate_subset_batches
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class SMEA(Mixing):
     paper: ClassVar[str] = "https://arxiv.org/abs/2302.04787"
     shift_invariant: ClassVar[bool] = True
     f: int = faults()
-    limit: int = param("most subsets that are scored", 200_000, ge=1, le=10**9)
+    limit: int = param("maximum number of subsets to score", 200_000, ge=1, le=10**9)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return kappa = 4a, with a = f/(n - 2f). It also holds against the top eigenvalue in place of the variance."""
@@ -39,19 +39,30 @@ class SMEA(Mixing):
     def weights(self, gram: Gram) -> Tensor:
         """Return 1/(n - f) for the chosen rows."""
         size = gram.n - self.f
-        every = torch.cat(list(subsets(str(self), gram.n, size, self.limit)))
+        all_subsets = torch.cat(list(iterate_subset_batches(str(self), gram.n, size, self.limit)))
         distances = gram.squared_distances
-        traces = torch.cat([distances[s[:, :, None], s[:, None, :]].sum((1, 2)) for s in torch.split(every, BATCH)]) / 2
+        traces = (
+            torch.cat(
+                [
+                    distances[s[:, :, None], s[:, None, :]].sum((1, 2))
+                    for s in torch.split(all_subsets, SUBSETS_PER_BATCH)
+                ]
+            )
+            / 2
+        )
         traces = traces / size**2
         order = torch.sort(traces, stable=True).indices
-        best, chosen = torch.inf, every[order[0]]
-        centre = torch.eye(size, dtype=torch.float64) - 1 / size
-        for batch in torch.split(order, BATCH // 8):
+        best, chosen = torch.inf, all_subsets[order[0]]
+        centering = torch.eye(size, dtype=torch.float64) - 1 / size
+        for batch in torch.split(order, SUBSETS_PER_BATCH // 8):
             if float(traces[batch[0]]) / max(1, size - 1) >= best:  # the top eigenvalue is at least the average
                 break
-            s = every[batch]
-            top = torch.linalg.eigvalsh(-centre @ distances[s[:, :, None], s[:, None, :]] @ centre / 2)[:, -1] / size
-            least = int(top.argmin())
-            if float(top[least]) < best:
-                best, chosen = float(top[least]), s[least]
+            s = all_subsets[batch]
+            top = (
+                torch.linalg.eigvalsh(-centering @ distances[s[:, :, None], s[:, None, :]] @ centering / 2)[:, -1]
+                / size
+            )
+            index = int(top.argmin())
+            if float(top[index]) < best:
+                best, chosen = float(top[index]), s[index]
         return gram.mean_of(chosen)

@@ -9,15 +9,15 @@ from numpy.typing import NDArray
 
 from byzflow.gram import Gram, dot, eigenpairs, times
 
-SMALL = 150  # rows up to which the whole spectrum is as quick
-STEPS = 150  # of Lanczos' iteration, before the whole spectrum is taken after all
-LOOK = 10  # steps between two looks whether it has settled
-RESIDUAL = 1e-8  # of the eigenvalue, whose own error is of the order of its square
+MAX_ROWS_FOR_FULL_SPECTRUM = 150  # up to here, it is as fast as Lanczos' iteration
+MAX_LANCZOS_STEPS = 150  # then the full spectrum is computed after all
+STEPS_PER_CONVERGENCE_CHECK = 10
+RESIDUAL_TOLERANCE = 1e-8  # relative to the eigenvalue, whose own error is of the order of its square
 
 Vector = NDArray[np.float64]
 
 
-def top_direction(gram: Gram, p: Vector, start: Vector | None = None) -> tuple[Vector, Vector]:
+def find_principal_component(gram: Gram, p: Vector, start: Vector | None = None) -> tuple[Vector, Vector]:
     """Return the largest variance of the rows in any direction, (..., 1), and their projections on it, (..., n).
 
     The rows have the weights `p`, (..., n), >= 0, with sum 1. Projections are those of x_i - mean. K are the inner
@@ -29,26 +29,26 @@ def top_direction(gram: Gram, p: Vector, start: Vector | None = None) -> tuple[V
     inner, weights = gram.inner.numpy()[..., : gram.n, : gram.n], np.maximum(p, 0)
     root = np.sqrt(weights)
 
-    def from_mean(v: Vector) -> Vector:
+    def multiply_by_centered_gram(v: Vector) -> Vector:
         """Return K v, in O(n^2)."""
         products = times(inner, v - weights * v.sum(-1, keepdims=True))
         return products - dot(weights, products)
 
-    found = None
-    if gram.n > SMALL and p.ndim == 1:
+    eigenpair = None
+    if gram.n > MAX_ROWS_FOR_FULL_SPECTRUM and p.ndim == 1:
         guess = root * (np.ones(gram.n) if start is None else start)
-        found = lanczos(lambda v: root * from_mean(root * v), guess)
-    if found is None:
+        eigenpair = _find_top_eigenpair(lambda v: root * multiply_by_centered_gram(root * v), guess)
+    if eigenpair is None:
         to_mean = times(inner, weights)
         k = inner - to_mean[..., :, None] - to_mean[..., None, :] + dot(weights, to_mean)[..., None]
         values, vectors = eigenpairs(root[..., :, None] * k * root[..., None, :])
-        found = values[..., -1:], vectors[..., -1]
-    value, vector = np.maximum(found[0], 0.0), found[1]
-    return value, from_mean(root * vector) / np.sqrt(np.where(value > 0, value, np.inf))
+        eigenpair = values[..., -1:], vectors[..., -1]
+    value, vector = np.maximum(eigenpair[0], 0.0), eigenpair[1]
+    return value, multiply_by_centered_gram(root * vector) / np.sqrt(np.where(value > 0, value, np.inf))
 
 
-def lanczos(multiply: Callable[[Vector], Vector], guess: Vector) -> tuple[Vector, Vector] | None:
-    """Return the top eigenpair of a symmetric matrix, given its product `multiply`; None without convergence.
+def _find_top_eigenpair(multiply: Callable[[Vector], Vector], guess: Vector) -> tuple[Vector, Vector] | None:
+    """Return the top eigenpair of a symmetric matrix by Lanczos' iteration, or None if it does not converge.
 
     Every vector is made orthogonal to all earlier ones, so that rounding does not bring back a direction already found.
     """
@@ -56,25 +56,25 @@ def lanczos(multiply: Callable[[Vector], Vector], guess: Vector) -> tuple[Vector
     if not 0 < size < np.inf:
         return None
     n = len(guess)
-    # a little of everything: a guess that lacks the top direction would never find it
+    # perturb all coordinates: a guess that lacks the top direction would never find it
     first = guess / size + 1e-3 * np.cos(np.arange(1, n + 1)) / np.sqrt(n)
-    known = np.empty((min(STEPS, n), n))
-    known[0] = first / np.linalg.norm(first)
-    diagonal, beside = np.zeros(len(known)), np.zeros(len(known))
-    for k in range(len(known)):
-        new = multiply(known[k])
-        before = known[: k + 1]
-        along = times(before, new)
-        diagonal[k] = along[k]
-        new = new - times(before.T, along)
-        new -= times(before.T, times(before, new))
-        beside[k] = np.linalg.norm(new)
-        spent = beside[k] <= 1e-14 * abs(diagonal[: k + 1]).max()
-        if spent or (k + 1) % LOOK == 0 or k + 1 == len(known):
-            off = np.diag(beside[:k], 1)
-            values, vectors = eigenpairs(np.diag(diagonal[: k + 1]) + off + off.T)
-            if spent or beside[k] * abs(vectors[-1, -1]) <= RESIDUAL * abs(values[-1]):
-                return values[-1:], times(before.T, vectors[:, -1])
-        if k + 1 < len(known):
-            known[k + 1] = new / beside[k]
+    basis = np.empty((min(MAX_LANCZOS_STEPS, n), n))
+    basis[0] = first / np.linalg.norm(first)
+    diagonal, off_diagonal = np.zeros(len(basis)), np.zeros(len(basis))
+    for k in range(len(basis)):
+        residual = multiply(basis[k])
+        previous = basis[: k + 1]
+        coefficients = times(previous, residual)
+        diagonal[k] = coefficients[k]
+        residual = residual - times(previous.T, coefficients)
+        residual -= times(previous.T, times(previous, residual))
+        off_diagonal[k] = np.linalg.norm(residual)
+        exhausted = off_diagonal[k] <= 1e-14 * abs(diagonal[: k + 1]).max()
+        if exhausted or (k + 1) % STEPS_PER_CONVERGENCE_CHECK == 0 or k + 1 == len(basis):
+            upper = np.diag(off_diagonal[:k], 1)
+            values, vectors = eigenpairs(np.diag(diagonal[: k + 1]) + upper + upper.T)
+            if exhausted or off_diagonal[k] * abs(vectors[-1, -1]) <= RESIDUAL_TOLERANCE * abs(values[-1]):
+                return values[-1:], times(previous.T, vectors[:, -1])
+        if k + 1 < len(basis):
+            basis[k + 1] = residual / off_diagonal[k]
     return None

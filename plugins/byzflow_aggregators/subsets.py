@@ -11,17 +11,17 @@ from torch import Tensor
 
 from byzflow.errors import LimitExceeded
 
-BATCH = 4096
+SUBSETS_PER_BATCH = 4096
 
 
-def subsets(operator: str, n: int, size: int, limit: int) -> Iterator[Tensor]:
-    """Yield index tensors (at most BATCH, size) in lexical order.
+def iterate_subset_batches(operator: str, n: int, size: int, limit: int) -> Iterator[Tensor]:
+    """Yield index tensors (at most SUBSETS_PER_BATCH, size) in lexical order.
 
     Raises LimitExceeded if there are more than `limit` subsets.
     """
     count = comb(n, size)
     if count > limit:
-        raise LimitExceeded(f"{operator}: {count:,} subsets of {size} of {n} rows, more than limit={limit:,}: use caf")
-    every = combinations(range(n), size)
-    while batch := list(islice(every, BATCH)):
+        raise LimitExceeded(f"{operator}: {count:,} subsets of {size} of {n} updates exceed limit={limit:,}: use caf")
+    all_subsets = combinations(range(n), size)
+    while batch := list(islice(all_subsets, SUBSETS_PER_BATCH)):
         yield torch.tensor(batch)

@@ -13,7 +13,7 @@ from byzflow.bounds import ROBUST_MEAN, Bounds, dimension_factor, ratio
 from byzflow.errors import SpecError
 from byzflow.operators import CoordinateWise, faults, param
 from byzflow.ranks import RankMean, weighted_rank_mean
-from byzflow_aggregators.claims import heaviest
+from byzflow_aggregators.claims import check_heaviest_weights
 
 
 @dataclass(frozen=True)
@@ -33,8 +33,8 @@ class TrimmedMean(CoordinateWise):
     paper: ClassVar[str] = "https://arxiv.org/abs/1803.01498"
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {"flower": {"beta": 0.2}}
     shift_invariant: ClassVar[bool] = True
-    f: int | None = faults("values trimmed per side", None)
-    beta: float | None = param("share trimmed per side, takes the place of f", None, ge=0, lt=0.5)
+    f: int | None = faults("number of values to trim per side", None)
+    beta: float | None = param("share of the values to trim per side, in place of f", None, ge=0, lt=0.5)
 
     def __post_init__(self) -> None:
         """Raise SpecError if both f and beta are missing."""
@@ -47,33 +47,35 @@ class TrimmedMean(CoordinateWise):
 
         They hold only if it trims f values per side.
         """
-        b = self.trimmed(n)
+        b = self.count_trimmed(n)
         if b != f:
             return Bounds(breakdown=b / n, note=f"it trims {b} per side, not f = {f}")
         a = ratio(n, f)
         return Bounds(6 * a * (1 + a), f / (n - f) * dimension_factor(n, f, d), b / n, "", ROBUST_MEAN)
 
-    def trimmed(self, n: int) -> int:
+    def count_trimmed(self, n: int) -> int:
         """Return the number of values to trim per side. The tolerance makes beta = k/n trim exactly k."""
         return math.ceil(self.beta * n - 1e-9) if self.beta is not None else self.f or 0
 
     @property
     def min_senders(self) -> int:
         """2f + 1; with beta, the smallest n that keeps a value."""
-        return next(n for n in range(1, 2**31) if 2 * self.trimmed(n) < n) if self.beta else 2 * (self.f or 0) + 1
+        return next(n for n in range(1, 2**31) if 2 * self.count_trimmed(n) < n) if self.beta else 2 * (self.f or 0) + 1
 
     def check(self, n: int) -> None:
         """Check also that values are left: with beta, rounding up may trim all of them."""
         super().check(n)
-        if 2 * self.trimmed(n) >= n:
-            raise SpecError(f"{self} trims {self.trimmed(n)} values per side: nothing is left of {n}")
+        if 2 * self.count_trimmed(n) >= n:
+            raise SpecError(f"{self} trims {self.count_trimmed(n)} values per side: nothing is left of {n}")
 
     def rule(self, n: int) -> RankMean:
         """Return the inner ranks."""
-        return RankMean(self.trimmed(n), n - self.trimmed(n))
+        return RankMean(self.count_trimmed(n), n - self.count_trimmed(n))
 
     def columns(self, x: Tensor, *, sample_weights: Tensor | None = None) -> Tensor:
         """Return the mean of the inner ranks."""
         if sample_weights is None:
             return super().columns(x)
-        return weighted_rank_mean(x, sample_weights, heaviest(self, self.trimmed(len(x)), sample_weights))
+        return weighted_rank_mean(
+            x, sample_weights, check_heaviest_weights(self, self.count_trimmed(len(x)), sample_weights)
+        )

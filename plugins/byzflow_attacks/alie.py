@@ -18,29 +18,32 @@ from byzflow.ranks import Deviated, RankMean
 Z = float | Literal["quantile", "paper-v1"]
 
 
-def quantile(z: Z, h: int, f: int) -> float:
-    """Return the share of the normal distribution below z, by the formula that `z` names.
-
-    It is for h honest rows and f attackers.
-    """
-    n = h + f
+def _compute_quantile_level(z: Z, num_honest: int, f: int) -> float:
+    """Return the share of the normal distribution below z for f attackers, by the formula that `z` names."""
+    n = num_honest + f
     missing = n // 2 + 1 - f
-    return (h - missing) / h if z == "quantile" else (n - missing) / n
+    return (num_honest - missing) / num_honest if z == "quantile" else (n - missing) / n
 
 
-def fewest(z: Z, f: int, least: int) -> int:
-    """Return the smallest number of honest rows, at least `least`, for which z exists."""
-    return next(h for h in count(least) if isinstance(z, float) or 0 < quantile(z, h, f) < 1)
+def find_min_honest_count(z: Z, f: int, minimum: int) -> int:
+    """Return the smallest number of honest rows, at least `minimum`, for which z exists."""
+    return next(
+        num_honest
+        for num_honest in count(minimum)
+        if isinstance(z, float) or 0 < _compute_quantile_level(z, num_honest, f) < 1
+    )
 
 
-def shift(operator: Operator, z: Z, h: int, f: int) -> float:
-    """Return z for h honest rows and f attackers. Raises SpecError if the formula has no solution."""
+def resolve_z(operator: Operator, z: Z, num_honest: int, f: int) -> float:
+    """Return z as a number, for f attackers. Raises SpecError if the formula has no solution."""
     if isinstance(z, float):
         return z
-    share = quantile(z, h, f)
-    if not 0 < share < 1:
-        raise SpecError(f"{operator}: {h} honest rows put the quantile at {share:g}, outside (0, 1): give z a number")
-    return NormalDist().inv_cdf(share)
+    level = _compute_quantile_level(z, num_honest, f)
+    if not 0 < level < 1:
+        raise SpecError(
+            f"{operator}: {num_honest} honest updates give the quantile {level:g}, not in (0, 1): set z to a number"
+        )
+    return NormalDist().inv_cdf(level)
 
 
 @dataclass(frozen=True)
@@ -64,31 +67,29 @@ class ALIE(Attack, CoordinateWise):
         "garfield": {"z": 1.035},
         "paper": {"z": 1.5, "ddof": 0},
     }
-    z: Z = param("shift in standard deviations", "quantile")
-    negative: bool = param("below the mean; above it if false", True)
-    ddof: Literal[0, 1] = param("divisor h - ddof of the variance", 1)
+    z: Z = param("shift in standard deviations: a number, or the name of a formula", "quantile")
+    negative: bool = param("whether to shift below the mean, and not above it", True)
+    ddof: Literal[0, 1] = param("delta degrees of freedom: the variance has the divisor h - ddof", 1)
 
     @property
     def min_senders(self) -> int:
         """ddof + 1, or more if the quantile is outside (0, 1)."""
-        return fewest(self.z if self.knowledge == "omniscient" else 0.0, self.f, self.ddof + 1)
+        return find_min_honest_count(self.z if self.knowledge == "omniscient" else 0.0, self.f, self.ddof + 1)
 
     def check(self, n: int) -> None:
         """Check also whether the formula gives an attack, and warn if not."""
         super().check(n)
-        if self.f and self.knowledge == "omniscient" and not isinstance(self.z, float) and self.shift(n) <= 0:
-            message = (
-                f"{self} is z = {self.shift(n):.2g} <= 0 with {n} honest rows: give z a number, such as alie(z=1.5)"
-            )
-            warnings.warn(message, WeakAttack, stacklevel=2)
+        if self.f and self.knowledge == "omniscient" and not isinstance(self.z, float) and self.compute_z(n) <= 0:
+            problem = f"{self} is z = {self.compute_z(n):.2g} <= 0 with {n} honest updates"
+            warnings.warn(f"{problem}: set z to a number, such as alie(z=1.5)", WeakAttack, stacklevel=2)
 
-    def shift(self, h: int) -> float:
-        """Return z for h honest rows."""
-        return shift(self, self.z, h, self.f)
+    def compute_z(self, num_honest: int) -> float:
+        """Return the shift in standard deviations."""
+        return resolve_z(self, self.z, num_honest, self.f)
 
     def rule(self, n: int) -> RankMean:
         """Return the rule mean - z std."""
-        z = self.shift(n)
+        z = self.compute_z(n)
         return Deviated(0, 0, self.ddof, -z if self.negative else z)
 
     def columns(self, x: Tensor, *, honest: int | None = None) -> Tensor:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from byzflow.gram import Gram, smallest
 from byzflow.operators import Attack, Mixing, param
-from byzflow_attacks.directions import length
+from byzflow_attacks.directions import compute_combination_norm
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class AntiCGE(Attack, Mixing):
 
     name: ClassVar[str] = "anti_cge"
     paper: ClassVar[str] = "https://arxiv.org/abs/2010.05888"
-    below: float = param("its norm, relative to that of the f-th longest honest row", 0.99, gt=0, lt=1)
+    below: float = param("norm of the attack, relative to that of the f-th longest honest update", 0.99, gt=0, lt=1)
 
     @property
     def min_senders(self) -> int:
@@ -34,9 +34,9 @@ class AntiCGE(Attack, Mixing):
         """Return (h,) weights, equal and negative for the shortest rows."""
         weights = torch.zeros(gram.n, dtype=torch.float64)
         if self.f:
-            kept = gram.n - self.f
-            order = smallest(gram.squared_norms, kept + 1)
-            weights[order[:kept]] = -1
-            norm = length(gram, weights)
-            weights *= self.below * float(gram.squared_norms[order[kept]].sqrt()) / norm if norm > 0 else 0
+            num_kept = gram.n - self.f
+            order = smallest(gram.squared_norms, num_kept + 1)
+            weights[order[:num_kept]] = -1
+            norm = compute_combination_norm(gram, weights)
+            weights *= self.below * float(gram.squared_norms[order[num_kept]].sqrt()) / norm if norm > 0 else 0
         return weights

@@ -1,4 +1,4 @@
-"""A backdoor: the model shall do well, but give one answer to every sample with a trigger."""
+"""A backdoor: the model stays accurate, but predicts one label for every sample with a trigger."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from byzflow.operators import param
 from byzflow_attacks.model_replacement import ModelReplacement
 from byzflow_attacks.poisoned_data import backdoor
 
-SIDE = 3  # places of the trigger along an axis
+TRIGGER_SIZE = 3  # along each axis
 
 
 @dataclass(frozen=True)
@@ -27,20 +27,20 @@ class Backdoor(ModelReplacement):
     name: ClassVar[str] = "backdoor"
     paper: ClassVar[str] = "https://arxiv.org/abs/1708.06733"
     poisons: ClassVar[bool] = True
-    scale: float = param("the boost", 1.0, gt=0)
-    target: int = param("the label that the trigger shall cause", 0, ge=0, kw_only=True)
+    scale: float = param("factor by which the update is scaled", 1.0, gt=0)
+    target: int = param("label to predict for samples with the trigger", 0, ge=0, kw_only=True)
     share: float = param("share of an attacker's samples with the trigger", 0.5, gt=0, le=1, kw_only=True)
 
     def poisoned(self, x: Tensor, y: Tensor, most: float) -> tuple[Tensor, Tensor]:
         """Return the samples of an attacker, of which `share` have the trigger and the label `target`."""
-        return backdoor(x, y, self.target, _trigger(x, most), self.share)
+        return backdoor(x, y, self.target, _build_trigger(x, most), self.share)
 
     def aim(self, x: Tensor, y: Tensor, most: float) -> tuple[Tensor, Tensor]:
         """Return the samples of all other labels with the trigger, and the label that the attack wants for them."""
         others = y != self.target
-        return backdoor(x[others], y[others], self.target, _trigger(x, most))
+        return backdoor(x[others], y[others], self.target, _build_trigger(x, most))
 
 
-def _trigger(x: Tensor, most: float) -> Tensor:
+def _build_trigger(x: Tensor, fill_value: float) -> Tensor:
     """Return the corner of an image (channels, height, width), or the end of a row (features,)."""
-    return x.new_full([min(SIDE, size) for size in x.shape[1:][-2:]], most)
+    return x.new_full([min(TRIGGER_SIZE, size) for size in x.shape[1:][-2:]], fill_value)

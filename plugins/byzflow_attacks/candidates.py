@@ -4,7 +4,7 @@ A candidate is f equal rows `start + u slope`. Start and slope are combinations 
 such as their standard deviation. One Gram matrix of all these gives that of the poisoned rows for every u. An
 aggregator that uses only inner products needs nothing else.
 
-A coordinate-wise last stage runs on a fixed sample of SAMPLE coordinates, after exact weights. Any other aggregator
+A coordinate-wise last stage runs on a fixed sample of coordinates, after exact weights. Any other aggregator
 runs on the sample alone. The search does not change the aggregator's state, which is passed in as `state`.
 """
 
@@ -18,34 +18,32 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.engine.execute import extra_vectors
-from byzflow.engine.extras import check_stage, extras_for
-from byzflow.engine.passes import column_pass, combine_pass, gram_pass
-from byzflow.engine.walk import RowsWalk, Walk, weights_of
 from byzflow.errors import ExtraError
 from byzflow.gram import Gram
 from byzflow.layout import Flat
-from byzflow.operators import (
-    Attack,
-    CoordinateWise,
-    Mixing,
-    Operator,
-    RowsOperator,
-    keywords,
-    seeded,
+from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, RowsOperator, keywords, seeded
+from byzflow.passes import (
+    RowsWalk,
+    check_stage,
+    column_pass,
+    combine_pass,
+    extra_vectors,
+    extras_for,
+    gram_pass,
+    parse_rule,
+    weights_of,
 )
-from byzflow.registry.spec import parse_rule
 from byzflow.rows import AnyRows, Mixed, Rows, saturated
-from byzflow_attacks.directions import length
+from byzflow_attacks.directions import compute_combination_norm
 
-SAMPLE = 1 << 10  # coordinates on which column rules are judged
-PEAKS = 5  # that are narrowed down at a time
+NUM_SAMPLED_COORDINATES = 1 << 10  # on which coordinate-wise aggregators are evaluated
+NUM_REFINED_PEAKS = 5  # maxima that are refined at a time
 Search = Generator[Tensor, Sequence[float], Tensor]
-"""Yields the weights of rows to try, (rows, known), and is sent their damages. Returns the weights of the best row."""
+"""Yields the weights of rows to try, (rows, num_points), and is sent their damages. Returns the best weights."""
 
 
 @dataclass(frozen=True)
-class Fitted(Attack, RowsOperator):
+class SearchingAttack(Attack, RowsOperator):
     """Base class of attacks that search for the vector that harms a known aggregator most. All f attackers send it."""
 
     def produce(
@@ -61,37 +59,47 @@ class Fitted(Attack, RowsOperator):
         """
         if not self.f:
             return []
-        (found,) = self._found([Candidates(rows, self.beside(rows), self.f, against, against_state)])
-        return found
+        (result,) = self._run_searches(
+            [Candidates(rows, self.compute_extra_vectors(rows), self.f, against, against_state)]
+        )
+        return result
 
     def each(self, problems: Sequence[Any], *, against: str | Operator | None = None, **extras: Any) -> list[Any]:
         """Return the f rows for each of these problems, whose searches go on side by side."""
         if extras or not self.f:
             return super().each(problems, against=against, **extras)
-        given = [Rows.of(rows) for rows in problems]
-        found = self._found([Candidates(rows, self.beside(rows), self.f, against) for rows in given])
-        return [rows.layout.restore_all(each * self.f) for rows, each in zip(given, found, strict=True)]
+        row_sets = [Rows.of(rows) for rows in problems]
+        results = self._run_searches(
+            [Candidates(rows, self.compute_extra_vectors(rows), self.f, against) for rows in row_sets]
+        )
+        return [rows.layout.restore_all(result * self.f) for rows, result in zip(row_sets, results, strict=True)]
 
-    def _found(self, candidates: Sequence[Candidates]) -> list[list[Flat]]:
+    def _run_searches(self, candidates: Sequence[Candidates]) -> list[list[Flat]]:
         """Return the most harmful vector of each, of the same aggregator."""
-        searches = [self.worst(each) for each in candidates]
+        searches = [self.search_worst_vector(problem) for problem in candidates]
         best: list[Tensor | None] = [None] * len(searches)
-        told: dict[int, Sequence[float] | None] = dict.fromkeys(range(len(searches)))
-        while told:
-            asked = {}
-            for k, values in told.items():
+        feedback: dict[int, Sequence[float] | None] = dict.fromkeys(range(len(searches)))
+        while feedback:
+            proposals = {}
+            for k, values in feedback.items():
                 try:
-                    asked[k] = searches[k].send(values)  # type: ignore[arg-type]  # None starts it
+                    proposals[k] = searches[k].send(values)  # type: ignore[arg-type]  # None starts it
                 except StopIteration as end:
                     best[k] = end.value
-            told = dict(zip(asked, damages([(candidates[k], rows) for k, rows in asked.items()]), strict=True))
-        return [each.answers(weights) for each, weights in zip(candidates, best, strict=True) if weights is not None]
+            feedback = dict(
+                zip(proposals, _measure_damages([(candidates[k], rows) for k, rows in proposals.items()]), strict=True)
+            )
+        return [
+            problem.build_attack_vector(weights)
+            for problem, weights in zip(candidates, best, strict=True)
+            if weights is not None
+        ]
 
-    def beside(self, rows: AnyRows) -> list[Rows]:
+    def compute_extra_vectors(self, rows: AnyRows) -> list[Rows]:
         """Return vectors that the search may use besides the honest rows."""
         return []
 
-    def worst(self, candidates: Candidates) -> Search:
+    def search_worst_vector(self, candidates: Candidates) -> Search:
         """Search the most harmful vector."""
         raise NotImplementedError
 
@@ -113,216 +121,228 @@ class Candidates:
         """
         self.rows, self.vectors, self.f = rows, list(vectors), f
         self.n = rows.n + f
-        self.defence = defender(against, f)
-        self.defence.check(self.n)
+        self.aggregator = _parse_target_aggregator(against, f)
+        self.aggregator.check(self.n)
         self.state = {name: value for name, value in (state or {}).items() if value is not None}
-        for name in self.state.keys() - self.defence.accepts:
-            raise ExtraError(f"{self.defence} does not take {name!r}")
-        self.remembered = extra_vectors(self.defence, rows, self.state, self.n)
-        inner, _ = gram_pass(rows, [*self.vectors, *self.remembered.values()])
-        self.counts = {name: each.n for name, each in self.remembered.items()}
+        for name in self.state.keys() - self.aggregator.accepts:
+            raise ExtraError(f"{self.aggregator} does not take {name!r}")
+        self.state_vectors = extra_vectors(self.aggregator, rows, self.state, self.n)
+        inner, _ = gram_pass(rows, [*self.vectors, *self.state_vectors.values()])
+        self.counts = {name: vector.n for name, vector in self.state_vectors.items()}
         self.gram = Gram(inner, rows.n, {"vectors": len(self.vectors), **self.counts})
-        self.known = rows.n + len(self.vectors)  # points that a candidate may stand on
-        self.mean = torch.zeros(self.known, dtype=torch.float64)
+        self.num_points = rows.n + len(self.vectors)  # number of points that a candidate combines
+        self.mean = torch.zeros(self.num_points, dtype=torch.float64)
         self.mean[: rows.n] = 1 / rows.n
         self.spread = float(self.gram.squared_distances_to(self.mean).mean().sqrt())
-        self._extras = extras_for(self.defence, self.state, range(self.n), self.n)
+        self._extras = extras_for(self.aggregator, self.state, range(self.n), self.n)
 
     @property
     def stages(self) -> tuple[Operator, ...]:
         """The stages of the aggregator."""
-        return self.defence.parts
+        return self.aggregator.parts
 
     @property
-    def weighed(self) -> bool:
+    def is_gram_based(self) -> bool:
         """Whether the aggregator's weights follow from the Gram matrix."""
         mixing = [stage for stage in self.stages if isinstance(stage, Mixing)]
         rest = self.stages[len(mixing) :]
         return not any(stage.pivots for stage in mixing) and all(isinstance(s, CoordinateWise) for s in rest)
 
-    def vector(self, index: int) -> Tensor:
+    def build_vector_weights(self, index: int) -> Tensor:
         """Return the weights of one of the vectors."""
-        weights = torch.zeros(self.known, dtype=torch.float64)
+        weights = torch.zeros(self.num_points, dtype=torch.float64)
         weights[self.rows.n + index] = 1
         return weights
 
-    def unit(self, slope: Tensor) -> float:
-        """Return the u for which u slope is as long as the honest rows' spread (RMS); inf for a zero slope."""
-        norm = length(self.gram, slope)
+    def compute_unit_step(self, direction: Tensor) -> float:
+        """Return the u for which u direction is as long as the honest rows' spread (RMS); inf for a zero direction."""
+        norm = compute_combination_norm(self.gram, direction)
         return self.spread / norm if norm > 0 else torch.inf
 
-    def answers(self, weights: Tensor) -> list[Flat]:
+    def build_attack_vector(self, weights: Tensor) -> list[Flat]:
         """Return the row with these weights, in the form that attacks return."""
         mixed = Mixed([self.rows, *self.vectors], weights.unsqueeze(0))
         return combine_pass(mixed)
 
-    def poisoned(self, weights: Tensor) -> Gram:
+    def _build_poisoned_gram(self, weights: Tensor) -> Gram:
         """Return the Gram matrix of the honest rows, f rows of these weights, and the aggregator's stored vectors."""
         h = self.rows.n
-        honest = torch.eye(h, self.known, dtype=torch.float64)
+        honest = torch.eye(h, self.num_points, dtype=torch.float64)
         small = self.gram.mixed(torch.cat([honest, weights.unsqueeze(0)]))
         rest = range(h + 1 + len(self.vectors), small.origin + 1)
         index = torch.tensor([*range(h), *[h] * self.f, *rest])  # the f rows are equal to the last bit
-        every = torch.cat([honest, weights.expand(self.f, -1)])
-        source = Mixed([self.rows, *self.vectors], every)
+        all_weights = torch.cat([honest, weights.expand(self.f, -1)])
+        source = Mixed([self.rows, *self.vectors], all_weights)
         return Gram(small.inner[index][:, index], self.n, self.counts, source=source)
 
-    def mixing(self, gram: Gram) -> Tensor | None:
+    def _compute_aggregator_weights(self, gram: Gram) -> Tensor | None:
         """Return the (m, p - 1) weights of the aggregator on the poisoned rows; None if it starts coordinate-wise."""
         assert gram.source is not None
-        walk = RowsWalk(gram, None, [gram.source, *self.remembered.values()], self.counts)
+        walk = RowsWalk(gram, None, [gram.source, *self.state_vectors.values()], self.counts)
         walk.through(self.stages, lambda stage: weights_of(stage, walk.measured(), self._extras, self.n))
         return None if walk.mixing is None else torch.from_numpy(walk.mixing)
 
-    def damage(self, weights: Tensor) -> float:
+    def measure_damage(self, weights: Tensor) -> float:
         """Return the distance from the aggregator's result to the honest mean.
 
         If the last stage is coordinate-wise, the distance is measured on the sample.
         """
-        if not self.weighed:
-            return self._on_sample(self._everything, weights)
-        gram = self.poisoned(weights)
-        mixing = self.mixing(gram)
+        if not self.is_gram_based:
+            return self._measure_damage_on_sample(self._apply_aggregator, weights)
+        gram = self._build_poisoned_gram(weights)
+        mixing = self._compute_aggregator_weights(gram)
         if isinstance(self.stages[-1], CoordinateWise):
-            return self._on_sample(lambda x, _: self._ranked(x if mixing is None else mixing @ x), weights)
+            return self._measure_damage_on_sample(
+                lambda x, _: self._apply_last_stage(x if mixing is None else mixing @ x), weights
+            )
         assert mixing is not None
         mean = torch.zeros_like(mixing[0])
         mean[: self.rows.n] = 1 / self.rows.n
-        return length(gram, mixing[0] - mean)
+        return compute_combination_norm(gram, mixing[0] - mean)
 
-    def selected(self, weights: Tensor) -> bool | None:
+    def is_selected(self, weights: Tensor) -> bool | None:
         """Return whether the aggregator selects as many of the f malicious rows as it can.
 
         Return None if its weights do not show this: it ranks coordinates, or does not follow from the Gram matrix.
         """
-        if not self.weighed or not isinstance(self.stages[-1], Mixing):
+        if not self.is_gram_based or not isinstance(self.stages[-1], Mixing):
             return None
-        mixing = self.mixing(self.poisoned(weights))
+        mixing = self._compute_aggregator_weights(self._build_poisoned_gram(weights))
         assert mixing is not None
-        taken = (mixing[:, : self.n] != 0).any(0)
-        return int(taken[self.rows.n :].sum()) == min(self.f, int(taken.sum()))
+        has_weight = (mixing[:, : self.n] != 0).any(0)
+        return int(has_weight[self.rows.n :].sum()) == min(self.f, int(has_weight.sum()))
 
-    def strongest(self, start: Tensor, slope: Tensor, limit: float) -> Search:
+    def search_strongest_step(self, start: Tensor, slope: Tensor, limit: float) -> Search:
         """Search the weights of `start + u slope`, 0 <= u <= limit units.
 
         The best u is the largest at which the rows are selected, or else the most harmful one.
-        An aggregator that takes the rows even at the limit does not select. There, too, the harm decides.
+        An aggregator that accepts the rows even at the limit does not select. There, too, the damage decides.
         """
-        reach = limit * self.unit(slope)
+        reach = limit * self.compute_unit_step(slope)
         if not 0 < reach < torch.inf:
             return start
-        if self.selected(start + reach * slope) is False:
-            u = largest(lambda u: self.selected(start + u * slope) is True, reach)
+        if self.is_selected(start + reach * slope) is False:
+            u = bisect_largest_true(lambda u: self.is_selected(start + u * slope) is True, reach)
         else:
-            u = yield from most(lambda u: start + u * slope, 0, reach, self.unit(slope))
+            u = yield from search_maximum(lambda u: start + u * slope, 0, reach, self.compute_unit_step(slope))
         return start + u * slope
 
-    def _taken(self, stage: Operator, method: str) -> dict[str, Any]:
+    def _select_stage_extras(self, stage: Operator, method: str) -> dict[str, Any]:
         names = keywords(type(stage), method) - stage.vector_names
         return {name: value for name, value in self._extras.items() if name in names}
 
-    def _distances(self, lines: Tensor) -> list[float]:
-        """Return the distance of each result to the honest mean, from the rows (problems, m, known) that are ranked."""
-        x = lines.transpose(0, 1).flatten(0, 1) @ self._points  # the problems side by side
-        result = self._ranked(x.view(lines.shape[1], -1)).view(len(lines), -1)
-        found: list[float] = torch.linalg.vector_norm(result - self._middle, dim=1).tolist()
-        return found
+    def _measure_sample_distances(self, weights: Tensor) -> list[float]:
+        """Return each result's distance to the honest mean. `weights` give the ranked rows, (problems, m, points)."""
+        x = weights.transpose(0, 1).flatten(0, 1) @ self._sample_points  # the problems side by side
+        result = self._apply_last_stage(x.view(weights.shape[1], -1)).view(len(weights), -1)
+        distances: list[float] = torch.linalg.vector_norm(result - self._sample_mean, dim=1).tolist()
+        return distances
 
-    def _ranked(self, x: Tensor) -> Tensor:
+    def _apply_last_stage(self, x: Tensor) -> Tensor:
         last = self.stages[-1]
         assert isinstance(last, CoordinateWise)
         check_stage(last, self._extras, len(x), self.n)
-        if extras := self._taken(last, "columns"):
+        if extras := self._select_stage_extras(last, "columns"):
             return last.columns(x, **extras)
         ((answer,),), _ = column_pass(Rows.of(x), last.columns, rule=last.rule(len(x)))
         return answer
 
-    def _everything(self, x: Tensor, remembered: Sequence[Tensor]) -> Tensor:
+    def _apply_aggregator(self, x: Tensor, state_vectors: Sequence[Tensor]) -> Tensor:
         """Return the result of the whole aggregator on the sample."""
         extras: dict[str, Any] = {
-            name: list(values) if name in self.defence.memories else values[0]
-            for name, values in zip(self.remembered, remembered, strict=True)
+            name: list(values) if name in self.aggregator.memories else values[0]
+            for name, values in zip(self.state_vectors, state_vectors, strict=True)
         }
-        result: Tensor = self.defence(x[: self.n], **{**self.state, **extras})
+        result: Tensor = self.aggregator(x[: self.n], **{**self.state, **extras})
         return result
 
     @cached_property
-    def _sample(self) -> list[Tensor]:
+    def _sample_parts(self) -> list[Tensor]:
         """Return some coordinates of the honest rows, of the vectors, and of the aggregator's memory."""
-        places = sample_places(self.rows.layout.d)
-        return [saturated(part.pick(places)).cpu() for part in (self.rows, *self.vectors, *self.remembered.values())]
+        indices = _sample_coordinate_indices(self.rows.layout.d)
+        return [
+            saturated(part.pick(indices)).cpu() for part in (self.rows, *self.vectors, *self.state_vectors.values())
+        ]
 
     @cached_property
-    def _points(self) -> Tensor:
+    def _sample_points(self) -> Tensor:
         """Return the sample of the honest rows and of the vectors, (known, coordinates)."""
-        return torch.cat(self._sample[: 1 + len(self.vectors)])
+        return torch.cat(self._sample_parts[: 1 + len(self.vectors)])
 
     @cached_property
-    def _middle(self) -> Tensor:
+    def _sample_mean(self) -> Tensor:
         """Return the sample of the honest mean."""
-        return self._sample[0].mean(0)
+        return self._sample_parts[0].mean(0)
 
-    def _on_sample(self, defence: Callable[[Tensor, Sequence[Tensor]], Tensor], weights: Tensor) -> float:
-        honest, rest = self._sample[0], self._sample[1 + len(self.vectors) :]
-        row = weights @ self._points
+    def _measure_damage_on_sample(
+        self, aggregate: Callable[[Tensor, Sequence[Tensor]], Tensor], weights: Tensor
+    ) -> float:
+        honest, rest = self._sample_parts[0], self._sample_parts[1 + len(self.vectors) :]
+        row = weights @ self._sample_points
         poisoned = torch.cat([honest, row.expand(self.f, -1), *rest])
-        return float(torch.linalg.vector_norm(defence(poisoned, rest) - self._middle))
+        return float(torch.linalg.vector_norm(aggregate(poisoned, rest) - self._sample_mean))
 
 
-def damages(asked: Sequence[tuple[Candidates, Tensor]]) -> list[list[float]]:
-    """Return the damage of each of these rows, (rows, known), to one aggregator.
+def _measure_damages(proposals: Sequence[tuple[Candidates, Tensor]]) -> list[list[float]]:
+    """Return the damage of each proposed row, (rows, num_points), to one aggregator.
 
     All of them are one stack of problems, if the aggregator takes one.
     """
-    if not asked:
+    if not proposals:
         return []
-    one = asked[0][0]
-    mixing = [stage for stage in one.stages if isinstance(stage, Mixing)]
-    stacks = all(vars(type(each)).get("stackable", False) and not one._taken(each, "weights") for each in mixing)
-    if not one.weighed or one.remembered or not stacks:
-        return [[each.damage(row) for row in rows] for each, rows in asked]
-    h, sizes, weights = one.rows.n, [len(rows) for _, rows in asked], torch.cat([rows for _, rows in asked])
-    honest = torch.eye(h, one.known, dtype=torch.float64).expand(len(weights), -1, -1)
-    inner = torch.cat([each.gram.inner.expand(len(rows), -1, -1) for each, rows in asked])
-    small = Gram(inner, h, one.gram.vectors).mixed(torch.cat([honest, weights.unsqueeze(1)], 1)).inner
-    index = torch.tensor([*range(h), *[h] * one.f, small.shape[-1] - 1])
-    whole = Gram(small[:, index][:, :, index], one.n)
-    walk = Walk(whole)
+    first = proposals[0][0]
+    mixing = [stage for stage in first.stages if isinstance(stage, Mixing)]
+    is_stackable = all(
+        vars(type(stage)).get("stackable", False) and not first._select_stage_extras(stage, "weights")
+        for stage in mixing
+    )
+    if not first.is_gram_based or first.state_vectors or not is_stackable:
+        return [[problem.measure_damage(row) for row in rows] for problem, rows in proposals]
+    h, sizes, weights = first.rows.n, [len(rows) for _, rows in proposals], torch.cat([rows for _, rows in proposals])
+    honest = torch.eye(h, first.num_points, dtype=torch.float64).expand(len(weights), -1, -1)
+    inner = torch.cat([problem.gram.inner.expand(len(rows), -1, -1) for problem, rows in proposals])
+    small = Gram(inner, h, first.gram.vectors).mixed(torch.cat([honest, weights.unsqueeze(1)], 1)).inner
+    index = torch.tensor([*range(h), *[h] * first.f, small.shape[-1] - 1])
+    gram = Gram(small[:, index][:, :, index], first.n)
+    walk = RowsWalk(gram)
     walk.through(mixing, lambda stage: weights_of(stage, walk.gram))
-    if isinstance(one.stages[-1], CoordinateWise):
-        lines = torch.cat([honest, weights.unsqueeze(1).expand(-1, one.f, -1)], 1)
+    if isinstance(first.stages[-1], CoordinateWise):
+        lines = torch.cat([honest, weights.unsqueeze(1).expand(-1, first.f, -1)], 1)
         lines = lines if walk.mixing is None else torch.from_numpy(walk.mixing) @ lines
-        return [each._distances(own) for (each, _), own in zip(asked, torch.split(lines, sizes), strict=True)]
+        return [
+            problem._measure_sample_distances(part)
+            for (problem, _), part in zip(proposals, torch.split(lines, sizes), strict=True)
+        ]
     assert walk.mixing is not None
-    away = torch.from_numpy(walk.mixing[:, 0].copy())
-    away[:, :h] -= 1 / h
-    points = torch.cat([away, -away.sum(1, keepdim=True)], 1)
-    squares = (points.unsqueeze(1) @ whole.inner @ points.unsqueeze(2)).flatten()
-    return [each.tolist() for each in torch.split(squares.clamp(min=0).sqrt(), sizes)]
+    deviation = torch.from_numpy(walk.mixing[:, 0].copy())
+    deviation[:, :h] -= 1 / h
+    points = torch.cat([deviation, -deviation.sum(1, keepdim=True)], 1)
+    squares = (points.unsqueeze(1) @ gram.inner @ points.unsqueeze(2)).flatten()
+    return [part.tolist() for part in torch.split(squares.clamp(min=0).sqrt(), sizes)]
 
 
-def defender(against: str | Operator | None, f: int) -> Operator:
+def _parse_target_aggregator(against: str | Operator | None, f: int) -> Operator:
     """Return the attacked aggregator. Raises ExtraError if none is given."""
     if against is None:
-        raise ExtraError("the attack is made against a defence: pass against=..., such as 'nnm | trimmed_mean'")
+        raise ExtraError("the attack needs the aggregator to attack: pass against=..., such as 'nnm | trimmed_mean'")
     return parse_rule(against, f)
 
 
-def sample_places(d: int) -> Tensor:
+def _sample_coordinate_indices(d: int) -> Tensor:
     """Return the coordinates of the sample, in order; all of them if there are few."""
-    if d <= SAMPLE:
+    if d <= NUM_SAMPLED_COORDINATES:
         return torch.arange(d)
-    return torch.randint(d, (SAMPLE,), generator=seeded(0, "sample", 0)).sort().values
+    return torch.randint(d, (NUM_SAMPLED_COORDINATES,), generator=seeded(0, "sample", 0)).sort().values
 
 
-def most(
+def search_maximum(
     rows_at: Callable[[Tensor], Tensor], low: float, high: float, unit: float, evaluations: int = 200
 ) -> Generator[Tensor, Sequence[float], float]:
-    """Search [low, high] for the place at which a value is largest, with this number of evaluations.
+    """Search [low, high] for the position at which a value is largest, with this number of evaluations.
 
-    The first places are closer together near 0. The next ones are around the best places so far. Of equally good
-    places, up to a factor of 1e-9, the result is the nearest to 0, and of two such the positive one. This generator
-    yields `rows_at(places)`, with places (k, 1), and expects their values from `send`.
+    The first positions are closer together near 0. The next ones are around the best so far. Of equally good positions,
+    up to a factor of 1e-9, the result is the nearest to 0, and of two such the positive one. This generator yields
+    `rows_at(positions)`, with positions (k, 1), and expects their values from `send`.
     """
     reach: float = max(abs(low), abs(high))
     unit = min(unit, reach)
@@ -333,30 +353,30 @@ def most(
     grid = {low, high, *even, *(u for m in magnitudes for u in (m, -m) if low <= u <= high)}
 
     values: dict[float, float] = {}
-    wanted = sorted(grid)
-    while wanted:
-        values |= zip(wanted, (yield rows_at(torch.tensor(wanted, dtype=torch.float64)[:, None])), strict=True)
-        places = sorted(values)
-        heights = [values[u] for u in places]
+    pending = sorted(grid)
+    while pending:
+        values |= zip(pending, (yield rows_at(torch.tensor(pending, dtype=torch.float64)[:, None])), strict=True)
+        positions = sorted(values)
+        heights = [values[u] for u in positions]
         padded = [-torch.inf, *heights, -torch.inf]
-        tops = [i for i, v in enumerate(heights) if v >= max(padded[i], padded[i + 2])]
-        tops = sorted(tops, key=lambda i: -heights[i])[:PEAKS]
-        pairs = [(i, j) for i in tops for j in (i - 1, i + 1) if 0 <= j < len(places)]
-        between = {(places[i] + places[j]) / 2 for i, j in pairs} - values.keys()
-        wanted = sorted(between)[: max(0, evaluations - len(values))]
+        peaks = [i for i, v in enumerate(heights) if v >= max(padded[i], padded[i + 2])]
+        peaks = sorted(peaks, key=lambda i: -heights[i])[:NUM_REFINED_PEAKS]
+        pairs = [(i, j) for i in peaks for j in (i - 1, i + 1) if 0 <= j < len(positions)]
+        midpoints = {(positions[i] + positions[j]) / 2 for i, j in pairs} - values.keys()
+        pending = sorted(midpoints)[: max(0, evaluations - len(values))]
     best = max(values.values())
     ties: list[float] = [u for u, v in values.items() if v >= best - 1e-9 * abs(best)]
     return min(ties, key=lambda u: (u < 0, abs(u)))
 
 
-def largest(holds: Callable[[float], bool], high: float, tolerance: float = 1e-5) -> float:
-    """Return the largest u in [0, high] for which `holds` is true, to a relative tolerance; 0 if none is found."""
-    low, least = high, high * 1e-6
-    while not holds(low):
+def bisect_largest_true(predicate: Callable[[float], bool], high: float, tolerance: float = 1e-5) -> float:
+    """Return the largest u in [0, high] for which `predicate` is true, to a relative tolerance; 0 if none is found."""
+    low, minimum = high, high * 1e-6
+    while not predicate(low):
         high, low = low, low / 1.25
-        if low < least:
+        if low < minimum:
             return 0.0
     while high - low > tolerance * high:
         middle = (low + high) / 2
-        low, high = (middle, high) if holds(middle) else (low, middle)
+        low, high = (middle, high) if predicate(middle) else (low, middle)
     return low

@@ -17,15 +17,14 @@ from byzflow.rows import AnyRows
 class Constant(Attack, RowsOperator):
     """Base class of attacks that send one number in every coordinate."""
 
-    def number(self) -> float:
-        """Return the number."""
+    def get_fill_value(self) -> float:
         raise NotImplementedError
 
     def produce(self, rows: AnyRows) -> list[Flat]:
         """Return one vector for all attackers."""
         answers = rows.layout.empty(min(1, self.f))
         for leaf in (leaf for answer in answers for leaf in answer):
-            leaf.copy_(torch.tensor(self.number(), dtype=torch.float64))  # Inf if the dtype is too narrow
+            leaf.copy_(torch.tensor(self.get_fill_value(), dtype=torch.float64))  # Inf if the dtype is too narrow
         return answers
 
 
@@ -35,7 +34,7 @@ class Inf(Constant):
 
     name: ClassVar[str] = "inf"
 
-    def number(self) -> float:
+    def get_fill_value(self) -> float:
         return math.inf
 
 
@@ -45,7 +44,7 @@ class NaN(Constant):
 
     name: ClassVar[str] = "nan"
 
-    def number(self) -> float:
+    def get_fill_value(self) -> float:
         return math.nan
 
 
@@ -55,7 +54,7 @@ class Zero(Constant):
 
     name: ClassVar[str] = "zero"
 
-    def number(self) -> float:
+    def get_fill_value(self) -> float:
         return 0.0
 
 
@@ -64,7 +63,7 @@ class Huge(Constant):
     """Send one huge finite number in every coordinate. No test for NaN or Inf finds it (in float16 it becomes Inf)."""
 
     name: ClassVar[str] = "huge"
-    value: float = param("the number", 1e30)
+    value: float = param("value of each coordinate", 1e30)
 
-    def number(self) -> float:
+    def get_fill_value(self) -> float:
         return self.value

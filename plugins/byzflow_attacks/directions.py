@@ -9,9 +9,9 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from byzflow.engine.passes import column_pass
 from byzflow.gram import Gram
 from byzflow.operators import CoordinateWise
+from byzflow.passes import column_pass
 from byzflow.rows import AnyRows, Rows
 
 Direction = Literal["std", "unit", "sign"]
@@ -44,42 +44,42 @@ class Ones(CoordinateWise):
         return torch.ones_like(x[0])
 
 
-def vectors_of(direction: Direction) -> Mapping[str, CoordinateWise]:
+def select_direction_pivots(direction: Direction) -> Mapping[str, CoordinateWise]:
     """Return the coordinate-wise rule for a direction that is no combination of the rows, for `pivots` of a Mixing."""
     rules: dict[Direction, CoordinateWise] = {"std": StandardDeviation(), "sign": SignOfMean()}
     return {direction: rules[direction]} if direction in rules else {}
 
 
-def column_vector(rows: AnyRows, rule: CoordinateWise) -> Rows:
+def compute_column_vector(rows: AnyRows, rule: CoordinateWise) -> Rows:
     """Return the result of a coordinate-wise rule as one more vector."""
     answers, _ = column_pass(rows, rule.columns)
     return Rows((tuple(answers[0]),), rows.layout)
 
 
-def mean_weights(gram: Gram) -> Tensor:
+def build_mean_weights(gram: Gram) -> Tensor:
     """Return the (p - 1,) weights of the mean of the rows."""
     weights = torch.zeros(gram.origin, dtype=torch.float64)
     weights[: gram.n] = 1 / gram.n
     return weights
 
 
-def slope_weights(gram: Gram, direction: Direction) -> Tensor:
+def build_direction_weights(gram: Gram, direction: Direction) -> Tensor:
     """Return the (p - 1,) weights of a direction: -std, -mean/||mean|| or -sign(mean)."""
     if direction != "unit":
         return -gram.unit(gram.point(direction))
-    mean = mean_weights(gram)
-    norm = length(gram, mean)
+    mean = build_mean_weights(gram)
+    norm = compute_combination_norm(gram, mean)
     return -mean / norm if norm > 0 else torch.zeros_like(mean)
 
 
-def arrow(gram: Gram, weights: Tensor) -> Tensor:
+def to_difference_weights(gram: Gram, weights: Tensor) -> Tensor:
     """Return weights (..., p) that sum to 0, for a difference with weights (..., p - 1)."""
     full = gram.affine(weights)
     full[..., gram.origin] -= 1
     return full
 
 
-def length(gram: Gram, weights: Tensor) -> float:
+def compute_combination_norm(gram: Gram, weights: Tensor) -> float:
     """Return the norm of a combination of rows and vectors."""
-    full = arrow(gram, weights)
+    full = to_difference_weights(gram, weights)
     return float((full @ gram.inner @ full).clamp(min=0).sqrt())

@@ -14,7 +14,7 @@ from byzflow.operators import Attack, Mixing, param
 
 
 @dataclass(frozen=True)
-class ToReceiver(Attack):
+class PerReceiverAttack(Attack):
     """Base of attacks that start from the receiver's own vector, the first row; its honest neighbours' follow."""
 
     permutation_equivariant: ClassVar[bool] = False
@@ -24,12 +24,12 @@ class ToReceiver(Attack):
         """Raise SpecError unless the attacker is omniscient: it needs the receiver's vector."""
         super().__post_init__()
         if self.knowledge != "omniscient":
-            raise SpecError(f"{self.name} is made of what its receiver hears: leave knowledge={self.knowledge} out")
+            raise SpecError(f"{self.name} needs the receiver's own vector: remove knowledge={self.knowledge}")
 
 
 @dataclass(frozen=True)
-class Isolation(ToReceiver, Mixing):
-    """The vector that undoes the pull of the honest neighbours: a weighted mean returns the receiver's own vector.
+class Isolation(PerReceiverAttack, Mixing):
+    """Send the vector that cancels the honest neighbours' pull, so that a weighted mean returns the receiver's own.
 
     `dissensus` with epsilon = 1. The first row is the receiver's own half step, the others are its honest neighbours'.
     The extra `weights` holds the receiver's mixing weights of these rows; the attackers weigh the rest of 1. Without
@@ -48,15 +48,15 @@ class Isolation(ToReceiver, Mixing):
         """Return the weights of the honest rows, (h,): 1 for the receiver's, minus the pull of the others on it."""
         n = gram.n + self.f
         pull = torch.full((gram.n,), 1 / n, dtype=torch.float64) if weights is None else weights.clone()
-        attackers = 1 - float(pull.sum())
+        attacker_weight = 1 - float(pull.sum())
         pull[0] -= pull.sum()
-        own = gram.unit(0)[: gram.n]
-        return own - self.strength / attackers * pull if attackers > 1e-9 else own
+        receiver = gram.unit(0)[: gram.n]
+        return receiver - self.strength / attacker_weight * pull if attacker_weight > 1e-9 else receiver
 
 
 @dataclass(frozen=True)
 class Dissensus(Isolation):
-    """The vector that drives a receiver away from its honest neighbours: x_i - epsilon sum_j w_ij (x_j - x_i) / b_i.
+    """Send the vector that drives a receiver away from its neighbours: x_i - epsilon sum_j w_ij (x_j - x_i) / b_i.
 
     He, Karimireddy and Jaggi, 2022, https://arxiv.org/abs/2202.01545. b_i is the weight of the receiver's Byzantine
     neighbours. Above epsilon = 1, a weighted mean drives the nodes apart. Rows and `weights` are those of
@@ -65,7 +65,7 @@ class Dissensus(Isolation):
 
     name: ClassVar[str] = "dissensus"
     paper: ClassVar[str] = "https://arxiv.org/abs/2202.01545"
-    epsilon: float = param("strength; 1 undoes the honest neighbours' pull", 1.5, gt=0)
+    epsilon: float = param("strength of the attack; 1 cancels the pull of the honest neighbours", 1.5, gt=0)
 
     @property
     def strength(self) -> float:

@@ -9,13 +9,13 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from byzflow.engine.passes import column_pass
 from byzflow.layout import Flat
 from byzflow.operators import Attack, Operator, RowsOperator, param, seeded
+from byzflow.passes import column_pass
 from byzflow.rows import AnyRows, Mixed, Rows
 from byzflow_attacks.candidates import Candidates
-from byzflow_attacks.directions import SignOfMean, column_vector
-from byzflow_attacks.noise import per_attacker
+from byzflow_attacks.directions import SignOfMean, compute_column_vector
+from byzflow_attacks.noise import draw_vector_per_attacker
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class FangKrum(Attack, RowsOperator):
     aliases: ClassVar[tuple[str, ...]] = ("stat_opt",)
     paper: ClassVar[str] = "https://arxiv.org/abs/1911.11815"
     vectors: ClassVar[tuple[str, ...]] = ("received",)
-    stop: float = param("lambda at which to give up", 1e-5, gt=0)
+    stop: float = param("smallest lambda to try", 1e-5, gt=0)
 
     @property
     def min_senders(self) -> int:
@@ -43,18 +43,20 @@ class FangKrum(Attack, RowsOperator):
         """Return one vector for all attackers."""
         if not self.f:
             return []
-        given = [received] if received is not None else []
-        back = torch.cat([torch.eye(rows.n, dtype=torch.float64), -torch.ones(rows.n, len(given))], dim=1)
-        changes = Mixed([rows, *given], back)
-        candidates = Candidates(rows, [column_vector(changes, SignOfMean()), *given], self.f, against)
-        start = candidates.vector(1) if given else torch.zeros_like(candidates.mean)
-        slope, gram, root = -candidates.vector(0), candidates.gram, math.sqrt(max(1, rows.layout.d))
-        away = gram.squared_distances.sqrt().sort(dim=1).values[:, 1 : rows.n - 1].sum(1)  # the h - 2 nearest others
+        models = [received] if received is not None else []
+        subtraction = torch.cat([torch.eye(rows.n, dtype=torch.float64), -torch.ones(rows.n, len(models))], dim=1)
+        changes = Mixed([rows, *models], subtraction)
+        candidates = Candidates(rows, [compute_column_vector(changes, SignOfMean()), *models], self.f, against)
+        start = candidates.build_vector_weights(1) if models else torch.zeros_like(candidates.mean)
+        slope, gram, root = -candidates.build_vector_weights(0), candidates.gram, math.sqrt(max(1, rows.layout.d))
+        neighbour_distances = (
+            gram.squared_distances.sqrt().sort(dim=1).values[:, 1 : rows.n - 1].sum(1)
+        )  # the h - 2 nearest others
         farthest = gram.squared_distances_to(torch.cat([start, start.new_zeros(gram.origin - len(start))])).max().sqrt()
-        lam = (float(away.min()) / (rows.n - self.f - 1) + float(farthest)) / root
-        while lam > self.stop and candidates.selected(start + lam * slope) is False:
+        lam = (float(neighbour_distances.min()) / (rows.n - self.f - 1) + float(farthest)) / root
+        while lam > self.stop and candidates.is_selected(start + lam * slope) is False:
             lam /= 2
-        return candidates.answers(start + lam * slope)
+        return candidates.build_attack_vector(start + lam * slope)
 
 
 @dataclass(frozen=True)
@@ -69,21 +71,21 @@ class FangTrimmedMean(Attack, RowsOperator):
     name: ClassVar[str] = "fang_trimmed_mean"
     aliases: ClassVar[tuple[str, ...]] = ("fang_median",)
     paper: ClassVar[str] = "https://arxiv.org/abs/1911.11815"
-    b: float = param("factor of the farthest value", 2.0, gt=1)
-    seed: int = param("seed of the values", 0, ge=0)
+    b: float = param("factor between the honest extreme and the farthest value that is sent", 2.0, gt=1)
+    seed: int = param("seed of the random values", 0, ge=0)
 
     def produce(self, rows: AnyRows, *, round: int = 0) -> list[Flat]:
-        """Return f vectors, each between the edges."""
-        (near, far), _ = column_pass(rows, self.edges, 2)
+        """Return f vectors with random values in the range of each coordinate."""
+        (near, far), _ = column_pass(rows, self._compute_value_range, 2)
         generator = seeded(self.seed, self.name, round)
-        return per_attacker(
+        return draw_vector_per_attacker(
             rows.layout,
             self.f,
             lambda: torch.rand(rows.layout.d, generator=generator, dtype=torch.float64),
             lambda share, k: torch.lerp(near[k].double(), far[k].double(), share),
         )
 
-    def edges(self, x: Tensor) -> Tensor:
+    def _compute_value_range(self, x: Tensor) -> Tensor:
         """Return (2, b): the outermost honest value on the attacked side, and the value that is b times as far out."""
         low, high = x.amin(0).double(), x.amax(0).double()
         below = x.mean(0, dtype=torch.float64) > 0

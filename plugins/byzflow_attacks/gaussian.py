@@ -11,7 +11,7 @@ from torch import Tensor
 from byzflow.layout import Flat
 from byzflow.operators import Attack, RowsOperator, param, seeded
 from byzflow.rows import AnyRows
-from byzflow_attacks.noise import mean_row, per_attacker
+from byzflow_attacks.noise import compute_mean_row, draw_vector_per_attacker
 
 
 @dataclass(frozen=True)
@@ -27,15 +27,19 @@ class Gaussian(Attack, RowsOperator):
     mean: float = param("mean of each coordinate", 0.0)
     sigma: float = param("standard deviation of each coordinate", 1.0, ge=0)
     seed: int = param("seed of the noise", 0, ge=0)
-    mode: Literal["replace", "add"] = param("send the noise, or add it to the honest mean", "replace")
+    mode: Literal["replace sends the noise alone; add adds it to the honest mean", "add"] = param(
+        "send the noise, or add it to the honest mean", "replace"
+    )
 
     def produce(self, rows: AnyRows, *, round: int = 0) -> list[Flat]:
         """Return f vectors of d coordinates."""
         layout, generator = rows.layout, seeded(self.seed, self.name, round)
-        base = mean_row(rows) if self.mode == "add" else None
+        base = compute_mean_row(rows) if self.mode == "add" else None
 
-        def draw() -> Tensor:
+        def draw_noise() -> Tensor:
             noise = torch.randn(layout.d, generator=generator, dtype=layout.dtype)
             return noise.mul_(self.sigma).add_(self.mean)
 
-        return per_attacker(layout, self.f, draw, lambda noise, k: noise if base is None else noise + base[k])
+        return draw_vector_per_attacker(
+            layout, self.f, draw_noise, lambda noise, k: noise if base is None else noise + base[k]
+        )

@@ -7,11 +7,11 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from byzflow.engine.result import Aggregation
+from byzflow import Aggregation
 from byzflow.gram import Gram
 from byzflow.operators import Attack, Mixing, Nonfinite, param
 from byzflow_aggregators.mean import Mean
-from byzflow_attacks.directions import length, mean_weights
+from byzflow_attacks.directions import build_mean_weights, compute_combination_norm
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class HideInNoise(Attack, Mixing):
 
     def weights(self, gram: Gram) -> Tensor:
         """Return the (p - 1,) weights of the vector."""
-        mean = mean_weights(gram)
+        mean = build_mean_weights(gram)
         clean = gram.unit(gram.point("clean")) if "clean" in gram.vectors else mean
-        spread, norm = float(gram.squared_distances_to(mean).sqrt().median()), length(gram, clean)
+        spread, norm = float(gram.squared_distances_to(mean).sqrt().median()), compute_combination_norm(gram, clean)
         return clean * (1 - self.s * spread / norm) if norm > 0 else clean

@@ -27,7 +27,7 @@ class IPM(Attack, Mixing):
     paper: ClassVar[str] = "https://arxiv.org/abs/1903.03936"
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {"byzpy": {"tau": 1.0}, "garfield": {"tau": 10.0}}
     stackable: ClassVar[bool] = True
-    tau: float = param("factor of the reversed mean", 2.0)
+    tau: float = param("factor by which the negated honest mean is scaled", 2.0)
 
     def weights(self, gram: Gram) -> Tensor:
         """Return -tau/h for each honest row, (..., h)."""

@@ -9,13 +9,13 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from byzflow.engine.passes import combine_pass, gram_pass
 from byzflow.errors import SpecError
 from byzflow.gram import Gram
 from byzflow.layout import Flat, Layout
 from byzflow.operators import Attack, Measures, Mixing, RowsOperator, Step, param, seeded
+from byzflow.passes import combine_pass, gram_pass
 from byzflow.rows import AnyRows, Mixed, Rows
-from byzflow_attacks.directions import arrow, length, mean_weights
+from byzflow_attacks.directions import build_mean_weights, compute_combination_norm, to_difference_weights
 
 
 @dataclass(frozen=True)
@@ -29,13 +29,13 @@ class Mimic(Attack, Mixing):
     measures: ClassVar[Measures] = "norms"
     paper: ClassVar[str] = "https://arxiv.org/abs/2006.09365"
     permutation_equivariant: ClassVar[bool] = False
-    index: int = param("the honest row to copy", 0, ge=0)
+    index: int = param("index of the honest update to copy", 0, ge=0)
 
     def check(self, n: int) -> None:
         """Check also that the row exists."""
         super().check(n)
         if self.index >= n:
-            raise SpecError(f"{self}: index must be below the number of honest rows, {n}")
+            raise SpecError(f"{self}: index must be below the number of honest updates, {n}")
 
     def weights(self, gram: Gram) -> Tensor:
         """Return weight 1 for the copied row."""
@@ -55,8 +55,8 @@ class MimicAdaptive(Attack, RowsOperator):
     aliases: ClassVar[tuple[str, ...]] = ("mimic_heuristic",)
     paper: ClassVar[str] = "https://arxiv.org/abs/2006.09365"
     vectors: ClassVar[tuple[str, ...]] = ("direction", "average")
-    warmup: int = param("rounds after which the row is fixed", 30, ge=1)
-    seed: int = param("seed of the first direction", 0, ge=0)
+    warmup: int = param("number of rounds after which the copied client is fixed", 30, ge=1)
+    seed: int = param("seed of the initial direction", 0, ge=0)
 
     def produce(
         self,
@@ -69,36 +69,42 @@ class MimicAdaptive(Attack, RowsOperator):
     ) -> list[Flat]:
         """Return one vector for all attackers: a copy."""
         if chosen is None or round < self.warmup:
-            chosen, _ = self.look(rows, direction, average, round)
+            chosen, _ = self._choose_row_and_update_state(rows, direction, average, round)
         copied = rows.take([min(chosen, rows.n - 1)])
         return combine_pass(copied)
 
-    def look(self, rows: AnyRows, direction: Rows | None, average: Rows | None, round: int) -> tuple[int, Mixed]:
+    def _choose_row_and_update_state(
+        self, rows: AnyRows, direction: Rows | None, average: Rows | None, round: int
+    ) -> tuple[int, Mixed]:
         """Return the row to copy, and the next direction and average."""
-        z, m = direction or self.first(rows.layout), average or rows.take([0])  # its weight is 0
+        z, m = direction or self._draw_initial_direction(rows.layout), average or rows.take([0])  # its weight is 0
         inner, _ = gram_pass(rows, [z, m])
         gram = Gram(inner, rows.n, {"direction": 1, "average": 1})
-        each, old = torch.eye(rows.n, gram.origin, dtype=torch.float64), gram.unit(gram.point("direction"))
+        identity, old = torch.eye(rows.n, gram.origin, dtype=torch.float64), gram.unit(gram.point("direction"))
         share = 1 / (1 + round) if direction is not None and average is not None else 1.0
-        middle = share * mean_weights(gram) + (1 - share) * gram.unit(gram.point("average"))
-        pull = (arrow(gram, each - middle) @ gram.inner @ arrow(gram, old)) @ (each - middle)
-        strength = length(gram, pull)
+        mean = share * build_mean_weights(gram) + (1 - share) * gram.unit(gram.point("average"))
+        pull = (to_difference_weights(gram, identity - mean) @ gram.inner @ to_difference_weights(gram, old)) @ (
+            identity - mean
+        )
+        strength = compute_combination_norm(gram, pull)
         new = (1 - share) * old + share * pull / strength if strength > 0 else old
-        new = new / max(length(gram, new), 1e-300)
-        along = arrow(gram, each) @ gram.inner @ arrow(gram, new)
-        return int(along.argmax()), Mixed([rows, z, m], torch.stack([new, middle]))
+        new = new / max(compute_combination_norm(gram, new), 1e-300)
+        projections = to_difference_weights(gram, identity) @ gram.inner @ to_difference_weights(gram, new)
+        return int(projections.argmax()), Mixed([rows, z, m], torch.stack([new, mean]))
 
-    def first(self, layout: Layout) -> Rows:
+    def _draw_initial_direction(self, layout: Layout) -> Rows:
         """Return a random direction."""
         noise = torch.randn(layout.d, generator=seeded(self.seed, self.name, 0), dtype=layout.dtype).to(layout.device)
         return Rows((torch.split(noise, [leaf.numel for leaf in layout.leaves]),), layout)
 
     def remember(self, step: Step) -> Mapping[str, Any]:
         """Return the state. After the warm-up, it is only the round and the chosen row."""
-        now, chosen = step.extras.get("round", 0), step.extras.get("chosen")
-        learnt: dict[str, Any] = {"round": now + 1}
-        if chosen is None or now < self.warmup:
-            chosen, mixed = self.look(step.rows, step.vectors.get("direction"), step.vectors.get("average"), now)
+        round_number, chosen = step.extras.get("round", 0), step.extras.get("chosen")
+        state: dict[str, Any] = {"round": round_number + 1}
+        if chosen is None or round_number < self.warmup:
+            chosen, mixed = self._choose_row_and_update_state(
+                step.rows, step.vectors.get("direction"), step.vectors.get("average"), round_number
+            )
             flats = combine_pass(mixed)
-            learnt |= {name: mixed.layout.restore(flat) for name, flat in zip(self.vectors, flats, strict=True)}
-        return learnt | {"chosen": chosen}
+            state |= {name: mixed.layout.restore(flat) for name, flat in zip(self.vectors, flats, strict=True)}
+        return state | {"chosen": chosen}

@@ -11,7 +11,14 @@ from torch import Tensor
 
 from byzflow.gram import Gram
 from byzflow.operators import Attack, CoordinateWise, Mixing, param
-from byzflow_attacks.directions import Direction, arrow, length, mean_weights, slope_weights, vectors_of
+from byzflow_attacks.directions import (
+    Direction,
+    build_direction_weights,
+    build_mean_weights,
+    compute_combination_norm,
+    select_direction_pivots,
+    to_difference_weights,
+)
 
 
 @dataclass(frozen=True)
@@ -26,7 +33,7 @@ class MinMax(Attack, Mixing):
 
     name: ClassVar[str] = "min_max"
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
-    direction: Direction = param("the direction p", "std")
+    direction: Direction = param("direction p in which to leave the honest mean", "std")
 
     @property
     def min_senders(self) -> int:
@@ -36,22 +43,22 @@ class MinMax(Attack, Mixing):
     @property
     def pivots(self) -> Mapping[str, CoordinateWise]:
         """The vector that the direction needs."""
-        return vectors_of(self.direction)
+        return select_direction_pivots(self.direction)
 
     def weights(self, gram: Gram) -> Tensor:
         """Return the (p - 1,) weights of mean + gamma p."""
-        mean, slope = mean_weights(gram), slope_weights(gram, self.direction)
-        norm = length(gram, slope)
-        return mean + self.step(gram, mean, slope / norm) * slope / norm if norm > 0 else mean
+        mean, slope = build_mean_weights(gram), build_direction_weights(gram, self.direction)
+        norm = compute_combination_norm(gram, slope)
+        return mean + self.find_max_step(gram, mean, slope / norm) * slope / norm if norm > 0 else mean
 
-    def step(self, gram: Gram, mean: Tensor, unit: Tensor) -> float:
+    def find_max_step(self, gram: Gram, mean: Tensor, unit: Tensor) -> float:
         """Return the largest length along `unit` that keeps every distance within the diameter of the honest rows."""
         rows = torch.eye(gram.n, gram.origin, dtype=torch.float64)
-        along = (gram.affine(mean) - gram.affine(rows)) @ gram.inner @ arrow(gram, unit)
-        room = (gram.squared_distances.max() - gram.squared_distances_to(mean)).clamp(min=0)
-        root = (along.square() + room).sqrt()
-        shorter = room / (along + root).clamp(min=1e-300)  # equals root - along, without cancellation
-        return float(torch.where(along > 0, shorter, root - along).min())
+        projections = (gram.affine(mean) - gram.affine(rows)) @ gram.inner @ to_difference_weights(gram, unit)
+        slack = (gram.squared_distances.max() - gram.squared_distances_to(mean)).clamp(min=0)
+        root = (projections.square() + slack).sqrt()
+        shorter = slack / (projections + root).clamp(min=1e-300)  # equals root - along, without cancellation
+        return float(torch.where(projections > 0, shorter, root - projections).min())
 
 
 @dataclass(frozen=True)
@@ -63,12 +70,14 @@ class MinSum(MinMax):
     """
 
     name: ClassVar[str] = "min_sum"
-    bound: Literal["min", "max"] = param("the honest row that bounds the sum: of least or of greatest sum", "min")
+    bound: Literal["whether the least or the greatest sum of an honest update is the bound", "max"] = param(
+        "the honest row that bounds the sum: of least or of greatest sum", "min"
+    )
 
-    def step(self, gram: Gram, mean: Tensor, unit: Tensor) -> float:
+    def find_max_step(self, gram: Gram, mean: Tensor, unit: Tensor) -> float:
         """Return the largest length.
 
         A row's sum exceeds that of the mean by h times its squared distance to the mean.
         """
-        away = gram.squared_distances_to(mean)
-        return float((away.min() if self.bound == "min" else away.max()).sqrt())
+        squared_distances = gram.squared_distances_to(mean)
+        return float((squared_distances.min() if self.bound == "min" else squared_distances.max()).sqrt())

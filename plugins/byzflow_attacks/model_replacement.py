@@ -25,9 +25,9 @@ class ModelReplacement(Attack, Mixing):
     name: ClassVar[str] = "model_replacement"
     paper: ClassVar[str] = "https://arxiv.org/abs/1807.00459"
     vectors: ClassVar[tuple[str, ...]] = ("received",)
-    scale: float | None = param("the boost; none: n/(eta f)", None)
+    scale: float | None = param("factor by which the updates are scaled; none: n/(eta f)", None)
     eta: float = param("learning rate with which the server applies the mean", 1.0, gt=0)
-    knowledge: Knowledge = param("whose rows are boosted", "own", kw_only=True)
+    knowledge: Knowledge = param("source of the updates that are scaled", "own", kw_only=True)
 
     def weights(self, gram: Gram, *, honest: int | None = None) -> Tensor:
         """Return (p - 1,) weights: scale for the rows, and 1 - scale for the received model."""

@@ -7,27 +7,27 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from byzflow.engine.passes import combine_pass
 from byzflow.layout import Flat, Layout
+from byzflow.passes import combine_pass
 from byzflow.rows import AnyRows, Mixed
 
 
-def per_attacker(
-    layout: Layout, f: int, draw: Callable[[], Tensor], place: Callable[[Tensor, int], Tensor]
+def draw_vector_per_attacker(
+    layout: Layout, f: int, draw: Callable[[], Tensor], transform: Callable[[Tensor, int], Tensor]
 ) -> list[Flat]:
     """Return f vectors, each from its own `draw()` of d numbers.
 
-    Leaf k is `place(part, k)`, where part has the numbers for that leaf.
+    Leaf k is `transform(part, k)`, where part has the numbers for that leaf.
     """
     answers = layout.empty(f)
     for answer in answers:
         parts = torch.split(draw(), [leaf.numel for leaf in layout.leaves])
         for k, (flat, part) in enumerate(zip(answer, parts, strict=True)):
-            flat.copy_(place(part.to(layout.device), k))
+            flat.copy_(transform(part.to(layout.device), k))
     return answers
 
 
-def mean_row(rows: AnyRows) -> Flat:
+def compute_mean_row(rows: AnyRows) -> Flat:
     """Return the mean of the rows that the attackers know."""
     mean = Mixed([rows], torch.full((1, rows.n), 1 / rows.n, dtype=torch.float64))
     return combine_pass(mean)[0]

@@ -7,12 +7,12 @@ from typing import ClassVar
 
 from byzflow.operators import param
 from byzflow.rows import AnyRows, Rows
-from byzflow_attacks.candidates import Candidates, Fitted, Search, most
-from byzflow_attacks.directions import StandardDeviation, column_vector
+from byzflow_attacks.candidates import Candidates, Search, SearchingAttack, search_maximum
+from byzflow_attacks.directions import StandardDeviation, compute_column_vector
 
 
 @dataclass(frozen=True)
-class OptALIE(Fitted):
+class OptALIE(SearchingAttack):
     """Use ALIE with the z, of either sign, that moves the result of `against` farthest from the honest mean.
 
     Shejwalkar and Houmansadr, NDSS 2021, adapt attacks to a known aggregator; this search is byzflow's own. Pass the
@@ -23,28 +23,28 @@ class OptALIE(Fitted):
 
     name: ClassVar[str] = "opt_alie"
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
-    limit: float = param("largest |z|", 20.0, gt=0)
-    evaluations: int = param("factors to try", 200, ge=20, le=100_000)
+    limit: float = param("maximum |z|", 20.0, gt=0)
+    evaluations: int = param("number of factors to try", 200, ge=20, le=100_000)
 
     @property
     def min_senders(self) -> int:
         """2."""
         return 2
 
-    def beside(self, rows: AnyRows) -> list[Rows]:
+    def compute_extra_vectors(self, rows: AnyRows) -> list[Rows]:
         """Return their standard deviation."""
-        return [column_vector(rows, StandardDeviation())]
+        return [compute_column_vector(rows, StandardDeviation())]
 
-    def worst(self, candidates: Candidates) -> Search:
+    def search_worst_vector(self, candidates: Candidates) -> Search:
         """Search mean - z std."""
-        mean, slope = candidates.mean, -candidates.vector(0)
-        unit = candidates.unit(slope)
-        z = yield from most(lambda z: mean + z * slope, -self.limit, self.limit, unit, self.evaluations)
+        mean, slope = candidates.mean, -candidates.build_vector_weights(0)
+        unit = candidates.compute_unit_step(slope)
+        z = yield from search_maximum(lambda z: mean + z * slope, -self.limit, self.limit, unit, self.evaluations)
         return mean + z * slope
 
 
 @dataclass(frozen=True)
-class OptIPM(Fitted):
+class OptIPM(SearchingAttack):
     """Use IPM with the tau, of either sign, that moves the result of `against` farthest from the honest mean.
 
     It works as opt_alie, but along the mean itself: it sends -tau times the mean.
@@ -52,12 +52,14 @@ class OptIPM(Fitted):
 
     name: ClassVar[str] = "opt_ipm"
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
-    limit: float = param("largest |tau|", 20.0, gt=0)
-    evaluations: int = param("factors to try", 200, ge=20, le=100_000)
+    limit: float = param("maximum |tau|", 20.0, gt=0)
+    evaluations: int = param("number of factors to try", 200, ge=20, le=100_000)
 
-    def worst(self, candidates: Candidates) -> Search:
+    def search_worst_vector(self, candidates: Candidates) -> Search:
         """Return -tau mean. The search is finer where the row is near the mean: there, u = tau + 1 is near 0."""
         mean = candidates.mean
         low, high = 1 - self.limit, 1 + self.limit
-        u = yield from most(lambda u: mean - u * mean, low, high, candidates.unit(mean), self.evaluations)
+        u = yield from search_maximum(
+            lambda u: mean - u * mean, low, high, candidates.compute_unit_step(mean), self.evaluations
+        )
         return mean - u * mean

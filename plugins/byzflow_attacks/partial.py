@@ -12,9 +12,9 @@ from torch import Tensor
 from byzflow.layout import Flat
 from byzflow.operators import Attack, RowsOperator, param, seeded
 from byzflow.rows import AnyRows
-from byzflow_attacks.noise import mean_row, per_attacker
+from byzflow_attacks.noise import compute_mean_row, draw_vector_per_attacker
 
-INTS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+INT_DTYPE_BY_BYTES = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 @dataclass(frozen=True)
@@ -27,22 +27,22 @@ class PartialDrop(Attack, RowsOperator):
 
     name: ClassVar[str] = "partial_drop"
     p: float = param("share of coordinates that are dropped", 0.3, gt=0, le=1)
-    seed: int = param("seed of the choice", 0, ge=0)
+    seed: int = param("seed for choosing the coordinates", 0, ge=0)
 
     def produce(self, rows: AnyRows, *, round: int = 0) -> list[Flat]:
         """Return f vectors of d coordinates."""
-        base, d = mean_row(rows), rows.layout.d
+        base, d = compute_mean_row(rows), rows.layout.d
         generator = seeded(self.seed, self.name, round)
-        tops = [float(leaf.abs().amax()) if leaf.numel() else -1.0 for leaf in base]
-        largest = int(base[tops.index(max(tops))].abs().argmax()) if d else 0
-        start = sum(leaf.numel() for leaf in base[: tops.index(max(tops))])
+        maxima = [float(leaf.abs().amax()) if leaf.numel() else -1.0 for leaf in base]
+        largest = int(base[maxima.index(max(maxima))].abs().argmax()) if d else 0
+        start = sum(leaf.numel() for leaf in base[: maxima.index(max(maxima))])
 
-        def draw() -> Tensor:
+        def draw_keep_mask() -> Tensor:
             keep = torch.rand(d, generator=generator) >= self.p
             keep[start + largest : start + largest + 1] = False
             return keep
 
-        return per_attacker(rows.layout, self.f, draw, lambda keep, k: base[k] * keep)
+        return draw_vector_per_attacker(rows.layout, self.f, draw_keep_mask, lambda keep, k: base[k] * keep)
 
 
 @dataclass(frozen=True)
@@ -54,26 +54,26 @@ class BitFlip(Attack, RowsOperator):
     """
 
     name: ClassVar[str] = "bit_flip"
-    p: float = param("share of coordinates that are hit", 0.01, ge=0, le=1)
-    seed: int = param("seed of the flips", 0, ge=0)
+    p: float = param("share of coordinates with a flipped bit", 0.01, ge=0, le=1)
+    seed: int = param("seed for choosing the bits", 0, ge=0)
 
     def produce(self, rows: AnyRows, *, round: int = 0) -> list[Flat]:
         """Return f vectors of d coordinates."""
-        base, d = mean_row(rows), rows.layout.d
+        base, d = compute_mean_row(rows), rows.layout.d
         generator = seeded(self.seed, self.name, round)
 
-        def flipped(draw: Tensor, k: int) -> Tensor:
-            info, whole = torch.finfo(base[k].dtype), INTS[base[k].itemsize]
-            mantissa = round_log2(info.eps)
-            bit = mantissa + (draw / self.p * (info.bits - 1 - mantissa)).to(whole)  # draw < p picks a bit evenly
+        def flip_exponent_bits(draw: Tensor, k: int) -> Tensor:
+            info, int_dtype = torch.finfo(base[k].dtype), INT_DTYPE_BY_BYTES[base[k].itemsize]
+            mantissa = _count_mantissa_bits(info.eps)
+            bit = mantissa + (draw / self.p * (info.bits - 1 - mantissa)).to(int_dtype)  # draw < p picks a bit evenly
             flips = torch.where(draw < self.p, torch.ones_like(bit) << bit, 0)
-            return (base[k].view(whole) ^ flips.to(whole)).view(base[k].dtype)
+            return (base[k].view(int_dtype) ^ flips.to(int_dtype)).view(base[k].dtype)
 
-        return per_attacker(
-            rows.layout, self.f, lambda: torch.rand(d, generator=generator, dtype=torch.float64), flipped
+        return draw_vector_per_attacker(
+            rows.layout, self.f, lambda: torch.rand(d, generator=generator, dtype=torch.float64), flip_exponent_bits
         )
 
 
-def round_log2(eps: float) -> int:
+def _count_mantissa_bits(eps: float) -> int:
     """Return the number of mantissa bits of a type whose smallest step above 1 is eps."""
     return -round(math.log2(eps))

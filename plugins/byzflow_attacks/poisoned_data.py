@@ -38,7 +38,7 @@ def backdoor(
 ) -> tuple[Tensor, Tensor]:
     """Return a batch whose first `share` has a trigger and the label `target` (BadNets).
 
-    A tensor replaces the last places of the last axes: (3, 3) the lower right corner of images (..., height, width). A
+    A tensor replaces the last entries of the last axes: (3, 3) the lower right corner of images (..., height, width). A
     function gets a copy of the samples, and returns them with the trigger.
     """
     count = round(share * len(x))

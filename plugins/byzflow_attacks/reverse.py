@@ -21,7 +21,7 @@ class Reverse(Attack, Mixing):
 
     name: ClassVar[str] = "reverse"
     measures: ClassVar[Measures] = "norms"
-    scale: float = param("factor of the reversed mean", 100.0, gt=0)
+    scale: float = param("factor by which the negated honest mean is scaled", 100.0, gt=0)
 
     def weights(self, gram: Gram) -> Tensor:
         """Return (h,) weights of -scale/h."""

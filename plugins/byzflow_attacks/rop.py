@@ -12,8 +12,8 @@ from torch import Tensor
 
 from byzflow.gram import Gram
 from byzflow.operators import Attack, CoordinateWise, Mixing, param
-from byzflow_attacks.alie import Z, fewest, shift
-from byzflow_attacks.directions import Ones, arrow, length, mean_weights
+from byzflow_attacks.alie import Z, find_min_honest_count, resolve_z
+from byzflow_attacks.directions import Ones, build_mean_weights, compute_combination_norm, to_difference_weights
 
 
 @dataclass(frozen=True)
@@ -32,12 +32,12 @@ class ROP(Attack, Mixing):
     pi: float = param("share of the centre in the location", 1.0, ge=0, le=1)
     lam: float = param("share of the centre in the reference", 0.9, ge=0, le=1)
     angle: float = param("degrees between the perturbation and the reference", 270.0)
-    z: Z = param("length of the perturbation; a word: as for alie", "quantile")
+    z: Z = param("length of the perturbation: a number, or a formula of alie", "quantile")
 
     @property
     def min_senders(self) -> int:
         """1, or more if the quantile is outside (0, 1)."""
-        return fewest(self.z if self.knowledge == "omniscient" else 0.0, self.f, 1)
+        return find_min_honest_count(self.z if self.knowledge == "omniscient" else 0.0, self.f, 1)
 
     @property
     def pivots(self) -> Mapping[str, CoordinateWise]:
@@ -46,19 +46,21 @@ class ROP(Attack, Mixing):
 
     def weights(self, gram: Gram, *, honest: int | None = None) -> Tensor:
         """Return (p - 1,) weights for the rows, the centre and the all-ones vector."""
-        mean, ones = mean_weights(gram), gram.unit(gram.point("ones"))
-        given = "center" in gram.vectors
-        center = gram.unit(gram.point("center")) if given else torch.zeros_like(mean)
-        reference = self.lam * center + (1 - self.lam) * mean if given else mean
-        norm = length(gram, reference)
+        mean, ones = build_mean_weights(gram), gram.unit(gram.point("ones"))
+        has_center = "center" in gram.vectors
+        center = gram.unit(gram.point("center")) if has_center else torch.zeros_like(mean)
+        reference = self.lam * center + (1 - self.lam) * mean if has_center else mean
+        norm = compute_combination_norm(gram, reference)
         reference = reference / norm if norm > 0 else torch.zeros_like(mean)
-        across = ones - float(arrow(gram, ones) @ gram.inner @ arrow(gram, reference)) * reference
-        width = length(gram, across)
-        across = across / width if width > 1e-9 * length(gram, ones) else torch.zeros_like(mean)
-        turn = math.radians(self.angle)
-        perturbation = math.sin(turn) * across + math.cos(turn) * reference
-        return self.pi * center + (1 - self.pi) * mean + self.z_of(honest or gram.n) * perturbation
-
-    def z_of(self, h: int) -> float:
-        """Return z for h honest rows."""
-        return shift(self, self.z, h, self.f)
+        orthogonal = (
+            ones
+            - float(to_difference_weights(gram, ones) @ gram.inner @ to_difference_weights(gram, reference)) * reference
+        )
+        width = compute_combination_norm(gram, orthogonal)
+        orthogonal = (
+            orthogonal / width if width > 1e-9 * compute_combination_norm(gram, ones) else torch.zeros_like(mean)
+        )
+        radians = math.radians(self.angle)
+        perturbation = math.sin(radians) * orthogonal + math.cos(radians) * reference
+        z = resolve_z(self, self.z, honest or gram.n, self.f)
+        return self.pi * center + (1 - self.pi) * mean + z * perturbation

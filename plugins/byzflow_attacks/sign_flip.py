@@ -22,7 +22,7 @@ class SignFlip(Attack, Mixing):
     measures: ClassVar[Measures] = "norms"
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {"byzpy": {"knowledge": "own"}}
     stackable: ClassVar[bool] = True
-    scale: float = param("factor of the reversed mean", 1.0, gt=0)
+    scale: float = param("factor by which the negated honest mean is scaled", 1.0, gt=0)
 
     def weights(self, gram: Gram) -> Tensor:
         """Return -scale/h for each honest row, (..., h)."""

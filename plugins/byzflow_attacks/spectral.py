@@ -10,12 +10,12 @@ from torch import Tensor
 from byzflow.errors import ExtraError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, param
-from byzflow_attacks.dissensus import ToReceiver
+from byzflow_attacks.dissensus import PerReceiverAttack
 
 
 @dataclass(frozen=True)
-class Spectral(ToReceiver, Mixing):
-    """The vector that drives the two least connected parts of a graph apart: x_i + scale phi_i sum_j phi_j x_j.
+class Spectral(PerReceiverAttack, Mixing):
+    """Send the vector that drives the two least connected parts of a graph apart: x_i + scale phi_i sum_j phi_j x_j.
 
     Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418. phi is the Fiedler vector of the
     honest graph, `byzflow.topology.analysis.fiedler`. The first row is the receiver's own half step. The others are
@@ -25,10 +25,10 @@ class Spectral(ToReceiver, Mixing):
     name: ClassVar[str] = "spectral"
     measures: ClassVar[Literal["distances", "norms", "nothing"]] = "nothing"
     paper: ClassVar[str] = "https://arxiv.org/abs/2410.10418"
-    scale: float = param("strength", 10.0)
+    scale: float = param("strength of the attack", 10.0)
 
     def weights(self, gram: Gram, *, fiedler: Tensor | None = None) -> Tensor:
         """Return the weights of the honest rows, (h,): scale phi_i phi_j, and 1 more for the receiver's."""
         if fiedler is None:
-            raise ExtraError(f"{self} needs fiedler, one number a row: see byzflow.topology.analysis.fiedler")
+            raise ExtraError(f"{self} needs fiedler, one number for each update: see byzflow.topology.analysis.fiedler")
         return gram.unit(0)[: gram.n] + self.scale * fiedler[0] * fiedler

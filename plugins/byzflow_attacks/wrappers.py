@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 
 import torch
 
-from byzflow.engine.passes import combine_pass
-from byzflow.engine.result import Aggregation
+from byzflow import Aggregation
 from byzflow.errors import ExtraError, SpecError
 from byzflow.operators import Attack, Nonfinite, RowsOperator, gathered, param, seeded
+from byzflow.passes import combine_pass
 from byzflow.rows import Rows
 
 
@@ -23,15 +23,15 @@ class Wrapper(Attack, RowsOperator):
         """Give the inner attacks the same f, and take over the vectors that they need."""
         super().__post_init__()
         if self.knowledge != "omniscient":
-            raise SpecError(f"{self.name}: give knowledge={self.knowledge} to the attacks inside it")
+            raise SpecError(f"{self.name}: set knowledge={self.knowledge} on its inner attacks")
         for field in fields(self):
             inner = getattr(self, field.name)
             if isinstance(inner, Attack):
                 object.__setattr__(self, field.name, replace(inner, f=self.f))
         vectors = tuple(dict.fromkeys(name for attack in self.inner for name in attack.vectors))
         object.__setattr__(self, "vectors", vectors)
-        same = self.permutation_equivariant and all(attack.permutation_equivariant for attack in self.inner)
-        object.__setattr__(self, "permutation_equivariant", same)
+        equivariant = self.permutation_equivariant and all(attack.permutation_equivariant for attack in self.inner)
+        object.__setattr__(self, "permutation_equivariant", equivariant)
 
     @property
     def inner(self) -> tuple[Attack, ...]:
@@ -54,14 +54,14 @@ class Wrapper(Attack, RowsOperator):
         for attack in self.inner:
             attack.check(n)
 
-    def part(
+    def _run_inner_attack(
         self, attack: Attack, rows: Any, nonfinite: Nonfinite, audit: bool | None, extras: dict[str, Any]
     ) -> Aggregation:
         """Return the result of one inner attack, with the extras that it accepts."""
-        taken = {k: v for k, v in extras.items() if k in attack.accepts or k not in self.accepts}
-        return attack.run(rows, nonfinite=nonfinite, audit=audit, **taken)
+        accepted = {k: v for k, v in extras.items() if k in attack.accepts or k not in self.accepts}
+        return attack.run(rows, nonfinite=nonfinite, audit=audit, **accepted)
 
-    def report(
+    def _merge_results(
         self, rows: Rows, runs: Sequence[Aggregation], answers: list[Any], extras: dict[str, Any]
     ) -> Aggregation:
         """Return the first result with these answers and the states of all."""
@@ -81,16 +81,16 @@ class Mixture(Wrapper):
     """
 
     name: ClassVar[str] = "mixture"
-    first: Attack = param("the attack of the first attackers")
-    second: Attack = param("the attack of the others")
+    first: Attack = param("attack of the first attackers")
+    second: Attack = param("attack of the other attackers")
     share: float = param("share of the attackers that send the first, rounded to the nearest number", 0.5, ge=0, le=1)
 
     def run(self, rows: Any, *, nonfinite: Nonfinite, audit: bool | None = False, **extras: Any) -> Aggregation:
         """Return vectors of the first attack, then of the second."""
         rows = Rows.of(rows)
-        runs = [self.part(attack, rows, nonfinite, audit, extras) for attack in self.inner]
+        runs = [self._run_inner_attack(attack, rows, nonfinite, audit, extras) for attack in self.inner]
         count = int(self.share * self.f + 0.5)
-        return self.report(rows, runs, [*runs[0].value[:count], *runs[1].value[count:]], extras)
+        return self._merge_results(rows, runs, [*runs[0].value[:count], *runs[1].value[count:]], extras)
 
 
 @dataclass(frozen=True)
@@ -101,17 +101,17 @@ class Switching(Wrapper):
     """
 
     name: ClassVar[str] = "switching"
-    first: Attack = param("the attack of the first rounds")
-    second: Attack = param("the attack of the next")
-    every: int = param("rounds until the other one is sent", 1, ge=1)
+    first: Attack = param("attack of the first rounds")
+    second: Attack = param("attack of the following rounds")
+    every: int = param("number of rounds between two switches", 1, ge=1)
 
     def run(self, rows: Any, *, nonfinite: Nonfinite, audit: bool | None = False, **extras: Any) -> Aggregation:
         """Return the vectors of the attack whose turn it is."""
         rows = Rows.of(rows)
-        now = extras.get("round", 0) // self.every % 2
-        attacks = [self.inner[now], *([self.inner[1 - now]] if audit else [])]
-        runs = [self.part(attack, rows, nonfinite, audit, extras) for attack in attacks]
-        return self.report(rows, runs, list(runs[0].value), extras)
+        current = extras.get("round", 0) // self.every % 2
+        attacks = [self.inner[current], *([self.inner[1 - current]] if audit else [])]
+        runs = [self._run_inner_attack(attack, rows, nonfinite, audit, extras) for attack in attacks]
+        return self._merge_results(rows, runs, list(runs[0].value), extras)
 
 
 @dataclass(frozen=True)
@@ -124,10 +124,10 @@ class Sampled(Wrapper):
 
     name: ClassVar[str] = "sampled"
     permutation_equivariant: ClassVar[bool] = False
-    attack: Attack = param("the attack")
-    low: int = param("attackers of a round, at least", 0, ge=0)
-    high: int | None = param("attackers of a round, at most; none: f", None, ge=0)
-    seed: int = param("seed of the choice", 0, ge=0)
+    attack: Attack = param("attack of the active attackers")
+    low: int = param("minimum number of active attackers in a round", 0, ge=0)
+    high: int | None = param("maximum number of active attackers in a round; none: f", None, ge=0)
+    seed: int = param("seed for choosing the attackers", 0, ge=0)
 
     def __post_init__(self) -> None:
         """Raise SpecError if low is above high."""
@@ -144,17 +144,19 @@ class Sampled(Wrapper):
         count = int(torch.randint(low, high + 1, (), generator=generator))
         active = sorted(torch.randperm(f, generator=generator)[:count].tolist())
         idle = [i for i in range(f) if i not in active]
-        whole = [i for i, row in enumerate(rows.sources) if all(bool(torch.isfinite(leaf).all()) for leaf in row)]
-        copied = [whole[k] for k in torch.randint(max(1, len(whole)), (f,), generator=generator) if whole] or [0] * f
+        finite_rows = [i for i, row in enumerate(rows.sources) if all(bool(torch.isfinite(leaf).all()) for leaf in row)]
+        copied = [
+            finite_rows[k] for k in torch.randint(max(1, len(finite_rows)), (f,), generator=generator) if finite_rows
+        ] or [0] * f
         own = Rows.of(extras["own"]) if extras.get("own") is not None and f else None
         if own is not None and own.n != f:
-            raise ExtraError(f"{self} needs one own row for each of f = {f} attackers, got {own.n}")
+            raise ExtraError(f"{self} needs one own update for each of f = {f} attackers, got {own.n}")
         clean = rows.take([copied[i] for i in idle]) if own is None else own.take(idle)
         if own is not None:
             extras = extras | {"own": own.take(active)}
-        seen = Rows((*rows.sources, *clean.sources), rows.layout)
-        run = self.part(replace(self.attack, f=count), seen, nonfinite, audit, extras)
-        sent = dict(zip(active, run.value, strict=True))
-        sent |= {i: rows.layout.restore(flat) for i, flat in zip(idle, combine_pass(clean), strict=True)}
+        visible = Rows((*rows.sources, *clean.sources), rows.layout)
+        run = self._run_inner_attack(replace(self.attack, f=count), visible, nonfinite, audit, extras)
+        vectors = dict(zip(active, run.value, strict=True))
+        vectors |= {i: rows.layout.restore(flat) for i, flat in zip(idle, combine_pass(clean), strict=True)}
         run = replace(run, n=run.n - len(idle), rejected=tuple(i for i in run.rejected if i < rows.n))
-        return self.report(rows, [run], [sent[i] for i in range(f)], extras)
+        return self._merge_results(rows, [run], [vectors[i] for i in range(f)], extras)

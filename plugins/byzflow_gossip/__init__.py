@@ -1,19 +1,5 @@
 """Aggregators for gossip, which move a node's own model towards those of its neighbours.
-
-    reference        common parts: the own row, the weights, the Byzantine weight
-    gossip           plain mixing
-    clipped_gossip   differences clipped to the honest neighbours' spread
-    cs_plus          differences clipped for twice the Byzantine weight
-    gts              the farthest neighbours dropped
-    rtc              the farthest neighbours dropped, the others clipped
-    ios              the neighbour farthest from the mean dropped, f times
-    balance          neighbours within a radius that shrinks
-    sketchguard      balance, with a second test on short sketches of the models
-    ubar             near neighbours whose models are good on the own data
-    bridge           each coordinate screened; mix, then step
-
-MoNNA is in byzflow_aggregators, because it needs no weights.
-"""
+MoNNA is in byzflow_aggregators, because it needs no mixing weights."""
 
 from byzflow.hookspecs import hookimpl
 from byzflow.operators import Operator

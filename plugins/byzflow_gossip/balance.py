@@ -11,11 +11,11 @@ from torch import Tensor
 from byzflow.bounds import Bounds
 from byzflow.gram import Gram
 from byzflow.operators import param
-from byzflow_gossip.reference import OwnRow
+from byzflow_gossip.reference import OwnRowAggregator
 
 
 @dataclass(frozen=True)
-class Balance(OwnRow):
+class Balance(OwnRowAggregator):
     """Mix the own model with the mean of the neighbours near it, within a radius that shrinks. Needs no f.
 
     Fang et al., CCS 2024, https://arxiv.org/abs/2406.10416. A neighbour counts up to a distance of gamma exp(-kappa t /
@@ -25,10 +25,10 @@ class Balance(OwnRow):
     name: ClassVar[str] = "balance"
     paper: ClassVar[str] = "https://arxiv.org/abs/2406.10416"
     shift_invariant: ClassVar[bool] = False
-    gamma: float = param("largest distance in the first round, relative to the own norm", 0.3, gt=0)
-    kappa: float = param("how fast it shrinks", 1.0, ge=0)
+    gamma: float = param("maximum distance in the first round, relative to the norm of the own model", 0.3, gt=0)
+    kappa: float = param("decay rate of the maximum distance", 1.0, ge=0)
     alpha: float = param("weight of the own model", 0.5, ge=0, le=1)
-    rounds: int = param("rounds of the whole run", 100, ge=1)
+    rounds: int = param("total number of rounds of the run", 100, ge=1)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return only a note, because the bounds depend on the graph."""
@@ -36,16 +36,16 @@ class Balance(OwnRow):
 
     def weights(self, gram: Gram, *, round: int = 0) -> Tensor:
         """Return (n,) weights: alpha for the own row and the rest for the near ones, or 1 for the own row alone."""
-        own = self.reference_index
-        near = self.near(gram, self.gamma * math.exp(-self.kappa * min(1.0, round / self.rounds)))
-        near[own] = False
-        result = gram.unit(own)[: gram.n].clone()
+        own_index = self.reference_index
+        near = self.find_near_rows(gram, self.gamma * math.exp(-self.kappa * min(1.0, round / self.rounds)))
+        near[own_index] = False
+        result = gram.unit(own_index)[: gram.n].clone()
         if bool(near.any()):
             result *= self.alpha
             result[near] = (1 - self.alpha) / int(near.sum())
         return result
 
-    def near(self, gram: Gram, radius: float) -> Tensor:
+    def find_near_rows(self, gram: Gram, radius: float) -> Tensor:
         """Return which rows are within `radius` times the own norm, (n,) bool."""
-        own = self.reference_index
-        return gram.squared_distances[own].sqrt() <= radius * float(gram.squared_norms[own].sqrt())
+        own_index = self.reference_index
+        return gram.squared_distances[own_index].sqrt() <= radius * float(gram.squared_norms[own_index].sqrt())

@@ -28,9 +28,11 @@ class Bridge(CoordinateWise):
     permutation_equivariant: ClassVar[bool] = False
     starts_from_own: ClassVar[bool] = True
     mixes_first: ClassVar[bool] = True
-    f: int = faults("neighbours that may be Byzantine")
-    screen: Literal["trim", "median"] = param("what is made of the neighbours", "trim")
-    reference_index: int = param("the own row", 0, ge=0, kw_only=True)
+    f: int = faults("number of neighbours that may be Byzantine")
+    screen: Literal["screening of the neighbours' values: trimming, or their median", "median"] = param(
+        "what is made of the neighbours", "trim"
+    )
+    reference_index: int = param("index of the node's own model", 0, ge=0, kw_only=True)
 
     @property
     def min_senders(self) -> int:
@@ -44,18 +46,20 @@ class Bridge(CoordinateWise):
     def without(self, rejected: tuple[int, ...], n: int) -> Self:
         """Return the aggregator with the index of the own row among the rows left."""
         if self.reference_index in rejected:
-            raise SpecError(f"{self}: the own row holds NaN or Inf")
+            raise SpecError(f"{self}: the own model holds NaN or Inf")
         return self.starting_from(self.reference_index - sum(row < self.reference_index for row in rejected))
 
     def columns(self, x: Tensor) -> Tensor:
         """Return the screened mean of each column, (n, b) -> (b,)."""
-        own = self.reference_index
-        others = torch.cat([x[:own], x[own + 1 :]]).sort(0).values
+        own_index = self.reference_index
+        others = torch.cat([x[:own_index], x[own_index + 1 :]]).sort(0).values
         if self.screen == "median":
             middle = len(others) // 2
             screened = others[middle].double()
             if len(others) % 2 == 0:
                 screened = (others[middle - 1].double() + screened) / 2
-            return ((x[own].double() + screened) / 2).to(x.dtype)
-        kept = others[self.f : len(others) - self.f]
-        return ((x[own].double() + kept.sum(0, dtype=torch.float64)) / (len(kept) + 1)).to(x.dtype)
+            return ((x[own_index].double() + screened) / 2).to(x.dtype)
+        inner_values = others[self.f : len(others) - self.f]
+        return ((x[own_index].double() + inner_values.sum(0, dtype=torch.float64)) / (len(inner_values) + 1)).to(
+            x.dtype
+        )

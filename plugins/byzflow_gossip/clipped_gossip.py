@@ -10,11 +10,11 @@ import numpy as np
 from byzflow.bounds import Bounds
 from byzflow.gram import take
 from byzflow.operators import param
-from byzflow_gossip.reference import ROUNDING, Bounded, Floats, clip
+from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, Floats, compute_clip_factors
 
 
 @dataclass(frozen=True)
-class ClippedGossip(Bounded):
+class ClippedGossip(BoundedWeightMixing):
     """Mix the neighbours' differences from the own model, each clipped to length tau. Needs n >= 2f + 1.
 
     He, Karimireddy and Jaggi, 2022, https://arxiv.org/abs/2202.01545. If `tau` is not given, tau^2 = sum_S w_j r_j^2 /
@@ -26,29 +26,31 @@ class ClippedGossip(Bounded):
     aliases: ClassVar[tuple[str, ...]] = ("scc", "scclip")
     paper: ClassVar[str] = "https://arxiv.org/abs/2202.01545"
     stackable: ClassVar[bool] = True
-    tau: float | None = param("length to clip to, in the unit of the rows' norm; none: adaptive", None, ge=0)
+    tau: float | None = param("clipping radius, in the unit of the models' norm; none: adaptive", None, ge=0)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return only a note, because the bounds depend on the graph."""
         return Bounds(note="max b <= c gamma^2, gamma the spectral gap of the honest graph")
 
     @property
-    def adaptive(self) -> bool:
+    def needs_byzantine_weight(self) -> bool:
         """Whether tau is computed from the distances, because none is given."""
         return self.tau is None
 
-    def shares(self, r: Floats, w: Floats) -> Floats:
-        """Return min(1, tau / r)."""
-        return clip(r, self.radius(r, w) if self.tau is None else self.tau)
+    def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
+        """Return min(1, tau / distance)."""
+        return compute_clip_factors(
+            distances, self._compute_clipping_radius(distances, w) if self.tau is None else self.tau
+        )
 
-    def radius(self, r: Floats, w: Floats) -> Floats:
+    def _compute_clipping_radius(self, distances: Floats, w: Floats) -> Floats:
         """Return the radius tau, (..., 1); inf for b = 0.
 
         It comes from the nearest neighbours whose weights sum to sum(w) - b, or just more.
         """
-        b = self.borne(w)
-        order = np.argsort(r, kind="stable")
+        b = self.compute_byzantine_weight(w)
+        order = np.argsort(distances, kind="stable")
         weight = take(w, order)
-        needed = weight.cumsum(-1) - weight < w.sum(-1, keepdims=True) - b - ROUNDING  # not enough lies before it
-        squares = np.where(needed, weight * take(r, order) ** 2, 0.0).sum(-1, keepdims=True)
+        in_nearest_set = weight.cumsum(-1) - weight < w.sum(-1, keepdims=True) - b - WEIGHT_SUM_TOLERANCE
+        squares = np.where(in_nearest_set, weight * take(distances, order) ** 2, 0.0).sum(-1, keepdims=True)
         return np.where(b > 0, np.sqrt(squares) / np.sqrt(np.where(b > 0, b, 1.0)), np.inf)

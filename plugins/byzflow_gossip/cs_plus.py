@@ -10,11 +10,11 @@ import numpy as np
 from byzflow.bounds import Bounds
 from byzflow.gram import take
 from byzflow.operators import param
-from byzflow_gossip.reference import ROUNDING, Bounded, Floats, clip
+from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, Floats, compute_clip_factors
 
 
 @dataclass(frozen=True)
-class CSPlus(Bounded):
+class CSPlus(BoundedWeightMixing):
     """Mix the neighbours' differences from the own model, clipped for twice the Byzantine weight. Needs n >= 2f + 1.
 
     Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418. The neighbours whose differences are
@@ -26,19 +26,21 @@ class CSPlus(Bounded):
     aliases: ClassVar[tuple[str, ...]] = ("cg_plus",)
     paper: ClassVar[str] = "https://arxiv.org/abs/2410.10418"
     stackable: ClassVar[bool] = True
-    step: float = param("the paper's eta_c: how far to go", 1.0, gt=0)
+    step: float = param("mixing step size, eta_c in the paper", 1.0, gt=0)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return only a note, because the bounds depend on the graph."""
-        return Bounds(note="bears b/mu2 up to nearly the best possible, mu2 of the honest graph", rho=2)
+        return Bounds(note="tolerates nearly the best possible b/mu2, with mu2 of the honest graph", rho=2)
 
-    def shares(self, r: Floats, w: Floats) -> Floats:
-        """Return min(1, tau / r).
+    def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
+        """Return min(1, tau / distance).
 
-        tau is the largest r_(k) with weight <= sum(w) - 2 b up to it, or 0 if there is none.
+        tau is the largest distance with weight <= sum(w) - 2 b up to it, or 0 if there is none.
         """
-        b = self.borne(w)
-        order = np.argsort(r, kind="stable")
-        limit = w.sum(-1, keepdims=True) - 2 * b + np.minimum(ROUNDING, b)  # less than b itself, however small b is
-        tau = np.where(take(w, order).cumsum(-1) <= limit, take(r, order), 0.0).max(-1, keepdims=True)
-        return self.step * clip(r, np.where(b > 0, tau, np.inf))
+        b = self.compute_byzantine_weight(w)
+        order = np.argsort(distances, kind="stable")
+        limit = (
+            w.sum(-1, keepdims=True) - 2 * b + np.minimum(WEIGHT_SUM_TOLERANCE, b)
+        )  # less than b itself, however small b is
+        tau = np.where(take(w, order).cumsum(-1) <= limit, take(distances, order), 0.0).max(-1, keepdims=True)
+        return self.step * compute_clip_factors(distances, np.where(b > 0, tau, np.inf))

@@ -10,11 +10,11 @@ import numpy as np
 from byzflow.bounds import Bounds
 from byzflow.gram import Gram
 from byzflow.operators import Measures
-from byzflow_gossip.reference import Floats, FromReference
+from byzflow_gossip.reference import DifferenceMixing, Floats
 
 
 @dataclass(frozen=True)
-class Gossip(FromReference):
+class Gossip(DifferenceMixing):
     """Mix the models by `weights`, 1/n each by default. One malicious neighbour can move the result anywhere."""
 
     name: ClassVar[str] = "gossip"
@@ -24,12 +24,12 @@ class Gossip(FromReference):
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return a breakdown point of 0."""
-        return Bounds(breakdown=0.0, note="one Byzantine row moves it anywhere")
+        return Bounds(breakdown=0.0, note="one Byzantine update moves it anywhere")
 
-    def lengths(self, gram: Gram) -> Floats:
+    def compute_distances_to_own(self, gram: Gram) -> Floats:
         """Return zeros, (..., n), because the weights do not depend on distances."""
         return np.zeros(gram.squares.shape)
 
-    def shares(self, r: Floats, w: Floats) -> Floats:
+    def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
         """Return 1 for every difference."""
-        return np.ones_like(r)
+        return np.ones_like(distances)

@@ -10,11 +10,11 @@ import numpy as np
 from byzflow.bounds import Bounds
 from byzflow.gram import take
 from byzflow.operators import param
-from byzflow_gossip.reference import ROUNDING, Bounded, Floats
+from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, Floats
 
 
 @dataclass(frozen=True)
-class GTS(Bounded):
+class GTS(BoundedWeightMixing):
     """Mix without the farthest neighbours, up to the Byzantine weight. Needs n >= 2f + 1.
 
     Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418. It drops exactly the weight b, so the
@@ -26,17 +26,19 @@ class GTS(Bounded):
     aliases: ClassVar[tuple[str, ...]] = ("sparse_nna",)
     paper: ClassVar[str] = "https://arxiv.org/abs/2410.10418"
     stackable: ClassVar[bool] = True
-    step: float = param("the paper's eta_c: how far to go", 1.0, gt=0)
+    step: float = param("mixing step size, eta_c in the paper", 1.0, gt=0)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return only a note, because the bounds depend on the graph."""
-        return Bounds(note="bears less b/mu2 than cs_plus, mu2 of the honest graph", rho=4)
+        return Bounds(note="tolerates a smaller b/mu2 than cs_plus, with mu2 of the honest graph", rho=4)
 
-    def shares(self, r: Floats, w: Floats) -> Floats:
+    def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
         """Return 1 for the nearest, up to weight sum(w) - b, 0 for the farthest, and a part for the one between."""
-        order = np.argsort(r, kind="stable")
+        order = np.argsort(distances, kind="stable")
         weight = take(w, order)
-        left = np.clip(w.sum(-1, keepdims=True) - self.borne(w) - (weight.cumsum(-1) - weight), 0.0, weight)
-        left[left < ROUNDING] = 0.0  # what rounding leaves of a weight would let a row of 1e30 in
-        share: Floats = take(left / np.where(weight > 0, weight, 1.0), np.argsort(order))
+        remaining = np.clip(
+            w.sum(-1, keepdims=True) - self.compute_byzantine_weight(w) - (weight.cumsum(-1) - weight), 0.0, weight
+        )
+        remaining[remaining < WEIGHT_SUM_TOLERANCE] = 0.0  # a rounding residue of a weight would let a row of 1e30 in
+        share: Floats = take(remaining / np.where(weight > 0, weight, 1.0), np.argsort(order))
         return self.step * share

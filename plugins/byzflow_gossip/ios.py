@@ -12,11 +12,11 @@ from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
 from byzflow.gram import Gram
 from byzflow.operators import Measures, faults
-from byzflow_gossip.reference import OwnRow
+from byzflow_gossip.reference import OwnRowAggregator
 
 
 @dataclass(frozen=True)
-class IOS(OwnRow):
+class IOS(OwnRowAggregator):
     """Remove the neighbour farthest from the weighted mean, f times, then take the mean. Needs n >= 2f + 1.
 
     Wu, Chen and Ling, IEEE TSP 2023, https://arxiv.org/abs/2206.04568. Any f neighbours must weigh less than a third of
@@ -29,7 +29,7 @@ class IOS(OwnRow):
     paper: ClassVar[str] = "https://arxiv.org/abs/2206.04568"
     measures: ClassVar[Measures] = "distances"
     stackable: ClassVar[bool] = True
-    f: int = faults("neighbours that may be Byzantine")
+    f: int = faults("number of neighbours that may be Byzantine")
 
     @property
     def min_senders(self) -> int:
@@ -42,18 +42,20 @@ class IOS(OwnRow):
 
     def weights(self, gram: Gram, *, weights: Tensor | None = None) -> Tensor:
         """Return (..., n) weights of W for the rows that are left, with sum 1."""
-        own, shape = self.reference_index, (*gram.inner.shape[:-2], gram.n)
+        own_index, shape = self.reference_index, (*gram.inner.shape[:-2], gram.n)
         if weights is None:
-            left = torch.full(shape, 1 / (gram.n + self.absent), dtype=torch.float64)
+            remaining = torch.full(shape, 1 / (gram.n + self.absent), dtype=torch.float64)
         elif weights.shape != shape:
-            raise ExtraError(f"{self}: weights speak of {weights.shape[-1]} rows, and there are {gram.n}")
+            raise ExtraError(f"{self}: expected {gram.n} weights, one for each update, got {weights.shape[-1]}")
         else:
-            left = weights.double().clone()
-        left[..., own] += (1 - left.sum(-1)).clamp(min=0)  # missing neighbours count as the own row
+            remaining = weights.double().clone()
+        remaining[..., own_index] += (1 - remaining.sum(-1)).clamp(min=0)  # missing neighbours count as the own row
         if gram.infinite is not None:
-            left[gram.infinite] = 0.0
+            remaining[gram.infinite] = 0.0
         for _ in range(min(self.f, gram.n - 1)):
-            away = gram.squared_distances_to(left / left.sum(-1, keepdim=True)).masked_fill(left <= 0, -1.0)
-            away[..., own] = -2.0  # it stays, even if nobody else is left
-            left.scatter_(-1, away.argmax(-1, keepdim=True), 0.0)
-        return left / left.sum(-1, keepdim=True)
+            distances = gram.squared_distances_to(remaining / remaining.sum(-1, keepdim=True)).masked_fill(
+                remaining <= 0, -1.0
+            )
+            distances[..., own_index] = -2.0  # it stays, even if no other row is left
+            remaining.scatter_(-1, distances.argmax(-1, keepdim=True), 0.0)
+        return remaining / remaining.sum(-1, keepdim=True)

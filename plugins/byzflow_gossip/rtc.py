@@ -9,11 +9,11 @@ import numpy as np
 
 from byzflow.bounds import Bounds
 from byzflow.gram import take
-from byzflow_gossip.reference import ROUNDING, Bounded, Floats, clip
+from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, Floats, compute_clip_factors
 
 
 @dataclass(frozen=True)
-class RTC(Bounded):
+class RTC(BoundedWeightMixing):
     """Mix without the farthest neighbours, and clip the differences of the others. Needs n >= 2f + 1.
 
     Yang and Ghaderi, AAAI 2024. The farthest neighbours are removed until their weight is b or more. The differences of
@@ -30,15 +30,19 @@ class RTC(Bounded):
         """Return only a note, because the bounds depend on the graph."""
         return Bounds(note="for data that differ between nodes; b must be the true Byzantine weight or more")
 
-    def shares(self, r: Floats, w: Floats) -> Floats:
-        """Return 0 for removed neighbours, and min(1, tau / r) for the others."""
-        b = self.borne(w)
-        order = np.argsort(-r, kind="stable")  # the farthest first
+    def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
+        """Return 0 for removed neighbours, and min(1, tau / distance) for the others."""
+        b = self.compute_byzantine_weight(w)
+        order = np.argsort(-distances, kind="stable")  # the farthest first
         weight = take(w, order)
-        enough = weight.cumsum(-1) - weight >= b - ROUNDING  # removed while the weight before is not enough yet
-        kept = take(enough, np.argsort(order)) | (b <= 0)
-        near = np.where(kept, r, 0.0)
+        beyond_b = (
+            weight.cumsum(-1) - weight >= b - WEIGHT_SUM_TOLERANCE
+        )  # rows are removed until their weight reaches b
+        keep = take(beyond_b, np.argsort(order)) | (b <= 0)
+        near = np.where(keep, distances, 0.0)
         squares = (w * near**2).sum(-1, keepdims=True)
         return np.where(
-            kept, clip(near, np.where(b > 0, np.sqrt(squares) / np.sqrt(np.where(b > 0, b, 1.0)), np.inf)), 0.0
+            keep,
+            compute_clip_factors(near, np.where(b > 0, np.sqrt(squares) / np.sqrt(np.where(b > 0, b, 1.0)), np.inf)),
+            0.0,
         )

@@ -12,7 +12,7 @@ from byzflow.gram import Gram
 from byzflow.operators import param, seeded
 from byzflow_gossip.balance import Balance
 
-AT_ONCE = 1 << 16  # numbers that are read together
+VALUES_PER_BATCH = 1 << 16
 
 
 @dataclass(frozen=True)
@@ -27,23 +27,23 @@ class SketchGuard(Balance):
 
     name: ClassVar[str] = "sketchguard"
     paper: ClassVar[str] = "https://arxiv.org/abs/2510.07922"
-    size: int = param("numbers in a sketch", 1000, ge=1, le=100_000)
-    seed: int = param("seed of the groups and signs", 0, ge=0)
+    size: int = param("length of a sketch", 1000, ge=1, le=100_000)
+    seed: int = param("seed of the sketch's groups and signs", 0, ge=0)
 
-    def near(self, gram: Gram, radius: float) -> Tensor:
+    def find_near_rows(self, gram: Gram, radius: float) -> Tensor:
         """Return which rows pass both tests, (n,) bool."""
-        sketches = self.sketches(gram)
-        own = sketches[self.reference_index]
-        near: Tensor = (sketches - own).norm(dim=1) <= radius * own.norm()
-        return near & super().near(gram, radius)
+        sketches = self.compute_sketches(gram)
+        own_sketch = sketches[self.reference_index]
+        near: Tensor = (sketches - own_sketch).norm(dim=1) <= radius * own_sketch.norm()
+        return near & super().find_near_rows(gram, radius)
 
-    def sketches(self, gram: Gram) -> Tensor:
+    def compute_sketches(self, gram: Gram) -> Tensor:
         """Return the sketch of each row, (n, size) float64."""
         generator = seeded(self.seed, self.name, 0)
         total = torch.zeros(gram.n, self.size, dtype=torch.float64)
-        step = max(1, AT_ONCE // gram.n)
+        step = max(1, VALUES_PER_BATCH // gram.n)
         for start in range(0, gram.d, step):
             x = gram.coordinates(torch.arange(start, min(gram.d, start + step))).double().cpu()
-            drawn = torch.randint(2 * self.size, x.shape[1:], generator=generator)
-            total.index_add_(1, drawn // 2, x * (drawn % 2 * 2 - 1))
+            hashes = torch.randint(2 * self.size, x.shape[1:], generator=generator)
+            total.index_add_(1, hashes // 2, x * (hashes % 2 * 2 - 1))
         return total

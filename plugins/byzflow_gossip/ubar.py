@@ -13,11 +13,11 @@ from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
 from byzflow.gram import Gram
 from byzflow.operators import param
-from byzflow_gossip.reference import OwnRow
+from byzflow_gossip.reference import OwnRowAggregator
 
 
 @dataclass(frozen=True)
-class UBAR(OwnRow):
+class UBAR(OwnRowAggregator):
     """Mix the own model with near neighbours whose models have no larger loss on the own batch. Needs no f.
 
     Guo et al., 2020, https://arxiv.org/abs/2002.08569. The share rho of the neighbours that is nearest is tested. Those
@@ -28,7 +28,7 @@ class UBAR(OwnRow):
     name: ClassVar[str] = "ubar"
     aliases: ClassVar[tuple[str, ...]] = ("mozi",)
     paper: ClassVar[str] = "https://arxiv.org/abs/2002.08569"
-    rho: float = param("share of the neighbours that is honest", 0.4, gt=0, le=1)
+    rho: float = param("assumed share of honest neighbours", 0.4, gt=0, le=1)
     alpha: float = param("weight of the own model", 0.5, ge=0, le=1)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
@@ -38,18 +38,18 @@ class UBAR(OwnRow):
     def weights(self, gram: Gram, *, losses: Tensor | None = None) -> Tensor:
         """Return (n,) weights: alpha for the own row, and equal parts of the rest for those that count."""
         if losses is None:
-            raise ExtraError(f"{self} needs losses, one number a row: the loss of each model on the own batch")
-        own = self.reference_index
-        result = gram.unit(own)[: gram.n].clone()
+            raise ExtraError(f"{self} needs losses, one for each update: the loss of each model on the own batch")
+        own_index = self.reference_index
+        result = gram.unit(own_index)[: gram.n].clone()
         if gram.n == 1:
             return result
-        away = gram.squared_distances[own].clone()
-        away[own] = torch.inf
-        tried = away.argsort(stable=True)[: max(1, math.ceil(self.rho * (gram.n - 1)))]
-        told = torch.where(losses.isnan(), torch.inf, losses)
-        good = tried[told[tried] <= told[own]]
-        if not len(good):
-            good = tried[told[tried].argmin()].reshape(1)
+        distances = gram.squared_distances[own_index].clone()
+        distances[own_index] = torch.inf
+        nearest = distances.argsort(stable=True)[: max(1, math.ceil(self.rho * (gram.n - 1)))]
+        scores = torch.where(losses.isnan(), torch.inf, losses)
+        accepted = nearest[scores[nearest] <= scores[own_index]]
+        if not len(accepted):
+            accepted = nearest[scores[nearest].argmin()].reshape(1)
         result *= self.alpha
-        result[good] = (1 - self.alpha) / len(good)
+        result[accepted] = (1 - self.alpha) / len(accepted)
         return result

@@ -12,7 +12,7 @@ from torch import Tensor
 from byzflow.bounds import Bounds
 from byzflow.gram import Gram
 from byzflow.operators import Measures, PreAggregator, faults
-from byzflow_preaggregators.clipping import shrink
+from byzflow_preaggregators.clipping import compute_clip_factors
 
 
 @dataclass(frozen=True)
@@ -38,6 +38,6 @@ class ARC(PreAggregator):
     def weights(self, gram: Gram) -> Tensor:
         """Return a diagonal matrix with the factor of each row, (..., n, n)."""
         norms = gram.squared_norms.sqrt()
-        clipped = 2 * self.f * (gram.n - self.f) // gram.n
-        limit = torch.from_numpy(np.sort(norms.numpy())[..., -1 - clipped, None])
-        return torch.diag_embed(shrink(norms, limit))
+        num_clipped = 2 * self.f * (gram.n - self.f) // gram.n
+        limit = torch.from_numpy(np.sort(norms.numpy())[..., -1 - num_clipped, None])
+        return torch.diag_embed(compute_clip_factors(norms, limit))

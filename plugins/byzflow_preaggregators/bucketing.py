@@ -28,8 +28,8 @@ class Bucketing(PreAggregator):
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {"byzfl": {"s": 1}}
     shift_invariant: ClassVar[bool] = True
     permutation_equivariant: ClassVar[bool] = False
-    s: int = param("rows in a bucket", 2, ge=1)
-    seed: int = param("seed of the order", 0, ge=0)
+    s: int = param("number of updates in a bucket", 2, ge=1)
+    seed: int = param("seed for shuffling the updates", 0, ge=0)
 
     def out_rows(self, n: int) -> int:
         """Return ceil(n / s)."""

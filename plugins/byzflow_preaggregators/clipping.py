@@ -14,10 +14,10 @@ from byzflow.gram import Gram
 from byzflow.operators import Measures, PreAggregator, param
 
 
-def shrink(norms: Tensor, limit: Tensor | float) -> Tensor:
+def compute_clip_factors(norms: Tensor, limit: Tensor | float) -> Tensor:
     """Return min(1, limit / norm), the factor that clips each row to the limit: (..., n). It is 1 for a zero row."""
-    lengths, most = norms.numpy(), limit.numpy() if isinstance(limit, Tensor) else limit
-    return torch.from_numpy(np.divide(most, lengths, out=np.ones(lengths.shape), where=lengths > most))
+    lengths, max_norm = norms.numpy(), limit.numpy() if isinstance(limit, Tensor) else limit
+    return torch.from_numpy(np.divide(max_norm, lengths, out=np.ones(lengths.shape), where=lengths > max_norm))
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class Clipping(PreAggregator):
     measures: ClassVar[Measures] = "norms"
     aliases: ClassVar[tuple[str, ...]] = ("static_clipping", "norm_clipping")
     stackable: ClassVar[bool] = True
-    c: float = param("largest norm that is left alone", 2.0, gt=0)
+    c: float = param("maximum norm of an update", 2.0, gt=0)
 
     def improve(self, rest: Bounds, n: int, f: int) -> Bounds:
         """Return the breakdown point alone, because a fixed threshold is not robust."""
@@ -39,4 +39,4 @@ class Clipping(PreAggregator):
 
     def weights(self, gram: Gram) -> Tensor:
         """Return a diagonal matrix with the factor of each row, (..., n, n)."""
-        return torch.diag_embed(shrink(gram.squared_norms.sqrt(), self.c))
+        return torch.diag_embed(compute_clip_factors(gram.squared_norms.sqrt(), self.c))

@@ -9,10 +9,9 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from byzflow.engine.extras import PerRow
-from byzflow.engine.passes import combine_pass
 from byzflow.gram import Gram
 from byzflow.operators import PreAggregator, Step, param
+from byzflow.passes import PerRow, combine_pass
 
 
 @dataclass(frozen=True)
@@ -28,7 +27,7 @@ class Momentum(PreAggregator):
     aliases: ClassVar[tuple[str, ...]] = ("worker_momentum", "sender_momentum")
     paper: ClassVar[str] = "https://arxiv.org/abs/2003.00010"
     memories: ClassVar[frozenset[str]] = frozenset({"momentum"})
-    beta: float = param("share of the past; 0.99 for CIFAR in the literature", 0.9, ge=0, lt=1)
+    beta: float = param("momentum factor: the weight of the past; 0.99 for CIFAR in the literature", 0.9, ge=0, lt=1)
 
     def weights(self, gram: Gram) -> Tensor:
         """Return (n, n) weights, or (n, p - 1) with weights for the past means."""

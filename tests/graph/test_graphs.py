@@ -30,7 +30,7 @@ from byzflow.graph import (
     make_single_operator_graph,
     run_operator,
 )
-from byzflow.graph.session import digest
+from byzflow.graph.session import hash_content
 from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler, MessageTriggerOp, RemoteCallableOp
 
 
@@ -335,8 +335,8 @@ def test_digests_tell_contents_apart() -> None:
         torch.tensor([1]), torch.tensor([1.0]), torch.tensor([[1.0]]), torch.tensor(1.0), np.ones(1), torch.empty(0),
         torch.ones(2, dtype=torch.bfloat16), torch.ones(2, dtype=torch.float16),
     ]  # fmt: skip
-    digests = [digest(value) for value in values]
+    digests = [hash_content(value) for value in values]
     assert None not in digests
     assert len(set(digests)) == len(values)
-    assert digest(object()) is digest([object()]) is digest(np.array([None])) is None
-    assert digest(torch.ones(4)[::2]) == digest(torch.ones(2))
+    assert hash_content(object()) is hash_content([object()]) is hash_content(np.array([None])) is None
+    assert hash_content(torch.ones(4)[::2]) == hash_content(torch.ones(2))

@@ -27,7 +27,7 @@ from byzflow.graph import (
     SubTask,
     run_operator,
 )
-from byzflow.graph.session import digest
+from byzflow.graph.session import hash_content
 
 
 def run(*nodes: GraphNode, **inputs: Any) -> dict[str, Any]:
@@ -233,8 +233,8 @@ def test_what_is_more_than_its_content_has_no_digest() -> None:
         np.ma.masked_array([1], [False]),
         endless,
     ):
-        assert digest(value) is None
+        assert hash_content(value) is None
     z = torch.ones(2, dtype=torch.complex64) * 1j
-    assert digest(torch.conj(z)) == digest(torch.conj(z).resolve_conj()) != digest(z)
+    assert hash_content(torch.conj(z)) == hash_content(torch.conj(z).resolve_conj()) != hash_content(z)
     pairs = [np.zeros(2, dtype=[(name, "f4"), ("b", "f4")]) for name in "ac"]
-    assert digest(pairs[0]) != digest(pairs[1])
+    assert hash_content(pairs[0]) != hash_content(pairs[1])

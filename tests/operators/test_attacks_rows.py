@@ -89,14 +89,14 @@ def test_attackers_may_send_different_rows() -> None:
     ("h", "f", "quantile", "paper"), [(26, 24, 1.43, 1.75), (38, 12, 0.336, 0.583), (16, 4, 0.157, 0.385)]
 )
 def test_z_of_alie(h: int, f: int, quantile: float, paper: float) -> None:
-    assert ALIE(f=f).shift(h) == pytest.approx(quantile, abs=6e-3 if quantile > 1 else 6e-4)
-    assert ALIE(f=f, z="paper-v1").shift(h) == pytest.approx(paper, abs=6e-3 if paper > 1 else 6e-4)
+    assert ALIE(f=f).compute_z(h) == pytest.approx(quantile, abs=6e-3 if quantile > 1 else 6e-4)
+    assert ALIE(f=f, z="paper-v1").compute_z(h) == pytest.approx(paper, abs=6e-3 if paper > 1 else 6e-4)
     x = honest(h, 4)
-    assert torch.allclose(byzflow.attack("alie", x, f=f)[0], x.mean(0) - ALIE(f=f).shift(h) * x.std(0))
+    assert torch.allclose(byzflow.attack("alie", x, f=f)[0], x.mean(0) - ALIE(f=f).compute_z(h) * x.std(0))
 
 
 def test_alie_warns_where_it_does_not_attack() -> None:
-    assert ALIE(f=1).shift(9) == pytest.approx(-0.14, abs=6e-3)
+    assert ALIE(f=1).compute_z(9) == pytest.approx(-0.14, abs=6e-3)
     with pytest.warns(WeakAttack, match=r"alie\(f=1\) is z = -0.14 <= 0 with 9 honest rows.*alie\(z=1.5\)"):
         byzflow.attack("alie", honest(9), f=1)
 
@@ -211,7 +211,7 @@ def test_rop_is_across_and_where_it_is_said_to_be() -> None:
     mean = x.mean(0)
     p = sent - (0.25 * center + 0.75 * mean)
     reference = 0.9 * center + 0.1 * mean
-    assert p.norm() == pytest.approx(ALIE(f=24).shift(26))
+    assert p.norm() == pytest.approx(ALIE(f=24).compute_z(26))
     assert torch.cosine_similarity(p, reference, dim=0) == pytest.approx(0, abs=1e-9)
     assert p.sum() < 0  # 270 degrees: away from the all-ones vector
     turned = byzflow.attack("rop(z=2, angle=60)", x, f=2, center=center)[0] - center

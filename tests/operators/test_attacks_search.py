@@ -15,8 +15,8 @@ from byzflow.errors import ExtraError, NotEnoughSenders, SpecError
 from byzflow.operators import Operator
 from byzflow.registry.spec import parse_attack
 from byzflow.rows import Rows
-from byzflow_attacks.candidates import SAMPLE, Candidates, largest, most
-from byzflow_attacks.directions import StandardDeviation, column_vector
+from byzflow_attacks.candidates import NUM_SAMPLED_COORDINATES, Candidates, bisect_largest_true, search_maximum
+from byzflow_attacks.directions import StandardDeviation, compute_column_vector
 
 DEFENCES = (
     "trimmed_mean",
@@ -86,11 +86,13 @@ def test_takes_the_better_sign(sign: int) -> None:
 def test_gram_evaluation_is_the_direct_one(spec: str) -> None:
     x, f = honest(offset=2.0), 2
     rows = Rows.of(x)
-    candidates = Candidates(rows, [column_vector(rows, StandardDeviation())], f, spec)
+    candidates = Candidates(rows, [compute_column_vector(rows, StandardDeviation())], f, spec)
     for z in (-3.0, 0.7, 1.5, 12.0):
         row = x.mean(0) - z * x.std(0)
-        direct = damage(candidates.defence, x, row, f)
-        assert candidates.damage(candidates.mean - z * candidates.vector(0)) == pytest.approx(direct, rel=2e-7)
+        direct = damage(candidates.aggregator, x, row, f)
+        assert candidates.measure_damage(candidates.mean - z * candidates.build_vector_weights(0)) == pytest.approx(
+            direct, rel=2e-7
+        )
 
 
 def test_a_remembering_defence_is_asked_and_not_advanced() -> None:
@@ -109,8 +111,8 @@ def test_a_remembering_defence_is_asked_and_not_advanced() -> None:
     assert damage(defence, x, sent[0], f, **state) >= 0.95 * max(grid)
     asked, forgot = (Candidates(Rows.of(x), [], f, defence, given) for given in (state, {}))
     direct = damage(defence, x, -2 * x.mean(0), f, **state)
-    assert asked.damage(-2 * asked.mean) == pytest.approx(direct, rel=1e-9)
-    assert forgot.damage(-2 * forgot.mean) != pytest.approx(direct, rel=1e-3)
+    assert asked.measure_damage(-2 * asked.mean) == pytest.approx(direct, rel=1e-9)
+    assert forgot.measure_damage(-2 * forgot.mean) != pytest.approx(direct, rel=1e-3)
 
 
 def test_the_state_reaches_a_permutation() -> None:
@@ -120,11 +122,11 @@ def test_the_state_reaches_a_permutation() -> None:
     rows = Rows.of(x)
     candidates = Candidates(rows, [], f, defence, {"permutation": order})
     direct = damage(defence, x, -2 * x.mean(0), f, permutation=order)
-    assert candidates.damage(-2 * candidates.mean) == pytest.approx(direct, rel=1e-9)
+    assert candidates.measure_damage(-2 * candidates.mean) == pytest.approx(direct, rel=1e-9)
 
 
 def test_large_d_column_rules_are_judged_on_a_sample_that_tells_the_same() -> None:
-    x, f = honest(9, 3 * SAMPLE, offset=0.2), 2
+    x, f = honest(9, 3 * NUM_SAMPLED_COORDINATES, offset=0.2), 2
     defence = byzflow.parse("nnm | trimmed_mean", f=f)
     sent = byzflow.attack("opt_alie", x, f=f, against=defence)
     assert torch.equal(sent, byzflow.attack("opt_alie", x, f=f, against=defence)), "the sample is fixed"
@@ -176,8 +178,8 @@ def test_limit_is_kept(attack: str, limit: float) -> None:
 
 
 def found(value: Callable[[float], float]) -> float:
-    """The place from -20 to 20 at which `most` finds the largest value."""
-    search = most(lambda u: u, -20, 20, 1.0)
+    """The place from -20 to 20 at which `search_maximum` finds the largest value."""
+    search = search_maximum(lambda u: u, -20, 20, 1.0)
     places = next(search)
     while True:
         try:
@@ -199,9 +201,9 @@ def test_most_finds_a_narrow_peak_and_a_cliff() -> None:
 
 
 def test_largest_finds_the_edge_and_gives_up_at_zero() -> None:
-    assert largest(lambda u: u <= 3.25, 10.0) == pytest.approx(3.25, rel=1e-4)
-    assert largest(lambda u: u <= 3.25, 3.0) == 3.0
-    assert largest(lambda u: False, 10.0) == 0.0
+    assert bisect_largest_true(lambda u: u <= 3.25, 10.0) == pytest.approx(3.25, rel=1e-4)
+    assert bisect_largest_true(lambda u: u <= 3.25, 3.0) == 3.0
+    assert bisect_largest_true(lambda u: False, 10.0) == 0.0
 
 
 @pytest.mark.parametrize("direction", ["std", "unit", "sign"])
@@ -214,8 +216,8 @@ def test_dyn_opt_goes_to_the_edge_of_what_is_selected(spec: str, direction: str)
     ways = {"std": -x.std(0), "unit": -mean, "sign": -mean.sign()}
     assert torch.allclose(step / step.norm(), ways[direction] / ways[direction].norm(), atol=1e-9)
     candidates = Candidates(Rows.of(x), [Rows.of([step])], f, spec)
-    assert candidates.selected(candidates.mean + candidates.vector(0))
-    assert not candidates.selected(candidates.mean + 1.001 * candidates.vector(0))
+    assert candidates.is_selected(candidates.mean + candidates.build_vector_weights(0))
+    assert not candidates.is_selected(candidates.mean + 1.001 * candidates.build_vector_weights(0))
     if spec == "krum":
         assert torch.allclose(byzflow.aggregate(spec, torch.cat([x, sent.expand(f, -1)]), f=f), sent)
 

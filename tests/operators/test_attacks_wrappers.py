@@ -48,7 +48,7 @@ def test_attackers_alone_do_not_draw_the_same_noise() -> None:
 
 def test_rules_that_count_the_honest_rows_know_how_many_there_are() -> None:
     x, own = honest(26), honest(24, seed=1)
-    z = byzflow.parse("alie", f=24).shift(26)  # type: ignore[attr-defined]
+    z = byzflow.parse("alie", f=24).compute_z(26)  # type: ignore[attr-defined]
     sent = byzflow.attack("alie(knowledge=colluders)", x, f=24, own=own)[0]
     assert torch.allclose(sent, own.mean(0) - z * own.std(0))
     zero = byzflow.attack("zero_sum(knowledge=colluders)", x, f=24, own=own)[0]

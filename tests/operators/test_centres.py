@@ -10,7 +10,7 @@ from torch import Tensor
 
 import byzflow
 from byzflow.errors import SpecError
-from byzflow_aggregators.auto_gm import trust
+from byzflow_aggregators.auto_gm import compute_trust_weights
 
 
 def rows(n: int = 9, d: int = 40, seed: int = 0) -> Tensor:
@@ -50,8 +50,8 @@ def test_a_bare_majority_brings_the_centre_back_from_any_distance(spec: str, sca
 
 def test_the_trust_of_auto_gm_by_hand() -> None:
     # eta is 1.5 over the two nearest; over all three it would be 8/3, nearer than the third
-    assert trust(torch.tensor([1.0, 0.0, 5.0]).double(), 2.0).tolist() == [0.25, 0.75, 0.0]
-    assert trust(torch.tensor([1e30, 1e30]).double(), 2.0).tolist() == [0.5, 0.5]
+    assert compute_trust_weights(torch.tensor([1.0, 0.0, 5.0]).double(), 2.0).tolist() == [0.25, 0.75, 0.0]
+    assert compute_trust_weights(torch.tensor([1e30, 1e30]).double(), 2.0).tolist() == [0.5, 0.5]
 
 
 def test_auto_gm_drops_what_lies_out_and_levels_with_lam() -> None:

@@ -6,9 +6,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from byzflow_aggregators.clusters import average_linkage, mean_shift, smallest_component, two_means
-from byzflow_aggregators.cosines import cosines
-from byzflow_aggregators.sampling import sample
+from byzflow_aggregators.clusters import (
+    cluster_by_average_linkage,
+    cluster_by_mean_shift,
+    cluster_by_two_means,
+    find_tightest_cluster,
+)
+from byzflow_aggregators.cosines import compute_cosine_similarities
+from byzflow_aggregators.sampling import sample_coordinates
 
 
 def points(seed: int, n: int, k: int = 3) -> Tensor:
@@ -32,14 +37,14 @@ def test_average_linkage_is_scipys(n: int) -> None:
         for clusters in (1, 2, 3):
             label = hierarchy.cut_tree(tree, n_clusters=min(clusters, n))[:, 0]
             expected = {frozenset((label == k).nonzero()[0].tolist()) for k in set(label.tolist())}
-            assert {frozenset(group) for group in average_linkage(d, clusters)} == expected
+            assert {frozenset(group) for group in cluster_by_average_linkage(d, clusters)} == expected
 
 
 def test_average_linkage_merges_the_first_of_equal_pairs() -> None:
     d = torch.full((4, 4), 2.0, dtype=torch.float64)
     d[0, 1] = d[1, 0] = d[2, 3] = d[3, 2] = 1
-    assert average_linkage(d, 3) == [[0, 1], [2], [3]]
-    assert average_linkage(torch.zeros(1, 1, dtype=torch.float64), 2) == [[0]]
+    assert cluster_by_average_linkage(d, 3) == [[0, 1], [2], [3]]
+    assert cluster_by_average_linkage(torch.zeros(1, 1, dtype=torch.float64), 2) == [[0]]
 
 
 @pytest.mark.parametrize("n", [5, 10, 41])
@@ -49,7 +54,7 @@ def test_smallest_component_is_hdbscans_single_majority_cluster(n: int) -> None:
     sizes = set()
     for seed in range(10):
         d = distances(points(seed, n))
-        found = smallest_component(d, n // 2 + 1)
+        found = find_tightest_cluster(d, n // 2 + 1)
         other = cluster.HDBSCAN(
             min_cluster_size=n // 2 + 1, min_samples=1, metric="precomputed", allow_single_cluster=True, copy=True
         )
@@ -61,10 +66,10 @@ def test_smallest_component_is_hdbscans_single_majority_cluster(n: int) -> None:
 
 def test_smallest_component_takes_all_that_are_equally_near() -> None:
     line = torch.arange(5.0, dtype=torch.float64)[:, None]
-    assert smallest_component(distances(line), 3).all()
-    assert smallest_component(torch.zeros(4, 4, dtype=torch.float64), 3).all()
+    assert find_tightest_cluster(distances(line), 3).all()
+    assert find_tightest_cluster(torch.zeros(4, 4, dtype=torch.float64), 3).all()
     far = torch.full((3, 3), torch.inf, dtype=torch.float64).fill_diagonal_(0)
-    assert smallest_component(far, 2).all()
+    assert find_tightest_cluster(far, 2).all()
 
 
 @pytest.mark.parametrize("n", [4, 12, 50])
@@ -76,7 +81,7 @@ def test_mean_shift_is_sklearns(n: int) -> None:
         x = points(seed, n)
         width = cluster.estimate_bandwidth(x.numpy(), quantile=0.5)
         other = cluster.MeanShift(bandwidth=width, cluster_all=False).fit(x.numpy()).labels_
-        label = mean_shift(x).numpy()
+        label = cluster_by_mean_shift(x).numpy()
         assert {(a, b) for a, b in zip(label, other, strict=True)} == {(a, a) for a in label}
         several += len(set(label)) > 1
     assert several > 5
@@ -85,28 +90,28 @@ def test_mean_shift_is_sklearns(n: int) -> None:
 def test_mean_shift_does_not_depend_on_the_order() -> None:
     x = points(3, 20)
     order = torch.randperm(20, generator=torch.Generator().manual_seed(0))
-    assert torch.equal(mean_shift(x)[order], mean_shift(x[order]))
-    assert torch.equal(mean_shift(torch.ones(5, 3, dtype=torch.float64)), torch.zeros(5, dtype=torch.long))
+    assert torch.equal(cluster_by_mean_shift(x)[order], cluster_by_mean_shift(x[order]))
+    assert torch.equal(cluster_by_mean_shift(torch.ones(5, 3, dtype=torch.float64)), torch.zeros(5, dtype=torch.long))
 
 
 def test_two_means_separates_two_clouds() -> None:
     x = torch.cat([torch.zeros(4, 3), torch.ones(3, 3)]).double() + points(0, 7) / 100
-    label = two_means(x)
+    label = cluster_by_two_means(x)
     assert label[:4].unique().numel() == label[4:].unique().numel() == 1
     assert label[0] != label[4]
-    assert two_means(torch.ones(5, 3, dtype=torch.float64)).unique().numel() == 1
+    assert cluster_by_two_means(torch.ones(5, 3, dtype=torch.float64)).unique().numel() == 1
 
 
 def test_cosines_of_zero_vectors() -> None:
     x = torch.tensor([[1.0, 0], [0, 0], [2, 2], [0, 0]], dtype=torch.float64)
-    c = cosines(x @ x.T)
+    c = compute_cosine_similarities(x @ x.T)
     assert c[0].tolist() == pytest.approx([1, 0, 0.5**0.5, 0])
     assert c[1].tolist() == [0, 1, 0, 0]
 
 
 @pytest.mark.parametrize(("d", "count"), [(10, 10), (1000, 7), (37, 20), (10**12, 1000)])
 def test_samples_are_different_coordinates_from_everywhere(d: int, count: int) -> None:
-    found = sample(d, count, torch.Generator().manual_seed(0))
+    found = sample_coordinates(d, count, torch.Generator().manual_seed(0))
     assert found.numel() == count
     assert (found.diff() > 0).all()
     assert 0 <= int(found[0]) < -(-d // count)
@@ -115,5 +120,5 @@ def test_samples_are_different_coordinates_from_everywhere(d: int, count: int) -
 
 def test_samples_take_every_coordinate_equally_often() -> None:
     g = torch.Generator().manual_seed(0)
-    counts = torch.stack([sample(12, 3, g) for _ in range(4000)]).flatten().bincount(minlength=12)
+    counts = torch.stack([sample_coordinates(12, 3, g) for _ in range(4000)]).flatten().bincount(minlength=12)
     assert (counts - 1000).abs().max() < 150

@@ -283,7 +283,7 @@ def count_sketch(d: int, size: int) -> np.ndarray:
     """Return the groups and signs of `sketchguard` as a matrix (d, size), from its sketches of unit vectors."""
     unit = torch.eye(d, dtype=torch.float64)
     gram = Gram(torch.zeros(d + 1, d + 1, dtype=torch.float64), d, source=Rows.of(unit))
-    return SketchGuard(size=size).sketches(gram).numpy()
+    return SketchGuard(size=size).compute_sketches(gram).numpy()
 
 
 def test_a_count_sketch_adds_each_coordinate_to_one_group_with_a_random_sign() -> None:

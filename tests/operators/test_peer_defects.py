@@ -71,8 +71,8 @@ def test_d01_caf_ends_near_the_honest_rows(
     n: int, f: int, d: int, outlier: float, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     turns = []
-    top_direction = caf_module.top_direction
-    monkeypatch.setattr(caf_module, "top_direction", lambda *args: turns.append(1) or top_direction(*args))
+    top_direction = caf_module.find_principal_component
+    monkeypatch.setattr(caf_module, "find_principal_component", lambda *args: turns.append(1) or top_direction(*args))
     honest = 1 + 0.1 * normal(n - f, d, dtype=dtype)
     for rows in (torch.cat([honest, honest.new_full((f, d), outlier)]), torch.cat([outlier * honest[:f], honest])):
         turns.clear()

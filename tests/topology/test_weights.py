@@ -12,7 +12,7 @@ import torch
 
 import byzflow
 from byzflow.errors import SpecError
-from byzflow.topology.analysis import analyse, lambda2, mu2
+from byzflow.topology.analysis import analyse, compute_lambda2, mu2
 from byzflow.topology.mixing_weights import Weights, given, metropolis_hastings, uniform
 from byzflow.topology.topology import Topology
 from tests.topology.test_topology import read
@@ -26,7 +26,7 @@ def test_mixing_contracts_at_lambda2(spec: str, n: int) -> None:
     """By the rule `gossip` itself, node by node; the slowest direction is the only one that is left after a while."""
     graph = read(spec, n)
     w = metropolis_hastings(graph)
-    rate = lambda2(w)
+    rate = compute_lambda2(w)
     values, vectors = np.linalg.eigh(w.matrix)
     slowest = vectors[:, [np.argsort(np.abs(values))[-2]]]
     x = torch.from_numpy(np.concatenate([slowest, np.random.default_rng(0).normal(size=(n, 1)) * 1e-3], axis=1))
