@@ -1,46 +1,37 @@
-"""Computation graphs: steps that depend on each other. Each step starts as soon as its inputs are available.
+"""Computation graphs: steps that depend on each other. Each step starts as soon as its inputs are available."""
 
-- `operator`: a step, which computes in this process or divides its work over a pool
-- `nodes`: graph inputs, nodes, and the graph itself
-- `scheduler`: runs a graph, or a single operator
-- `builder`: writes a graph as calls
-- `session`: runs graphs in the background, and caches their results
-- `aggregation`: byzflow's own operators as steps
-"""
+from typing import TYPE_CHECKING
 
-from typing import Any
+from byzflow.common.lazy import exports
 
-from byzflow.actors.mailbox import Mailbox, Message
-from byzflow.actors.subtask import SubTask
-from byzflow.common.deprecation import find_successor
-from byzflow.graph.aggregation import RobustOp
-from byzflow.graph.builder import GraphBuilder, LazyNode
-from byzflow.graph.nodes import ComputationGraph, GraphInput, GraphNode, MessageSource
-from byzflow.graph.operator import CallableOp, OpContext, Operator
-from byzflow.graph.scheduler import NodeScheduler, make_single_operator_graph, run_operator
-from byzflow.graph.session import ExecutionFuture, ExecutionSession
+if TYPE_CHECKING:
+    from byzflow.actors.mailbox import Mailbox as Mailbox
+    from byzflow.actors.mailbox import Message as Message
+    from byzflow.actors.subtask import SubTask as SubTask
+    from byzflow.graph.aggregation import RobustOp as RobustOp
+    from byzflow.graph.builder import GraphBuilder as GraphBuilder
+    from byzflow.graph.builder import LazyNode as LazyNode
+    from byzflow.graph.nodes import ComputationGraph as ComputationGraph
+    from byzflow.graph.nodes import GraphInput as GraphInput
+    from byzflow.graph.nodes import GraphNode as GraphNode
+    from byzflow.graph.nodes import MessageSource as MessageSource
+    from byzflow.graph.operator import CallableOp as CallableOp
+    from byzflow.graph.operator import OpContext as OpContext
+    from byzflow.graph.operator import Operator as Operator
+    from byzflow.graph.scheduler import NodeScheduler as NodeScheduler
+    from byzflow.graph.scheduler import make_single_operator_graph as make_single_operator_graph
+    from byzflow.graph.scheduler import run_operator as run_operator
+    from byzflow.graph.session import ExecutionFuture as ExecutionFuture
+    from byzflow.graph.session import ExecutionSession as ExecutionSession
 
-__all__ = [
-    "CallableOp",
-    "ComputationGraph",
-    "ExecutionFuture",
-    "ExecutionSession",
-    "GraphBuilder",
-    "GraphInput",
-    "GraphNode",
-    "LazyNode",
-    "Mailbox",
-    "Message",
-    "MessageSource",
-    "NodeScheduler",
-    "OpContext",
-    "Operator",
-    "RobustOp",
-    "SubTask",
-    "make_single_operator_graph",
-    "run_operator",
-]
-
-
-def __getattr__(name: str) -> Any:
-    return find_successor(__name__, name)
+__all__, __getattr__, __dir__ = exports(
+    __name__,
+    {
+        "aggregation": "RobustOp",
+        "builder": "GraphBuilder LazyNode",
+        "nodes": "ComputationGraph GraphInput GraphNode MessageSource",
+        "operator": "CallableOp OpContext Operator SubTask",
+        "scheduler": "Mailbox Message NodeScheduler make_single_operator_graph run_operator",
+        "session": "ExecutionFuture ExecutionSession",
+    },
+)

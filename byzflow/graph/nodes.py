@@ -117,18 +117,13 @@ class ComputationGraph:
             if name not in by_name:
                 raise GraphError(f"unknown output node {name!r}; {did_you_mean(name, by_name)}")
         required = _find_required_nodes(by_name, self.outputs)
-        self.nodes: Mapping[str, GraphNode] = MappingProxyType(
-            {name: by_name[name] for name in order if name in required}
-        )
+        order = [name for name in order if name in required]
+        self.nodes: Mapping[str, GraphNode] = MappingProxyType({name: by_name[name] for name in order})
         sources = [source for node in nodes for source in node.inputs.values()]
         if clashes := sorted({source.name for source in sources if isinstance(source, GraphInput)} & by_name.keys()):
             raise GraphError(f"{clashes[0]!r} is the name of a node and of a graph input; rename one of them")
-        self.required_inputs = frozenset(
-            source.name
-            for node in self.nodes.values()
-            for source in node.inputs.values()
-            if isinstance(source, GraphInput)
-        )
+        used_sources = [source for node in self.nodes.values() for source in node.inputs.values()]
+        self.required_inputs = frozenset(source.name for source in used_sources if isinstance(source, GraphInput))
 
     def sorter(self) -> TopologicalSorter[str]:
         """Return a prepared topological sorter of the node names."""

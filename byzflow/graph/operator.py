@@ -89,9 +89,7 @@ class CallableOp(Operator):
         for parameter, source in self.input_mapping.items():
             if source not in inputs:
                 available = ", ".join(sorted(inputs)) or "none"
-                raise GraphError(
-                    f"{self.name}({parameter}=) needs the missing input {source!r}; its inputs: {available}"
-                )
+                raise GraphError(f"{self.name}({parameter}=): missing input {source!r}; its inputs: {available}")
         return {parameter: inputs[source] for parameter, source in self.input_mapping.items()}
 
     async def run(self, inputs: Mapping[str, Any], *, context: OpContext, pool: Pool | None = None) -> Any:

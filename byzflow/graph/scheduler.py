@@ -7,6 +7,7 @@ from typing import Any
 
 from byzflow.actors.calls import task_group
 from byzflow.actors.mailbox import Mailbox
+from byzflow.actors.mailbox import Message as Message  # exported by this package
 from byzflow.actors.subtask import Pool
 from byzflow.errors import GraphError
 from byzflow.graph.nodes import ComputationGraph, GraphInput, GraphNode, MessageSource
@@ -46,9 +47,7 @@ class NodeScheduler:
 
         async def run_node(node: GraphNode) -> None:
             try:
-                resolved = {
-                    key: await self._resolve_input(source, values, results) for key, source in node.inputs.items()
-                }
+                resolved = {key: await self._resolve_input(src, values, results) for key, src in node.inputs.items()}
                 context = OpContext(node.name, self.metadata)
                 results[node.name] = await node.op.run(resolved, context=context, pool=self.pool)
             except Exception as error:

@@ -12,8 +12,8 @@ from byzflow.aggregation.participation import DEFAULT_IN_GOSSIP, aggregator_for,
 from byzflow.errors import SpecError
 from byzflow.operators import Operator
 from byzflow.topology.analysis import MAX_NODES_FOR_CUTS, analyse
+from byzflow.topology.graph import Edge, Node, Topology
 from byzflow.topology.mixing_weights import heaviest, mixing
-from byzflow.topology.topology import Edge, Node, Topology
 from byzflow.topology.varying import Varying
 
 MAX_ADDED_EDGES = 50
@@ -98,19 +98,15 @@ def advise(
     elif operator.min_senders > min_vectors:
         verdict, reason = "broken", f"{operator} needs {operator.min_senders} vectors, and a node has {min_vectors}"
     elif rho is None:
-        weight_warning = bounds.too_heavy(condition.b)
-        reason = (
-            f"{operator}: {weight_warning}"
-            if weight_warning
-            else _suggest_certified_aggregator(graph, operator.name, f, min_vectors)
-        )
+        warning = bounds.too_heavy(condition.b)
+        reason = f"{operator}: {warning}" if warning else _suggest_aggregator(graph, operator.name, f, min_vectors)
     else:
         reason = f"a proof needs b/mu2 < {condition.limit:.3g}, and it can be {condition.ratio:.3g}"
     new_edges = () if condition.is_met or rho is None else _find_edges_to_certify(graph, f, rho)
     return Advice(verdict, reason, str(operator), byzantine, f, condition.b, condition.mu2, report.weakest, new_edges)
 
 
-def _suggest_certified_aggregator(graph: Topology, aggregator: str, f: int, min_vectors: int) -> str:
+def _suggest_aggregator(graph: Topology, aggregator: str, f: int, min_vectors: int) -> str:
     """Return a message that names an aggregator which is certified on this graph, or says that there is none."""
     for name in PROVEN_AGGREGATORS:
         if _check_convergence(graph, f, aggregator_for(name, f, own=True).bounds(min_vectors, f, None).rho).is_met:
@@ -147,9 +143,8 @@ def _check_convergence(graph: Topology, f: int, rho: float | None) -> _Convergen
     limit = 0.0
     if rho is not None and weights.symmetric:
         equal_weights = np.ptp(w[w > 0]) < 1e-9
-        limit = min(1.0, 2 / float(values[-1]) - 1) ** 2 / (
-            2 * (rho if equal_weights else rho + 1)
-        )  # the last neighbour counts in full
+        effective_rho = rho if equal_weights else rho + 1  # the last neighbour counts in full
+        limit = min(1.0, 2 / float(values[-1]) - 1) ** 2 / (2 * effective_rho)
     gaps = np.triu(np.abs(vectors[:, 1][:, None] - vectors[:, 1]).round(9), 1) * (w == 0)
     i, j = divmod(int(gaps.argmax()), len(graph))
     best_new_edge = (graph.nodes[i], graph.nodes[j]) if gaps[i, j] > 0 else None

@@ -12,8 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.errors import SpecError
+from byzflow.topology.graph import Node, Topology
 from byzflow.topology.mixing_weights import Weights, mixing
-from byzflow.topology.topology import Node, Topology
 
 MAX_NODES_FOR_SPECTRUM = 2_000  # the eigenvalues of a larger graph take seconds
 MAX_NODES_FOR_CUTS = 200  # vertex connectivity checks all pairs of nodes

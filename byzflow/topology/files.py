@@ -16,13 +16,8 @@ import numpy as np
 
 from byzflow.common import text_files
 from byzflow.errors import SpecError, one_line
-from byzflow.topology.sources import (
-    build_weighted_topology,
-    merge_mirrored_edges,
-    topology_from_matrix,
-    topology_from_networkx,
-)
-from byzflow.topology.topology import MAX_EDGES, Node, Topology, validate_node_ids
+from byzflow.topology.graph import MAX_EDGES, Node, Topology, validate_node_ids
+from byzflow.topology.sources import build_weighted_topology, convert_matrix, convert_networkx, merge_mirrored_edges
 
 MAX_FILE_BYTES = 64 * 2**20
 NODE_COLUMN_NAMES = (
@@ -51,14 +46,12 @@ def read_graph_file(path: Path, nodes: tuple[Node, ...] | None = None) -> Topolo
             raise
         except Exception as error:  # each parser has its own errors
             raise SpecError(f"{path} is not valid {suffix[1:]}: {one_line(error)}") from None
-        return (
-            _convert_networkx_graph(graph, nodes) if isinstance(graph, nx.Graph) else topology_from_matrix(graph, nodes)
-        )
+        return _convert_parsed_graph(graph, nodes) if isinstance(graph, nx.Graph) else convert_matrix(graph, nodes)
     rows = list(_read_text_rows(path))
     while rows and all(len(row.words) > 1 and not row.words[-1] for row in rows):  # each line ends in a separator
         rows = [_Row(row.line, row.words[:-1]) for row in rows]
     if (matrix := _parse_adjacency_matrix(rows)) is not None:
-        return _convert_networkx_graph(matrix, nodes)
+        return _convert_parsed_graph(matrix, nodes)
     return _parse_edge_list(path, rows, nodes)
 
 
@@ -162,7 +155,7 @@ def _parse_adjacency_matrix(rows: Sequence[_Row]) -> nx.Graph | None:
     matrix = np.array(numbers, dtype=np.float64)
     if len(matrix) == 3 and ((matrix != matrix.T).any() or matrix.diagonal().any()):
         return None  # three edges with weights
-    graph = topology_from_matrix(matrix)
+    graph = convert_matrix(matrix)
     nx_graph = graph.graph()
     if graph.weights is not None:
         nx.set_edge_attributes(nx_graph, dict(zip(graph.edges, graph.weights, strict=True)), "weight")
@@ -256,13 +249,13 @@ def _is_size_header(path: Path, first: _Row, rest: Sequence[_Row]) -> bool:
     return True
 
 
-def _convert_networkx_graph(graph: nx.Graph, nodes: tuple[Node, ...] | None) -> Topology:
+def _convert_parsed_graph(graph: nx.Graph, nodes: tuple[Node, ...] | None) -> Topology:
     """Return a graph of networkx, with numbers where its ids are. Parallel edges count once."""
     if graph.is_multigraph():
         graph = nx.DiGraph(graph) if graph.is_directed() else nx.Graph(graph)
     if all(isinstance(label, str) and label.isdecimal() for label in graph):
         graph = nx.relabel_nodes(graph, int)
-    return topology_from_networkx(graph, nodes)
+    return convert_networkx(graph, nodes)
 
 
 def _map_labels_to_nodes(labels: Sequence[Any], nodes: tuple[Node, ...] | None, path: Path) -> dict[Any, Node]:

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.errors import SpecError
-from byzflow.topology.topology import WEIGHT_SUM_TOLERANCE, Node, Topology
+from byzflow.topology.graph import WEIGHT_SUM_TOLERANCE, Node, Topology
 
 MAX_NODES_FOR_MATRIX = 5_000  # a larger W takes more than 200 MB
 
@@ -34,9 +34,7 @@ class Weights:
         for node in self.topology.nodes:
             row = self.of.get(node, {})
             if tuple(row) != self.topology.in_neighbours(node):
-                raise SpecError(
-                    f"node {node!r} needs one weight for each of its {self.topology.degree(node)} neighbours"
-                )
+                raise SpecError(f"node {node!r} needs a weight for each of its {self.topology.degree(node)} neighbours")
             if not all(0 <= weight < np.inf for weight in row.values()):
                 raise SpecError(f"the weights of node {node!r} must be finite and >= 0, got {[*row.values()][:5]}")
             if (total := sum(row.values())) > 1 + WEIGHT_SUM_TOLERANCE:
@@ -101,11 +99,8 @@ def given(topology: Topology) -> Weights:
     """Return the weights of the edges. Raises SpecError if they have none."""
     if topology.weights is None:
         raise SpecError("the edges of the graph have no weights: use metropolis_hastings, or set weights")
-    edge_weights = dict(zip(topology.edges, topology.weights, strict=True))
-    return Weights(
-        topology,
-        _LazyWeights(topology, lambda i, j: edge_weights[(j, i)] if (j, i) in edge_weights else edge_weights[(i, j)]),
-    )
+    by_edge = dict(zip(topology.edges, topology.weights, strict=True))
+    return Weights(topology, _LazyWeights(topology, lambda i, j: by_edge[j, i] if (j, i) in by_edge else by_edge[i, j]))
 
 
 def mixing(topology: Topology) -> Weights:

@@ -9,18 +9,18 @@ from __future__ import annotations
 import inspect
 import math
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from itertools import combinations
 from random import Random
-from typing import Any
+from typing import Any, TypeVar
 
 import networkx as nx
 
 from byzflow.errors import SpecError, did_you_mean
 from byzflow.registry.spec import literal
-from byzflow.topology.topology import MAX_EDGES, Node, Topology
-from byzflow.topology.varying import VARYING_GRAPHS, Varying
+from byzflow.topology.graph import MAX_EDGES, Node, Topology
 
+V = TypeVar("V")  # a graph that changes with the round
 MAX_DRAWS = 100
 SPEC_HINT = "write ring, star, complete, k_regular:4 or another name of docs/gossip.md, or a file of edges"
 
@@ -78,9 +78,8 @@ def erdos_renyi_edges(n: int, p: float, *, rng: Random) -> Iterable[tuple[int, i
         raise SpecError(f"erdos_renyi needs 0 < p <= 1, got {p}")
     _check_edge_count(int(p * n * (n - 1) / 2), f"erdos_renyi(p={p}) of {n} nodes")
     hint = f"p above ln(n)/n = {math.log(n) / n:.2g} usually gives a connected graph"
-    return _draw_connected_edges(
-        lambda: nx.fast_gnp_random_graph(n, p, seed=rng), f"erdos_renyi(p={p}) of {n} nodes", hint
-    )
+    name = f"erdos_renyi(p={p}) of {n} nodes"
+    return _draw_connected_edges(lambda: nx.fast_gnp_random_graph(n, p, seed=rng), name, hint)
 
 
 def small_world_edges(n: int, k: int, beta: float, *, rng: Random) -> Iterable[tuple[int, int]]:
@@ -88,9 +87,8 @@ def small_world_edges(n: int, k: int, beta: float, *, rng: Random) -> Iterable[t
     if not (2 <= k < n and k % 2 == 0 and 0 <= beta <= 1):
         raise SpecError(f"small_world of {n} nodes needs an even K, 2 <= K < {n}, and 0 <= beta <= 1, got {k}, {beta}")
     _check_edge_count(n * k // 2, f"small_world of {n} nodes")
-    return _draw_connected_edges(
-        lambda: nx.watts_strogatz_graph(n, k, beta, seed=rng), f"small_world(k={k}) of {n} nodes", "use k >= 4"
-    )
+    name = f"small_world(k={k}) of {n} nodes"
+    return _draw_connected_edges(lambda: nx.watts_strogatz_graph(n, k, beta, seed=rng), name, "use k >= 4")
 
 
 def torus_edges(n: int, rows: int = 0) -> Iterable[tuple[int, int]]:
@@ -141,18 +139,20 @@ ALIASES = {"complete": "full", "mesh": "full", "path": "line", "watts_strogatz":
 SPEC_PATTERN = re.compile(r"\s*(?P<name>[A-Za-z_0-9-]+)\s*(?::(?P<bare>[^()]*)|\((?P<called>[^()]*)\))?\s*")
 
 
-def build_named_graph(spec: str, nodes: tuple[Node, ...], seed: int) -> Topology | Varying:
+def build_named_graph(
+    spec: str, nodes: tuple[Node, ...], seed: int, varying_graphs: Mapping[str, Callable[..., V]]
+) -> Topology | V:
     """Return the graph of "name", "name:4", "name:4,0.1" or "name(k=4, beta=0.1)". Raises SpecError."""
     match = SPEC_PATTERN.fullmatch(spec[:1000])
     name = match["name"].lower().replace("-", "_") if match else ""
     name = ALIASES.get(name, name)
-    if match is None or name not in FIXED_GRAPHS.keys() | VARYING_GRAPHS.keys():
-        suggestion = did_you_mean(name, [*FIXED_GRAPHS, *ALIASES, *VARYING_GRAPHS])
+    if match is None or name not in FIXED_GRAPHS.keys() | varying_graphs.keys():
+        suggestion = did_you_mean(name, [*FIXED_GRAPHS, *ALIASES, *varying_graphs])
         hint = f"{suggestion} {SPEC_HINT}" if suggestion.startswith("did") else SPEC_HINT
         raise SpecError(f"unknown graph {spec[:60]!r}; {hint}")
     arguments = (match["bare"] if match["bare"] is not None else match["called"]) or ""
-    if name in VARYING_GRAPHS:
-        changing = VARYING_GRAPHS[name]
+    if name in varying_graphs:
+        changing = varying_graphs[name]
         return changing(nodes, **_parse_arguments(spec, changing, arguments), seed=seed)
     function = FIXED_GRAPHS[name]
     values = _parse_arguments(spec, function, arguments)
@@ -164,11 +164,8 @@ def build_named_graph(spec: str, nodes: tuple[Node, ...], seed: int) -> Topology
 
 def _parse_arguments(spec: str, function: Callable[..., Any], text: str) -> dict[str, Any]:
     """Return the arguments in a text by name. A spec sets neither the first parameter nor keyword-only ones."""
-    parameters = {
-        parameter.name: parameter
-        for parameter in list(inspect.signature(function, eval_str=True).parameters.values())[1:]
-        if parameter.kind is inspect.Parameter.POSITIONAL_OR_KEYWORD
-    }
+    _, *signature = inspect.signature(function, eval_str=True).parameters.values()
+    parameters = {param.name: param for param in signature if param.kind is param.POSITIONAL_OR_KEYWORD}
     values: dict[str, Any] = {}
     for index, part in enumerate(text.split(",") if text.strip() else []):
         key, equals, value = part.partition("=")
@@ -182,9 +179,7 @@ def _parse_arguments(spec: str, function: Callable[..., Any], text: str) -> dict
                 f"graph {spec[:60]!r}: invalid argument {part.strip()[:30]!r}, it takes {expected}; {SPEC_HINT}"
             )
         values[name] = parsed
-    missing = [
-        name for name, parameter in parameters.items() if parameter.default is parameter.empty and name not in values
-    ]
+    missing = [name for name, param in parameters.items() if param.default is param.empty and name not in values]
     if missing:
         raise SpecError(f"graph {spec[:60]!r} needs {', '.join(missing)}; {SPEC_HINT}")
     return values

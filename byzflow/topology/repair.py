@@ -8,7 +8,7 @@ from statistics import median_low
 
 import networkx as nx
 
-from byzflow.topology.topology import Edge, Node, Topology
+from byzflow.topology.graph import Edge, Node, Topology
 
 
 def without(graph: Topology, node: Node, honest: Collection[Node] | None = None) -> Topology:

@@ -1,10 +1,9 @@
-"""Graphs from matrices, lists and files of edges, and networkx graphs."""
+"""Graphs from matrices, lists of edges, and networkx graphs."""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import networkx as nx
@@ -12,38 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.errors import SpecError
-from byzflow.topology.topology import MAX_NODES, WEIGHT_SUM_TOLERANCE, Node, Topology
+from byzflow.topology.graph import MAX_NODES, WEIGHT_SUM_TOLERANCE, Edge, Node, Topology
 
 
-def read(source: Any, nodes: tuple[Node, ...] | None) -> Topology:
-    """Return the graph of any source that `topology` takes, but names and functions. `nodes` gives its ids."""
-    if isinstance(source, Topology):
-        return source if nodes is None or nodes == source.nodes else source.renamed(nodes)
-    if isinstance(source, nx.Graph):
-        return topology_from_networkx(source, nodes)
-    if isinstance(source, Path):
-        from byzflow.topology import files
-
-        return files.read_graph_file(source, nodes)
-    if isinstance(source, Mapping):
-        return topology_from_networkx(nx.Graph(source), nodes)
-    if hasattr(source, "toarray"):  # a sparse matrix of scipy
-        source = source.toarray()
-    if hasattr(source, "__array__"):  # also a tensor, or a table of pandas
-        source = np.asarray(source)
-        if source.ndim == 2 and source.shape[0] != source.shape[1] and 2 in source.shape and source.dtype.kind in "iu":
-            pairs = source if source.shape[1] == 2 else source.T  # PyTorch Geometric has two rows
-            return topology_from_edges(merge_mirrored_edges([(a, b) for a, b in pairs.tolist()]), nodes)
-        return topology_from_matrix(source, nodes)
-    if isinstance(source, Sequence):
-        return topology_from_edges(source, nodes)
-    raise SpecError(
-        "expected a graph name, a matrix, a list or file of edges, a dict of neighbours, or a networkx graph, got "
-        f"{type(source).__name__}"
-    )
-
-
-def topology_from_matrix(matrix: NDArray[Any], nodes: tuple[Node, ...] | None = None) -> Topology:
+def convert_matrix(matrix: NDArray[Any], nodes: tuple[Node, ...] | None = None) -> Topology:
     """Return the graph of an adjacency matrix (n, n), or of mixing weights, with an edge for each entry that is not 0.
 
     The entries are kept as weights unless all are 1. A diagonal is only allowed if each row sums to 1, and is not kept.
@@ -57,9 +28,7 @@ def topology_from_matrix(matrix: NDArray[Any], nodes: tuple[Node, ...] | None = 
     if len(ids) != n:
         raise SpecError(f"the matrix has {n} rows, and there are {len(ids)} nodes")
     if n > MAX_NODES or (not np.issubdtype(matrix.dtype, np.number) and matrix.dtype != bool):
-        raise SpecError(
-            f"the matrix of a graph must be numeric, with at most {MAX_NODES} nodes; got {matrix.dtype}, n = {n}"
-        )
+        raise SpecError(f"expected a matrix of numbers, for at most {MAX_NODES} nodes; got {matrix.dtype}, n = {n}")
     values = np.array(matrix, dtype=np.float64)
     if not np.isfinite(values).all():
         raise SpecError("the matrix of a graph holds NaN or Inf")
@@ -79,7 +48,7 @@ def topology_from_matrix(matrix: NDArray[Any], nodes: tuple[Node, ...] | None = 
     return Topology(ids, edges, weights=None if is_unweighted else weights)
 
 
-def topology_from_edges(edges: Sequence[Any], nodes: tuple[Node, ...] | None = None) -> Topology:
+def convert_edge_list(edges: Sequence[Any], nodes: tuple[Node, ...] | None = None) -> Topology:
     """Return the graph of undirected edges. Each is (a, b), or each is (a, b, weight)."""
     pairs = []
     for number, edge in enumerate(edges):
@@ -97,7 +66,7 @@ def topology_from_edges(edges: Sequence[Any], nodes: tuple[Node, ...] | None = N
     return Topology(ids, tuple(pairs), weights=weights)
 
 
-def topology_from_networkx(graph: nx.Graph, nodes: tuple[Node, ...] | None = None) -> Topology:
+def convert_networkx(graph: nx.Graph, nodes: tuple[Node, ...] | None = None) -> Topology:
     """Return the graph of a networkx graph, with its weights if all edges have one.
 
     If a label is neither str nor int, the nodes get the ids 0 to n - 1.
@@ -117,11 +86,7 @@ def topology_from_networkx(graph: nx.Graph, nodes: tuple[Node, ...] | None = Non
 
 
 def build_weighted_topology(
-    nodes: tuple[Node, ...],
-    edges: Sequence[tuple[Node, Node]],
-    weights: Sequence[float] | None,
-    *,
-    directed: bool = False,
+    nodes: tuple[Node, ...], edges: Sequence[Edge], weights: Sequence[float] | None, *, directed: bool = False
 ) -> Topology:
     """Return a graph with its weights, or without them if they cannot be mixing weights: distances, or trust.
 
@@ -135,7 +100,7 @@ def build_weighted_topology(
         if not all(0 <= weight < np.inf for weight in weights) or max(incoming.values()) > 1 + WEIGHT_SUM_TOLERANCE:
             if any(weight != 1 for weight in weights):
                 rule = "mixing weights are >= 0, and those of a node sum to at most 1"
-                warnings.warn(f"the graph is used without the weights of its edges: {rule}", stacklevel=5)
+                warnings.warn(f"the graph is used without the weights of its edges: {rule}", stacklevel=6)
             weights = None
     return Topology(nodes, tuple(edges), directed, weights=None if weights is None else tuple(weights))
 

@@ -8,7 +8,9 @@ from random import Random
 from typing import Any
 
 from byzflow.errors import SpecError
-from byzflow.topology.topology import Node, Topology, topology, validate_node_ids
+from byzflow.topology.fixed import is_graph_function, read_graph
+from byzflow.topology.graph import Node, Topology, validate_node_ids
+from byzflow.topology.named import full_edges, k_regular_edges, random_regular_edges
 
 MAX_CACHED_GRAPHS = 8  # each node asks for its graph many times in a round
 
@@ -37,9 +39,10 @@ class Varying:
             raise SpecError(f"the round must be >= 0, got {t}")
         if t in self._cache:
             return self._cache[t]
-        source = self.function(t)
-        graph = source if isinstance(source, Topology) else topology(source, self.nodes, self.seed)
-        if isinstance(graph, Varying) or set(graph.nodes) != set(self.nodes):
+        graph = self.function(t)
+        if not (isinstance(graph, Topology | Varying) or is_graph_function(graph)):
+            graph = read_graph(graph, self.nodes, self.seed, VARYING_GRAPHS)
+        if not isinstance(graph, Topology) or set(graph.nodes) != set(self.nodes):
             raise SpecError(f"the graph of round {t} must have the same {len(self)} nodes")
         if len(self._cache) >= MAX_CACHED_GRAPHS:
             self._cache.clear()
@@ -49,7 +52,6 @@ class Varying:
 
 def random_regular_each(nodes: tuple[Node, ...], k: int, *, seed: int = 0) -> Varying:
     """Draw a new random graph in each round, in which each node has k neighbours (Epidemic Learning)."""
-    from byzflow.topology.named import random_regular_edges
 
     def draw_graph(t: int) -> Topology:
         rng = Random(f"{seed}/random_regular_each/{t}")
@@ -82,13 +84,10 @@ def fed_dec(nodes: tuple[Node, ...], k: int, every: int = 10, *, seed: int = 0) 
     Costantini et al., 2024, https://arxiv.org/abs/2306.06715. In that round, `gossip` gives each node the mean of all
     models, as the paper's server does.
     """
-    from byzflow.topology.named import full_edges, k_regular_edges
-
     if every < 1:
         raise SpecError(f"fed_dec needs every >= 1, the number of rounds between two full graphs, got {every}")
-    sparse_graph, full_graph = (
-        _build_topology(nodes, edges) for edges in (k_regular_edges(len(nodes), k), full_edges(len(nodes)))
-    )
+    sparse_graph = _build_topology(nodes, k_regular_edges(len(nodes), k))
+    full_graph = _build_topology(nodes, full_edges(len(nodes)))
     return Varying(nodes, lambda t: sparse_graph if (t + 1) % every else full_graph, seed)
 
 
@@ -106,11 +105,11 @@ def random_matchings(nodes: tuple[Node, ...], *, seed: int = 0) -> Varying:
 def one_peer_exponential(nodes: tuple[Node, ...], *, seed: int = 0) -> Varying:
     """Let each node send in round t to the node 2^(t mod log2 n) places further."""
     n, jumps = len(nodes), (len(nodes) - 1).bit_length()
-    return Varying(
-        nodes,
-        lambda t: _build_topology(nodes, ((a, (a + 2 ** (t % jumps)) % n) for a in range(n)), directed=True),
-        seed,
-    )
+
+    def build_graph(t: int) -> Topology:
+        return _build_topology(nodes, ((a, (a + 2 ** (t % jumps)) % n) for a in range(n)), directed=True)
+
+    return Varying(nodes, build_graph, seed)
 
 
 def exponential(nodes: tuple[Node, ...], *, seed: int = 0) -> Varying:

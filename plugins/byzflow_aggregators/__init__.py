@@ -39,7 +39,6 @@ from byzflow_aggregators.winsorized_mean import WinsorizedMean
 
 @hookimpl
 def byzflow_aggregators() -> list[type[Operator]]:
-    """Return the aggregators of this package."""
     return [
         Mean,
         Median,

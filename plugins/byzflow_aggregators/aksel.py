@@ -24,13 +24,10 @@ class Aksel(Mixing):
     name: ClassVar[str] = "aksel"
     paper: ClassVar[str] = "https://doi.org/10.4230/LIPIcs.OPODIS.2020.8"
     shift_invariant: ClassVar[bool] = True
-    mode: Literal["number of updates to keep: ceil(n/2) or n - f", "n-f"] = param(
-        "how many rows are kept: ceil(n/2) or n - f", "mid"
-    )
+    mode: Literal["mid", "n-f"] = param("number of updates to keep: ceil(n/2) or n - f", "mid")
     f: int | None = faults(default=None)
 
     def __post_init__(self) -> None:
-        """Raise SpecError for mode=n-f without f."""
         super().__post_init__()
         if self.mode == "n-f" and self.f is None:
             raise SpecError("aksel(mode=n-f) needs f, an int >= 0: write aksel(mode=n-f, f=...) or pass f=...")

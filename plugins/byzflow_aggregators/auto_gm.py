@@ -31,9 +31,7 @@ class AutoGM(Mixing):
     aliases: ClassVar[tuple[str, ...]] = ("autogm",)
     paper: ClassVar[str] = "https://doi.org/10.1109/TII.2021.3128164"
     shift_invariant: ClassVar[bool] = True
-    lam: float = param(
-        "regularisation: a larger one weights the updates more evenly; in the unit of their norm", 2.0, gt=0
-    )
+    lam: float = param("regularisation towards equal weights, in the unit of the updates' norm", 2.0, gt=0)
     f: int | None = faults(default=None)
 
     def weights(self, gram: Gram) -> Tensor:

@@ -56,9 +56,7 @@ class Bulyan(Mixing, CoordinateWise):
     kind: ClassVar[str] = "span, then coordinate"
     shift_invariant: ClassVar[bool] = True
     f: int = faults()
-    selection: Literal["iterated computes the scores again after each selection; oneshot only once", "oneshot"] = param(
-        "whether scores are computed again after a pick", "iterated"
-    )
+    selection: Literal["iterated", "oneshot"] = param("whether to score again after each selection", "iterated")
 
     @property
     def min_senders(self) -> int:
@@ -66,7 +64,6 @@ class Bulyan(Mixing, CoordinateWise):
         return 4 * self.f + 3
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return the breakdown point alone."""
         return Bounds(breakdown=max(0, n - 3) / (4 * n), note="no constant is proven here")
 
     def weights(self, gram: Gram) -> Tensor:

@@ -39,7 +39,6 @@ class CAF(Mixing):
     f: int = faults()
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return the breakdown point, with a note on the bound of order f/n."""
         return Bounds(
             breakdown=0.5,
             note="O(f/n) times the largest eigenvalue of the honest covariance; the constant is not published",
@@ -71,7 +70,5 @@ class CAF(Mixing):
         if sample_weights is None:
             return torch.from_numpy(best)
         median_weight = float(sample_weights[sample_weights > 0].median())
-        weighted = torch.from_numpy(best) * sample_weights.clamp(
-            max=2 * median_weight
-        )  # the cap limits an attacker's gain
+        weighted = torch.from_numpy(best) * sample_weights.clamp(max=2 * median_weight)  # limits an attacker's gain
         return weighted / weighted.sum()

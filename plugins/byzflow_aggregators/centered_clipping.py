@@ -54,5 +54,4 @@ class CenteredClipping(Mixing):
         return torch.from_numpy(w[..., : gram.origin])
 
     def remember(self, step: Step) -> Mapping[str, Any]:
-        """Return the next centre."""
         return {"center": step.value}

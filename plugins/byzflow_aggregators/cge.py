@@ -28,12 +28,9 @@ class CGE(Mixing):
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {"paper": {"reduce": "sum"}}
     stackable: ClassVar[bool] = True
     f: int = faults()
-    reduce: Literal["reduction of the kept updates; the paper sums them", "sum"] = param(
-        "how the kept rows are joined; the paper sums", "mean"
-    )
+    reduce: Literal["mean", "sum"] = param("reduction of the kept updates; the paper sums them", "mean")
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return a breakdown point of 0."""
         return Bounds(breakdown=0.0, note="not (f, kappa)-robust: a small reversed row is kept")
 
     def weights(self, gram: Gram) -> Tensor:

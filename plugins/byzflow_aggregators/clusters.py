@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 MAX_ITERATIONS = 300
-TOLERANCE = 1e-12  # rounding error of means of shares or cosines
+ROUNDING_ERROR = 1e-12  # rounding error of means of shares or cosines
 
 
 def cluster_by_average_linkage(distances: Tensor, num_clusters: int) -> list[list[int]]:
@@ -67,41 +67,39 @@ def cluster_by_mean_shift(points: Tensor, quantile: float = 0.5) -> Tensor:
     included.
     """
     n = len(points)
-    width = (
-        float(_compute_pairwise_distances(points, points).sort(1).values[:, max(1, int(quantile * n)) - 1].mean())
-        + TOLERANCE
-    )
+    radii = _compute_distances(points, points).sort(1).values[:, max(1, int(quantile * n)) - 1]
+    width = float(radii.mean()) + ROUNDING_ERROR
     centers = points
     for _ in range(MAX_ITERATIONS):
-        near = (_compute_pairwise_distances(centers, points) <= width).to(points.dtype)
+        near = (_compute_distances(centers, points) <= width).to(points.dtype)
         moved = near @ points / near.sum(1, keepdim=True).clamp(min=1)
         step = float(torch.linalg.vector_norm(moved - centers, dim=1).max())
         centers = moved
         if step <= 1e-3 * width:
             break
-    counts = (_compute_pairwise_distances(centers, points) <= width).sum(1)
+    counts = (_compute_distances(centers, points) <= width).sum(1)
     order = np.lexsort([*centers.T.numpy()[::-1], counts.numpy()])[::-1].copy()  # by count, then by coordinates
     modes: list[int] = []
     for i in order.tolist():
-        if not modes or float(_compute_pairwise_distances(centers[[i]], centers[modes]).min()) > width:
+        if not modes or float(_compute_distances(centers[[i]], centers[modes]).min()) > width:
             modes.append(i)
-    distance, label = _compute_pairwise_distances(points, centers[modes]).min(1)
+    distance, label = _compute_distances(points, centers[modes]).min(1)
     return torch.where(distance <= width, label, -1)
 
 
 def cluster_by_two_means(points: Tensor) -> Tensor:
     """Return 0 or 1 for each of n points (n, k), by Lloyd's iteration from the two points farthest apart."""
-    i, j = divmod(int(_compute_pairwise_distances(points, points).argmax()), len(points))
+    i, j = divmod(int(_compute_distances(points, points).argmax()), len(points))
     centers, label = points[[i, j]], torch.full((len(points),), -1)
     for _ in range(MAX_ITERATIONS):
-        previous, label = label, _compute_pairwise_distances(points, centers).argmin(1)
+        previous, label = label, _compute_distances(points, centers).argmin(1)
         if torch.equal(previous, label):
             break
         centers = torch.stack([points[label == k].mean(0) if (label == k).any() else centers[k] for k in (0, 1)])
     return label
 
 
-def _compute_pairwise_distances(a: Tensor, b: Tensor) -> Tensor:
+def _compute_distances(a: Tensor, b: Tensor) -> Tensor:
     """Return the distances, (len(a), len(b)), without the rounding of a matrix product."""
     distances: Tensor = torch.linalg.vector_norm(a[:, None] - b[None, :], dim=2)
     return distances

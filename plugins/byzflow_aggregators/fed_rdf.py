@@ -40,9 +40,8 @@ class FedRDF(CoordinateWise):
 
     def columns(self, x: Tensor) -> Tensor:
         """Return the value of largest estimated density, or the median if most values are equal."""
-        return torch.cat(
-            [self._select_densest_values(block) for block in torch.split(x, max(1, VALUES_PER_BLOCK // len(x)), dim=1)]
-        )
+        blocks = torch.split(x, max(1, VALUES_PER_BLOCK // len(x)), dim=1)
+        return torch.cat([self._select_densest_values(block) for block in blocks])
 
     def _select_densest_values(self, x: Tensor) -> Tensor:
         column = ranked(x)  # so that the order of the rows changes no bit

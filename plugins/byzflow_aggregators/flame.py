@@ -73,9 +73,8 @@ class FLAME(Mixing):
             with_model = gram.products[: gram.n, m]
             products = products + with_model[:, None] + with_model[None, :] + gram.products[m, m]
         admitted = find_tightest_cluster(1 - compute_cosine_similarities(products), gram.n // 2 + 1)
-        return gram.mean_of(admitted.nonzero().flatten()) * compute_clip_factors(
-            gram.squared_norms.sqrt(), _compute_median_norm(gram)
-        )
+        factors = compute_clip_factors(gram.squared_norms.sqrt(), _compute_median_norm(gram))
+        return gram.mean_of(admitted.nonzero().flatten()) * factors
 
     def finish(self, answer: Flat, gram: Gram, *, round: int = 0) -> None:
         """Add the noise, which depends on (seed, round)."""

@@ -39,16 +39,13 @@ class FoolsGold(Mixing):
     normalize: bool = param("whether to divide by the sum of the weights", False)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return a breakdown point of 0."""
         return Bounds(breakdown=0.0, note="one Byzantine update that resembles no other moves it anywhere")
 
     def weights(self, gram: Gram) -> Tensor:
         """Return (n,) weights in [0, 1], with sum 1 if `normalize` is true."""
         similarity = compute_cosine_similarities(self._compute_history_products(gram)).fill_diagonal_(0)
-        max_similarity = similarity.max(1).values + self.epsilon
-        pardon = torch.where(
-            max_similarity[:, None] < max_similarity[None, :], max_similarity[:, None] / max_similarity[None, :], 1.0
-        )
+        max_cosine = similarity.max(1).values + self.epsilon
+        pardon = torch.where(max_cosine[:, None] < max_cosine, max_cosine[:, None] / max_cosine, 1.0)
         uniqueness = (1 - (similarity * pardon).max(1).values).clamp(0, 1)
         if not float(uniqueness.max()) > 0:
             return torch.zeros(gram.n, dtype=torch.float64)
@@ -63,9 +60,7 @@ class FoolsGold(Mixing):
             return products[:n, :n]
         past = list(gram.points("history"))
         if len(past) != n:
-            raise ExtraError(
-                f"foolsgold has a history of {len(past)} clients and got {n} updates: put it first in the chain"
-            )
+            raise ExtraError(f"foolsgold got {n} rows for a history of {len(past)} clients: put it before other stages")
         summed = torch.cat([products[:n], products[past]]).view(2, n, -1).sum(0)
         return summed[:, :n] + summed[:, past]
 

@@ -28,7 +28,6 @@ class Extreme(CoordinateWise):
         return sign * (sign * x).masked_fill(~torch.isfinite(x), -torch.inf).max(0).values
 
     def rule(self, n: int) -> RankMean:
-        """Return the last or the first rank."""
         return RankMean(n - 1, n) if self.largest else RankMean(0, 1)
 
 
@@ -47,13 +46,10 @@ class FoundationFL(Mixing, CoordinateWise):
     kind: ClassVar[str] = "span, then coordinate"
     shift_invariant: ClassVar[bool] = True
     f: int = faults()
-    base: Literal["aggregator for the updates and their copies", "median"] = param(
-        "what is applied to rows and copies", "trimmed_mean"
-    )
+    base: Literal["trimmed_mean", "median"] = param("aggregator for the updates and their copies", "trimmed_mean")
     m: int | None = param("number of copies; none: floor(n/2)", None, ge=0, le=10_000)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return a breakdown point of 0."""
         return Bounds(breakdown=0.0, note="the copied update can be a Byzantine one, however far away it is")
 
     @property
@@ -64,12 +60,10 @@ class FoundationFL(Mixing, CoordinateWise):
     def weights(self, gram: Gram) -> Tensor:
         """Return (n + m, n) weights: every row, then the copies."""
         to_extremes = [gram.squared_distances_to(gram.unit(gram.point(name))) for name in ("highest", "lowest")]
-        to_nearer_extreme = torch.minimum(*to_extremes)
+        margin = torch.minimum(*to_extremes)
         if gram.infinite is not None:
-            to_nearer_extreme = to_nearer_extreme.masked_fill(gram.infinite, -1.0)
-        copies = gram.unit(int(to_nearer_extreme.argmax()))[: gram.n].expand(
-            gram.n // 2 if self.m is None else self.m, -1
-        )
+            margin = margin.masked_fill(gram.infinite, -1.0)
+        copies = gram.unit(int(margin.argmax()))[: gram.n].expand(gram.n // 2 if self.m is None else self.m, -1)
         return torch.cat([torch.eye(gram.n, dtype=torch.float64), copies])
 
     def rule(self, n: int) -> RankMean:

@@ -46,7 +46,6 @@ class GAS(Mixing):
         return max(2 * self.f + 1, self.rule.min_senders)
 
     def check(self, n: int) -> None:
-        """Check also that the rule is valid for n rows."""
         super().check(n)
         self.rule.check(n)
 
@@ -63,9 +62,7 @@ class GAS(Mixing):
         block_starts = torch.arange(0, gram.d, p)
         rotations = torch.randint(p, block_starts.shape, generator=seeded(self.seed, self.name, round))
         for parts in torch.split(torch.arange(p), max(1, p // NUM_BATCHES)):
-            indices = (
-                block_starts + (parts[:, None] + rotations) % p
-            )  # one line per part; each coordinate is in one line
+            indices = block_starts + (parts[:, None] + rotations) % p  # one line per part, without overlap
             inside = indices < gram.d  # the last block may be shorter than p
             for x in torch.split(gram.coordinates(indices[inside]), inside.sum(1).tolist(), dim=1):
                 if x.shape[1]:

@@ -88,16 +88,14 @@ def run_weiszfeld(gram: Gram, p: Floats, nu: Floats, steps: int, tol: float) -> 
     `p` is (..., n), >= 0, with sum 1. `nu` is (..., 1). If the point is one of the rows, the result is exactly that
     row. That is so if the others pull it with no more than its own p.
     """
-    squared_norms = gram.squares
-    p = p if p.shape == squared_norms.shape else np.broadcast_to(p, squared_norms.shape)
+    squares = gram.squares
+    p = p if p.shape == squares.shape else np.broadcast_to(p, squares.shape)
     if gram.infinite is not None:
         p = np.where(gram.infinite.numpy(), 0.0, p)
         p = p / p.sum(-1, keepdims=True)
     row_weights = p[..., None, :]
     distances = np.where(row_weights > 0, np.sqrt(gram.squared_distances.numpy()), 0.0)
-    rounding_error = DISTANCE_TOLERANCE * np.sqrt(
-        squared_norms[..., None] + squared_norms[..., None, :]
-    )  # between equal rows
+    rounding_error = DISTANCE_TOLERANCE * np.sqrt(squares[..., None] + squares[..., None, :])  # between equal rows
     near = distances <= np.maximum(nu[..., None], rounding_error)
     forces = np.where(near, 0.0, row_weights / np.where(near, 1.0, distances))
     forces -= np.eye(gram.n) * forces.sum(-1, keepdims=True)
@@ -111,37 +109,27 @@ def run_weiszfeld(gram: Gram, p: Floats, nu: Floats, steps: int, tol: float) -> 
         return gram.mean_of(nearest)
     middle = (gram.n - 1) // 2
 
-    def take_weiszfeld_step(
-        w: Floats,
-        last_length: Floats,
-        last_rate: Floats,
-        p: Floats,
-        inner: Floats,
-        norms: Floats,
-        min_square: Floats,
-        at_solution: Any,
-    ) -> Any:
+    def take_step(w: Floats, last_length: Floats, last_rate: Floats, *constants: Any) -> Any:
+        p, inner, norms, nu_squared, at_row = constants
         to_rows = times(inner, w)
-        r = np.sqrt(np.maximum(norms - 2 * to_rows + dot(w, to_rows), min_square))
+        r = np.sqrt(np.maximum(norms - 2 * to_rows + dot(w, to_rows), nu_squared))
         b = p / r
         b /= b.sum(-1, keepdims=True)
         change = b - w
         length = np.sqrt(np.maximum(dot(change, times(inner, change)), 0.0))
-        converged = at_solution | (length <= tol * np.partition(r, middle)[..., middle : middle + 1])
+        converged = at_row | (length <= tol * np.partition(r, middle)[..., middle : middle + 1])
         rate = length / last_length
         extrapolate = ~converged & (np.abs(rate - last_rate) < RATE_TOLERANCE * (1 - rate))
         if extrapolate.any():  # the steps shrink by a constant factor: sum their geometric series
-            extrapolated = np.maximum(
-                b + change * np.where(extrapolate, rate / (1 - np.where(extrapolate, rate, 0.0)), 0.0), 0.0
-            )
+            factor = np.where(extrapolate, rate / (1 - np.where(extrapolate, rate, 0.0)), 0.0)
+            extrapolated = np.maximum(b + change * factor, 0.0)
             b = np.where(extrapolate, extrapolated / extrapolated.sum(-1, keepdims=True), b)
         return converged, (b, np.maximum(length, 1e-300), rate)
 
     w = compute_initial_weights(distances, p)
     start = np.full_like(w[..., :1], np.inf)
-    solution = _iterate_until_converged(
-        take_weiszfeld_step, steps, (w, start, start), (p, inner, squared_norms, np.maximum(nu, 1e-150) ** 2, at_row)
-    )
+    constants = p, inner, squares, np.maximum(nu, 1e-150) ** 2, at_row
+    solution = _iterate_until_converged(take_step, steps, (w, start, start), constants)
     return torch.from_numpy(np.where(at_row, gram.mean_of(nearest).numpy(), solution) if at_row.any() else solution)
 
 
@@ -164,11 +152,8 @@ def _iterate_until_converged(
         result[unfinished] = state[0]
         if converged.any():
             active = ~converged[:, 0]
-            unfinished, state, constants = (
-                unfinished[active],
-                [array[active] for array in state],
-                [array[active] for array in constants],
-            )
+            state, constants = [array[active] for array in state], [array[active] for array in constants]
+            unfinished = unfinished[active]
             if not len(unfinished):
                 break
     return result

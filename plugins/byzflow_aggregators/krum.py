@@ -45,9 +45,7 @@ class Krum(Mixing):
     shift_invariant: ClassVar[bool] = True
     stackable: ClassVar[bool] = True
     f: int = faults()
-    neighbors: Literal["number of nearest neighbours in a score", "n-f-1"] = param(
-        "nearest other rows that count", "n-f-2"
-    )
+    neighbors: Literal["n-f-2", "n-f-1"] = param("number of nearest neighbours in a score", "n-f-2")
     power: Literal[1, 2, 4] = param("power of the distances in a score", 2)
     strict: bool = param("if false, n >= 2f + 1 is enough as long as one neighbour counts", True)
 
@@ -95,18 +93,14 @@ class MultiKrum(Krum):
         "garfield": {"neighbors": "n-f-1", "power": 1, "m": "n-f-2"},
     }
     stackable: ClassVar[bool] = True
-    m: int | Literal["number of updates to average, at most n - f; none: set by neighbors", "n-f"] | None = param(
-        "rows to average, at most n - f; as many as neighbours", None, ge=1
-    )
+    m: int | Literal["n-f-2", "n-f"] | None = param("number of updates to average, at most n - f", None, ge=1)
 
     def check(self, n: int) -> None:
-        """Check also that m is at most n - f."""
         super().check(n)
         if self.count_selected(n) > n - self.f:
             raise SpecError(f"{self} averages {self.count_selected(n)} updates, more than n - f = {n - self.f}")
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return the breakdown point alone."""
         return Bounds(breakdown=max(0, n - 3) / (2 * n), note="no constant is proven here")
 
     def count_selected(self, n: int) -> int:

@@ -92,9 +92,7 @@ class Layerwise(RowsOperator):
             if not leaf.numel and rows.layout.total is None:  # nothing to measure here, nor on other shards
                 parts.append(Aggregation(rows.layout.empty(1)[0][k], str(self.rule), rows.n))
                 continue
-            leaf_extras = {
-                name: value.sources[0][k] if isinstance(value, Rows) else value for name, value in extras.items()
-            }
+            leaf_extras = {name: x.sources[0][k] if isinstance(x, Rows) else x for name, x in extras.items()}
             # The rows were filtered before. Those that are not finite are here because the caller keeps them.
             leaf_rows = rows.cut(Span(k, 0, leaf.numel))
             parts.append(Operator.run(self.rule, leaf_rows, nonfinite="keep", audit=audit, **leaf_extras))

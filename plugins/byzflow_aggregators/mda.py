@@ -36,9 +36,8 @@ class MDA(Mixing):
 
     def weights(self, gram: Gram) -> Tensor:
         """Return 1/(n - f) for the chosen rows."""
-        return gram.mean_of(
-            _find_min_diameter_subset(gram.squared_distances, gram.n - self.f, SearchBudget(str(self), self.limit))
-        )
+        budget = SearchBudget(str(self), self.limit)
+        return gram.mean_of(_find_min_diameter_subset(gram.squared_distances, gram.n - self.f, budget))
 
 
 @dataclass

@@ -28,5 +28,4 @@ class MeaMed(CoordinateWise):
         return Bounds(lam=2 * f / (n - f) * dimension_factor(n, f, d), breakdown=f / n, reference=RESAM)
 
     def rule(self, n: int) -> NearestMean:
-        """Return the mean of the values nearest to the median, as a rule on ranks."""
         return NearestMean(*median(n).ranks(n), n - self.f)

@@ -25,7 +25,6 @@ class Mean(Mixing):
     stackable: ClassVar[bool] = True
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return a breakdown point of 0."""
         return Bounds(breakdown=0.0, note="one Byzantine update moves it anywhere")
 
     def weights(self, gram: Gram, *, sample_weights: Tensor | None = None) -> Tensor:

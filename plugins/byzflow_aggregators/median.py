@@ -37,7 +37,6 @@ class Median(CoordinateWise):
         return Bounds(4 * (1 + ratio(n, f)) ** 2, lam, 0.5, "", ROBUST_MEAN)
 
     def rule(self, n: int) -> RankMean:
-        """Return the middle ranks."""
         return median(n)
 
     def columns(self, x: Tensor, *, sample_weights: Tensor | None = None) -> Tensor:

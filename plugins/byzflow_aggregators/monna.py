@@ -50,9 +50,7 @@ class MoNNA(Mixing):
     def weights(self, gram: Gram) -> Tensor:
         """Return 1/(n - f) for the rows nearest to the reference."""
         if self.reference_index is None:
-            raise SpecError(
-                f"{self} needs reference_index, the index of the own update: write monna(reference_index=0)"
-            )
+            raise SpecError(f"{self} needs reference_index, the node's own row: write monna(reference_index=0)")
         distances = gram.squared_distances_from(self.reference_index).numpy()
         distances[..., self.reference_index] = -1
         return gram.mean_of(lowest(distances, gram.n - self.f))

@@ -22,5 +22,4 @@ class Phocas(CoordinateWise):
     f: int = faults()
 
     def rule(self, n: int) -> NearestMean:
-        """Return the mean of the values nearest to the trimmed mean, as a rule on ranks."""
         return NearestMean(self.f, n - self.f, n - self.f)

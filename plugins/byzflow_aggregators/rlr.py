@@ -28,7 +28,6 @@ class RLR(CoordinateWise):
     threshold: float = param("minimum |sum of signs| at which a coordinate keeps its direction", ge=0)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return a breakdown point of 0."""
         return Bounds(breakdown=0.0, note="one Byzantine update moves it anywhere")
 
     def columns(self, x: Tensor) -> Tensor:

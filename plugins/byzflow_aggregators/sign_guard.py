@@ -41,9 +41,7 @@ class SignGuard(Mixing):
     f: int | None = faults(default=None)
     lower: float = param("minimum norm, relative to the median norm", 0.1, ge=0, le=1)
     upper: float = param("maximum norm, relative to the median norm", 3.0, ge=1)
-    clustering: Literal["clustering algorithm for the sign statistics", "2-means"] = param(
-        "how the signs are clustered", "meanshift"
-    )
+    clustering: Literal["meanshift", "2-means"] = param("clustering algorithm for the sign statistics", "meanshift")
     variant: Literal["plain", "sim"] = param("sim: the cosine to the previous result is clustered too", "plain")
     share: float = param("share of the coordinates whose signs are counted", 0.1, gt=0, le=1)
     seed: int = param("seed for sampling the coordinates", 0, ge=0)

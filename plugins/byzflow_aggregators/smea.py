@@ -32,24 +32,15 @@ class SMEA(Mixing):
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return kappa = 4a, with a = f/(n - 2f). It also holds against the top eigenvalue in place of the variance."""
-        return Bounds(
-            4 * ratio(n, f), None, 0.5, "holds for the top eigenvalue too", "https://arxiv.org/abs/2302.04787"
-        )
+        return Bounds(4 * ratio(n, f), None, 0.5, "holds for the top eigenvalue too", self.paper)
 
     def weights(self, gram: Gram) -> Tensor:
         """Return 1/(n - f) for the chosen rows."""
         size = gram.n - self.f
         all_subsets = torch.cat(list(iterate_subset_batches(str(self), gram.n, size, self.limit)))
         distances = gram.squared_distances
-        traces = (
-            torch.cat(
-                [
-                    distances[s[:, :, None], s[:, None, :]].sum((1, 2))
-                    for s in torch.split(all_subsets, SUBSETS_PER_BATCH)
-                ]
-            )
-            / 2
-        )
+        batches = torch.split(all_subsets, SUBSETS_PER_BATCH)
+        traces = torch.cat([distances[s[:, :, None], s[:, None, :]].sum((1, 2)) for s in batches]) / 2
         traces = traces / size**2
         order = torch.sort(traces, stable=True).indices
         best, chosen = torch.inf, all_subsets[order[0]]
@@ -58,10 +49,8 @@ class SMEA(Mixing):
             if float(traces[batch[0]]) / max(1, size - 1) >= best:  # the top eigenvalue is at least the average
                 break
             s = all_subsets[batch]
-            top = (
-                torch.linalg.eigvalsh(-centering @ distances[s[:, :, None], s[:, None, :]] @ centering / 2)[:, -1]
-                / size
-            )
+            products = -centering @ distances[s[:, :, None], s[:, None, :]] @ centering / 2
+            top = torch.linalg.eigvalsh(products)[:, -1] / size
             index = int(top.argmin())
             if float(top[index]) < best:
                 best, chosen = float(top[index]), s[index]

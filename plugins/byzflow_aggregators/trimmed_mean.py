@@ -37,7 +37,6 @@ class TrimmedMean(CoordinateWise):
     beta: float | None = param("share of the values to trim per side, in place of f", None, ge=0, lt=0.5)
 
     def __post_init__(self) -> None:
-        """Raise SpecError if both f and beta are missing."""
         super().__post_init__()
         if self.f is None and self.beta is None:
             raise SpecError("trimmed_mean needs f, an int >= 0: write trimmed_mean(f=...) or pass f=...")
@@ -69,13 +68,11 @@ class TrimmedMean(CoordinateWise):
             raise SpecError(f"{self} trims {self.count_trimmed(n)} values per side: nothing is left of {n}")
 
     def rule(self, n: int) -> RankMean:
-        """Return the inner ranks."""
         return RankMean(self.count_trimmed(n), n - self.count_trimmed(n))
 
     def columns(self, x: Tensor, *, sample_weights: Tensor | None = None) -> Tensor:
         """Return the mean of the inner ranks."""
         if sample_weights is None:
             return super().columns(x)
-        return weighted_rank_mean(
-            x, sample_weights, check_heaviest_weights(self, self.count_trimmed(len(x)), sample_weights)
-        )
+        cut = check_heaviest_weights(self, self.count_trimmed(len(x)), sample_weights)
+        return weighted_rank_mean(x, sample_weights, cut)

@@ -22,5 +22,4 @@ class WinsorizedMean(CoordinateWise):
     f: int = faults()
 
     def rule(self, n: int) -> ClampedMean:
-        """Return the rule that clamps f values per side."""
         return ClampedMean(self.f, n - self.f)

@@ -27,7 +27,6 @@ from byzflow_attacks.wrappers import Mixture, Sampled, Switching
 
 @hookimpl
 def byzflow_attacks() -> list[type[Attack]]:
-    """Return the attacks of this package."""
     constants = [Inf, NaN, Zero, Huge]
     fixed = [SignFlip, Reverse, ZeroSum, IPM, ALIE, MinMax, MinSum, Mimic, MimicAdaptive, ROP, AntiCGE]
     broken = [Gaussian, PartialDrop, BitFlip]

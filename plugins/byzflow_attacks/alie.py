@@ -27,11 +27,7 @@ def _compute_quantile_level(z: Z, num_honest: int, f: int) -> float:
 
 def find_min_honest_count(z: Z, f: int, minimum: int) -> int:
     """Return the smallest number of honest rows, at least `minimum`, for which z exists."""
-    return next(
-        num_honest
-        for num_honest in count(minimum)
-        if isinstance(z, float) or 0 < _compute_quantile_level(z, num_honest, f) < 1
-    )
+    return next(h for h in count(minimum) if isinstance(z, float) or 0 < _compute_quantile_level(z, h, f) < 1)
 
 
 def resolve_z(operator: Operator, z: Z, num_honest: int, f: int) -> float:

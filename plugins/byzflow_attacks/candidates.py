@@ -18,21 +18,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from byzflow import passes
 from byzflow.errors import ExtraError
 from byzflow.gram import Gram
 from byzflow.layout import Flat
 from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, RowsOperator, keywords, seeded
-from byzflow.passes import (
-    RowsWalk,
-    check_stage,
-    column_pass,
-    combine_pass,
-    extra_vectors,
-    extras_for,
-    gram_pass,
-    parse_rule,
-    weights_of,
-)
 from byzflow.rows import AnyRows, Mixed, Rows, saturated
 from byzflow_attacks.directions import compute_combination_norm
 
@@ -47,11 +37,7 @@ class SearchingAttack(Attack, RowsOperator):
     """Base class of attacks that search for the vector that harms a known aggregator most. All f attackers send it."""
 
     def produce(
-        self,
-        rows: AnyRows,
-        *,
-        against: str | Operator | None = None,
-        against_state: Mapping[str, Any] | None = None,
+        self, rows: AnyRows, *, against: str | Operator | None = None, against_state: Mapping[str, Any] | None = None
     ) -> list[Flat]:
         """Return one vector for all attackers.
 
@@ -59,19 +45,16 @@ class SearchingAttack(Attack, RowsOperator):
         """
         if not self.f:
             return []
-        (result,) = self._run_searches(
-            [Candidates(rows, self.compute_extra_vectors(rows), self.f, against, against_state)]
-        )
-        return result
+        candidates = Candidates(rows, self.compute_extra_vectors(rows), self.f, against, against_state)
+        return self._run_searches([candidates])[0]
 
     def each(self, problems: Sequence[Any], *, against: str | Operator | None = None, **extras: Any) -> list[Any]:
         """Return the f rows for each of these problems, whose searches go on side by side."""
         if extras or not self.f:
             return super().each(problems, against=against, **extras)
         row_sets = [Rows.of(rows) for rows in problems]
-        results = self._run_searches(
-            [Candidates(rows, self.compute_extra_vectors(rows), self.f, against) for rows in row_sets]
-        )
+        candidates = [Candidates(rows, self.compute_extra_vectors(rows), self.f, against) for rows in row_sets]
+        results = self._run_searches(candidates)
         return [rows.layout.restore_all(result * self.f) for rows, result in zip(row_sets, results, strict=True)]
 
     def _run_searches(self, candidates: Sequence[Candidates]) -> list[list[Flat]]:
@@ -86,14 +69,9 @@ class SearchingAttack(Attack, RowsOperator):
                     proposals[k] = searches[k].send(values)  # type: ignore[arg-type]  # None starts it
                 except StopIteration as end:
                     best[k] = end.value
-            feedback = dict(
-                zip(proposals, _measure_damages([(candidates[k], rows) for k, rows in proposals.items()]), strict=True)
-            )
-        return [
-            problem.build_attack_vector(weights)
-            for problem, weights in zip(candidates, best, strict=True)
-            if weights is not None
-        ]
+            damages = _measure_damages([(candidates[k], rows) for k, rows in proposals.items()])
+            feedback = dict(zip(proposals, damages, strict=True))
+        return [problem.build_attack_vector(w) for problem, w in zip(candidates, best, strict=True) if w is not None]
 
     def compute_extra_vectors(self, rows: AnyRows) -> list[Rows]:
         """Return vectors that the search may use besides the honest rows."""
@@ -126,19 +104,18 @@ class Candidates:
         self.state = {name: value for name, value in (state or {}).items() if value is not None}
         for name in self.state.keys() - self.aggregator.accepts:
             raise ExtraError(f"{self.aggregator} does not take {name!r}")
-        self.state_vectors = extra_vectors(self.aggregator, rows, self.state, self.n)
-        inner, _ = gram_pass(rows, [*self.vectors, *self.state_vectors.values()])
+        self.state_vectors = passes.extra_vectors(self.aggregator, rows, self.state, self.n)
+        inner, _ = passes.gram_pass(rows, [*self.vectors, *self.state_vectors.values()])
         self.counts = {name: vector.n for name, vector in self.state_vectors.items()}
         self.gram = Gram(inner, rows.n, {"vectors": len(self.vectors), **self.counts})
         self.num_points = rows.n + len(self.vectors)  # number of points that a candidate combines
         self.mean = torch.zeros(self.num_points, dtype=torch.float64)
         self.mean[: rows.n] = 1 / rows.n
         self.spread = float(self.gram.squared_distances_to(self.mean).mean().sqrt())
-        self._extras = extras_for(self.aggregator, self.state, range(self.n), self.n)
+        self._extras = passes.extras_for(self.aggregator, self.state, range(self.n), self.n)
 
     @property
     def stages(self) -> tuple[Operator, ...]:
-        """The stages of the aggregator."""
         return self.aggregator.parts
 
     @property
@@ -162,7 +139,7 @@ class Candidates:
     def build_attack_vector(self, weights: Tensor) -> list[Flat]:
         """Return the row with these weights, in the form that attacks return."""
         mixed = Mixed([self.rows, *self.vectors], weights.unsqueeze(0))
-        return combine_pass(mixed)
+        return passes.combine_pass(mixed)
 
     def _build_poisoned_gram(self, weights: Tensor) -> Gram:
         """Return the Gram matrix of the honest rows, f rows of these weights, and the aggregator's stored vectors."""
@@ -178,8 +155,8 @@ class Candidates:
     def _compute_aggregator_weights(self, gram: Gram) -> Tensor | None:
         """Return the (m, p - 1) weights of the aggregator on the poisoned rows; None if it starts coordinate-wise."""
         assert gram.source is not None
-        walk = RowsWalk(gram, None, [gram.source, *self.state_vectors.values()], self.counts)
-        walk.through(self.stages, lambda stage: weights_of(stage, walk.measured(), self._extras, self.n))
+        walk = passes.RowsWalk(gram, None, [gram.source, *self.state_vectors.values()], self.counts)
+        walk.through(self.stages, lambda stage: passes.weights_of(stage, walk.measured(), self._extras, self.n))
         return None if walk.mixing is None else torch.from_numpy(walk.mixing)
 
     def measure_damage(self, weights: Tensor) -> float:
@@ -188,11 +165,11 @@ class Candidates:
         If the last stage is coordinate-wise, the distance is measured on the sample.
         """
         if not self.is_gram_based:
-            return self._measure_damage_on_sample(self._apply_aggregator, weights)
+            return self._measure_on_sample(self._apply_aggregator, weights)
         gram = self._build_poisoned_gram(weights)
         mixing = self._compute_aggregator_weights(gram)
         if isinstance(self.stages[-1], CoordinateWise):
-            return self._measure_damage_on_sample(
+            return self._measure_on_sample(
                 lambda x, _: self._apply_last_stage(x if mixing is None else mixing @ x), weights
             )
         assert mixing is not None
@@ -241,10 +218,10 @@ class Candidates:
     def _apply_last_stage(self, x: Tensor) -> Tensor:
         last = self.stages[-1]
         assert isinstance(last, CoordinateWise)
-        check_stage(last, self._extras, len(x), self.n)
+        passes.check_stage(last, self._extras, len(x), self.n)
         if extras := self._select_stage_extras(last, "columns"):
             return last.columns(x, **extras)
-        ((answer,),), _ = column_pass(Rows.of(x), last.columns, rule=last.rule(len(x)))
+        ((answer,),), _ = passes.column_pass(Rows.of(x), last.columns, rule=last.rule(len(x)))
         return answer
 
     def _apply_aggregator(self, x: Tensor, state_vectors: Sequence[Tensor]) -> Tensor:
@@ -260,9 +237,8 @@ class Candidates:
     def _sample_parts(self) -> list[Tensor]:
         """Return some coordinates of the honest rows, of the vectors, and of the aggregator's memory."""
         indices = _sample_coordinate_indices(self.rows.layout.d)
-        return [
-            saturated(part.pick(indices)).cpu() for part in (self.rows, *self.vectors, *self.state_vectors.values())
-        ]
+        parts = self.rows, *self.vectors, *self.state_vectors.values()
+        return [saturated(part.pick(indices)).cpu() for part in parts]
 
     @cached_property
     def _sample_points(self) -> Tensor:
@@ -271,12 +247,9 @@ class Candidates:
 
     @cached_property
     def _sample_mean(self) -> Tensor:
-        """Return the sample of the honest mean."""
         return self._sample_parts[0].mean(0)
 
-    def _measure_damage_on_sample(
-        self, aggregate: Callable[[Tensor, Sequence[Tensor]], Tensor], weights: Tensor
-    ) -> float:
+    def _measure_on_sample(self, aggregate: Callable[[Tensor, Sequence[Tensor]], Tensor], weights: Tensor) -> float:
         honest, rest = self._sample_parts[0], self._sample_parts[1 + len(self.vectors) :]
         row = weights @ self._sample_points
         poisoned = torch.cat([honest, row.expand(self.f, -1), *rest])
@@ -304,15 +277,13 @@ def _measure_damages(proposals: Sequence[tuple[Candidates, Tensor]]) -> list[lis
     small = Gram(inner, h, first.gram.vectors).mixed(torch.cat([honest, weights.unsqueeze(1)], 1)).inner
     index = torch.tensor([*range(h), *[h] * first.f, small.shape[-1] - 1])
     gram = Gram(small[:, index][:, :, index], first.n)
-    walk = RowsWalk(gram)
-    walk.through(mixing, lambda stage: weights_of(stage, walk.gram))
+    walk = passes.RowsWalk(gram)
+    walk.through(mixing, lambda stage: passes.weights_of(stage, walk.gram))
     if isinstance(first.stages[-1], CoordinateWise):
         lines = torch.cat([honest, weights.unsqueeze(1).expand(-1, first.f, -1)], 1)
         lines = lines if walk.mixing is None else torch.from_numpy(walk.mixing) @ lines
-        return [
-            problem._measure_sample_distances(part)
-            for (problem, _), part in zip(proposals, torch.split(lines, sizes), strict=True)
-        ]
+        parts = torch.split(lines, sizes)
+        return [problem._measure_sample_distances(part) for (problem, _), part in zip(proposals, parts, strict=True)]
     assert walk.mixing is not None
     deviation = torch.from_numpy(walk.mixing[:, 0].copy())
     deviation[:, :h] -= 1 / h
@@ -325,7 +296,7 @@ def _parse_target_aggregator(against: str | Operator | None, f: int) -> Operator
     """Return the attacked aggregator. Raises ExtraError if none is given."""
     if against is None:
         raise ExtraError("the attack needs the aggregator to attack: pass against=..., such as 'nnm | trimmed_mean'")
-    return parse_rule(against, f)
+    return passes.parse_rule(against, f)
 
 
 def _sample_coordinate_indices(d: int) -> Tensor:

@@ -40,7 +40,6 @@ class Ones(CoordinateWise):
     """Compute a vector of ones."""
 
     def columns(self, x: Tensor) -> Tensor:
-        """Return (b,) ones."""
         return torch.ones_like(x[0])
 
 

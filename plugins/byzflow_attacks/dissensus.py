@@ -69,5 +69,4 @@ class Dissensus(Isolation):
 
     @property
     def strength(self) -> float:
-        """Epsilon."""
         return self.epsilon

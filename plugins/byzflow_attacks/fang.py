@@ -49,11 +49,9 @@ class FangKrum(Attack, RowsOperator):
         candidates = Candidates(rows, [compute_column_vector(changes, SignOfMean()), *models], self.f, against)
         start = candidates.build_vector_weights(1) if models else torch.zeros_like(candidates.mean)
         slope, gram, root = -candidates.build_vector_weights(0), candidates.gram, math.sqrt(max(1, rows.layout.d))
-        neighbour_distances = (
-            gram.squared_distances.sqrt().sort(dim=1).values[:, 1 : rows.n - 1].sum(1)
-        )  # the h - 2 nearest others
+        to_nearest = gram.squared_distances.sqrt().sort(dim=1).values[:, 1 : rows.n - 1].sum(1)  # h - 2 other rows
         farthest = gram.squared_distances_to(torch.cat([start, start.new_zeros(gram.origin - len(start))])).max().sqrt()
-        lam = (float(neighbour_distances.min()) / (rows.n - self.f - 1) + float(farthest)) / root
+        lam = (float(to_nearest.min()) / (rows.n - self.f - 1) + float(farthest)) / root
         while lam > self.stop and candidates.is_selected(start + lam * slope) is False:
             lam /= 2
         return candidates.build_attack_vector(start + lam * slope)

@@ -27,9 +27,7 @@ class Gaussian(Attack, RowsOperator):
     mean: float = param("mean of each coordinate", 0.0)
     sigma: float = param("standard deviation of each coordinate", 1.0, ge=0)
     seed: int = param("seed of the noise", 0, ge=0)
-    mode: Literal["replace sends the noise alone; add adds it to the honest mean", "add"] = param(
-        "send the noise, or add it to the honest mean", "replace"
-    )
+    mode: Literal["replace", "add"] = param("replace sends the noise alone; add adds it to the honest mean", "replace")
 
     def produce(self, rows: AnyRows, *, round: int = 0) -> list[Flat]:
         """Return f vectors of d coordinates."""
@@ -40,6 +38,4 @@ class Gaussian(Attack, RowsOperator):
             noise = torch.randn(layout.d, generator=generator, dtype=layout.dtype)
             return noise.mul_(self.sigma).add_(self.mean)
 
-        return draw_vector_per_attacker(
-            layout, self.f, draw_noise, lambda noise, k: noise if base is None else noise + base[k]
-        )
+        return draw_vector_per_attacker(layout, self.f, draw_noise, lambda x, k: x if base is None else x + base[k])

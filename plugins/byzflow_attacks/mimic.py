@@ -32,13 +32,11 @@ class Mimic(Attack, Mixing):
     index: int = param("index of the honest update to copy", 0, ge=0)
 
     def check(self, n: int) -> None:
-        """Check also that the row exists."""
         super().check(n)
         if self.index >= n:
             raise SpecError(f"{self}: index must be below the number of honest updates, {n}")
 
     def weights(self, gram: Gram) -> Tensor:
-        """Return weight 1 for the copied row."""
         return gram.unit(self.index)
 
 
@@ -83,9 +81,8 @@ class MimicAdaptive(Attack, RowsOperator):
         identity, old = torch.eye(rows.n, gram.origin, dtype=torch.float64), gram.unit(gram.point("direction"))
         share = 1 / (1 + round) if direction is not None and average is not None else 1.0
         mean = share * build_mean_weights(gram) + (1 - share) * gram.unit(gram.point("average"))
-        pull = (to_difference_weights(gram, identity - mean) @ gram.inner @ to_difference_weights(gram, old)) @ (
-            identity - mean
-        )
+        centered = identity - mean
+        pull = (to_difference_weights(gram, centered) @ gram.inner @ to_difference_weights(gram, old)) @ centered
         strength = compute_combination_norm(gram, pull)
         new = (1 - share) * old + share * pull / strength if strength > 0 else old
         new = new / max(compute_combination_norm(gram, new), 1e-300)
@@ -93,7 +90,6 @@ class MimicAdaptive(Attack, RowsOperator):
         return int(projections.argmax()), Mixed([rows, z, m], torch.stack([new, mean]))
 
     def _draw_initial_direction(self, layout: Layout) -> Rows:
-        """Return a random direction."""
         noise = torch.randn(layout.d, generator=seeded(self.seed, self.name, 0), dtype=layout.dtype).to(layout.device)
         return Rows((torch.split(noise, [leaf.numel for leaf in layout.leaves]),), layout)
 
@@ -102,9 +98,8 @@ class MimicAdaptive(Attack, RowsOperator):
         round_number, chosen = step.extras.get("round", 0), step.extras.get("chosen")
         state: dict[str, Any] = {"round": round_number + 1}
         if chosen is None or round_number < self.warmup:
-            chosen, mixed = self._choose_row_and_update_state(
-                step.rows, step.vectors.get("direction"), step.vectors.get("average"), round_number
-            )
+            direction, average = step.vectors.get("direction"), step.vectors.get("average")
+            chosen, mixed = self._choose_row_and_update_state(step.rows, direction, average, round_number)
             flats = combine_pass(mixed)
             state |= {name: mixed.layout.restore(flat) for name, flat in zip(self.vectors, flats, strict=True)}
         return state | {"chosen": chosen}

@@ -11,14 +11,7 @@ from torch import Tensor
 
 from byzflow.gram import Gram
 from byzflow.operators import Attack, CoordinateWise, Mixing, param
-from byzflow_attacks.directions import (
-    Direction,
-    build_direction_weights,
-    build_mean_weights,
-    compute_combination_norm,
-    select_direction_pivots,
-    to_difference_weights,
-)
+from byzflow_attacks import directions
 
 
 @dataclass(frozen=True)
@@ -33,7 +26,7 @@ class MinMax(Attack, Mixing):
 
     name: ClassVar[str] = "min_max"
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
-    direction: Direction = param("direction p in which to leave the honest mean", "std")
+    direction: directions.Direction = param("direction p in which to leave the honest mean", "std")
 
     @property
     def min_senders(self) -> int:
@@ -43,18 +36,20 @@ class MinMax(Attack, Mixing):
     @property
     def pivots(self) -> Mapping[str, CoordinateWise]:
         """The vector that the direction needs."""
-        return select_direction_pivots(self.direction)
+        return directions.select_direction_pivots(self.direction)
 
     def weights(self, gram: Gram) -> Tensor:
         """Return the (p - 1,) weights of mean + gamma p."""
-        mean, slope = build_mean_weights(gram), build_direction_weights(gram, self.direction)
-        norm = compute_combination_norm(gram, slope)
+        mean, slope = directions.build_mean_weights(gram), directions.build_direction_weights(gram, self.direction)
+        norm = directions.compute_combination_norm(gram, slope)
         return mean + self.find_max_step(gram, mean, slope / norm) * slope / norm if norm > 0 else mean
 
     def find_max_step(self, gram: Gram, mean: Tensor, unit: Tensor) -> float:
         """Return the largest length along `unit` that keeps every distance within the diameter of the honest rows."""
         rows = torch.eye(gram.n, gram.origin, dtype=torch.float64)
-        projections = (gram.affine(mean) - gram.affine(rows)) @ gram.inner @ to_difference_weights(gram, unit)
+        projections = (
+            (gram.affine(mean) - gram.affine(rows)) @ gram.inner @ directions.to_difference_weights(gram, unit)
+        )
         slack = (gram.squared_distances.max() - gram.squared_distances_to(mean)).clamp(min=0)
         root = (projections.square() + slack).sqrt()
         shorter = slack / (projections + root).clamp(min=1e-300)  # equals root - along, without cancellation
@@ -70,9 +65,7 @@ class MinSum(MinMax):
     """
 
     name: ClassVar[str] = "min_sum"
-    bound: Literal["whether the least or the greatest sum of an honest update is the bound", "max"] = param(
-        "the honest row that bounds the sum: of least or of greatest sum", "min"
-    )
+    bound: Literal["min", "max"] = param("which sum of an honest update is the bound: least or greatest", "min")
 
     def find_max_step(self, gram: Gram, mean: Tensor, unit: Tensor) -> float:
         """Return the largest length.

@@ -32,7 +32,6 @@ class OptALIE(SearchingAttack):
         return 2
 
     def compute_extra_vectors(self, rows: AnyRows) -> list[Rows]:
-        """Return their standard deviation."""
         return [compute_column_vector(rows, StandardDeviation())]
 
     def search_worst_vector(self, candidates: Candidates) -> Search:
@@ -59,7 +58,6 @@ class OptIPM(SearchingAttack):
         """Return -tau mean. The search is finer where the row is near the mean: there, u = tau + 1 is near 0."""
         mean = candidates.mean
         low, high = 1 - self.limit, 1 + self.limit
-        u = yield from search_maximum(
-            lambda u: mean - u * mean, low, high, candidates.compute_unit_step(mean), self.evaluations
-        )
+        unit = candidates.compute_unit_step(mean)
+        u = yield from search_maximum(lambda u: mean - u * mean, low, high, unit, self.evaluations)
         return mean - u * mean

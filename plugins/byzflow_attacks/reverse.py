@@ -24,7 +24,6 @@ class Reverse(Attack, Mixing):
     scale: float = param("factor by which the negated honest mean is scaled", 100.0, gt=0)
 
     def weights(self, gram: Gram) -> Tensor:
-        """Return (h,) weights of -scale/h."""
         return torch.full((gram.n,), -self.scale / gram.n, dtype=torch.float64)
 
 

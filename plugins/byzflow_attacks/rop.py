@@ -41,7 +41,6 @@ class ROP(Attack, Mixing):
 
     @property
     def pivots(self) -> Mapping[str, CoordinateWise]:
-        """The all-ones vector."""
         return {"ones": Ones()}
 
     def weights(self, gram: Gram, *, honest: int | None = None) -> Tensor:
@@ -52,15 +51,11 @@ class ROP(Attack, Mixing):
         reference = self.lam * center + (1 - self.lam) * mean if has_center else mean
         norm = compute_combination_norm(gram, reference)
         reference = reference / norm if norm > 0 else torch.zeros_like(mean)
-        orthogonal = (
-            ones
-            - float(to_difference_weights(gram, ones) @ gram.inner @ to_difference_weights(gram, reference)) * reference
-        )
-        width = compute_combination_norm(gram, orthogonal)
-        orthogonal = (
-            orthogonal / width if width > 1e-9 * compute_combination_norm(gram, ones) else torch.zeros_like(mean)
-        )
+        overlap = float(to_difference_weights(gram, ones) @ gram.inner @ to_difference_weights(gram, reference))
+        normal = ones - overlap * reference
+        width = compute_combination_norm(gram, normal)
+        normal = normal / width if width > 1e-9 * compute_combination_norm(gram, ones) else torch.zeros_like(mean)
         radians = math.radians(self.angle)
-        perturbation = math.sin(radians) * orthogonal + math.cos(radians) * reference
+        perturbation = math.sin(radians) * normal + math.cos(radians) * reference
         z = resolve_z(self, self.z, honest or gram.n, self.f)
         return self.pi * center + (1 - self.pi) * mean + z * perturbation

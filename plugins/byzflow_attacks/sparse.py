@@ -56,7 +56,6 @@ class SparseALIE(SparseIPM):
         return 2
 
     def compute_extra_vectors(self, rows: AnyRows) -> list[Rows]:
-        """Return the standard deviation of the rows."""
         return [compute_column_vector(rows, StandardDeviation())]
 
     def get_direction_weights(self, candidates: Candidates) -> Tensor:

@@ -10,14 +10,8 @@ import torch
 from byzflow.errors import SpecError
 from byzflow.operators import param
 from byzflow.rows import AnyRows, Rows
+from byzflow_attacks import directions
 from byzflow_attacks.candidates import Candidates, Search, SearchingAttack
-from byzflow_attacks.directions import (
-    Direction,
-    Ones,
-    build_direction_weights,
-    compute_column_vector,
-    select_direction_pivots,
-)
 
 
 @dataclass(frozen=True)
@@ -33,7 +27,7 @@ class DynOpt(SearchingAttack):
     name: ClassVar[str] = "dyn_opt"
     aliases: ClassVar[tuple[str, ...]] = ("agr_tailored",)
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
-    direction: Direction = param("direction p in which to leave the honest mean", "std")
+    direction: directions.Direction = param("direction p in which to leave the honest mean", "std")
     limit: float = param("maximum length of gamma p, relative to the spread of the honest updates", 20.0, gt=0)
 
     @property
@@ -43,15 +37,17 @@ class DynOpt(SearchingAttack):
 
     def compute_extra_vectors(self, rows: AnyRows) -> list[Rows]:
         """Return the vector that the direction needs."""
-        return [compute_column_vector(rows, rule) for rule in select_direction_pivots(self.direction).values()]
+        return [
+            directions.compute_column_vector(rows, rule)
+            for rule in directions.select_direction_pivots(self.direction).values()
+        ]
 
     def search_worst_vector(self, candidates: Candidates) -> Search:
         """Return mean + gamma p."""
-        slope = (
-            -candidates.build_vector_weights(0)
-            if candidates.vectors
-            else build_direction_weights(candidates.gram, "unit")[: candidates.num_points]
-        )
+        if candidates.vectors:
+            slope = -candidates.build_vector_weights(0)
+        else:
+            slope = directions.build_direction_weights(candidates.gram, "unit")[: candidates.num_points]
         return candidates.search_strongest_step(candidates.mean, slope, self.limit)
 
 
@@ -71,7 +67,7 @@ class HiddenVulnerability(SearchingAttack):
 
     def compute_extra_vectors(self, rows: AnyRows) -> list[Rows]:
         """Return a unit vector for one coordinate, or ones for all."""
-        ones = compute_column_vector(rows, Ones())
+        ones = directions.compute_column_vector(rows, directions.Ones())
         if self.coordinate >= rows.layout.d:
             raise SpecError(f"{self}: coordinate must be below the number of coordinates, {rows.layout.d}")
         if self.coordinate >= 0:

@@ -35,7 +35,6 @@ class Wrapper(Attack, RowsOperator):
 
     @property
     def inner(self) -> tuple[Attack, ...]:
-        """The inner attacks."""
         values = [getattr(self, field.name) for field in fields(self)]
         return tuple(value for value in values if isinstance(value, Attack))
 
@@ -50,7 +49,6 @@ class Wrapper(Attack, RowsOperator):
         return max(attack.min_senders for attack in self.inner)
 
     def check(self, n: int) -> None:
-        """Check all inner attacks."""
         for attack in self.inner:
             attack.check(n)
 
@@ -130,7 +128,6 @@ class Sampled(Wrapper):
     seed: int = param("seed for choosing the attackers", 0, ge=0)
 
     def __post_init__(self) -> None:
-        """Raise SpecError if low is above high."""
         super().__post_init__()
         if self.high is not None and self.low > self.high:
             raise SpecError(f"sampled: low must be at most high = {self.high}, got {self.low}")
@@ -145,9 +142,8 @@ class Sampled(Wrapper):
         active = sorted(torch.randperm(f, generator=generator)[:count].tolist())
         idle = [i for i in range(f) if i not in active]
         finite_rows = [i for i, row in enumerate(rows.sources) if all(bool(torch.isfinite(leaf).all()) for leaf in row)]
-        copied = [
-            finite_rows[k] for k in torch.randint(max(1, len(finite_rows)), (f,), generator=generator) if finite_rows
-        ] or [0] * f
+        draws = torch.randint(max(1, len(finite_rows)), (f,), generator=generator)
+        copied = [finite_rows[k] for k in draws] if finite_rows else [0] * f
         own = Rows.of(extras["own"]) if extras.get("own") is not None and f else None
         if own is not None and own.n != f:
             raise ExtraError(f"{self} needs one own update for each of f = {f} attackers, got {own.n}")

@@ -17,5 +17,4 @@ from byzflow_gossip.ubar import UBAR
 
 @hookimpl
 def byzflow_aggregators() -> list[type[Operator]]:
-    """Return the aggregators of this package."""
     return [Gossip, ClippedGossip, CSPlus, GTS, RTC, IOS, Balance, SketchGuard, UBAR, Bridge]

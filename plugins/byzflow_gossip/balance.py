@@ -31,7 +31,6 @@ class Balance(OwnRowAggregator):
     rounds: int = param("total number of rounds of the run", 100, ge=1)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return only a note, because the bounds depend on the graph."""
         return Bounds(note="needs a connected graph of the honest nodes, and no f")
 
     def weights(self, gram: Gram, *, round: int = 0) -> Tensor:

@@ -29,9 +29,7 @@ class Bridge(CoordinateWise):
     starts_from_own: ClassVar[bool] = True
     mixes_first: ClassVar[bool] = True
     f: int = faults("number of neighbours that may be Byzantine")
-    screen: Literal["screening of the neighbours' values: trimming, or their median", "median"] = param(
-        "what is made of the neighbours", "trim"
-    )
+    screen: Literal["trim", "median"] = param("screening of the neighbours' values: trimming, or their median", "trim")
     reference_index: int = param("index of the node's own model", 0, ge=0, kw_only=True)
 
     @property
@@ -40,7 +38,6 @@ class Bridge(CoordinateWise):
         return max(2 * self.f + 2, self.reference_index + 1)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return only a note, because the bounds depend on the graph."""
         return Bounds(note="needs more than 2f neighbours, and a source of f + 1 nodes in each reduced graph")
 
     def without(self, rejected: tuple[int, ...], n: int) -> Self:
@@ -59,7 +56,5 @@ class Bridge(CoordinateWise):
             if len(others) % 2 == 0:
                 screened = (others[middle - 1].double() + screened) / 2
             return ((x[own_index].double() + screened) / 2).to(x.dtype)
-        inner_values = others[self.f : len(others) - self.f]
-        return ((x[own_index].double() + inner_values.sum(0, dtype=torch.float64)) / (len(inner_values) + 1)).to(
-            x.dtype
-        )
+        inliers = others[self.f : len(others) - self.f]
+        return ((x[own_index].double() + inliers.sum(0, dtype=torch.float64)) / (len(inliers) + 1)).to(x.dtype)

@@ -29,7 +29,6 @@ class ClippedGossip(BoundedWeightMixing):
     tau: float | None = param("clipping radius, in the unit of the models' norm; none: adaptive", None, ge=0)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return only a note, because the bounds depend on the graph."""
         return Bounds(note="max b <= c gamma^2, gamma the spectral gap of the honest graph")
 
     @property
@@ -39,9 +38,8 @@ class ClippedGossip(BoundedWeightMixing):
 
     def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
         """Return min(1, tau / distance)."""
-        return compute_clip_factors(
-            distances, self._compute_clipping_radius(distances, w) if self.tau is None else self.tau
-        )
+        tau = self._compute_clipping_radius(distances, w) if self.tau is None else self.tau
+        return compute_clip_factors(distances, tau)
 
     def _compute_clipping_radius(self, distances: Floats, w: Floats) -> Floats:
         """Return the radius tau, (..., 1); inf for b = 0.

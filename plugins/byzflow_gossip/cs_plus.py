@@ -29,7 +29,6 @@ class CSPlus(BoundedWeightMixing):
     step: float = param("mixing step size, eta_c in the paper", 1.0, gt=0)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return only a note, because the bounds depend on the graph."""
         return Bounds(note="tolerates nearly the best possible b/mu2, with mu2 of the honest graph", rho=2)
 
     def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
@@ -39,8 +38,6 @@ class CSPlus(BoundedWeightMixing):
         """
         b = self.compute_byzantine_weight(w)
         order = np.argsort(distances, kind="stable")
-        limit = (
-            w.sum(-1, keepdims=True) - 2 * b + np.minimum(WEIGHT_SUM_TOLERANCE, b)
-        )  # less than b itself, however small b is
+        limit = w.sum(-1, keepdims=True) - 2 * b + np.minimum(WEIGHT_SUM_TOLERANCE, b)  # the slack never exceeds b
         tau = np.where(take(w, order).cumsum(-1) <= limit, take(distances, order), 0.0).max(-1, keepdims=True)
         return self.step * compute_clip_factors(distances, np.where(b > 0, tau, np.inf))

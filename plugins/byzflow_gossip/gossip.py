@@ -23,7 +23,6 @@ class Gossip(DifferenceMixing):
     measures: ClassVar[Measures] = "nothing"
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return a breakdown point of 0."""
         return Bounds(breakdown=0.0, note="one Byzantine update moves it anywhere")
 
     def compute_distances_to_own(self, gram: Gram) -> Floats:
@@ -31,5 +30,4 @@ class Gossip(DifferenceMixing):
         return np.zeros(gram.squares.shape)
 
     def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
-        """Return 1 for every difference."""
         return np.ones_like(distances)

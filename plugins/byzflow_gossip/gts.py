@@ -29,16 +29,14 @@ class GTS(BoundedWeightMixing):
     step: float = param("mixing step size, eta_c in the paper", 1.0, gt=0)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return only a note, because the bounds depend on the graph."""
         return Bounds(note="tolerates a smaller b/mu2 than cs_plus, with mu2 of the honest graph", rho=4)
 
     def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
         """Return 1 for the nearest, up to weight sum(w) - b, 0 for the farthest, and a part for the one between."""
         order = np.argsort(distances, kind="stable")
         weight = take(w, order)
-        remaining = np.clip(
-            w.sum(-1, keepdims=True) - self.compute_byzantine_weight(w) - (weight.cumsum(-1) - weight), 0.0, weight
-        )
+        honest_weight = w.sum(-1, keepdims=True) - self.compute_byzantine_weight(w)
+        remaining = np.clip(honest_weight - (weight.cumsum(-1) - weight), 0.0, weight)
         remaining[remaining < WEIGHT_SUM_TOLERANCE] = 0.0  # a rounding residue of a weight would let a row of 1e30 in
         share: Floats = take(remaining / np.where(weight > 0, weight, 1.0), np.argsort(order))
         return self.step * share

@@ -53,9 +53,8 @@ class IOS(OwnRowAggregator):
         if gram.infinite is not None:
             remaining[gram.infinite] = 0.0
         for _ in range(min(self.f, gram.n - 1)):
-            distances = gram.squared_distances_to(remaining / remaining.sum(-1, keepdim=True)).masked_fill(
-                remaining <= 0, -1.0
-            )
+            mean = remaining / remaining.sum(-1, keepdim=True)
+            distances = gram.squared_distances_to(mean).masked_fill(remaining <= 0, -1.0)
             distances[..., own_index] = -2.0  # it stays, even if no other row is left
             remaining.scatter_(-1, distances.argmax(-1, keepdim=True), 0.0)
         return remaining / remaining.sum(-1, keepdim=True)

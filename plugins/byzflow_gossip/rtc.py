@@ -27,7 +27,6 @@ class RTC(BoundedWeightMixing):
     stackable: ClassVar[bool] = True
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return only a note, because the bounds depend on the graph."""
         return Bounds(note="for data that differ between nodes; b must be the true Byzantine weight or more")
 
     def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
@@ -35,14 +34,9 @@ class RTC(BoundedWeightMixing):
         b = self.compute_byzantine_weight(w)
         order = np.argsort(-distances, kind="stable")  # the farthest first
         weight = take(w, order)
-        beyond_b = (
-            weight.cumsum(-1) - weight >= b - WEIGHT_SUM_TOLERANCE
-        )  # rows are removed until their weight reaches b
+        beyond_b = weight.cumsum(-1) - weight >= b - WEIGHT_SUM_TOLERANCE  # the farther rows weigh b already
         keep = take(beyond_b, np.argsort(order)) | (b <= 0)
         near = np.where(keep, distances, 0.0)
         squares = (w * near**2).sum(-1, keepdims=True)
-        return np.where(
-            keep,
-            compute_clip_factors(near, np.where(b > 0, np.sqrt(squares) / np.sqrt(np.where(b > 0, b, 1.0)), np.inf)),
-            0.0,
-        )
+        tau = np.where(b > 0, np.sqrt(squares) / np.sqrt(np.where(b > 0, b, 1.0)), np.inf)
+        return np.where(keep, compute_clip_factors(near, tau), 0.0)

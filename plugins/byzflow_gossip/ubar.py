@@ -32,7 +32,6 @@ class UBAR(OwnRowAggregator):
     alpha: float = param("weight of the own model", 0.5, ge=0, le=1)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        """Return only a note, because the bounds depend on the graph."""
         return Bounds(note="needs a share rho of honest neighbours, and a forward pass for each")
 
     def weights(self, gram: Gram, *, losses: Tensor | None = None) -> Tensor:

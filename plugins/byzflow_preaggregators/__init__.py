@@ -12,5 +12,4 @@ from byzflow_preaggregators.normalize import Normalize
 
 @hookimpl
 def byzflow_preaggregators() -> list[type[PreAggregator]]:
-    """Return the pre-aggregators of this package."""
     return [NNM, ARC, Clipping, Normalize, Bucketing, Momentum]

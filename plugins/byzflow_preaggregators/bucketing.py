@@ -32,7 +32,6 @@ class Bucketing(PreAggregator):
     seed: int = param("seed for shuffling the updates", 0, ge=0)
 
     def out_rows(self, n: int) -> int:
-        """Return ceil(n / s)."""
         return -(-n // self.s)
 
     def improve(self, rest: Bounds, n: int, f: int) -> Bounds:

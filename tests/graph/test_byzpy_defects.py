@@ -153,7 +153,7 @@ def test_b20_plain_functions_overlap_and_do_not_hold_up_the_loop() -> None:
 def test_b21_three_mistakes_have_three_errors() -> None:
     """An unknown dependency was called a cycle, a node overwrote the input of its name, one node replaced another."""
     x = GraphInput("x")
-    with pytest.raises(GraphError, match=r"node 'b' needs 'nod_a', which is no node; did you mean node_a"):
+    with pytest.raises(GraphError, match=r"node 'b' needs the unknown node 'nod_a'; did you mean node_a"):
         ComputationGraph([GraphNode("node_a", add, {"a": x}), GraphNode("b", add, {"a": "nod_a"})])
     with pytest.raises(GraphError, match=r"need each other: (a -> b -> a|b -> a -> b)"):
         ComputationGraph([GraphNode("a", add, {"a": "b"}), GraphNode("b", add, {"a": "a"})])
@@ -253,6 +253,6 @@ def test_b27_nothing_waits_by_sleeping(folder: str) -> None:
         assert found <= PAUSES.get(f"{folder}/{file.name}", set()), f"{file.name} sleeps in {found}"
 
 
-def test_the_search_for_sleeps_finds() -> None:
+def test_the_sleep_detector_finds_sleeps() -> None:
     code = "class A:\n async def b(self):\n  await asyncio.sleep(0)\n  await asyncio.sleep(x)\ndef c():\n time.sleep(1)"
     assert list(sleeps(code)) == ["A.b", "c"]

@@ -73,7 +73,7 @@ def test_a_graph_runs_its_nodes_in_order_and_returns_what_is_asked() -> None:
     assert run(ComputationGraph(nodes, outputs=["b", "c"]), {"x": 1}) == {"b": 2, "c": 4}
 
 
-def test_what_no_output_needs_is_not_run() -> None:
+def test_nodes_that_no_output_needs_are_not_run() -> None:
     def never(a: int) -> int:
         raise AssertionError
 
@@ -90,7 +90,7 @@ def test_graphs_that_cannot_run_are_refused_by_name() -> None:
         ComputationGraph([])
     with pytest.raises(GraphError, match="a -> a"):
         ComputationGraph([GraphNode("a", add, {"a": "a"})])
-    with pytest.raises(GraphError, match="the output 'z' is no node"):
+    with pytest.raises(GraphError, match="unknown output node 'z'"):
         ComputationGraph([GraphNode("a", add, {"a": x})], outputs=["z"])
     with pytest.raises(GraphError, match="no operator and no function"):
         GraphNode("a", 3)
@@ -163,7 +163,7 @@ def test_functions_as_steps() -> None:
     assert asyncio.run(run_operator(RemoteCallableOp(add), {"a": 1, "b": 2}, pool=pool)) == 3
     assert pool.calls == 1
     assert asyncio.run(run_operator(RemoteCallableOp(add), {"a": 1})) == 2
-    with pytest.raises(GraphError, match=r"add\(a=\) wants the input 'x'; its inputs: y"):
+    with pytest.raises(GraphError, match=r"add\(a=\): missing input 'x'; its inputs: y"):
         asyncio.run(run_operator(CallableOp(add, input_mapping={"a": "x"}), {"y": 1}))
 
 
@@ -195,7 +195,7 @@ def test_the_builder_tells_where_parameters_belong() -> None:
     assert GraphBuilder().input("u").apply("krum(f=1)").source == "krum"
 
 
-def test_the_builder_names_nodes_and_knows_its_own() -> None:
+def test_the_builder_names_nodes_and_rejects_foreign_inputs() -> None:
     builder, other = GraphBuilder(), GraphBuilder()
     x = builder.input("x")
     y = x.apply(add, key="a").apply(add, key="a")
@@ -210,7 +210,7 @@ def test_the_builder_names_nodes_and_knows_its_own() -> None:
 # -------------------------------------------------------------------------------------------------- messages
 
 
-def test_a_waiter_that_gives_up_loses_nothing() -> None:
+def test_a_cancelled_mailbox_waiter_loses_no_message() -> None:
     async def main() -> None:
         mailbox = Mailbox()
         with pytest.raises(MessageTimeout, match=r"'a' came within 0\.01 s"):
@@ -278,7 +278,7 @@ def test_nodes_wait_for_messages() -> None:
     asyncio.run(main())
     with pytest.raises(GraphError, match="MessageAwareNodeScheduler"):
         run(graph)
-    with pytest.raises(GraphError, match="'bias': give the scheduler a mailbox"):
+    with pytest.raises(GraphError, match="'bias': pass a mailbox"):
         run(ComputationGraph([GraphNode("same", lambda a: a, {"a": GraphInput.from_message("bias")})]))
 
 

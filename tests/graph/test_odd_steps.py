@@ -40,7 +40,7 @@ class Halt(BaseException):
 
 @pytest.mark.parametrize("end", [SystemExit(3), KeyboardInterrupt(), asyncio.CancelledError(), Halt("x")], ids=repr)
 @pytest.mark.parametrize("kind", ["plain", "coroutine", "awaitable"])
-def test_a_step_that_raises_what_is_no_error_fails_and_is_named(kind: str, end: BaseException) -> None:
+def test_a_step_that_raises_a_base_exception_fails_and_is_named(kind: str, end: BaseException) -> None:
     def plain() -> None:
         raise end
 
@@ -77,7 +77,7 @@ def test_a_step_that_wants_to_exit_does_not_end_a_session() -> None:
         assert session.submit(ComputationGraph([GraphNode("a", lambda: 1)])).result(10) == {"a": 1}
 
 
-def test_groups_and_nothing_come_through() -> None:
+def test_exception_groups_and_none_pass_through() -> None:
     def many() -> None:
         raise ExceptionGroup("many", [ValueError("one"), KeyError("two")])
 
@@ -127,16 +127,16 @@ def test_outputs_are_nodes_or_their_names() -> None:
         }
     wrong: list[Sequence[str]] = ["mean", [], ()]
     for none in wrong:
-        with pytest.raises(GraphError, match="outputs are a list of at least one node, got"):
+        with pytest.raises(GraphError, match="outputs must be a list of at least one node, got"):
             ComputationGraph([mean], outputs=none)
     assert len({mean, more, mean}) == 2
 
 
-def test_a_closed_session_says_so() -> None:
+def test_a_closed_session_raises() -> None:
     graph = ComputationGraph([GraphNode("a", lambda: 1)])
     with ExecutionSession() as session:
         pass
-    with pytest.raises(GraphError, match="this session was closed; make another"):
+    with pytest.raises(GraphError, match="session is closed"):
         session.submit(graph)
 
 
@@ -160,7 +160,7 @@ class CutSlowly(Cut):
         return [SubTask(abs, (each,)) for each in inputs["x"]]
 
 
-def test_cutting_may_be_a_coroutine_and_does_not_hold_up_the_loop() -> None:
+def test_create_subtasks_may_be_a_coroutine_and_does_not_block_the_loop() -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig("thread:", 2)) as pool:
             assert await run_operator(Cut(), {"x": [-1, -2]}, pool=pool) == 3
@@ -191,7 +191,7 @@ def test_a_thousand_nodes_in_a_row_and_side_by_side() -> None:
     }
 
 
-def test_what_one_gives_back_goes_to_the_other_who_waits() -> None:
+def test_a_returned_message_goes_to_the_next_waiter() -> None:
     async def main() -> None:
         box = Mailbox()
         one, other = (asyncio.create_task(box.take("m", 5)) for _ in range(2))
@@ -205,7 +205,7 @@ def test_what_one_gives_back_goes_to_the_other_who_waits() -> None:
     asyncio.run(main())
 
 
-def test_a_kept_result_that_was_modified_is_not_given_again() -> None:
+def test_a_modified_cached_result_is_not_reused() -> None:
     calls = []
 
     def same(x: Any) -> Any:
@@ -224,7 +224,7 @@ def test_a_kept_result_that_was_modified_is_not_given_again() -> None:
             assert session.submit(graph, {"x": odd}).result(10)["out"] is odd
 
 
-def test_what_is_more_than_its_content_has_no_digest() -> None:
+def test_values_with_hidden_state_have_no_hash() -> None:
     endless: list[Any] = []
     endless.append(endless)
     for value in (

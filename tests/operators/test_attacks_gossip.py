@@ -32,7 +32,7 @@ def test_without_weights_all_vectors_weigh_the_same() -> None:
     torch.testing.assert_close(byzflow.aggregate("gossip", torch.cat([X, lies])), X[0])
 
 
-def test_attackers_without_weight_send_what_the_receiver_has() -> None:
+def test_attackers_without_weight_send_the_receivers_vector() -> None:
     torch.testing.assert_close(byzflow.attack("dissensus", X, f=1, weights=W / W.sum())[0], X[0])
 
 
@@ -68,6 +68,6 @@ def test_the_fitted_factor_does_as_much_harm_as_a_dense_grid(attack: str, aggreg
 
 
 @pytest.mark.parametrize("attack", ["dissensus", "isolation", "spectral", "sparse_alie", "sparse_ipm"])
-def test_only_who_sees_the_receiver_can_start_from_its_vector(attack: str) -> None:
-    with pytest.raises(SpecError, match="leave knowledge=own out"):
+def test_per_receiver_attacks_need_omniscient_knowledge(attack: str) -> None:
+    with pytest.raises(SpecError, match="remove knowledge=own"):
         byzflow.parse(f"{attack}(knowledge=own)", f=1)

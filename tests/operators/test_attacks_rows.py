@@ -56,7 +56,7 @@ def test_fewest_rows_and_one_coordinate(spec: str) -> None:
 
 
 @pytest.mark.parametrize("spec", SIMPLE)
-def test_rows_of_a_list_are_not_the_senders_memory(spec: str) -> None:
+def test_attack_vectors_do_not_share_memory_with_the_input(spec: str) -> None:
     rows = list(honest())
     before = [row.clone() for row in rows]
     sent = send(spec, rows, 2)
@@ -97,7 +97,7 @@ def test_z_of_alie(h: int, f: int, quantile: float, paper: float) -> None:
 
 def test_alie_warns_where_it_does_not_attack() -> None:
     assert ALIE(f=1).compute_z(9) == pytest.approx(-0.14, abs=6e-3)
-    with pytest.warns(WeakAttack, match=r"alie\(f=1\) is z = -0.14 <= 0 with 9 honest rows.*alie\(z=1.5\)"):
+    with pytest.warns(WeakAttack, match=r"alie\(f=1\) is z = -0.14 <= 0 with 9 honest updates.*alie\(z=1.5\)"):
         byzflow.attack("alie", honest(9), f=1)
 
 
@@ -205,7 +205,7 @@ def test_anti_cge_is_kept_by_cge() -> None:
         byzflow.attack("anti_cge", honest(3), f=3)
 
 
-def test_rop_is_across_and_where_it_is_said_to_be() -> None:
+def test_rop_is_orthogonal_and_placed_at_the_center() -> None:
     x, center = honest(26), honest(1, seed=5)[0]
     sent = byzflow.attack("rop(pi=0.25)", x, f=24, center=center)[0]
     mean = x.mean(0)

@@ -95,7 +95,7 @@ def test_gram_evaluation_is_the_direct_one(spec: str) -> None:
         )
 
 
-def test_a_remembering_defence_is_asked_and_not_advanced() -> None:
+def test_the_search_uses_the_aggregators_state_without_changing_it() -> None:
     x, f = honest(), 2
     defence = byzflow.parse("momentum(beta=0.5) | centered_clipping(tau=1.0)", f=f)
     state: dict[str, Any] = {}
@@ -125,7 +125,7 @@ def test_the_state_reaches_a_permutation() -> None:
     assert candidates.measure_damage(-2 * candidates.mean) == pytest.approx(direct, rel=1e-9)
 
 
-def test_large_d_column_rules_are_judged_on_a_sample_that_tells_the_same() -> None:
+def test_sampled_coordinates_suffice_for_coordinate_wise_aggregators() -> None:
     x, f = honest(9, 3 * NUM_SAMPLED_COORDINATES, offset=0.2), 2
     defence = byzflow.parse("nnm | trimmed_mean", f=f)
     sent = byzflow.attack("opt_alie", x, f=f, against=defence)
@@ -137,7 +137,7 @@ def test_large_d_column_rules_are_judged_on_a_sample_that_tells_the_same() -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", ["nnm | trimmed_mean", "geometric_median", "caf", "bulyan"])
-def test_searches_side_by_side_send_what_each_sends_alone(spec: str) -> None:
+def test_batched_searches_equal_single_searches(spec: str) -> None:
     problems = [honest(seed=seed).float() for seed in range(5)]
     for name in ("opt_alie(evaluations=20)", "opt_ipm", "dyn_opt"):
         alone = [byzflow.attack(name, x, f=2, against=spec) for x in problems]
@@ -188,7 +188,7 @@ def found(value: Callable[[float], float]) -> float:
             return float(end.value)
 
 
-def test_most_finds_a_narrow_peak_and_a_cliff() -> None:
+def test_search_maximum_finds_a_narrow_peak_and_a_cliff() -> None:
     asked: list[float] = []
 
     def value(u: float) -> float:
@@ -200,7 +200,7 @@ def test_most_finds_a_narrow_peak_and_a_cliff() -> None:
     assert found(lambda u: -((u + 0.01) ** 2)) == pytest.approx(-0.01, abs=1e-3)
 
 
-def test_largest_finds_the_edge_and_gives_up_at_zero() -> None:
+def test_bisection_finds_the_boundary_or_returns_zero() -> None:
     assert bisect_largest_true(lambda u: u <= 3.25, 10.0) == pytest.approx(3.25, rel=1e-4)
     assert bisect_largest_true(lambda u: u <= 3.25, 3.0) == 3.0
     assert bisect_largest_true(lambda u: False, 10.0) == 0.0

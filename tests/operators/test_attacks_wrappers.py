@@ -29,7 +29,7 @@ def test_colluders_see_their_own_rows(spec: str) -> None:
     assert spec == "gaussian" or not torch.allclose(got, byzflow.attack(spec, x, f=3))
 
 
-def test_each_sees_its_own_row_alone() -> None:
+def test_knowledge_own_uses_only_the_attackers_own_update() -> None:
     x, own = honest(), honest(3, seed=1)
     for kind in (own, list(own), [{"a": row[:4], "b": row[4:]} for row in own]):
         sent = byzflow.attack("sign_flip(knowledge=own)", x, f=3, own=kind)
@@ -55,7 +55,7 @@ def test_rules_that_count_the_honest_rows_know_how_many_there_are() -> None:
     assert torch.allclose(zero, -26 / 24 * own.mean(0))
     alone = byzflow.attack("zero_sum(knowledge=own)", x, f=24, own=own)
     assert torch.allclose(alone, -26 / 24 * own)
-    with pytest.raises(SpecError, match="outside"):
+    with pytest.raises(SpecError, match=r"quantile 4.3+, not in \(0, 1\)"):
         byzflow.attack("alie(knowledge=colluders)", x[:3], f=24, own=own)
 
 
@@ -167,7 +167,7 @@ def test_the_number_of_attackers_can_change() -> None:
 
 
 def test_wrappers_refuse_what_they_would_ignore() -> None:
-    with pytest.raises(SpecError, match="give knowledge=own to the attacks inside"):
+    with pytest.raises(SpecError, match="knowledge=own on its inner attacks"):
         byzflow.parse("mixture(first=ipm, second=zero, knowledge=own)", f=2)
     with pytest.raises(SpecError, match="low must be at most high = 1, got 2"):
         byzflow.parse("sampled(attack=ipm, low=2, high=1)", f=2)

@@ -37,7 +37,7 @@ ALIASES = {
 }  # fmt: skip
 
 
-def test_everything_promised_is_listed_once() -> None:
+def test_every_operator_is_listed_once() -> None:
     names = [one["name"] for one in LISTED]
     assert len(names) == len(set(names))
     assert set(NAMES) <= set(names)
@@ -51,7 +51,7 @@ def test_aliases_of_other_libraries_find_it(alias: str) -> None:
 
 
 @listed
-def test_every_field_says_something(one: dict[str, Any]) -> None:
+def test_no_catalogue_field_is_empty(one: dict[str, Any]) -> None:
     assert set(one) >= {"name", "aliases", "kind", "class", "summary", "needs", "parameters", "plugin", "paper", "text"}
     assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", one["name"])
     assert one["kind"] in ("aggregator", "pre-aggregator", "attack")
@@ -129,6 +129,6 @@ def test_the_class_is_the_kind_of_operator(one: dict[str, Any]) -> None:
 
 
 @listed
-def test_show_tells_the_same(one: dict[str, Any]) -> None:
+def test_show_prints_the_catalogue_entry(one: dict[str, Any]) -> None:
     for name in (one["name"], *one["aliases"], one["name"].upper().replace("_", "-")):
         assert json.loads(CliRunner().invoke(group, ["show", name, "--json"]).stdout) == one

@@ -54,7 +54,7 @@ def test_the_trust_of_auto_gm_by_hand() -> None:
     assert compute_trust_weights(torch.tensor([1e30, 1e30]).double(), 2.0).tolist() == [0.5, 0.5]
 
 
-def test_auto_gm_drops_what_lies_out_and_levels_with_lam() -> None:
+def test_auto_gm_drops_outliers_and_evens_weights_with_lam() -> None:
     x = rows()
     x[8] += 50
     weights = byzflow.parse("auto_gm(lam=30)").explain(x).weights
@@ -121,13 +121,13 @@ def test_fed_rdf_of_equal_values() -> None:
     assert byzflow.aggregate("fed_rdf", x).tolist() == [2, 7]
 
 
-def test_sign_majority_counts_heads() -> None:
+def test_sign_majority_takes_the_majority_sign() -> None:
     x = torch.tensor([[1e30, -1.0, 0.0, 2.0], [-1, -5.0, 0.0, -2.0], [-1, 9.0, 1.0, 0.0]])
     assert byzflow.aggregate("sign_majority(scale=0.5)", x).tolist() == [-0.5, -0.5, 0.5, 0.0]
     assert byzflow.parse("sign_majority").explain(x).weights is None
 
 
-def test_rlr_turns_back_where_too_few_agree() -> None:
+def test_rlr_negates_coordinates_with_too_few_agreeing_signs() -> None:
     x = torch.tensor([[1.0, 1.0, 0.0], [1.0, 1.0, 0.0], [1.0, 1.0, 0.0], [-2.0, 1.0, 8.0]])
     assert byzflow.aggregate("rlr(threshold=3)", x).tolist() == [-0.25, 1.0, -2.0]
     assert byzflow.aggregate("rlr(threshold=4)", x).tolist() == [-0.25, 1.0, -2.0]

@@ -57,7 +57,7 @@ def test_dnc_keeps_what_survives_every_iteration() -> None:
     assert counts[2] < counts[1] < 9
 
 
-def test_dnc_with_nobody_left_is_an_error() -> None:
+def test_dnc_raises_if_it_drops_all_updates() -> None:
     with pytest.raises(RowsError, match="dropped every row"):
         byzflow.aggregate("dnc(r=5, iters=1000)", rows(7, 3000), f=3)
 
@@ -86,7 +86,7 @@ def test_sign_guard_clips_to_the_median_norm() -> None:
 
 
 @pytest.mark.parametrize("clustering", ["meanshift", "2-means"])
-def test_sign_guard_sees_signs(clustering: str) -> None:
+def test_sign_guard_filters_by_sign_statistics(clustering: str) -> None:
     x = rows(10, 2000, mean=0.5)
     x[:3] *= -1  # the norms are the same
     kept = weights(f"sign_guard(clustering={clustering})", x, 3)
@@ -114,8 +114,8 @@ def test_sign_guard_sim_remembers_the_result_and_uses_it() -> None:
     assert byzflow.parse("sign_guard").explain(x).state == {"round": 1}
 
 
-def test_sign_guard_with_nobody_left_is_an_error() -> None:
-    with pytest.raises(RowsError, match="no row"):
+def test_sign_guard_raises_if_no_update_passes() -> None:
+    with pytest.raises(RowsError, match="no update"):
         byzflow.aggregate("sign_guard(upper=1)", torch.tensor([[1.0], [100.0]]))
 
 
@@ -240,7 +240,7 @@ def test_gas_draws_its_parts_by_round_and_passes_f_on() -> None:
 # fltrust
 
 
-def test_fltrust_cannot_do_without_its_server() -> None:
+def test_fltrust_needs_the_server_update() -> None:
     with pytest.raises(ExtraError, match="pass server="):
         byzflow.aggregate("fltrust", rows())
     with pytest.raises(RowsError, match="none is trusted"):
@@ -319,7 +319,7 @@ def test_foolsgold_by_hand() -> None:
     assert weights("foolsgold", x[:1]).tolist() == [1]
 
 
-def test_foolsgold_pardons_whom_a_sybil_resembles() -> None:
+def test_foolsgold_pardons_an_honest_client_that_a_sybil_resembles() -> None:
     """Sender by sender, as the paper writes it."""
     x = rows(8, 6)
     x[1] = x[0] + 0.05 * rows(1, 6, 1)[0]
@@ -339,7 +339,7 @@ def test_foolsgold_pardons_whom_a_sybil_resembles() -> None:
     assert 0 < expected[2] < 1
 
 
-def test_foolsgold_behind_stages() -> None:
+def test_foolsgold_after_pre_aggregators() -> None:
     operator = byzflow.parse("clipping(c=1) | foolsgold")
     x = rows(4)
     state = operator.explain(x).state

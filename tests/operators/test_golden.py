@@ -20,7 +20,7 @@ def call(case: dict[str, Any]) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("case", [c for c in golden.cases() if c["kind"] != "attack-search"], ids=lambda c: c["id"])
-def test_golden(case: dict[str, Any]) -> None:
+def test_results_match_the_golden_cases(case: dict[str, Any]) -> None:
     if case["expected"] == "error":
         with pytest.raises(byzflow.ByzflowError) as caught:
             call(case)

@@ -12,7 +12,7 @@ from tests import golden
 
 
 @pytest.mark.parametrize("case", [c for c in golden.cases() if c["kind"] == "attack-search"], ids=lambda c: c["id"])
-def test_search(case: dict[str, Any]) -> None:
+def test_searching_attacks_match_the_golden_cases(case: dict[str, Any]) -> None:
     x = golden.rows(case)
     sent = byzflow.attack(case["spec"], x, f=case["f"], against=case["against"])
     assert sent.shape == (case["f"], case["d"])

@@ -77,7 +77,7 @@ def spec(name: str, b: float) -> str:
 
 
 @each
-def test_as_the_definition_in_loops(name: str) -> None:
+def test_gossip_aggregators_match_their_loop_definitions(name: str) -> None:
     rng = np.random.default_rng(5)
     for _ in range(1000 // len(LOOPS)):
         k, d = int(rng.integers(1, 12)), int(rng.integers(1, 6))
@@ -129,14 +129,14 @@ def test_cs_plus_at_the_ends_of_b() -> None:
 
 @robust
 @pytest.mark.parametrize("b", [1e-7, 1e-9, 1e-320])
-def test_a_b_of_nearly_nothing_is_borne(name: str, b: float) -> None:
+def test_a_tiny_byzantine_weight_is_tolerated(name: str, b: float) -> None:
     """As small as what rounding is allowed, or smaller."""
     rows = np.array([[0.0], [1.0], [2.0], [3.0], [1e30]])
     w = np.array([0.25 - b, 0.25, 0.25, 0.25, b])
     assert 0 <= float(byzflow.parse(spec(name, b))(rows, weights=w)[0]) < 4 / math.sqrt(b)
 
 
-def test_adaptive_clipping_counts_more_than_one_liar() -> None:
+def test_adaptive_clipping_handles_several_byzantine_neighbours() -> None:
     """N13: the second largest distance would let one of two far liars set the length."""
     rows = torch.tensor([[0.0], *[[1.0]] * 6, [1e9], [1e9]], dtype=torch.float64)
     assert float(byzflow.parse("clipped_gossip(f=2)")(rows)) == pytest.approx((6 + 2 * math.sqrt(3)) / 9)
@@ -177,7 +177,7 @@ def test_a_huge_row_moves_the_result_no_further_than_others(name: str, dtype: to
 @robust
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("huge", [1e8, 1e12, 1e30])
-def test_light_liars_may_be_most_of_the_rows(name: str, dtype: torch.dtype, huge: float) -> None:
+def test_low_weight_attackers_may_send_most_rows(name: str, dtype: torch.dtype, huge: float) -> None:
     """Beside so many huge rows nothing is left of the honest distances in the inner products."""
     rng = np.random.default_rng(8)
     rows, w = rng.normal(size=(10, 3)).astype(np.float32), np.full(10, 0.01)
@@ -200,7 +200,7 @@ def test_float64_rows_whose_distances_overflow() -> None:
         assert np.abs(value).max() < 2
 
 
-def test_what_is_refused() -> None:
+def test_invalid_gossip_arguments_raise() -> None:
     rows = torch.randn(5, 2, dtype=torch.float64)
     with pytest.raises(NotEnoughSenders, match="needs at least 7 senders, got 5"):
         byzflow.parse("gts(f=3)")(rows)
@@ -209,7 +209,7 @@ def test_what_is_refused() -> None:
     refused = [
         ([0.5] * 5, "sum to 1"),
         ([0.5] * 2, "one number a row: 5, got 2"),
-        ([0.5, -0.5, 0.5, 0.25, 0.25], "neighbour's weight is -0.5"),
+        ([0.5, -0.5, 0.5, 0.25, 0.25], ">= 0, got -0.5"),
         ([math.nan] * 5, "finite"),
     ]
     for w, message in refused:

@@ -18,11 +18,11 @@ OWN = torch.tensor([[0.0, 1.0], [0.0, 5.0]])
         ({"clean": torch.zeros(2)}, [0.0, 0.0]),
     ],
 )
-def test_it_steps_against_the_update_without_noise(known, expected):
+def test_hide_in_noise_steps_against_the_clean_update(known, expected):
     torch.testing.assert_close(byzflow.attack("hide_in_noise(s=2)", HONEST, f=2, **known), torch.tensor([expected] * 2))
 
 
-def test_the_default_aggregator_prefers_it_to_noisy_updates():
+def test_the_default_aggregator_prefers_hide_in_noise_to_noisy_updates():
     generator = torch.Generator().manual_seed(0)
     clean = torch.randn(500, generator=generator) / 20
     honest = clean + torch.randn(8, 500, generator=generator)

@@ -29,7 +29,7 @@ SPECS = ["krum", "geometric_median", "median", "nnm | trimmed_mean", "bulyan(f=1
 
 
 @pytest.mark.parametrize("spec", SPECS)
-def test_each_layer_is_what_the_rule_gives_for_it(spec: str) -> None:
+def test_each_layer_is_aggregated_separately(spec: str) -> None:
     x = rows()
     operator = byzflow.parse(f"layerwise(rule={spec})", f=2)
     got, outcome = operator(x), operator.explain(x)
@@ -45,7 +45,7 @@ def test_each_layer_is_what_the_rule_gives_for_it(spec: str) -> None:
     torch.testing.assert_close(outcome.weights, share)
 
 
-def test_it_sees_an_attack_on_a_small_layer() -> None:
+def test_layerwise_detects_an_attack_on_a_small_layer() -> None:
     g = torch.Generator().manual_seed(1)
     x = [{"w": torch.randn(200, 100, generator=g).double(), "b": row["b"]} for row in rows()]
     for row in x[:2]:
@@ -58,7 +58,7 @@ def test_it_sees_an_attack_on_a_small_layer() -> None:
 
 
 @pytest.mark.parametrize("rule", ["krum", "median", "nnm | trimmed_mean"])
-def test_behind_a_pre_aggregator_it_works_on_what_that_gives(rule: str) -> None:
+def test_layerwise_works_after_a_pre_aggregator(rule: str) -> None:
     x = rows()
     outcome = byzflow.parse(f"nnm | layerwise(rule={rule})", f=2).explain(x)
     flat = torch.cat([layer(x, name) for name in ("w", "b", "s")], dim=1)
@@ -108,14 +108,14 @@ def test_other_kinds_of_row_and_dtypes() -> None:
     assert got["s"].shape == ()
 
 
-def test_keep_reaches_the_layers() -> None:
+def test_nonfinite_keep_applies_to_each_layer() -> None:
     x = rows()
     x[0]["b"][2] = torch.nan
     got = byzflow.aggregate("layerwise(rule=krum)", x, f=2, nonfinite="keep")
     assert all(bool(torch.isfinite(value).all()) for value in got.values())
 
 
-def test_rules_that_cannot_be_cut() -> None:
+def test_layerwise_rejects_unsupported_rules() -> None:
     for spec in ("nnm", "ipm", "foolsgold", "clipped_clustering"):
         with pytest.raises(SpecError, match="layerwise"):
             byzflow.parse(f"layerwise(rule={spec})", f=2)

@@ -173,7 +173,7 @@ def test_scaled_rows_give_a_scaled_result(entry: Entry, f: int, more: int, d: in
     near(scaled, value if operator.name in SCALE_FREE else scale * value, 1 if operator.name in SCALE_FREE else scale)
 
 
-def test_the_table_of_lengths_is_of_use() -> None:
+def test_the_table_of_length_parameters_is_needed() -> None:
     """An exception must be one: without its lengths the operator would not scale."""
     rows = draw(9, 20, 0)
     for entry in ENTRIES:
@@ -296,7 +296,7 @@ def test_rows_that_are_not_finite_are_as_if_they_had_not_been_sent(
 @every
 @few(8)
 @given(f=st.integers(0, 6), d=st.integers(1, 5), seed=seeds)
-def test_it_works_at_its_bound_and_not_one_below(entry: Entry, f: int, d: int, seed: int) -> None:
+def test_an_operator_accepts_min_senders_and_rejects_one_less(entry: Entry, f: int, d: int, seed: int) -> None:
     operator = made(entry, f)
     n = operator.min_senders
     assert apply(operator, draw(n, d, seed)).shape[-1] == d
@@ -306,7 +306,7 @@ def test_it_works_at_its_bound_and_not_one_below(entry: Entry, f: int, d: int, s
 
 
 @aggregators
-def test_its_bound_grows_with_f(entry: Entry) -> None:
+def test_min_senders_grows_with_f(entry: Entry) -> None:
     bounds = [made(entry, f).min_senders for f in range(20)]
     assert bounds == sorted(bounds)
     if made(entry, 1).made_for is not None and entry.operator.name not in ("fltrust", "zeno_pp"):

@@ -154,7 +154,7 @@ def test_an_undeclared_argument_warns_and_keeps_its_rows_in_a_round() -> None:
 
 
 @pytest.mark.parametrize("value", [[4], [-1], [1, 1], [0.5], "12", 3])
-def test_numbers_that_are_no_rows(value: Any) -> None:
+def test_invalid_row_numbers_raise(value: Any) -> None:
     with pytest.raises(ExtraError, match="excluded must list different rows by numbers from 0 to 3"):
         Without()(torch.ones(4, 2), excluded=value)
 

@@ -80,7 +80,7 @@ def test_neighbourhoods_read_their_rows_by_an_index() -> None:
             assert torch.allclose(answers.values[k], rule(x[near[k]], weights=weights[k]), atol=1e-6)
 
 
-def test_large_problems_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_problems_are_not_stacked(monkeypatch: pytest.MonkeyPatch) -> None:
     rule, x = byzflow.parse("krum", f=2), problems(9, 40)[:6]
     whole = run_stack(rule, x)
     monkeypatch.setattr(stack, "PRODUCTS", 200)
@@ -95,7 +95,7 @@ def test_rules_with_a_state_get_it_back() -> None:
         assert torch.allclose(again.values[k], rule(rows, center=rule(rows)))
 
 
-def test_torch_serves_where_there_are_no_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stacks_fall_back_to_torch_without_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kernels, "library", lambda: None)
     for spec in ("mean", "krum", "arc | caf", "monna(reference_index=1)", "nnm | median", "cge"):
         check(byzflow.parse(spec, f=2), problems(9, 40))

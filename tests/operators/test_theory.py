@@ -70,7 +70,7 @@ def test_known_values() -> None:
     assert byzflow.theory("mean", 20, 4).breakdown == 0
 
 
-def test_invalid_and_wrong() -> None:
+def test_theory_reports_invalid_settings() -> None:
     theory = byzflow.theory("krum", 8, 3)
     assert not theory.valid
     assert theory.note == "krum(f=3) needs at least 9 senders, got 8"

@@ -25,7 +25,7 @@ def test_equal_weights_change_nothing(spec: str, n: int, weight: float) -> None:
     torch.testing.assert_close(got, byzflow.aggregate(spec, x, f=2), rtol=1e-12, atol=1e-12)
 
 
-def test_a_weight_is_so_many_rows() -> None:
+def test_an_integer_weight_equals_repeated_rows() -> None:
     x, counts = rows(7), torch.tensor([1, 3, 2, 1, 1, 2, 1])
     repeated = x.repeat_interleave(counts, dim=0)
     for spec in ("median", "geometric_median", "huber(threshold=2)"):
@@ -90,7 +90,7 @@ def test_the_audit_knows_the_weights() -> None:
     assert outcome.weights.tolist() == [0, 0, 1]
 
 
-def test_a_claim_does_not_multiply_a_hidden_attack() -> None:
+def test_a_claimed_sample_weight_does_not_amplify_a_hidden_attack() -> None:
     """caf keeps a row that hides among the others, so its claim must not count for more than twice the usual one."""
     outcome = byzflow.parse("caf", f=1).explain(rows(20), sample_weights=[18.0, *[1.0] * 19])
     assert outcome.weights is not None

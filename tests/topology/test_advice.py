@@ -80,15 +80,15 @@ def test_the_edges_to_add_are_enough() -> None:
     assert advise(graph.changed(advice.add[:-1]), "gts").verdict == "heuristic"
 
 
-def test_too_few_senders_are_told_with_the_number_that_is_enough() -> None:
+def test_advice_for_too_few_senders_names_a_sufficient_number() -> None:
     enough = advise(topology("random_senders:6", 100), None, 10, rounds=500).sample
     assert enough is not None
     assert advise(topology(f"random_senders:{enough}", 100), None, 10, rounds=500).verdict == "certified"
     assert advise(topology(f"random_senders:{enough - 1}", 100), None, 10, rounds=500).verdict == "broken"
 
 
-def test_what_cannot_be_judged() -> None:
-    with pytest.raises(SpecError, match="1 to 11 can be Byzantine"):
+def test_advise_rejects_unsupported_input() -> None:
+    with pytest.raises(SpecError, match="byzantine must be 1 to 11.*got 12"):
         advise(topology("ring", 12), byzantine=12)
     with pytest.raises(SpecError, match="random ones such as"):
         advise(topology("exponential", 12))
@@ -99,7 +99,7 @@ def test_what_cannot_be_judged() -> None:
     [
         ("k_regular:4", 10, 2, "less than a third of the neighbourhood, and here they can weigh 0.4"),
         ("k_regular:8", 16, 1, "nothing is proven on this graph for ios, cs_plus or gts"),
-        ("k_regular:12", 16, 1, "take cs_plus, which is certified on this graph"),
+        ("k_regular:12", 16, 1, "cs_plus, which is certified on this graph"),
     ],
 )
 def test_the_advice_names_an_aggregator_only_if_it_is_certified(graph: str, n: int, byzantine: int, told: str) -> None:
@@ -128,7 +128,7 @@ def test_the_command() -> None:
     assert (found["verdict"], found["f"]) == ("broken", 2)
 
 
-def test_each_node_hears_others_that_nobody_chooses() -> None:
+def test_random_senders_draws_the_neighbours_of_each_node() -> None:
     graph = topology("random_senders:3", 10, seed=4)
     assert not isinstance(graph, Topology)
     rounds = [graph.at(t) for t in range(200)]

@@ -69,7 +69,7 @@ def test_ten_thousand_nodes(spec: str) -> None:
 REFUSED: list[tuple[Any, Any, str]] = [
     ("ring", 1, "2 to 10000 nodes, got 1"),
     ("ring", 10_001, "got 10001"),
-    ("ring", None, "how many nodes"),
+    ("ring", None, "number of nodes is missing"),
     ("full", 10_000, "49995000 edges, at most 2000000"),
     ("two_worlds", 10_000, "at most 2000000"),
     ("clusters(sizes=9000+1000)", 10_000, "at most 2000000"),
@@ -84,10 +84,10 @@ REFUSED: list[tuple[Any, Any, str]] = [
     ("two_worlds(m=4)", 9, "has n = 8 nodes"),
     ("two_worlds(h=5)", 8, "1 <= h <= m"),
     ("clusters(sizes=3+3)", 7, "sum to n = 7"),
-    ("clusters(sizes=3+x)", 7, "numbers such as"),
-    ("clusters(sizes=3+3, links=4)", 6, "links is 1 to 3"),
+    ("clusters(sizes=3+x)", 7, "sizes such as"),
+    ("clusters(sizes=3+3, links=4)", 6, "links must be 1 to 3"),
     ("rings", 4, "did you mean ring"),
-    ("k_regular:4,4", 9, "cannot use '4'"),
+    ("k_regular:4,4", 9, "invalid argument '4'"),
     ("k_regular(j=4)", 9, "it takes k: int"),
     ("ring", ["a", "b", "a"], "two nodes have the id 'a'"),
     ("ring", ["a", 1.5], "str or an int, got 1.5"),
@@ -95,28 +95,28 @@ REFUSED: list[tuple[Any, Any, str]] = [
     (np.triu(np.ones((3, 3)), 1), None, r"not symmetric: \[0, 1\] is 1, \[1, 0\] is 0"),
     (np.ones((3, 3)), None, "3 self loops, the first at 0"),
     (np.full((3, 3), np.nan), None, "NaN or Inf"),
-    (np.array([["a", "b"], ["b", "a"]]), None, "holds numbers"),
+    (np.array([["a", "b"], ["b", "a"]]), None, "matrix of numbers"),
     (np.zeros((3, 3)), None, "not connected: 3 parts, the smallest of 1"),
     (np.ones((3, 3)) - np.eye(3), 4, "3 rows, and there are 4 nodes"),
-    (-(np.ones((3, 3)) - np.eye(3)), None, "weights of edges are finite and >= 0"),
+    (-(np.ones((3, 3)) - np.eye(3)), None, "weights of edges must be finite and >= 0"),
     ([("a", "b"), ("b", "b")], None, "edge 1 joins node 'b' to itself"),
     ([("a", "b"), ("b", "a")], None, "edges 0 and 1 both join"),
-    ([("a", "b"), ("b", "z")], ["a", "b"], "no node 'z' in a graph of 2"),
+    ([("a", "b"), ("b", "z")], ["a", "b"], "unknown node 'z' in a graph of 2"),
     ([("a", "b", 1), ("b", "c")], None, "1 of 2 edges have weights"),
     ([("a", "b", "x")], None, "not a number"),
     ([("a",)], None, "edge 0 is"),
     ([(0, 1), (2, 3)], None, "2 parts, the smallest of 2"),
-    (nx.MultiGraph([(0, 1), (0, 1)]), None, "each edge once"),
+    (nx.MultiGraph([(0, 1), (0, 1)]), None, "multigraphs"),
     (nx.Graph([(0, 1), (1, 1)]), None, "joins node 1 to itself"),
     (nx.DiGraph([(0, 1)]), None, "not connected"),
     (Path("no such file"), None, "cannot be read"),
-    (lambda t: "ring", None, "how many nodes"),
+    (lambda t: "ring", None, "number of nodes is missing"),
     (3.5, 4, "got float"),
 ]
 
 
 @pytest.mark.parametrize(("spec", "nodes", "message"), REFUSED, ids=[message for *_, message in REFUSED])
-def test_what_is_refused_says_why_in_one_line(spec: Any, nodes: Any, message: str) -> None:
+def test_invalid_graphs_raise_one_line_errors(spec: Any, nodes: Any, message: str) -> None:
     with pytest.raises(SpecError, match=message) as refused:
         topology(spec, nodes)
     assert "\n" not in str(refused.value)
@@ -125,7 +125,7 @@ def test_what_is_refused_says_why_in_one_line(spec: Any, nodes: Any, message: st
 def test_an_unknown_node_is_an_error_with_a_name() -> None:
     graph = read("ring", ["a", "b", "c"])
     for call in (graph.neighbours, graph.in_neighbours, graph.degree, graph.place):
-        with pytest.raises(SpecError, match="no node 'd' in a graph of 3: its nodes are 'a', 'b', 'c'"):
+        with pytest.raises(SpecError, match="unknown node 'd' in a graph of 3: its nodes are 'a', 'b', 'c'"):
             call("d")
     assert "a" in graph
     assert "d" not in graph
@@ -164,7 +164,7 @@ def test_directed_edges_have_a_sender_and_a_receiver() -> None:
     assert graph.changed(remove=[("a", "b")], add=[("b", "a")]).in_neighbours("a") == ("b", "c")
 
 
-def test_sources_of_ones_own(tmp_path: Path) -> None:
+def test_graphs_from_user_sources(tmp_path: Path) -> None:
     names = ["a", "b", "c"]
     line = read([("a", "b"), ("b", "c")])
     assert read(nx.path_graph(names)) == line
@@ -193,7 +193,7 @@ def test_a_function_of_the_round() -> None:
         graph.at(-1)
     with pytest.raises(SpecError, match="same 3 nodes"):
         changing(lambda t: Topology(("a", "b"), (("a", "b"),)), ["a", "b", "c"]).at(0)
-    with pytest.raises(SpecError, match="4 nodes, not 3"):
+    with pytest.raises(SpecError, match="4 nodes, expected 3"):
         changing(lambda t: nx.path_graph(4), ["a", "b", "c"]).at(0)
 
 
@@ -231,5 +231,5 @@ def test_fed_dec_mixes_all_nodes_in_each_fourth_round() -> None:
     np.testing.assert_allclose(x, near, rtol=1e-12)
     np.testing.assert_allclose(metropolis_hastings(graph.at(3)).matrix @ x, 4.0, rtol=1e-12)
     assert [graph.at(t).degree(0) for t in range(4, 9)] == [2, 2, 2, 4, 2]
-    with pytest.raises(SpecError, match="every >= 1, got 0"):
+    with pytest.raises(SpecError, match="every >= 1.*got 0"):
         topology("fed_dec(k=2, every=0)", 5)

@@ -53,7 +53,7 @@ def test_rows_sum_to_one(spec: str, make: Any) -> None:
     assert w.symmetric == np.allclose(w.matrix, w.matrix.T)
 
 
-def test_the_definitions() -> None:
+def test_mixing_weights_match_their_definitions() -> None:
     star = read("star", 4)
     assert metropolis_hastings(star).row(0).tolist() == [0.25] * 4
     assert metropolis_hastings(star).row(1).tolist() == [0.75, 0.25]
@@ -63,7 +63,7 @@ def test_the_definitions() -> None:
     np.testing.assert_allclose(given(read(w)).matrix, w)
 
 
-def test_weights_that_are_refused() -> None:
+def test_invalid_mixing_weights_raise() -> None:
     line = read("line", 3)
     for of, message in [
         ({0: {1: 0.5}, 1: {0: 0.5, 2: 0.6}, 2: {1: 0.5}}, "sum to 1.1"),
