@@ -155,7 +155,7 @@ def test_b21_three_mistakes_have_three_errors() -> None:
     x = GraphInput("x")
     with pytest.raises(GraphError, match=r"node 'b' needs the unknown node 'nod_a'; did you mean node_a"):
         ComputationGraph([GraphNode("node_a", add, {"a": x}), GraphNode("b", add, {"a": "nod_a"})])
-    with pytest.raises(GraphError, match=r"need each other: (a -> b -> a|b -> a -> b)"):
+    with pytest.raises(GraphError, match=r"cycle: (a -> b -> a|b -> a -> b)"):
         ComputationGraph([GraphNode("a", add, {"a": "b"}), GraphNode("b", add, {"a": "a"})])
     with pytest.raises(GraphError, match="'x' is the name of a node and of a graph input"):
         ComputationGraph([GraphNode("x", add, {"a": x})])

@@ -92,9 +92,9 @@ def test_graphs_that_cannot_run_are_refused_by_name() -> None:
         ComputationGraph([GraphNode("a", add, {"a": "a"})])
     with pytest.raises(GraphError, match="unknown output node 'z'"):
         ComputationGraph([GraphNode("a", add, {"a": x})], outputs=["z"])
-    with pytest.raises(GraphError, match="no operator and no function"):
+    with pytest.raises(GraphError, match="expected an operator or a function, got 3"):
         GraphNode("a", 3)
-    with pytest.raises(GraphError, match="missing graph inputs: x; given: y"):
+    with pytest.raises(GraphError, match="missing graph inputs: x; got: y"):
         run(ComputationGraph([GraphNode("a", add, {"a": x})]), {"y": 1})
     with pytest.raises(TypeError):
         GraphNode("a", add, {"a": x}).inputs["a"] = x  # type: ignore[index]

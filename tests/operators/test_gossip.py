@@ -216,7 +216,7 @@ def test_invalid_gossip_arguments_raise() -> None:
         with pytest.raises(ExtraError, match=message):
             byzflow.parse("gts(b=0.1)")(rows, weights=w)
     rows[0, 0] = math.nan
-    with pytest.raises(SpecError, match="reference row holds NaN"):
+    with pytest.raises(SpecError, match="reference update holds NaN"):
         byzflow.parse("gts(b=0.1)")(rows)
 
 

@@ -303,7 +303,7 @@ def test_d12_beta_of_k_over_n_trims_exactly_k_per_side() -> None:
     assert (47, 3) in short
     for n, k in every:
         operator = byzflow.parse(f"trimmed_mean(beta={k / n!r})")
-        assert getattr(operator, "trimmed")(n) == k  # noqa: B009
+        assert getattr(operator, "count_trimmed")(n) == k  # noqa: B009
         if (n, k) in short or n in (10, 99):
             ranks = torch.arange(n, dtype=torch.float64).square().unsqueeze(1)
             shuffled = ranks[torch.randperm(n, generator=torch.Generator().manual_seed(n))]

@@ -80,7 +80,7 @@ def test_neighbourhoods_read_their_rows_by_an_index() -> None:
             assert torch.allclose(answers.values[k], rule(x[near[k]], weights=weights[k]), atol=1e-6)
 
 
-def test_large_problems_are_not_stacked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_stacks_give_the_same_result_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     rule, x = byzflow.parse("krum", f=2), problems(9, 40)[:6]
     whole = run_stack(rule, x)
     monkeypatch.setattr(stack, "PRODUCTS", 200)

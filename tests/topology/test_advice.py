@@ -88,9 +88,9 @@ def test_advice_for_too_few_senders_names_a_sufficient_number() -> None:
 
 
 def test_advise_rejects_unsupported_input() -> None:
-    with pytest.raises(SpecError, match="byzantine must be 1 to 11.*got 12"):
+    with pytest.raises(SpecError, match=r"byzantine must be 1 to 11.*got 12"):
         advise(topology("ring", 12), byzantine=12)
-    with pytest.raises(SpecError, match="random ones such as"):
+    with pytest.raises(SpecError, match="sampled ones, such as"):
         advise(topology("exponential", 12))
 
 
@@ -99,13 +99,13 @@ def test_advise_rejects_unsupported_input() -> None:
     [
         ("k_regular:4", 10, 2, "less than a third of the neighbourhood, and here they can weigh 0.4"),
         ("k_regular:8", 16, 1, "nothing is proven on this graph for ios, cs_plus or gts"),
-        ("k_regular:12", 16, 1, "cs_plus, which is certified on this graph"),
+        ("k_regular:12", 16, 1, "use cs_plus, which is certified on this graph"),
     ],
 )
 def test_the_advice_names_an_aggregator_only_if_it_is_certified(graph: str, n: int, byzantine: int, told: str) -> None:
     advice = advise(topology(graph, n), byzantine=byzantine)
     assert told in advice.reason
-    assert (advise(topology(graph, n), "cs_plus", byzantine).verdict == "certified") == ("take cs_plus" in told)
+    assert (advise(topology(graph, n), "cs_plus", byzantine).verdict == "certified") == ("use cs_plus" in told)
     assert not advice.weakest, "all nodes are equal"
 
 

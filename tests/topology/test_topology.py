@@ -231,5 +231,5 @@ def test_fed_dec_mixes_all_nodes_in_each_fourth_round() -> None:
     np.testing.assert_allclose(x, near, rtol=1e-12)
     np.testing.assert_allclose(metropolis_hastings(graph.at(3)).matrix @ x, 4.0, rtol=1e-12)
     assert [graph.at(t).degree(0) for t in range(4, 9)] == [2, 2, 2, 4, 2]
-    with pytest.raises(SpecError, match="every >= 1.*got 0"):
+    with pytest.raises(SpecError, match=r"every >= 1.*got 0"):
         topology("fed_dec(k=2, every=0)", 5)
