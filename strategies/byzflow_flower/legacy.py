@@ -37,11 +37,11 @@ import byzflow
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ArgumentError, FederationError
 from byzflow_flower.audit.round_audit import RoundAudit
-from byzflow_flower.grids import flwr_private as compat
+from byzflow_flower.grids import flwr_private
 from byzflow_flower.robust import strategy as robust
-from byzflow_flower.robust.claims import layout_of, median_metrics
-from byzflow_flower.robust.metric_functions import MetricFunction, call_with_claims, replace_functions
-from byzflow_flower.robust.wrapping import layers_of
+from byzflow_flower.robust.claims import compute_median_metrics, get_value_layout
+from byzflow_flower.robust.metric_functions import MetricFunction, call_with_fallbacks, patch_metric_functions
+from byzflow_flower.robust.wrapping import list_nested_strategies
 
 Failures = list[tuple[ClientProxy, Any] | BaseException]
 Instructions = TypeVar("Instructions", FitIns, EvaluateIns)
@@ -79,7 +79,7 @@ class Robust(LegacyStrategy):
     ) -> None:
         if not isinstance(strategy, LegacyStrategy) or isinstance(strategy, Robust):
             got = f"the class {strategy.__name__}" if isinstance(strategy, type) else type(strategy).__name__
-            new = " of the newer API: take byzflow_flower.Robust" if isinstance(strategy, Strategy) else ""
+            new = " of the newer API: use byzflow_flower.Robust" if isinstance(strategy, Strategy) else ""
             raise ArgumentError(
                 f"legacy.Robust wraps a strategy of flwr.server.strategy, such as FedAvg(), got {got}{new}"
             )
@@ -87,9 +87,9 @@ class Robust(LegacyStrategy):
             raise ArgumentError(f"{type(strategy).__name__} sends trees, not vectors: it cannot be made robust")
         self.strategy = strategy
         self.clients: dict[int, str] = {}
-        self._inner = _Translated(strategy)
+        self._inner = _LegacyAdapter(strategy)
         if isinstance(sizes := options.get("sizes"), Mapping):
-            options["sizes"] = {self._node(str(cid)): size for cid, size in sizes.items()}
+            options["sizes"] = {self._assign_node_id(str(cid)): size for cid, size in sizes.items()}
         self.robust = robust.Robust(self._inner, aggregator, **options)
 
     @property
@@ -110,86 +110,83 @@ class Robust(LegacyStrategy):
     ) -> list[tuple[ClientProxy, FitIns]]:
         """Return the wrapped strategy's instructions, and keep their parameters to compare replies with them."""
         asked = self.strategy.configure_fit(server_round, parameters, client_manager)
-        connected = [self._node(cid) for cid in client_manager.all()]
-        self._inner.messages = self._messages(asked, MessageType.TRAIN)
-        grid: Any = _Connected(connected)
-        messages = self.robust.configure_train(server_round, _claimed(parameters), ConfigRecord(), grid)
-        return self._those_of(messages, asked)
+        connected = [self._assign_node_id(cid) for cid in client_manager.all()]
+        self._inner.messages = self._build_requests(asked, MessageType.TRAIN)
+        grid: Any = _NodeListGrid(connected)
+        messages = self.robust.configure_train(server_round, _to_unchecked_record(parameters), ConfigRecord(), grid)
+        return self._filter_instructions(messages, asked)
 
     def aggregate_fit(
         self, server_round: int, results: list[tuple[ClientProxy, FitRes]], failures: Failures
     ) -> tuple[Parameters | None, dict[str, Scalar]]:
         """Aggregate the valid results robustly, and let the wrapped strategy apply the update."""
-        if len(results) > 1 and all(each.parameters is results[0][1].parameters for _, each in results):
+        if len(results) > 1 and all(result.parameters is results[0][1].parameters for _, result in results):
             raise FederationError(
                 "all clients have one update, as with Flower's secure aggregation: it hides the updates that a robust "
-                "aggregator compares, so leave one of the two out"
+                "aggregator compares, so remove one of the two"
             )
         self._inner.reported = {}
-        arrays, metrics = self.robust.aggregate_train(server_round, self._replies(results))
-        return None if arrays is None else _parameters(arrays), {**self._inner.reported, **_scalars(metrics)}
+        arrays, metrics = self.robust.aggregate_train(server_round, self._build_replies(results))
+        return None if arrays is None else _to_parameters(arrays), {**self._inner.reported, **_select_scalars(metrics)}
 
     def configure_evaluate(
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
     ) -> list[tuple[ClientProxy, EvaluateIns]]:
         """Return the wrapped strategy's instructions."""
         asked = self.strategy.configure_evaluate(server_round, parameters, client_manager)
-        self._inner.messages = self._messages(asked, MessageType.EVALUATE)
-        grid: Any = _Connected(())
+        self._inner.messages = self._build_requests(asked, MessageType.EVALUATE)
+        grid: Any = _NodeListGrid(())
         messages = self.robust.configure_evaluate(server_round, ArrayRecord(), ConfigRecord(), grid)
-        return self._those_of(messages, asked)
+        return self._filter_instructions(messages, asked)
 
     def aggregate_evaluate(
         self, server_round: int, results: list[tuple[ClientProxy, EvaluateRes]], failures: Failures
     ) -> tuple[float | None, dict[str, Scalar]]:
         """Return median loss and metrics of the valid results, as the wrapped strategy reports them."""
         self._inner.loss, self._inner.reported = None, {}
-        metrics = self.robust.aggregate_evaluate(server_round, self._replies(results))
-        return self._inner.loss, {**self._inner.reported, **_scalars(metrics)}
+        metrics = self.robust.aggregate_evaluate(server_round, self._build_replies(results))
+        return self._inner.loss, {**self._inner.reported, **_select_scalars(metrics)}
 
-    def _those_of(
+    def _filter_instructions(
         self, messages: Iterable[Message], asked: Sequence[tuple[ClientProxy, Instructions]]
     ) -> list[tuple[ClientProxy, Instructions]]:
         """Return the instructions for the clients that the robust wrapper asks."""
         nodes = {message.metadata.dst_node_id for message in messages}
-        return [(client, ins) for client, ins in asked if self._node(client.cid) in nodes]
+        return [(client, ins) for client, ins in asked if self._assign_node_id(client.cid) in nodes]
 
-    def _messages(self, asked: Sequence[tuple[ClientProxy, Any]], kind: str) -> list[Message]:
-        compat.become_server()
+    def _build_requests(self, asked: Sequence[tuple[ClientProxy, Any]], kind: str) -> list[Message]:
+        flwr_private.become_server()
         records: dict[int, ArrayRecord] = {}  # clients with the same object get the same record
-        self._inner.proxies = {self._node(client.cid): client for client, _ in asked}
-        return [
-            Message(
-                RecordDict({"arrays": records.setdefault(id(ins.parameters), _record(ins.parameters))}),
-                self._node(client.cid),
-                kind,
-            )
-            for client, ins in asked
-        ]
+        self._inner.proxies = {self._assign_node_id(client.cid): client for client, _ in asked}
+        requests = []
+        for client, ins in asked:
+            content = RecordDict({"arrays": records.setdefault(id(ins.parameters), _to_record(ins.parameters))})
+            requests.append(Message(content, self._assign_node_id(client.cid), kind))
+        return requests
 
-    def _replies(self, results: Sequence[tuple[ClientProxy, Any]]) -> list[Message]:
+    def _build_replies(self, results: Sequence[tuple[ClientProxy, Any]]) -> list[Message]:
         """Return each result as a reply to its client's message. Results that were not requested are ignored."""
         asked = {message.metadata.dst_node_id: message for message in self._inner.messages}
         self._inner.results = {}
         replies = []
         for client, result in results:
-            if (node := self._node(client.cid)) in asked:
-                replies.append(Message(_content(result), reply_to=asked[node]))
+            if (node := self._assign_node_id(client.cid)) in asked:
+                replies.append(Message(_to_content(result), reply_to=asked[node]))
                 self._inner.results.setdefault(node, (result, replies[-1].content[REPORTED]))
         return replies
 
-    def _node(self, cid: str) -> int:
+    def _assign_node_id(self, cid: str) -> int:
         if cid.isdecimal() and len(cid) <= 20:
             node = int(cid)
         else:
-            known = {client: node for node, client in self.clients.items()}
-            node = known.get(cid, len(known) + 1)
+            nodes = {client: node for node, client in self.clients.items()}
+            node = nodes.get(cid, len(nodes) + 1)
         self.clients[node] = cid
         return node
 
 
-class _Translated(Strategy):
-    """Adapter from a strategy of the older API to today's, as far as `byzflow_flower.Robust` needs it."""
+class _LegacyAdapter(Strategy):
+    """Adapter from a strategy of the older API to the Message API, as far as `byzflow_flower.Robust` needs it."""
 
     def __init__(self, strategy: LegacyStrategy) -> None:
         self.strategy = strategy
@@ -216,47 +213,49 @@ class _Translated(Strategy):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Aggregate the replies with the wrapped strategy."""
         results: list[Any] = []
         for reply in replies:
             node, examples = reply.metadata.src_node_id, reply.content.metric_records["metrics"][EXAMPLES]
-            arrays = _parameters(reply.content.array_records["arrays"])
-            results.append((node, FitRes(OK, arrays, cast(int, examples), self._metrics(reply))))
-        parameters, self.reported = self._call("fit", server_round, results)
-        return None if parameters is None else _record(parameters), None
+            arrays = _to_parameters(reply.content.array_records["arrays"])
+            results.append((node, FitRes(OK, arrays, cast(int, examples), self._extract_metrics(reply))))
+        parameters, self.reported = self._call_strategy("fit", server_round, results)
+        return None if parameters is None else _to_record(parameters), None
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
-        """Aggregate the replies with the wrapped strategy."""
         replies = list(replies)
         nodes = [reply.metadata.src_node_id for reply in replies]
-        median = median_metrics([{LOSS: float(self.results[node][0].loss)} for node in nodes], 0)[LOSS]
+        median = compute_median_metrics([{LOSS: float(self.results[node][0].loss)} for node in nodes], 0)[LOSS]
         results: list[Any] = []
         for node, reply in zip(nodes, replies, strict=True):
             numbers: Any = reply.content.metric_records["metrics"]
-            results.append((node, EvaluateRes(OK, numbers.get(LOSS, median), numbers[EXAMPLES], self._metrics(reply))))
-        self.loss, self.reported = self._call("evaluate", server_round, results)
+            results.append(
+                (node, EvaluateRes(OK, numbers.get(LOSS, median), numbers[EXAMPLES], self._extract_metrics(reply)))
+            )
+        self.loss, self.reported = self._call_strategy("evaluate", server_round, results)
         return None
 
-    def _metrics(self, reply: Message) -> dict[str, Any]:
+    def _extract_metrics(self, reply: Message) -> dict[str, Any]:
         """Return the metrics for the strategy. If `Robust` has left the record as it was, they are the client's own."""
         result, record = self.results[reply.metadata.src_node_id]
         return dict(result.metrics if reply.content.get(REPORTED) is record else reply.content.get(REPORTED, {}))
 
-    def _call(self, step: str, server_round: int, results: Sequence[tuple[int, Any]]) -> Any:
+    def _call_strategy(self, step: str, server_round: int, results: Sequence[tuple[int, Any]]) -> Any:
         """Return the result of the strategy's step, while its metric function gets each client's own values."""
-        handed = [(node, result.metrics) for node, result in results]  # while they exist, their ids are unique
-        sent = {id(metrics): self.results[node][0] for node, metrics in handed}
+        passed = [(node, result.metrics) for node, result in results]  # while they exist, their ids are unique
+        sent = {id(metrics): self.results[node][0] for node, metrics in passed}
 
         def report(function: MetricFunction, metrics: list[tuple[int, Any]]) -> Any:
             if not all(id(values) in sent for _, values in metrics):  # the strategy has made metrics of its own
                 return function(metrics)
             claimed = [(sent[id(values)].num_examples, sent[id(values)].metrics) for _, values in metrics]
-            reported = call_with_claims(function, claimed, metrics, lambda item: layout_of(item[1]))
+            reported = call_with_fallbacks(function, claimed, metrics, lambda item: get_value_layout(item[1]))
             return {} if reported is None else reported
 
         name = f"{step}_metrics_aggregation_fn"
         try:
-            with replace_functions(layers_of(self.strategy), name, lambda function: partial(report, function)):
+            with patch_metric_functions(
+                list_nested_strategies(self.strategy), name, lambda function: partial(report, function)
+            ):
                 aggregate = getattr(self.strategy, f"aggregate_{step}")
                 return aggregate(server_round, [(self.proxies[node], result) for node, result in results], [])
         finally:
@@ -264,38 +263,37 @@ class _Translated(Strategy):
 
 
 @dataclass(frozen=True)
-class _Connected:
+class _NodeListGrid:
     """Stand-in for a Grid, with the only method that `byzflow_flower.Robust` calls."""
 
     nodes: Sequence[int]
 
     def get_node_ids(self) -> Sequence[int]:
-        """Return the ids of the connected nodes."""
         return self.nodes
 
 
-def _record(parameters: Parameters) -> ArrayRecord:
+def _to_record(parameters: Parameters) -> ArrayRecord:
     """Return the server's own parameters as a record."""
     arrays = zip(parameters_to_ndarrays(parameters), parameters.tensors, strict=True)
     return ArrayRecord(
         {
-            str(place): Array(str(values.dtype), values.shape, parameters.tensor_type, data)
-            for place, (values, data) in enumerate(arrays)
+            str(index): Array(str(values.dtype), values.shape, parameters.tensor_type, data)
+            for index, (values, data) in enumerate(arrays)
         }
     )
 
 
-def _claimed(parameters: Parameters) -> ArrayRecord:
+def _to_unchecked_record(parameters: Parameters) -> ArrayRecord:
     """Return a client's parameters as a record. `byzflow_flower.arrays.npy` checks their bytes later."""
     tensors = enumerate(parameters.tensors)
-    return ArrayRecord({str(place): Array("", (), parameters.tensor_type, data) for place, data in tensors})
+    return ArrayRecord({str(index): Array("", (), parameters.tensor_type, data) for index, data in tensors})
 
 
-def _parameters(record: ArrayRecord) -> Parameters:
+def _to_parameters(record: ArrayRecord) -> Parameters:
     return Parameters([array.data for array in record.values()], "numpy.ndarray")
 
 
-def _content(result: FitRes | EvaluateRes) -> RecordDict:
+def _to_content(result: FitRes | EvaluateRes) -> RecordDict:
     """Return a result as the records of a reply. Metrics that Flower cannot send reach only the app's function."""
     reported = ConfigRecord()
     for name, value in result.metrics.items():
@@ -305,8 +303,8 @@ def _content(result: FitRes | EvaluateRes) -> RecordDict:
     if isinstance(result, EvaluateRes):
         numbers[LOSS] = float(result.loss)
         return RecordDict({"metrics": numbers, REPORTED: reported})
-    return RecordDict({"arrays": _claimed(result.parameters), "metrics": numbers, REPORTED: reported})
+    return RecordDict({"arrays": _to_unchecked_record(result.parameters), "metrics": numbers, REPORTED: reported})
 
 
-def _scalars(metrics: MetricRecord | None) -> dict[str, Scalar]:
+def _select_scalars(metrics: MetricRecord | None) -> dict[str, Scalar]:
     return {name: value for name, value in (metrics or {}).items() if not isinstance(value, list)}

@@ -37,7 +37,7 @@ def test_one_cell_as_json(tmp_path: Path) -> None:
 def test_one_row_as_a_table(tmp_path: Path) -> None:
     result = demo("--attack", "label-flip", "--rounds", "1", "--out", str(tmp_path))
     assert result.exit_code == 0, result.output
-    for words in ("label-flip", "median", "Who moved the model in round 1", str(tmp_path)):
+    for words in ("label-flip", "median", "Client weights in round 1", str(tmp_path)):
         assert words in result.stdout.replace("\n", "")
 
 

@@ -24,21 +24,21 @@ def labels(seed: int = 0) -> np.ndarray:
 @pytest.mark.parametrize("alpha", [0.05, 1.0, 100.0])
 @pytest.mark.parametrize("clients", [1, 2, 10, 200])
 def test_split_gives_each_sample_to_one_client(alpha: float, clients: int) -> None:
-    parts = task.split(labels(), clients, alpha, seed=0)
+    parts = task.split_indices(labels(), clients, alpha, seed=0)
     assert len(parts) == clients
     assert min(map(len, parts)) >= 1
     assert sorted(np.concatenate(parts)) == list(range(len(labels())))
 
 
 def test_split_follows_the_seed() -> None:
-    first, again, other = (task.split(labels(), 10, 1.0, seed) for seed in (3, 3, 4))
+    first, again, other = (task.split_indices(labels(), 10, 1.0, seed) for seed in (3, 3, 4))
     assert all(np.array_equal(a, b) for a, b in zip(first, again, strict=True))
     assert not all(np.array_equal(a, b) for a, b in zip(first, other, strict=True))
 
 
 def test_a_small_alpha_makes_clients_differ() -> None:
     def largest_share(alpha: float) -> float:
-        parts = task.split(labels(), 10, alpha, seed=0)
+        parts = task.split_indices(labels(), 10, alpha, seed=0)
         return float(np.mean([np.bincount(labels()[part]).max() / len(part) for part in parts]))
 
     assert largest_share(0.1) > 0.4 > 0.2 > largest_share(100.0)
@@ -46,7 +46,7 @@ def test_a_small_alpha_makes_clients_differ() -> None:
 
 def test_too_many_clients_are_refused() -> None:
     with pytest.raises(ValueError, match="cannot be dealt out"):
-        task.split(labels(), 100_000, 1.0, seed=0)
+        task.split_indices(labels(), 100_000, 1.0, seed=0)
 
 
 def test_the_test_set_is_held_out() -> None:
@@ -87,7 +87,7 @@ def test_the_example_has_the_demos_settings() -> None:
 
 def test_settings_survive_the_run_config() -> None:
     settings = Settings(aggregator="krum", attack="alie(z=1.5)", malicious=1, dirichlet_alpha=0.3)
-    assert Settings.of({**settings.run_config(), "not-ours": 1}) == settings
+    assert Settings.from_run_config({**settings.run_config(), "not-ours": 1}) == settings
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 
 from byzflow_flower import LocalGrid
 from byzflow_flower.digits.client_app import app
-from byzflow_flower.digits.server_app import federate
+from byzflow_flower.digits.server_app import run_federation
 from byzflow_flower.digits.settings import Settings
 from tests.flower_home import CAN_END, flower_home, flwr, last_run
 
@@ -53,7 +53,7 @@ def test_the_example_runs_in_flowers_simulation(home: dict[str, str], copy: Path
     # order, and sums may round otherwise.
     in_flower = [float(each) for each in re.findall(r"└──> MetricRecord: {'accuracy': ([0-9.]+)", log)]
     here: list[float] = []
-    federate(LocalGrid(dict.fromkeys(range(10), app), run_config=SETTINGS.run_config()), SETTINGS, here.append)
+    run_federation(LocalGrid(dict.fromkeys(range(10), app), run_config=SETTINGS.run_config()), SETTINGS, here.append)
     assert in_flower == pytest.approx(here[1:], abs=0.01)
 
 

@@ -213,10 +213,10 @@ def test_the_file_holds_what_the_audit_holds(tmp_path: Path) -> None:
     found = audit_file.read(path)
     assert [each for each in found if each.step == "train"] == robust.audit
     assert [each for each in found if each.step == "evaluate"] == robust.evaluate_audit
-    assert len(audit_file.runs(found)) == 1
+    assert len(audit_file.split_runs(found)) == 1
     again = Robust(FedAvg(), "median", audit_file=path)
     train(again, grid(), 2)
-    first, second = audit_file.runs(audit_file.read(path))
+    first, second = audit_file.split_runs(audit_file.read(path))
     assert len(first) == 6
     assert [each for each in second if each.step == "train"] == again.audit
 

@@ -62,7 +62,7 @@ def test_the_picture(recorded: Path, tmp_path: Path, name: str) -> None:
     assert (tmp_path / name).stat().st_size > 5_000
     if name.endswith("svg"):
         drawn = (tmp_path / name).read_text()
-        assert "Who moved the model" in drawn
+        assert "Client weights" in drawn
         assert drawn.count("<!-- × -->") == 5  # two replies in two panels, and the legend
 
 

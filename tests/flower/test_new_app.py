@@ -16,7 +16,7 @@ from flwr.app import Context, RecordDict
 from byzflow.cli import group
 from byzflow.errors import ByzflowError
 from byzflow_flower import LocalGrid
-from byzflow_flower.cli.new_app import write
+from byzflow_flower.cli.new_app import write_app
 from tests.flower_home import CAN_END, flower_home, flwr, last_run
 
 
@@ -69,13 +69,13 @@ def test_what_exists_is_left_alone(folder: Path) -> None:
     assert done.stderr == "byzflow: mine exists already; choose another name, or move it away\n"
     assert (folder / "mine").read_text() == "precious"
     with pytest.raises(ByzflowError, match="cannot write"):
-        write("app", folder / "nowhere")
+        write_app("app", folder / "nowhere")
 
 
 @pytest.fixture
 def generated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The name of a generated package that can be imported."""
-    write("generated-app", tmp_path)
+    write_app("generated-app", tmp_path)
     monkeypatch.syspath_prepend(tmp_path / "generated-app")
     yield "generated_app"
     for module in [name for name in sys.modules if name.partition(".")[0] == "generated_app"]:
@@ -102,7 +102,7 @@ def test_the_app_learns_under_attack_unless_its_defence_is_taken_away(
 @pytest.mark.slow
 @pytest.mark.skipif(not CAN_END, reason="finds what Flower left running in /proc")
 def test_flwr_run_runs_it(tmp_path: Path) -> None:
-    write("generated-app", tmp_path)
+    write_app("generated-app", tmp_path)
     app = tmp_path / "generated-app"
     with flower_home() as home:
         log = flwr(

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from flwr.app import Array
 
-from byzflow_flower.arrays.npy import BadArray, read
+from byzflow_flower.arrays.npy import BadArray, read_array
 
 
 def array(data: bytes, stype: str = "numpy.ndarray") -> Array:
@@ -45,13 +45,13 @@ VALUES = np.arange(6, dtype=np.float32).reshape(2, 3)
 )
 @pytest.mark.parametrize("version", [(1, 0), (2, 0)])
 def test_reads_what_numpy_saves(values: np.ndarray, version: tuple[int, int]) -> None:
-    found = read(array(saved(values, version)), values.shape, values.dtype.newbyteorder("="))
+    found = read_array(array(saved(values, version)), values.shape, values.dtype.newbyteorder("="))
     np.testing.assert_array_equal(found, values)
     assert found.dtype == values.dtype.newbyteorder("=")
 
 
 def test_reads_what_flower_makes() -> None:
-    found = read(Array(VALUES), (2, 3), np.dtype(np.float32))
+    found = read_array(Array(VALUES), (2, 3), np.dtype(np.float32))
     np.testing.assert_array_equal(found, VALUES)
     assert not found.flags.writeable  # the peer's own bytes, not a copy
 
@@ -59,12 +59,12 @@ def test_reads_what_flower_makes() -> None:
 @pytest.mark.parametrize("length", range(len(saved(VALUES))))
 def test_refuses_every_truncation(length: int) -> None:
     with pytest.raises(BadArray):
-        read(array(saved(VALUES)[:length]), (2, 3), np.dtype(np.float32))
+        read_array(array(saved(VALUES)[:length]), (2, 3), np.dtype(np.float32))
 
 
 def test_refuses_bytes_at_the_end() -> None:
     with pytest.raises(BadArray, match="holds 25 bytes, its shape needs 24"):
-        read(array(saved(VALUES) + b"x"), (2, 3), np.dtype(np.float32))
+        read_array(array(saved(VALUES) + b"x"), (2, 3), np.dtype(np.float32))
 
 
 def header(text: str, version: int = 1) -> bytes:
@@ -92,20 +92,20 @@ def header(text: str, version: int = 1) -> bytes:
 )
 def test_refuses_other_headers(data: bytes) -> None:
     with pytest.raises(BadArray) as refused:
-        read(array(data), (2, 3), np.dtype(np.float32))
+        read_array(array(data), (2, 3), np.dtype(np.float32))
     assert len(str(refused.value)) < 200
 
 
 def test_other_serialisations_are_refused() -> None:
     with pytest.raises(BadArray, match="serialised as 'pickle'"):
-        read(array(saved(VALUES), "pickle"), (2, 3), np.dtype(np.float32))
+        read_array(array(saved(VALUES), "pickle"), (2, 3), np.dtype(np.float32))
 
 
 def test_reserves_nothing_that_the_peer_asks_for() -> None:
     data = header("{'descr': '<f4', 'fortran_order': False, 'shape': (100000000, 1), }")
     tracemalloc.start()
     with pytest.raises(BadArray):
-        read(array(data), (2, 3), np.dtype(np.float32))
+        read_array(array(data), (2, 3), np.dtype(np.float32))
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert peak < 100_000  # Array.numpy() would reserve 400 MB
@@ -120,7 +120,7 @@ def test_random_damage_is_refused_or_harmless() -> None:
         for _ in range(rng.randint(1, 4)):
             data[rng.randrange(len(data))] = rng.randrange(256)
         try:
-            found = read(array(bytes(data)), (2, 3), np.dtype(np.float32))
+            found = read_array(array(bytes(data)), (2, 3), np.dtype(np.float32))
         except BadArray:
             refused += 1
         else:

@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.errors import ByzflowError, FederationError, SpecError
 from byzflow_flower import AttackedGrid, Robust
-from byzflow_flower.robust.round_settings import Rule
+from byzflow_flower.robust.round_settings import RoundSettings
 from tests.flower.federation import client, grid, reply, target, train
 
 
@@ -47,7 +47,7 @@ def test_without_an_aggregator_it_is_the_default() -> None:
 def test_a_fraction_means_auto_unless_f_is_a_number() -> None:
     config = {"aggregator": "krum", "fraction": 0.3}
     for given in (config, config | {"f": "auto"}):
-        assert Robust.from_run_config(FedAvg(), given).rule == Rule("krum", "auto", 0.3)
+        assert Robust.from_run_config(FedAvg(), given).rule == RoundSettings("krum", "auto", 0.3)
     assert Robust.from_run_config(FedAvg(), config | {"f": 1}).f == 1
     assert Robust(FedAvg(), f="auto").rule.fraction == 0.2
 
@@ -110,7 +110,7 @@ def test_a_sample_too_small_for_auto_is_an_error_that_names_one_that_is_not() ->
 
 @pytest.mark.parametrize(("fraction", "n", "f"), [(0.1, 30, 3), (0.2, 10, 2), (0.25, 10, 3), (0, 10, 0), (0.3, 10, 3)])
 def test_a_fraction_is_rounded_up_and_not_by_rounding_errors(fraction, n, f) -> None:
-    assert Rule("krum", "auto", fraction).f_of_round(n, n, rounds=10) == f
+    assert RoundSettings("krum", "auto", fraction).f_of_round(n, n, rounds=10) == f
 
 
 def test_f_out_of_range_is_said_in_the_first_round_before_anything_is_sent() -> None:

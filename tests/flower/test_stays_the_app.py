@@ -139,7 +139,7 @@ def _statistics() -> list[np.ndarray]:
     ],
 )
 def test_running_statistics_are_known_in_a_list_of_arrays(arrays: list[np.ndarray], buffers: tuple[str, ...]) -> None:
-    model = SentModel.of(record({str(place): values for place, values in enumerate(arrays)}), None)
+    model = SentModel.from_record(record({str(place): values for place, values in enumerate(arrays)}), None)
     assert model.buffers == buffers
 
 

@@ -17,18 +17,18 @@ from flwr.serverapp.strategy import Strategy
 
 from byzflow.cli import group
 from byzflow.errors import NoPrivacy
-from byzflow_flower.cli.new_app import write
-from byzflow_flower.cli.page import draw
+from byzflow_flower.cli.new_app import write_app
+from byzflow_flower.cli.page import save_page
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
-from byzflow_flower.cli.table import figure, verdict
-from byzflow_flower.cli.try_app import PLAIN, _changes
+from byzflow_flower.cli.table import format_result, write_verdict
+from byzflow_flower.cli.try_app import PLAIN, _parse_run_config
 from tests.flower.test_server_noise import needs_accountant
 
 
 @pytest.fixture
 def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """An app as Flower teaches it: a strategy with a loop of its own, that saves the model where it runs."""
-    write("tried-app", tmp_path)
+    write_app("tried-app", tmp_path)
     folder = tmp_path / "tried-app"
     server = folder / "tried_app" / "server_app.py"
     text = server.read_text()
@@ -92,7 +92,7 @@ def test_an_app_is_attacked_unprotected_and_protected(app: Path, tmp_path: Path)
     assert accuracy["unprotected"] < 0.3 < 0.5 < accuracy["arc | caf"]
     assert [len(cell["curve"]) for cell in found["cells"]] == [4, 4]
     page = unescape(Path(found["page"]).read_text())
-    assert page.partition("Who moved the model")[2].count("<td>its update</td>") == 5
+    assert page.partition("Client weights")[2].count("<td>its update</td>") == 5
     assert f"try {app} --attack 'sign_flip(scale=8)' --clients 7 --f 2 --run-config '{CONFIG}' --seed 0<" in page
     assert not list(tmp_path.rglob("final_model.pt"))
     assert Strategy.start is start
@@ -160,11 +160,11 @@ def test_a_metric_of_the_last_round_alone_is_shown(app: Path) -> None:
 
 
 def test_a_loss_that_explodes_leaves_the_other_curves_readable(tmp_path: Path) -> None:
-    plan = Plan(("none", "ipm"), ("unprotected", "caf"), f=1, rounds=2, clients=5, seed=0, share=False)
+    plan = Plan(("none", "ipm"), ("unprotected", "caf"), f=1, rounds=2, clients=5, seed=0, is_accuracy=False)
     losses = [(nan, 4.0, 2.0), (nan, 4.0, 3.0), (nan, 1e30, inf), (nan, nan, nan)]
     names = [(attack, aggregator) for attack in plan.attacks for aggregator in plan.aggregators]
     cells = tuple(Cell(*name, values, ()) for name, values in zip(names, losses, strict=True))
-    free, robust, exploded, lost = polylines(draw(Outcome(plan, cells, 0.0), tmp_path))
+    free, robust, exploded, lost = polylines(save_page(Outcome(plan, cells, 0.0), tmp_path))
     assert free[0] == robust[0]
     assert free[1][1] > robust[1][1] > free[0][1] > exploded[0][1] == exploded[1][1]  # a lower loss is further down
     assert lost == []
@@ -212,17 +212,17 @@ def test_attacks_that_break_nothing_call_for_a_stronger_one() -> None:
         cells = [
             Cell(a, name, (0.1, final if a == "alie" else 0.9), ()) for a in plan.attacks for name in plan.aggregators
         ]
-        assert ("A stronger attack may break it" in verdict(Outcome(plan, tuple(cells), 1.0))[0]) == stronger
+        assert ("A stronger attack may break it" in write_verdict(Outcome(plan, tuple(cells), 1.0))[0]) == stronger
 
 
 def test_a_hard_task_is_judged_by_its_result_without_attack() -> None:
     plan = Plan(("none", "alie"), (PLAIN, "median"), f=2, rounds=1, clients=7, seed=0, undefended=PLAIN)
     finals = {("none", PLAIN): 0.4, ("none", "median"): 0.39, ("alie", PLAIN): 0.1, ("alie", "median"): 0.41}
     outcome = Outcome(plan, tuple(Cell(*name, (0.1, value), ()) for name, value in finals.items()), 1.0)
-    shown = [figure(each, plan, outcome.attack_free).plain.split() for each in outcome.cells]
+    shown = [format_result(each, plan, outcome.attack_free).plain.split() for each in outcome.cells]
     assert shown == [["40.0", "+"], ["39.0", "+"], ["10.0", "!"], ["41.0", "+"]]
-    assert "under 1 of 1 attacks" in verdict(outcome)[0]
-    assert "median keeps 100.0% of it or more" in verdict(outcome)[1]
+    assert "under 1 of 1 attacks" in write_verdict(outcome)[0]
+    assert "median keeps 100.0% of it or more" in write_verdict(outcome)[1]
 
 
 def test_figures_are_averages_in_all_columns(app: Path) -> None:
@@ -267,12 +267,12 @@ def evaluated(times=[]):
 
 def test_settings_are_read_as_flower_reads_them(tmp_path: Path) -> None:
     (tmp_path / "more.toml").write_text("[model]\nname = 'cnn'\n")
-    assert _changes("""rounds=3 aggregator='nnm | median' name="a b" """) == {
+    assert _parse_run_config("""rounds=3 aggregator='nnm | median' name="a b" """) == {
         "rounds": 3,
         "aggregator": "nnm | median",
         "name": "a b",
     }
-    assert _changes(str(tmp_path / "more.toml")) == {"model.name": "cnn"}
+    assert _parse_run_config(str(tmp_path / "more.toml")) == {"model.name": "cnn"}
 
 
 @pytest.mark.parametrize(

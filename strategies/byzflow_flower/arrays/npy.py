@@ -18,10 +18,10 @@ from flwr.app import Array
 from numpy.typing import NDArray
 
 MAGIC = b"\x93NUMPY"
-LONGEST_HEADER = 10_000  # bytes, numpy's own limit
+MAX_HEADER_BYTES = 10_000  # numpy's own limit
 
 # The header that np.save writes. All others, such as structured types, are rejected without being evaluated.
-HEADER = re.compile(
+HEADER_PATTERN = re.compile(
     rb"\{'descr': '(?P<descr>[<>|=]?[?biufcmMOSUV]\d{0,4})', 'fortran_order': (?P<fortran>True|False), "
     rb"'shape': \((?P<shape>(?:\d{1,20}(?:, ?\d{1,20})*)?,?) ?\),? ?\}\s*"
 )
@@ -31,7 +31,7 @@ class BadArray(ValueError):
     """Raised when the bytes are not the expected array. The message gives a short reason."""
 
 
-def read(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -> NDArray[Any]:
+def read_array(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -> NDArray[Any]:
     """Return the array of exactly this shape and dtype, as a read-only view of its bytes.
 
     Floats of another width are converted into a copy; values that do not fit become Inf. Raises BadArray if it is
@@ -39,7 +39,7 @@ def read(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -> NDArray[
     """
     if array.stype != "numpy.ndarray":
         raise BadArray(f"is serialised as {array.stype[:40]!r}, not as numpy.ndarray")
-    start, header = _header(array.data)
+    start, header = _read_header(array.data)
     if header.dtype.newbyteorder("=") != dtype.newbyteorder("=") and not (_is_float(header.dtype) and _is_float(dtype)):
         raise BadArray(f"is {header.dtype}, {dtype} was sent")
     if header.shape != shape:
@@ -54,12 +54,12 @@ def read(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -> NDArray[
         return values if header.dtype == dtype.newbyteorder("=") else values.astype(dtype)
 
 
-def read_any(array: Array) -> NDArray[Any]:
-    """Return an array of numbers with the shape and dtype that its header names. Raises BadArray as `read` does."""
-    _, header = _header(array.data)
+def read_numeric(array: Array) -> NDArray[Any]:
+    """Return an array of numbers with the shape and dtype in its header. Raises BadArray as `read_array` does."""
+    _, header = _read_header(array.data)
     if header.dtype.kind not in "fiu" or header.dtype.itemsize > 8 or len(header.shape) > 32 or 0 in header.shape:
         raise BadArray("holds no real numbers")
-    return read(array, header.shape, header.dtype)
+    return read_array(array, header.shape, header.dtype)
 
 
 def _is_float(dtype: np.dtype[Any]) -> bool:
@@ -69,47 +69,45 @@ def _is_float(dtype: np.dtype[Any]) -> bool:
 def encode(values: NDArray[Any]) -> Array:
     """Return the array as Flower sends it. The numbers are copied once; np.save and a buffer copy them twice."""
     values = np.asarray(values, order="C")
-    head = _head(values.dtype.str, values.shape)
-    return Array(str(values.dtype), values.shape, "numpy.ndarray", b"".join((head, values.data)))
+    header = _encode_header(values.dtype.str, values.shape)
+    return Array(str(values.dtype), values.shape, "numpy.ndarray", b"".join((header, values.data)))
 
 
 @lru_cache(maxsize=1024)
-def _head(dtype: str, shape: tuple[int, ...]) -> bytes:
+def _encode_header(dtype: str, shape: tuple[int, ...]) -> bytes:
     file = io.BytesIO()
     np.lib.format.write_array_header_1_0(file, {"descr": dtype, "fortran_order": False, "shape": shape})
     return file.getvalue()
 
 
 class _Header(NamedTuple):
-    """The fields of a .npy file's header."""
-
     dtype: np.dtype[Any]
     shape: tuple[int, ...]
     fortran: bool
 
 
-def _header(data: bytes) -> tuple[int, _Header]:
+def _read_header(data: bytes) -> tuple[int, _Header]:
     """Return the position of the first number, and the fields of the header."""
     if not isinstance(data, bytes) or data[: len(MAGIC)] != MAGIC or len(data) < 10 or data[6] not in (1, 2):
         raise BadArray("is not a .npy file")
     width = 2 if data[6] == 1 else 4
     start = 8 + width + int.from_bytes(data[8 : 8 + width], "little")
-    if start > min(len(data), LONGEST_HEADER):
+    if start > min(len(data), MAX_HEADER_BYTES):
         raise BadArray("is cut off inside its header")
-    return start, _fields(data[8 + width : start])
+    return start, _parse_header(data[8 + width : start])
 
 
 @lru_cache(maxsize=256)  # most arrays share a few headers
-def _fields(text: bytes) -> _Header:
-    header = HEADER.fullmatch(text)
+def _parse_header(text: bytes) -> _Header:
+    header = HEADER_PATTERN.fullmatch(text)
     if header is None:
         raise BadArray("has a header that np.save does not write")
     shape = tuple(int(size) for size in header["shape"].decode().split(",") if size.strip())
-    dtype = np.dtype(object) if b"O" in header["descr"] else _dtype(header["descr"])
+    dtype = np.dtype(object) if b"O" in header["descr"] else _parse_dtype(header["descr"])
     return _Header(dtype, shape, header["fortran"] == b"True")
 
 
-def _dtype(descr: bytes) -> np.dtype[Any]:
+def _parse_dtype(descr: bytes) -> np.dtype[Any]:
     try:
         return np.dtype(descr.decode())
     except (TypeError, ValueError):

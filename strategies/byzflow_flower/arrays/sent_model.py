@@ -20,13 +20,15 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.aggregation.model_arrays import STATISTICS, statistics_without_names
+from byzflow.common.name_lists import join_names
+from byzflow.common.numerics import is_finite
 from byzflow.errors import ModelError
 from byzflow.rows import Rows, Shifted, shared
-from byzflow_flower.arrays.npy import BadArray, encode, read
+from byzflow_flower.arrays.npy import BadArray, encode, read_array
 
 Arrays = Mapping[str, NDArray[Any]]
 
-CHUNK = 1 << 16  # numbers that are checked at a time
+CHUNK_SIZE = 1 << 16  # numbers that are checked at a time
 
 
 @dataclass(frozen=True)
@@ -44,7 +46,7 @@ class SentModel:
     """Arrays that were sent besides, and that clients may not send back."""
 
     @classmethod
-    def of(
+    def from_record(
         cls,
         record: ArrayRecord,
         buffer_names: Sequence[str] | None = (),
@@ -58,7 +60,7 @@ class SentModel:
         arrays with Inf: in a model that was not trained yet, they are attention masks or the like. Raises ModelError if
         an array is neither floating-point, integer nor boolean, or if none is a weight.
         """
-        arrays = {name: read(array, tuple(array.shape), np.dtype(array.dtype)) for name, array in record.items()}
+        arrays = {name: read_array(array, tuple(array.shape), np.dtype(array.dtype)) for name, array in record.items()}
         for name, values in arrays.items():
             if values.dtype.kind not in "fiub" or (values.dtype.kind == "f" and values.dtype.itemsize > 8):
                 raise ModelError(
@@ -67,7 +69,9 @@ class SentModel:
         if buffer_names is None:
             buffer_names = (*STATISTICS, *statistics_without_names(arrays))
         if constants is None:
-            constants = [n for n, values in arrays.items() if not_finite({n: values}) and not np.isnan(values).any()]
+            constants = [
+                n for n, values in arrays.items() if describe_non_finite({n: values}) and not np.isnan(values).any()
+            ]
         arrays = {name: values for name, values in arrays.items() if name not in constants}
         weights = tuple(
             name
@@ -84,95 +88,97 @@ class SentModel:
         return frozenset(self.record.keys() - self.arrays.keys())
 
     @property
-    def kept_buffers(self) -> dict[str, NDArray[Any]]:
+    def buffer_values(self) -> dict[str, NDArray[Any]]:
         """The buffers as they were sent."""
         return {name: self.arrays[name] for name in self.buffers}
 
-    def too_many_integers(self) -> str:
+    def describe_integer_excess(self) -> str:
         """Return a warning if most numbers of the model are integers, such as those of bfloat16 weights, else ""."""
-        integers = sum(each.size for each in self.arrays.values() if each.dtype.kind in "iu")
-        share = integers / max(1, sum(each.size for each in self.arrays.values()))
+        integers = sum(values.size for values in self.arrays.values() if values.dtype.kind in "iu")
+        share = integers / max(1, sum(values.size for values in self.arrays.values()))
         if share <= 0.5:
             return ""
         return f"{share:.0%} of the numbers sent are integers, which no step trains: send bfloat16 weights as float32"
 
-    def read(self, record: ArrayRecord, part: bool = False) -> dict[str, NDArray[Any]]:
+    def read_arrays(self, record: ArrayRecord, allow_partial: bool = False) -> dict[str, NDArray[Any]]:
         """Return a reply's arrays without the constants, matched by key, in the order sent.
 
-        With `part`, arrays may be missing, but not all weights. Raises BadArray with the name of the array.
+        With `allow_partial`, arrays may be missing, but not all weights. Raises BadArray with the name of the array.
         """
         missing, extra = self.arrays.keys() - record.keys(), record.keys() - self.record.keys()
         if untrained := extra & self.untrained:
-            raise BadArray(f"arrays that are not in trained=:{_names('', untrained)}")
-        if extra or (missing if not part else missing.issuperset(self.weights)):
-            raise BadArray(f"other keys than sent:{_names(' missing', missing)}{_names(' extra', extra)}")
-        read_arrays = {}
+            raise BadArray(f"arrays that are not in trained=:{_format_names('', untrained)}")
+        if extra or (missing if not allow_partial else missing.issuperset(self.weights)):
+            raise BadArray(f"other keys than sent:{_format_names(' missing', missing)}{_format_names(' extra', extra)}")
+        arrays = {}
         for name, sent in self.arrays.items():
             if name in missing:
                 continue
             try:
-                read_arrays[name] = read(record[name], sent.shape, sent.dtype)
-            except BadArray as problem:
-                raise BadArray(f"array {name!r} {problem}") from None
-        return read_arrays
+                arrays[name] = read_array(record[name], sent.shape, sent.dtype)
+            except BadArray as error:
+                raise BadArray(f"array {name!r} {error}") from None
+        return arrays
 
-    def fault(self, arrays: Arrays) -> str:
+    def describe_non_finite_update(self, arrays: Arrays) -> str:
         """Return which array of a reply, or of its update, holds NaN or Inf, and how many; "" if none does."""
         with np.errstate(over="ignore", invalid="ignore"):  # a peer's values are counted here, without warnings
             for name in self.weights:
-                if name in arrays and (bad := _count_bad(arrays[name], self.arrays[name])):
-                    return f"array {name!r} holds {bad} NaN or Inf"
+                if name in arrays and (count := _count_non_finite_differences(arrays[name], self.arrays[name])):
+                    return f"array {name!r} holds {count} NaN or Inf"
         return ""
 
-    def updates(self, replies: Sequence[Arrays], names: Sequence[str]) -> Shifted:
+    def view_updates(self, replies: Sequence[Arrays], names: Sequence[str]) -> Shifted:
         """Return the updates of several replies for some of the weights, as rows, without a copy."""
         sent = Rows.of([{name: self.arrays[name] for name in names}])
-        return Shifted(Rows(tuple(_Tensors([arrays[name] for name in names]) for arrays in replies), sent.layout), sent)
+        return Shifted(
+            Rows(tuple(_LazyTensors([arrays[name] for name in names]) for arrays in replies), sent.layout), sent
+        )
 
-    def update(self, arrays: Arrays) -> dict[str, NDArray[Any]]:
+    def compute_update(self, arrays: Arrays) -> dict[str, NDArray[Any]]:
         """Return the update of one reply: its weights minus those sent, in their dtype. A missing one gives zeros."""
         with np.errstate(over="ignore", invalid="ignore"):  # a peer's values are checked elsewhere, without warnings
             return {name: np.asarray(arrays.get(name, self.arrays[name]) - self.arrays[name]) for name in self.weights}
 
-    def changed_by(self, update: Arrays, buffers: Arrays) -> ArrayRecord:
+    def apply_update(self, update: Arrays, buffers: Arrays) -> ArrayRecord:
         """Return the model after an update, with these buffers, and with the keys, order and dtypes sent."""
 
-        def new(name: str) -> Array:
+        def build_array(name: str) -> Array:
             if name in buffers:
                 return encode(buffers[name])
             return encode(self.arrays[name] + update[name]) if name in update else self.record[name]
 
-        return ArrayRecord({name: new(name) for name in self.record})
+        return ArrayRecord({name: build_array(name) for name in self.record})
 
-    def offered(self, update: dict[str, NDArray[Any]]) -> ArrayRecord:
+    def apply_update_for_strategy(self, update: dict[str, NDArray[Any]]) -> ArrayRecord:
         """Return the model after an update, for a strategy to apply, without constants. Buffers stay unchanged.
 
         Buffers that are not floating-point become float64, because Flower's differential privacy multiplies arrays in
         place. `update` is emptied on the way, so that the memory never holds both as a whole.
         """
-        offered = ArrayRecord()
+        model = ArrayRecord()
         for name, before in self.arrays.items():
             if name in update:
                 change = update.pop(name)
-                offered[name] = encode(np.add(before, change, out=change))
+                model[name] = encode(np.add(before, change, out=change))
                 del change  # before the next one is encoded
             else:
-                offered[name] = self.record[name] if before.dtype.kind == "f" else encode(before.astype(np.float64))
-        return offered
+                model[name] = self.record[name] if before.dtype.kind == "f" else encode(before.astype(np.float64))
+        return model
 
-    def restored(self, record: ArrayRecord, buffers: Arrays) -> ArrayRecord:
+    def restore_dtypes_and_buffers(self, record: ArrayRecord, buffers: Arrays) -> ArrayRecord:
         """Return a strategy's result with the dtypes sent and with these buffers. Other names stay as they are."""
-        restored: dict[str, Array] = {}
+        arrays: dict[str, Array] = {}
         for name, array in record.items():
             if name in buffers:
                 array = encode(np.asarray(buffers[name], self.arrays[name].dtype))
             elif name in self.arrays and array.dtype != str(self.arrays[name].dtype):
                 array = encode(np.asarray(array.numpy(), self.arrays[name].dtype))
-            restored[name] = array
-        return ArrayRecord(restored)
+            arrays[name] = array
+        return ArrayRecord(arrays)
 
 
-class _Tensors(Sequence[Tensor]):
+class _LazyTensors(Sequence[Tensor]):
     """Arrays as flat tensors. Each is made when it is read, because a tensor takes about a kilobyte."""
 
     def __init__(self, arrays: Sequence[NDArray[Any]]) -> None:
@@ -182,37 +188,27 @@ class _Tensors(Sequence[Tensor]):
     def __len__(self) -> int:
         return len(self._arrays)
 
-    def __getitem__(self, place: Any) -> Any:
+    def __getitem__(self, index: Any) -> Any:
         latest, tensor = self._latest
-        if latest != place:
-            tensor = shared(self._arrays[place].reshape(-1))
-            self._latest = place, tensor
+        if latest != index:
+            tensor = shared(self._arrays[index].reshape(-1))
+            self._latest = index, tensor
         return tensor
 
 
-def _names(label: str, names: set[str]) -> str:
-    shown = sorted(repr(name[:60]) for name in names)
-    more = f" and {len(shown) - 3} more" if len(shown) > 3 else ""
-    return f"{label} {', '.join(shown[:3])}{more}" if shown else ""
+def _format_names(label: str, names: set[str]) -> str:
+    return f"{label} {join_names(sorted(repr(name[:60]) for name in names), 3)}" if names else ""
 
 
-def not_finite(arrays: Arrays) -> str:
+def describe_non_finite(arrays: Arrays) -> str:
     """Return which floating-point array holds NaN or Inf, and how many; "" if none does."""
     for name, values in arrays.items():
-        if values.dtype.kind != "f":
-            continue
-        with np.errstate(over="ignore", invalid="ignore"):
-            # NaN and Inf always survive a sum, so one fast pass is enough for nearly every array.
-            if np.isfinite(values.sum()):
-                continue
-        bad = values.size - int(np.count_nonzero(np.isfinite(values)))
-        if bad:
-            return f"array {name!r} holds {bad} NaN or Inf"
+        if values.dtype.kind == "f" and not is_finite(values):
+            return f"array {name!r} holds {values.size - np.count_nonzero(np.isfinite(values))} NaN or Inf"
     return ""
 
 
-def _count_bad(values: NDArray[Any], less: NDArray[Any]) -> int:
-    """Return how many of the differences are NaN or Inf in their dtype."""
-    a, b = values.reshape(-1), less.reshape(-1)
-    spans = range(0, a.size, CHUNK)
-    return sum(int(np.count_nonzero(~np.isfinite(a[i : i + CHUNK] - b[i : i + CHUNK]))) for i in spans)
+def _count_non_finite_differences(values: NDArray[Any], reference: NDArray[Any]) -> int:
+    a, b = values.reshape(-1), reference.reshape(-1)
+    spans = range(0, a.size, CHUNK_SIZE)
+    return sum(int(np.count_nonzero(~np.isfinite(a[i : i + CHUNK_SIZE] - b[i : i + CHUNK_SIZE]))) for i in spans)

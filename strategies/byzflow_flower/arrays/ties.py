@@ -16,7 +16,7 @@ from byzflow.aggregation.model_arrays import tied as find_equal
 from byzflow.errors import ArgumentError, SpecError, did_you_mean
 
 logger = getLogger("flwr")  # Flower's own
-COPY = re.compile(
+COPY_NAME_PATTERN = re.compile(
     r"original|original_module|modules_to_save"  # PEFT
     r"|ref|reference|(ref|reference|frozen|global|old|prev|previous)_(model|net|policy)"  # TRL, MOON, FedProx
     r"|(\w+_)?(teacher|ema)(_\w+)?"  # distillation, DINO, timm, diffusers
@@ -40,17 +40,17 @@ class Ties:
         self._guesses = declared is None
         self._sent_back: frozenset[str] | None = None
 
-    def check(self, model: ArrayRecord) -> None:
+    def check_against_model(self, model: ArrayRecord) -> None:
         """Raise SpecError if a declared tie does not fit the model."""
         for names in self.leaders.items():
             if unknown := [name for name in names if name not in model]:
                 hint = did_you_mean(unknown[0], model, "see the keys of the initial arrays")
                 raise SpecError(f"tied names {unknown[0]!r}, which the model does not have; {hint}")
-            if len({_form(model, name) for name in names}) > 1:
-                forms = " and ".join(f"{name!r} is {_form(model, name)}" for name in names)
+            if len({_get_shape_and_dtype(model, name) for name in names}) > 1:
+                forms = " and ".join(f"{name!r} is {_get_shape_and_dtype(model, name)}" for name in names)
                 raise SpecError(f"tied arrays must have one shape and dtype, but {forms}")
 
-    def guess(self, model: ArrayRecord, sent_back: Collection[str]) -> None:
+    def guess_from_equal_arrays(self, model: ArrayRecord, sent_back: Collection[str]) -> None:
         """Unless ties are declared, tie each array that is not sent back to an equal one that is, and warn."""
         if not self._guesses or self._sent_back == frozenset(sent_back):
             return
@@ -58,7 +58,10 @@ class Ties:
         self.leaders = find_equal(
             [name for name in model if name not in self._sent_back],
             [name for name in model if name in self._sent_back],
-            lambda name: (_form(model, name), frozenset(filter(COPY.fullmatch, name.split(".")))),
+            lambda name: (
+                _get_shape_and_dtype(model, name),
+                frozenset(filter(COPY_NAME_PATTERN.fullmatch, name.split("."))),
+            ),
             lambda name: model[name].numpy(),
         )
         if new := [(name, leader) for name, leader in self.leaders.items() if name not in before]:
@@ -69,12 +72,12 @@ class Ties:
                 *(*new[0], more, dict(new[:3])),
             )
 
-    def apply(self, model: ArrayRecord) -> ArrayRecord:
+    def copy_to_tied_names(self, model: ArrayRecord) -> ArrayRecord:
         """Return the model with the same array under both names of each tie."""
         if not self.leaders:
             return model
         return ArrayRecord({name: model.get(self.leaders.get(name, name), array) for name, array in model.items()})
 
 
-def _form(model: ArrayRecord, name: str) -> tuple[tuple[int, ...], str]:
+def _get_shape_and_dtype(model: ArrayRecord, name: str) -> tuple[tuple[int, ...], str]:
     return tuple(model[name].shape), model[name].dtype

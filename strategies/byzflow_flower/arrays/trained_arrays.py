@@ -10,10 +10,10 @@ from flwr.app import ArrayRecord, Message
 from byzflow.errors import ModelError, SpecError
 
 
-def model_in(messages: Sequence[Message]) -> ArrayRecord:
+def extract_sent_model(messages: Sequence[Message]) -> ArrayRecord:
     """Return the one model that all messages carry. Raises ModelError if they carry several."""
     models = [r for message in messages for r in message.content.values() if isinstance(r, ArrayRecord)]
-    if len(models) != len(messages) or any(each is not models[0] and each != models[0] for each in models):
+    if len(models) != len(messages) or any(model is not models[0] and model != models[0] for model in models):
         raise ModelError(
             "the wrapped strategy must send one model (ArrayRecord), the same to every node: updates to different "
             "models cannot be compared"
@@ -21,15 +21,15 @@ def model_in(messages: Sequence[Message]) -> ArrayRecord:
     return models[0]
 
 
-def trained(model: ArrayRecord, patterns: Sequence[str]) -> ArrayRecord:
+def select_trained_arrays(model: ArrayRecord, patterns: Sequence[str]) -> ArrayRecord:
     """Return the arrays whose names match one of the shell patterns. Raises SpecError if none does."""
-    part = {name: array for name, array in model.items() if any(fnmatchcase(name, each) for each in patterns)}
+    part = {name: array for name, array in model.items() if any(fnmatchcase(name, pattern) for pattern in patterns)}
     if model and not part:
         raise SpecError(f"trained={patterns} names none of the arrays sent: {', '.join(list(model)[:5])}, ...")
     return ArrayRecord(part)
 
 
-def completed(part: ArrayRecord, sent_back: Collection[str], model: ArrayRecord) -> ArrayRecord:
+def add_frozen_arrays(part: ArrayRecord, sent_back: Collection[str], model: ArrayRecord) -> ArrayRecord:
     """Return the trained part together with the unchanged arrays of the model, in the model's order.
 
     Arrays with names that the model does not have are kept. `sent_back` names the arrays that clients train.

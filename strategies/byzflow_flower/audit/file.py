@@ -16,18 +16,15 @@ from byzflow.common import formats, text_files
 from byzflow.errors import ByzflowError
 from byzflow_flower.audit.round_audit import RoundAudit
 
-LONGEST = 2**31  # bytes
+MAX_FILE_BYTES = 2**31
 
 
 def check(file: str | Path) -> Path:
-    """Return the absolute path of a file that can be written.
-
-    Raises ByzflowError if it cannot, so that a run fails at its start and not later.
-    """
+    """Return the absolute path of a writable file. Raises ByzflowError otherwise, before the run starts."""
     path = Path(file).absolute()
     try:
-        with path.open("ab+") as written:
-            _end_last_line(written)
+        with path.open("ab+") as stream:
+            _end_last_line(stream)
     except OSError as error:
         raise ByzflowError(f"cannot write the audit to {path}: {error.strerror}") from None
     return path
@@ -41,13 +38,13 @@ def _end_last_line(file: BinaryIO) -> None:
     with mmap(file.fileno(), 0, access=ACCESS_READ) as text:
         start = text.rfind(b"\n") + 1
         last = text[start:]
-    if last and _whole(last):
+    if last and _is_complete_line(last):
         file.write(b"\n")
     elif last:
         file.truncate(start)
 
 
-def _whole(line: str | bytes) -> bool:
+def _is_complete_line(line: str | bytes) -> bool:
     try:
         return isinstance(json.loads(line), dict)
     except (ValueError, RecursionError):
@@ -55,7 +52,6 @@ def _whole(line: str | bytes) -> bool:
 
 
 def append(path: Path, audit: RoundAudit) -> None:
-    """Append the audit of one round to the file."""
     with path.open("a", encoding="utf-8") as file:
         file.write(json.dumps({"format": formats.AUDIT, **audit.as_dict()}, allow_nan=False) + "\n")
 
@@ -63,11 +59,10 @@ def append(path: Path, audit: RoundAudit) -> None:
 def read(path: str | Path) -> list[RoundAudit]:
     """Return all rounds of the file, in order.
 
-    An incomplete last line, as a crash leaves it, is ignored. Raises ByzflowError, with the line, if the file is no
-    audit.
+    A last line that a crash has cut off is ignored. Raises ByzflowError, with the line, for an invalid file.
     """
-    *lines, last = text_files.text(path, LONGEST).split("\n")
-    if _whole(last):
+    *lines, last = text_files.text(path, MAX_FILE_BYTES).split("\n")
+    if _is_complete_line(last):
         lines.append(last)
     audits = []
     for number, line in enumerate(lines, 1):
@@ -77,20 +72,20 @@ def read(path: str | Path) -> list[RoundAudit]:
         try:
             audits.append(RoundAudit.of_dict(json.loads(line)))
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError):
-            raise ByzflowError(f"{path}, line {number} is no round of an audit, as audit_file= writes") from None
+            raise ByzflowError(f"{path}, line {number} is not a valid audit round, as audit_file= writes") from None
     if not audits:
         raise ByzflowError(f"{path} holds no round of an audit")
     return audits
 
 
-def runs(audits: Sequence[RoundAudit]) -> list[list[RoundAudit]]:
+def split_runs(audits: Sequence[RoundAudit]) -> list[list[RoundAudit]]:
     """Return the rounds of each run. A new run begins where the round number does not grow."""
-    found: list[list[RoundAudit]] = []
+    runs: list[list[RoundAudit]] = []
     last: dict[str, int] = {}
     for audit in audits:
-        if not found or audit.server_round <= last.get(audit.step, 0):
-            found.append([])
+        if not runs or audit.server_round <= last.get(audit.step, 0):
+            runs.append([])
             last = {}
         last[audit.step] = audit.server_round
-        found[-1].append(audit)
-    return found
+        runs[-1].append(audit)
+    return runs

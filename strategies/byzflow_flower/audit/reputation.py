@@ -11,9 +11,9 @@ import numpy as np
 from byzflow.aggregation.state import ByNode
 from byzflow_flower.audit.round_audit import Rejection
 
-FAR = 2.5  # times the median distance; honest clients with data of their own reach up to twice the median
-MEMORY = 0.8  # largest share of a suspicion that is kept in a round; half is forgotten in about three rounds
-STATE = SUSPICION, STRIKES, JUDGED = "node suspicion", "node strikes", "node judged"
+FAR_DISTANCE_RATIO = 2.5  # times the median distance; honest clients with data of their own reach up to 2
+SUSPICION_DECAY = 0.8  # largest share of a suspicion that stays in a round; it halves in about three rounds
+STATE_KEYS = SUSPICION, STRIKES, JUDGED = "node suspicion", "node strikes", "node judged"
 """The names in a saved state. No other name has a space."""
 
 
@@ -43,7 +43,7 @@ class Reputation:
     judged: Mapping[int, int] = field(default_factory=dict)
     """The number of judgements of each node."""
 
-    def after(
+    def add_round(
         self, weights: Mapping[int, float], distances: Mapping[int, float], rejected: Sequence[Rejection], f: int
     ) -> Reputation:
         """Return the reputation after one more round.
@@ -51,19 +51,21 @@ class Reputation:
         If the round has more than f malformed replies, no node gets a strike. Then the app is at fault or f is wrong,
         and excluding the nodes would end the training.
         """
-        judgements = _judged(weights, distances)
-        malformed = {each.node_id for each in rejected if each.malformed}
+        judgements = _judge_replies(weights, distances)
+        malformed = {entry.node_id for entry in rejected if entry.malformed}
         judgements |= dict.fromkeys(malformed, 1.0)
         suspicion, judged = {**self.suspicion}, {**self.judged}
         for node, judgement in judgements.items():
             judged[node] = judged.get(node, 0) + 1
-            kept = min(MEMORY, 1 - 1 / judged[node])
-            suspicion[node] = kept * suspicion.get(node, 0.0) + (1 - kept) * judgement
+            decay = min(SUSPICION_DECAY, 1 - 1 / judged[node])
+            suspicion[node] = decay * suspicion.get(node, 0.0) + (1 - decay) * judgement
         strikes = {**self.strikes}
         if len(malformed) <= f:
-            for node in {each.node_id for each in rejected if each.malformed and not each.by_comparison}:
+            for node in {entry.node_id for entry in rejected if entry.malformed and not entry.by_comparison}:
                 strikes[node] = strikes.get(node, 0) + 1
         return Reputation(dict(sorted(suspicion.items())), strikes, judged)
+
+    after = add_round  # the released name
 
     def excluded(self, after: int | None) -> tuple[int, ...]:
         """Return the ids of the nodes with at least `after` strikes; none if `after` is None."""
@@ -84,19 +86,19 @@ class Reputation:
         strikes, judged = (
             {node: int(count) for node, count in state.get(name, {}).items()} for name in (STRIKES, JUDGED)
         )
-        settled = dict.fromkeys(suspicion, round(1 / (1 - MEMORY)))  # earlier releases counted no judgements
+        settled = dict.fromkeys(suspicion, round(1 / (1 - SUSPICION_DECAY)))  # earlier releases counted no judgements
         return cls(suspicion, strikes, settled | judged)
 
 
-def _judged(weights: Mapping[int, float], distances: Mapping[int, float]) -> dict[int, float]:
+def _judge_replies(weights: Mapping[int, float], distances: Mapping[int, float]) -> dict[int, float]:
     """Return far x light for each node whose reply counted."""
     if not distances:
         return {}
-    middle, n = median_low(distances.values()), len(distances)
-    judged = {}
+    median, n = median_low(distances.values()), len(distances)
+    judgements = {}
     for node, distance in distances.items():
-        over = distance - middle
-        far = 0.0 if over <= 0 else min(1.0, over / ((FAR - 1) * middle)) if middle > 0 else 1.0
+        excess = distance - median
+        far = 0.0 if excess <= 0 else min(1.0, excess / ((FAR_DISTANCE_RATIO - 1) * median)) if median > 0 else 1.0
         light = min(1.0, max(0.0, 1 - n * weights.get(node, 0.0))) if weights else 1.0
-        judged[node] = far * light
-    return judged
+        judgements[node] = far * light
+    return judgements

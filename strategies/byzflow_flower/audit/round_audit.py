@@ -1,7 +1,4 @@
-"""Weights, distances and rejections of the clients in one round, as plain data.
-
-audit_file.py writes and reads it.
-"""
+"""Weights, distances and rejections of the clients in one round, as plain data."""
 
 from __future__ import annotations
 
@@ -63,7 +60,7 @@ class RoundAudit(DeprecatedRoundAudit):
 
     def totals(self) -> dict[str, int | float]:
         """Return a summary for the round's metrics, with the same few names in each round."""
-        malformed = sum(each.malformed for each in self.rejected)
+        malformed = sum(entry.malformed for entry in self.rejected)
         counts: dict[str, int | float] = {
             "robust-rejected": malformed,
             "robust-missing": len(self.rejected) - malformed,
@@ -79,7 +76,7 @@ class RoundAudit(DeprecatedRoundAudit):
             **{f"weight/{node}": weight for node, weight in self.weights.items()},
             **{f"distance/{node}": distance for node, distance in self.distances.items()},
             **{f"suspicion/{node}": score for node, score in self.suspicion.items()},
-            **{f"rejected/{each.node_id}": 1 for each in self.rejected},
+            **{f"rejected/{entry.node_id}": 1 for entry in self.rejected},
             **{f"excluded/{node}": 1 for node in self.excluded},
         }
 
@@ -87,16 +84,16 @@ class RoundAudit(DeprecatedRoundAudit):
         """Return lines for a log: the aggregator, the weights, rejected nodes with reasons, and excluded nodes."""
         counted = self.weights or self.distances
         used = self.operator + (f" over {len(counted)} replies" if counted else "")
-        told = [f"round {self.server_round}: " + (f"model kept, {self.kept_model}" if self.kept_model else used)]
+        lines = [f"round {self.server_round}: " + (f"model kept, {self.kept_model}" if self.kept_model else used)]
         shown = sorted(self.weights.items(), key=lambda item: item[1])
         if len(shown) > SHOWN_NODES:
             half = SHOWN_NODES // 2
-            told.append(f"the {half} lowest and the {half} highest weights of {len(shown)}:")
+            lines.append(f"the {half} lowest and the {half} highest weights of {len(shown)}:")
             shown = shown[:half] + shown[-half:]
         for start in range(0, len(shown), NODES_A_LINE):
-            told.append(", ".join(f"node {n} weighs {w:.4f}" for n, w in shown[start : start + NODES_A_LINE]))
-        told += [f"node {each.node_id} rejected: {each.reason}" for each in self.rejected]
-        return told + [f"node {node} is excluded" for node in self.excluded]
+            lines.append(", ".join(f"node {n} weighs {w:.4f}" for n, w in shown[start : start + NODES_A_LINE]))
+        lines += [f"node {entry.node_id} rejected: {entry.reason}" for entry in self.rejected]
+        return lines + [f"node {node} is excluded" for node in self.excluded]
 
     def as_dict(self) -> dict[str, Any]:
         """Return the audit as plain data for JSON.
@@ -116,12 +113,12 @@ class RoundAudit(DeprecatedRoundAudit):
             "nodes": nodes,
             "rejected": [
                 {
-                    "node": str(each.node_id),
-                    "reason": each.reason,
-                    "malformed": each.malformed,
-                    "by_comparison": each.by_comparison,
+                    "node": str(entry.node_id),
+                    "reason": entry.reason,
+                    "malformed": entry.malformed,
+                    "by_comparison": entry.by_comparison,
                 }
-                for each in self.rejected
+                for entry in self.rejected
             ],
             "excluded": [str(node) for node in self.excluded],
         }
@@ -130,9 +127,9 @@ class RoundAudit(DeprecatedRoundAudit):
     def of_dict(cls, data: Mapping[str, Any]) -> Self:
         """Return the audit that `as_dict` described. Raises KeyError, TypeError or ValueError for other data."""
 
-        def each(name: str) -> dict[int, float]:
-            found = {int(node): values[name] for node, values in data["nodes"].items() if name in values}
-            return {node: math.nan if value is None else float(value) for node, value in found.items()}
+        def read_column(name: str) -> dict[int, float]:
+            column = {int(node): values[name] for node, values in data["nodes"].items() if name in values}
+            return {node: math.nan if value is None else float(value) for node, value in column.items()}
 
         rejected = tuple(
             Rejection(int(r["node"]), str(r["reason"]), bool(r["malformed"]), bool(r["by_comparison"]))
@@ -141,11 +138,11 @@ class RoundAudit(DeprecatedRoundAudit):
         return cls(
             server_round=int(data["round"]),
             operator=str(data["operator"]),
-            weights=each("weight"),
+            weights=read_column("weight"),
             rejected=rejected,
             kept_model=str(data["kept_model"]),
-            distances=each("distance"),
-            suspicion=each("suspicion"),
+            distances=read_column("distance"),
+            suspicion=read_column("suspicion"),
             excluded=tuple(int(node) for node in data["excluded"]),
             step=str(data["step"]),
             votes=int(data.get("votes", 0)),  # the first format has none

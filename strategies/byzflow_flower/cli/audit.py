@@ -1,6 +1,6 @@
 """`byzflow audit`: show the weight of each client, from the file that `Robust(audit_file=...)` writes.
 
-Only click is imported here, so that `byzflow --help` stays fast. audit_table.py prints, audit_picture.py draws.
+Only click is imported here, so that `byzflow --help` stays fast.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from byzflow.errors import ByzflowError
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option("--run", "number", metavar="N", type=int, help="Which run of the file, from 1; default: the last.")
+@click.option("--run", "number", metavar="N", type=int, help="Number of the run in the file. Default: the last.")
 @click.option("--plot", metavar="FILE", type=click.Path(path_type=Path), help="Save a picture, nodes by rounds.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
 def command(file: Path, number: int | None, plot: Path | None, as_json: bool) -> None:
@@ -30,22 +30,22 @@ def command(file: Path, number: int | None, plot: Path | None, as_json: bool) ->
     from byzflow_flower.audit import file as audit_file
     from byzflow_flower.audit import table as audit_table
 
-    runs = audit_file.runs(audit_file.read(file))
+    runs = audit_file.split_runs(audit_file.read(file))
     if number is not None and not 1 <= number <= len(runs):
         raise ByzflowError(f"{file} holds {len(runs)} runs: --run must be 1 to {len(runs)}, got {number}")
-    rounds = [each for each in runs[(number or len(runs)) - 1] if each.step == "train"]
+    rounds = [audit for audit in runs[(number or len(runs)) - 1] if audit.step == "train"]
     if not rounds:
         raise ByzflowError(f"{file} holds no round of training in this run")
-    nodes = audit_table.by_node(rounds)
+    nodes = audit_table.summarize_nodes(rounds)
     if not nodes:
         raise ByzflowError(f"{file} names no node in this run")
     if plot is not None:
         if not plot.suffix:
-            raise ByzflowError(f"--plot {plot}: the name says the format, such as {plot}.png")
-        from byzflow_flower.audit.plot import draw
+            raise ByzflowError(f"--plot {plot}: missing suffix for the format, such as {plot}.png")
+        from byzflow_flower.audit.plot import save_audit_plot
 
-        draw(rounds, nodes, plot)
+        save_audit_plot(rounds, nodes, plot)
     if as_json:
-        click.echo(json.dumps(audit_table.as_dict(rounds, nodes), indent=2, allow_nan=False))
+        click.echo(json.dumps(audit_table.summarize_run(rounds, nodes), indent=2, allow_nan=False))
     else:
-        audit_table.show(rounds, nodes, len(runs), plot)
+        audit_table.print_audit(rounds, nodes, len(runs), plot)

@@ -1,7 +1,4 @@
-"""`byzflow new flower-app NAME`: create a Flower app.
-
-This works offline. Flower's own `flwr new` downloads its templates.
-"""
+"""`byzflow new flower-app NAME`: create a Flower app offline. Flower's own `flwr new` downloads its templates."""
 
 from __future__ import annotations
 
@@ -17,9 +14,9 @@ from byzflow.cli.new import copy, module_of
 @click.argument("name")
 def command(name: str) -> None:
     """Create a Flower app in the new folder NAME. It has Flower's own layout, and `flwr run` runs it offline."""
-    written = write(name, Path())
+    paths = write_app(name, Path())
     click.echo(
-        f"Wrote {len(written)} files to {name}/. Attack the app, unprotected and with a robust aggregator:\n\n"
+        f"Wrote {len(paths)} files to {name}/. Attack the app, unprotected and with a robust aggregator:\n\n"
         f"    cd {name}\n"
         "    byzflow try .\n\n"
         "Run it in Flower's simulation, with two malicious clients of ten:\n\n"
@@ -29,11 +26,8 @@ def command(name: str) -> None:
     )
 
 
-def write(name: str, into: Path) -> list[Path]:
-    """Write the app into the new folder `into / name`, and return its files.
-
-    Raises ByzflowError for a bad name or folder.
-    """
+def write_app(name: str, into: Path) -> list[Path]:
+    """Write the app into the new folder `into / name` and return its files. Raises ByzflowError if either is bad."""
     package = module_of(name, "an app")
     names = {"byzflow-app": name.lower().replace("_", "-"), "byzflow_app": package}  # the template's names
     return copy(files("byzflow_flower") / "templates" / "flower_app", into / name, names)

@@ -13,25 +13,25 @@ from byzflow.experiments.report import Cell, Mean, Table
 from byzflow_flower.cli.runs import Outcome
 
 
-def draw(outcome: Outcome, folder: Path, called: click.Context | None = None) -> Path:
-    """Save `folder`/demo.html and return its path. `called` is the command that led to the outcome."""
+def save_page(outcome: Outcome, folder: Path, context: click.Context | None = None) -> Path:
+    """Save `folder`/demo.html and return its path. `context` is that of the command that led to the outcome."""
     plan = outcome.plan
     cells = {}
-    for each in outcome.cells:
-        curve = {round: Mean(value, None) for round, value in enumerate(each.accuracies) if not math.isnan(value)}
-        cells[each.aggregator, each.attack] = Cell(Mean(each.final, None), {}, {}, 1, 1, curve)
+    for cell in outcome.cells:
+        curve = {round: Mean(value, None) for round, value in enumerate(cell.accuracies) if not math.isnan(value)}
+        cells[cell.aggregator, cell.attack] = Cell(Mean(cell.final, None), {}, {}, 1, 1, curve)
     text = f"{plan.clients} clients, {plan.f} of them Byzantine, after round {plan.rounds}."
     path = folder / "demo.html"
     table = Table("", plan.aggregators, plan.attacks, ("aggregator", "attack"), cells)
-    axis = None if plan.share else _axis(outcome)
-    more = _weights(outcome) + (repeat(_command(called)) if called else "")
-    path.write_text(page(plan.title, text, [table], axis=axis, more=more), encoding="utf-8")
+    axis = None if plan.is_accuracy else _choose_axis_limits(outcome)
+    sections = _render_weights(outcome) + (repeat(_rebuild_command(context)) if context else "")
+    path.write_text(page(plan.title, text, [table], axis=axis, more=sections), encoding="utf-8")
     return path
 
 
-def _weights(outcome: Outcome) -> str:
+def _render_weights(outcome: Outcome) -> str:
     """Return the section with each client's weight in the last round, if the aggregator gives weights."""
-    cell = outcome.audited
+    cell = outcome.audited_cell
     if not cell.audit or not (weights := cell.audit[-1].weights):
         return ""
     rows = ""
@@ -40,26 +40,26 @@ def _weights(outcome: Outcome) -> str:
         weight = f"{weights[node]:.3f}" if node in weights else "-"
         rows += f"<tr><th>{node}</th><td>{escape(sent)}</td><td>{weight}</td></tr>"
     return (
-        f"<h2>Who moved the model</h2><p>Round {cell.audit[-1].server_round}, with {escape(cell.aggregator)}.</p>"
+        f"<h2>Client weights</h2><p>Round {cell.audit[-1].server_round}, with {escape(cell.aggregator)}.</p>"
         f"<table><thead><tr><th>node</th><th>sent</th><th>weight</th></tr></thead>{rows}</table>"
     )
 
 
-def _command(called: click.Context) -> list[str]:
+def _rebuild_command(context: click.Context) -> list[str]:
     """Return the command with all of its settings, but without the options for its output."""
-    words = ["byzflow", str(called.command.name)]
-    for each in called.command.params:
-        given = called.params.get(str(each.name))
-        if each.name in ("out", "as_json") or given is None or given == "":
+    words = ["byzflow", str(context.command.name)]
+    for parameter in context.command.params:
+        setting = context.params.get(str(parameter.name))
+        if parameter.name in ("out", "as_json") or setting is None or setting == "":
             continue
-        for value in given if each.multiple else [given]:
-            words += [each.opts[0], str(value)] if isinstance(each, click.Option) else [str(value)]
+        for value in setting if parameter.multiple else [setting]:
+            words += [parameter.opts[0], str(value)] if isinstance(parameter, click.Option) else [str(value)]
     return words
 
 
-def _axis(outcome: Outcome) -> tuple[float, float]:
-    """Return the ends of an axis for the calmest run, and half as much above it. An attack can lead to any value."""
-    runs = [[value for value in each.accuracies if math.isfinite(value)] for each in outcome.cells]
-    calmest = min(filter(None, runs), key=lambda values: max(map(abs, values)), default=[1.0])
-    end = 1.5 * max(map(abs, calmest)) or 1.0
-    return (-end if min(calmest) < 0 else 0.0), end
+def _choose_axis_limits(outcome: Outcome) -> tuple[float, float]:
+    """Return limits that fit the run with the smallest values, with half as much room. An attack can give any value."""
+    runs = [[value for value in cell.accuracies if math.isfinite(value)] for cell in outcome.cells]
+    smallest = min(filter(None, runs), key=lambda values: max(map(abs, values)), default=[1.0])
+    end = 1.5 * max(map(abs, smallest)) or 1.0
+    return (-end if min(smallest) < 0 else 0.0), end

@@ -15,14 +15,14 @@ import torch
 from byzflow.errors import SpecError
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.digits.client_app import app
-from byzflow_flower.digits.server_app import federate
+from byzflow_flower.digits.server_app import run_federation
 from byzflow_flower.digits.settings import Settings
 from byzflow_flower.grids.local import LocalGrid
 
 # Some strengths are set, because the default is too weak for three attackers among ten clients.
 ATTACKS = ("none", "sign_flip(scale=4)", "ipm", "alie(z=1.5)", "label_flip")
 AGGREGATORS = ("mean", "median", "nnm | trimmed_mean", "arc | caf")
-MOST_CLIENTS = 200  # each needs some of the 1,348 training digits
+MAX_CLIENTS = 200  # each needs some of the 1,348 training digits
 
 
 @dataclass(frozen=True)
@@ -38,10 +38,10 @@ class Plan:
     title: str = "Test accuracy on handwritten digits"
     undefended: str = "mean"
     """The name of the column without protection, usually an aggregator."""
-    share: bool = True
+    is_accuracy: bool = True
     """Whether results are accuracies from 0 to 1. Others are printed as they are and not judged."""
 
-    def settings(self, attack: str, aggregator: str) -> Settings:
+    def make_settings(self, attack: str, aggregator: str) -> Settings:
         """Return the settings of one run: those of the example app, with the values of this plan."""
         return Settings(
             aggregator=aggregator,
@@ -54,15 +54,15 @@ class Plan:
 
     def check(self) -> None:
         """Raise SpecError for settings that cannot run, before the first run."""
-        if not 2 <= self.clients <= MOST_CLIENTS:
-            raise SpecError(f"clients must be 2 to {MOST_CLIENTS}, got {self.clients}")
+        if not 2 <= self.clients <= MAX_CLIENTS:
+            raise SpecError(f"clients must be 2 to {MAX_CLIENTS}, got {self.clients}")
         if self.f < 0:
             raise SpecError(f"f must be an integer >= 0, got {self.f}")
         if self.rounds < 1:
             raise SpecError(f"rounds must be at least 1, got {self.rounds}")
         for attack in self.attacks:
             for aggregator in self.aggregators:
-                self.settings(attack, aggregator).check(self.clients)
+                self.make_settings(attack, aggregator).check(self.clients)
 
 
 @dataclass(frozen=True)
@@ -86,86 +86,85 @@ class Cell:
 
 @dataclass(frozen=True)
 class Outcome:
-    """The results of a plan's runs; while they last, of those that are done."""
+    """The results of a plan's finished runs."""
 
     plan: Plan
     cells: tuple[Cell, ...]
     seconds: float
 
     @classmethod
-    def of(cls, plan: Plan, cells: Iterable[Cell], started: float) -> Outcome:
+    def from_cells(cls, plan: Plan, cells: Iterable[Cell], started: float) -> Outcome:
         """Return the results in the order of the plan. `started` is the time of `perf_counter` at the start."""
 
-        def place(cell: Cell) -> tuple[int, int]:
+        def get_position(cell: Cell) -> tuple[int, int]:
             return plan.attacks.index(cell.attack), plan.aggregators.index(cell.aggregator)
 
-        return cls(plan, tuple(sorted(cells, key=place)), time.perf_counter() - started)
+        return cls(plan, tuple(sorted(cells, key=get_position)), time.perf_counter() - started)
 
-    def find(self, attack: str, aggregator: str) -> Cell | None:
+    def find_cell(self, attack: str, aggregator: str) -> Cell | None:
         """Return the run of one attack against one aggregator; None if it is not done."""
-        return next((each for each in self.cells if (each.attack, each.aggregator) == (attack, aggregator)), None)
+        return next((cell for cell in self.cells if (cell.attack, cell.aggregator) == (attack, aggregator)), None)
 
-    def cell(self, attack: str, aggregator: str) -> Cell:
+    def get_cell(self, attack: str, aggregator: str) -> Cell:
         """Return the run of one attack against one aggregator, which is done."""
-        found = self.find(attack, aggregator)
-        assert found is not None
-        return found
+        cell = self.find_cell(attack, aggregator)
+        assert cell is not None
+        return cell
 
     @property
     def attack_free(self) -> float | None:
         """The accuracy without attack and without protection; None if there is no such run."""
-        found = self.find("none", self.plan.undefended) if self.plan.share else None
-        return None if found is None else found.final
+        cell = self.find_cell("none", self.plan.undefended) if self.plan.is_accuracy else None
+        return None if cell is None else cell.final
 
     @property
-    def audited(self) -> Cell:
+    def audited_cell(self) -> Cell:
         """The run whose audit is shown: the last aggregator, under the attack where the first one differs most from it.
 
         So it does not matter whether the metric rises or falls in training.
         """
         first, last = self.plan.aggregators[0], self.plan.aggregators[-1]
 
-        def difference(attack: str) -> float:
-            found = abs(self.cell(attack, first).final - self.cell(attack, last).final)
-            return math.inf if math.isnan(found) else found
+        def measure_gap(attack: str) -> float:
+            gap = abs(self.get_cell(attack, first).final - self.get_cell(attack, last).final)
+            return math.inf if math.isnan(gap) else gap
 
-        return self.cell(max(self.plan.attacks, key=difference), last)
-
-
-class Watcher(Protocol):
-    """Is told how far the runs are."""
-
-    def round(self, attack: str, aggregator: str, number: int, rounds: int) -> None:
-        """Tell that a run has finished this round."""
-
-    def result(self, outcome: Outcome, cell: Cell) -> None:
-        """Tell that a run has ended. `outcome` has all results so far."""
+        return self.get_cell(max(self.plan.attacks, key=measure_gap), last)
 
 
-def run(plan: Plan, watcher: Watcher) -> Outcome:
-    """Run all cells."""
+class ProgressListener(Protocol):
+    """Receives the progress of the runs."""
+
+    def on_round(self, attack: str, aggregator: str, number: int, rounds: int) -> None:
+        """Called when a run has finished this round."""
+
+    def on_result(self, outcome: Outcome, cell: Cell) -> None:
+        """Called when a run has ended. `outcome` has all results so far."""
+
+
+def run_demo(plan: Plan, listener: ProgressListener) -> Outcome:
     started = time.perf_counter()
     outcome = Outcome(plan, (), 0.0)
     with quiet_flower(), one_thread():
         for attack in plan.attacks:
             for aggregator in plan.aggregators:
-                cell = _run_cell(plan, attack, aggregator, watcher)
-                outcome = Outcome.of(plan, (*outcome.cells, cell), started)
-                watcher.result(outcome, cell)
+                cell = _run_cell(plan, attack, aggregator, listener)
+                outcome = Outcome.from_cells(plan, (*outcome.cells, cell), started)
+                listener.on_result(outcome, cell)
     return outcome
 
 
-def _run_cell(plan: Plan, attack: str, aggregator: str, watcher: Watcher) -> Cell:
-    settings = plan.settings(attack, aggregator)
+def _run_cell(plan: Plan, attack: str, aggregator: str, listener: ProgressListener) -> Cell:
+    settings = plan.make_settings(attack, aggregator)
     accuracies: list[float] = []
 
-    def after_round(accuracy: float) -> None:
+    def record_accuracy(accuracy: float) -> None:
         accuracies.append(accuracy)
         if len(accuracies) > 1:  # the first is the accuracy of the untrained model
-            watcher.round(attack, aggregator, len(accuracies) - 1, plan.rounds)
+            listener.on_round(attack, aggregator, len(accuracies) - 1, plan.rounds)
 
     grid = LocalGrid(dict.fromkeys(range(plan.clients), app), run_config=settings.run_config())
-    strategy = federate(grid, settings, after_round)
+    strategy = run_federation(grid, settings, record_accuracy)
     return Cell(attack, aggregator, tuple(accuracies), tuple(strategy.audit))
 
 

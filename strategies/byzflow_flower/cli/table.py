@@ -14,102 +14,104 @@ from rich.text import Text
 
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 
-BAR = 30  # characters of the longest bar
-KEPT = 0.95  # share of the attack-free accuracy from which an aggregator counts as robust
-BROKEN = 0.60  # share of it below which the attack has won
+BAR_WIDTH = 30  # characters of the longest bar
+ROBUST_SHARE = 0.95  # of the attack-free accuracy, from which an aggregator counts as robust
+BROKEN_SHARE = 0.60  # of it, below which the attack has won
 
 # Colour-blind readers can tell blue from orange. The signs say the same without colours.
 SURVIVED, HURT, RUINED = ("bold white on #0b5394", "+"), ("black on #f6d58a", " "), ("bold black on #e8862e", "!")
 
 
-def show(outcome: Outcome, page: Path) -> None:
+def print_results(outcome: Outcome, page: Path) -> None:
     """Print the accuracies, a verdict, the audit of one round and the path of the page."""
     console = Console(highlight=False)
-    plan, cell = outcome.plan, outcome.audited
-    who = f"{plan.clients} clients, {plan.f} of them Byzantine"
-    unit = " (%)" if plan.share else ""
-    console.print(Text(f"\n{plan.title}{unit} after {plan.rounds} rounds: {who}", style="bold"))
-    console.print(accuracies(outcome))
+    plan, cell = outcome.plan, outcome.audited_cell
+    clients = f"{plan.clients} clients, {plan.f} of them Byzantine"
+    unit = " (%)" if plan.is_accuracy else ""
+    console.print(Text(f"\n{plan.title}{unit} after {plan.rounds} rounds: {clients}", style="bold"))
+    console.print(build_result_table(outcome))
     if outcome.attack_free is not None:
-        free = f"{100 * outcome.attack_free:.1f}"
-        console.print(Text(f"+ at least {KEPT:.0%} of the {free} of {plan.undefended!r} without attack"))
-        console.print(Text(f"! below {BROKEN:.0%} of it\n"))
-    for each in outcome.cells:
-        if each.failure:
-            console.print(Text(f"{each.aggregator!r} failed under {each.attack}: {each.failure}"))
-    for line in (*successes(outcome), *verdict(outcome)):
+        baseline = f"{100 * outcome.attack_free:.1f}"
+        console.print(Text(f"+ at least {ROBUST_SHARE:.0%} of the {baseline} of {plan.undefended!r} without attack"))
+        console.print(Text(f"! below {BROKEN_SHARE:.0%} of it\n"))
+    for run in outcome.cells:
+        if run.failure:
+            console.print(Text(f"{run.aggregator!r} failed under {run.attack}: {run.failure}"))
+    for line in (*describe_backdoors(outcome), *write_verdict(outcome)):
         console.print(Text(line))
-    what = f"{cell.aggregator}, attack {cell.attack}"
-    console.print(Text(f"\nWho moved the model in round {cell.audit[-1].server_round}: {what}", style="bold"))
-    console.print(_audit(outcome))
+    title = f"{cell.aggregator}, attack {cell.attack}"
+    console.print(Text(f"\nClient weights in round {cell.audit[-1].server_round}: {title}", style="bold"))
+    console.print(_build_weight_table(outcome))
     console.print(Text(f"Table and curves: {page}  {outcome.seconds:.0f} s, seed {outcome.plan.seed}."), soft_wrap=True)
 
 
-def verdict(outcome: Outcome) -> list[str]:
+def write_verdict(outcome: Outcome) -> list[str]:
     """Return the verdict in words; none if the table lacks the attack-free mean for comparison."""
-    plan, free = outcome.plan, outcome.attack_free
+    plan, baseline = outcome.plan, outcome.attack_free
     attacks = [attack for attack in plan.attacks if attack != "none"]
-    if not free or not attacks or not plan.f:
+    if not baseline or not attacks or not plan.f:
         return []
-    final = {(each.attack, each.aggregator): 0.0 if math.isnan(each.final) else each.final for each in outcome.cells}
-    broken = sum(final[attack, plan.undefended] < BROKEN * free for attack in attacks)
+    final = {(cell.attack, cell.aggregator): 0.0 if math.isnan(cell.final) else cell.final for cell in outcome.cells}
+    broken = sum(final[attack, plan.undefended] < BROKEN_SHARE * baseline for attack in attacks)
     worst = {name: min(final[attack, name] for attack in attacks) for name in plan.aggregators}
     best = max(worst, key=lambda name: worst[name])
     stronger = "" if broken else ' A stronger attack may break it: --attack "sign_flip(scale=40)".'
     return [
-        f"{plan.undefended!r} falls below {BROKEN:.0%} of the attack-free accuracy under {broken} of {len(attacks)} "
-        f"attacks.{stronger}",
-        f"{best} keeps {min(1, worst[best] / free):.1%} of it or more under each of them.",
+        f"{plan.undefended!r} falls below {BROKEN_SHARE:.0%} of the attack-free accuracy under {broken} of "
+        f"{len(attacks)} attacks.{stronger}",
+        f"{best} keeps {min(1, worst[best] / baseline):.1%} of it or more under each of them.",
     ]
 
 
-def successes(outcome: Outcome) -> list[str]:
+def describe_backdoors(outcome: Outcome) -> list[str]:
     """Return a line for each backdoor, with the share of samples with its trigger that get the attacker's label."""
-    found: dict[str, list[str]] = {}
-    for each in outcome.cells:
-        if math.isfinite(each.success):
-            found.setdefault(each.attack, []).append(f"{100 * each.success:.0f} % ({each.aggregator})")
-    return [f"The trigger of {attack} works on {', '.join(shares)}." for attack, shares in found.items()]
+    rates: dict[str, list[str]] = {}
+    for cell in outcome.cells:
+        if math.isfinite(cell.success):
+            rates.setdefault(cell.attack, []).append(f"{100 * cell.success:.0f} % ({cell.aggregator})")
+    return [f"The trigger of {attack} works on {', '.join(shares)}." for attack, shares in rates.items()]
 
 
-def accuracies(outcome: Outcome) -> Table:
+def build_result_table(outcome: Outcome) -> Table:
     """Return a table of the final results, one row for each attack. Runs that are not done leave their place empty."""
-    plan, free = outcome.plan, outcome.attack_free
+    plan, baseline = outcome.plan, outcome.attack_free
     table = Table(box=SIMPLE_HEAD, padding=0)  # to fit into 80 columns
     table.add_column("attack", vertical="bottom", no_wrap=True)
     for aggregator in plan.aggregators:
         header = Text("\n| ".join(aggregator.split(" | ")))
         table.add_column(header, justify="left", vertical="bottom")
     for attack in plan.attacks:
-        row = [outcome.find(attack, aggregator) for aggregator in plan.aggregators]
-        table.add_row(Text(attack), *(figure(each, plan, free) if each else "" for each in row))
+        row = [outcome.find_cell(attack, aggregator) for aggregator in plan.aggregators]
+        table.add_row(Text(attack), *(format_result(cell, plan, baseline) if cell else "" for cell in row))
     return table
 
 
-def figure(cell: Cell, plan: Plan, attack_free: float | None) -> Text:
+def format_result(cell: Cell, plan: Plan, attack_free: float | None) -> Text:
     """Return the final result of a run, judged by the result without attack if that is known."""
     if cell.failure:
         return Text(" failed ! ", style=RUINED[0])
-    return _accuracy(cell.final, attack_free) if plan.share else Text(f"{cell.final:.4g}")
+    return _format_accuracy(cell.final, attack_free) if plan.is_accuracy else Text(f"{cell.final:.4g}")
 
 
-def _accuracy(value: float, attack_free: float | None) -> Text:
+def _format_accuracy(value: float, attack_free: float | None) -> Text:
     if attack_free is None:
         return Text(f"{100 * value:.1f}")
-    style, sign = RUINED if value < BROKEN * attack_free else SURVIVED if value >= KEPT * attack_free else HURT
+    style, sign = (
+        RUINED if value < BROKEN_SHARE * attack_free else SURVIVED if value >= ROBUST_SHARE * attack_free else HURT
+    )
     return Text(f" {100 * value:5.1f} {sign} ", style=style)
 
 
-def _audit(outcome: Outcome) -> Table:
-    cell = outcome.audited
+def _build_weight_table(outcome: Outcome) -> Table:
+    cell = outcome.audited_cell
     record = cell.audit[-1]
     table = Table(box=SIMPLE_HEAD, padding=(0, 1))
     table.add_column("node", justify="right")
     table.add_column("sent")
     table.add_column("weight", justify="right")
-    table.add_column("", min_width=BAR)
+    table.add_column("", min_width=BAR_WIDTH)
     heaviest = max([*record.weights.values(), 1e-12])
-    reasons = {each.node_id: each.reason for each in record.rejected}
+    reasons = {entry.node_id: entry.reason for entry in record.rejected}
     for node in range(outcome.plan.clients):
         byzantine = node < outcome.plan.f and cell.attack != "none"
         sent = Text(cell.attack, style="bold #e8862e") if byzantine else Text("its update")
@@ -119,16 +121,16 @@ def _audit(outcome: Outcome) -> Table:
             table.add_row(str(node), "not asked")
         else:
             weight = record.weights.get(node, 0.0)
-            bar = "\u2588" * round(BAR * max(weight, 0.0) / heaviest)
+            bar = "\u2588" * round(BAR_WIDTH * max(weight, 0.0) / heaviest)
             table.add_row(str(node), sent, f"{weight:.4f}", Text(bar, style="#e8862e" if byzantine else "#3d85c6"))
     if record.kept_model:
         table.caption = Text(f"The model was kept: {record.kept_model}")
     return table
 
 
-def as_json(outcome: Outcome, page: Path) -> str:
-    """Return all figures as JSON, with the curves and the audit that `show` prints."""
-    plan, cell = outcome.plan, outcome.audited
+def format_json(outcome: Outcome, page: Path) -> str:
+    """Return all figures as JSON, with the curves and the audit that `print_results` shows."""
+    plan, cell = outcome.plan, outcome.audited_cell
     record = cell.audit[-1]
     report: dict[str, Any] = {
         "clients": plan.clients,
@@ -138,21 +140,21 @@ def as_json(outcome: Outcome, page: Path) -> str:
         "attack_free": outcome.attack_free,
         "cells": [
             {
-                "attack": each.attack,
-                "aggregator": each.aggregator,
-                "accuracy": _finite(each.final),
-                "curve": [_finite(value) for value in each.accuracies],
-                "failure": each.failure,
-                "attack_success": _finite(each.success),
+                "attack": run.attack,
+                "aggregator": run.aggregator,
+                "accuracy": _finite_or_none(run.final),
+                "curve": [_finite_or_none(value) for value in run.accuracies],
+                "failure": run.failure,
+                "attack_success": _finite_or_none(run.success),
             }
-            for each in outcome.cells
+            for run in outcome.cells
         ],
         "audit": {
             "attack": cell.attack,
             "aggregator": cell.aggregator,
             "round": record.server_round,
             "weights": {str(node): weight for node, weight in sorted(record.weights.items())},
-            "rejected": {str(each.node_id): each.reason for each in record.rejected},
+            "rejected": {str(entry.node_id): entry.reason for entry in record.rejected},
             "kept_model": record.kept_model,
         },
         "page": str(page),
@@ -161,5 +163,5 @@ def as_json(outcome: Outcome, page: Path) -> str:
     return json.dumps(report, indent=2, allow_nan=False)
 
 
-def _finite(value: float) -> float | None:
+def _finite_or_none(value: float) -> float | None:
     return value if math.isfinite(value) else None  # JSON has no NaN

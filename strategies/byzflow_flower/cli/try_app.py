@@ -15,7 +15,7 @@ import time
 import tomllib
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, redirect_stdout, suppress
+from contextlib import chdir, contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, replace
 from functools import partial, wraps
 from importlib import import_module
@@ -34,19 +34,20 @@ from byzflow.aggregation.participation import aggregator_for, participants_neede
 from byzflow.errors import ByzflowError, NoPrivacy, SpecError, did_you_mean, one_line
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.audit.round_audit import RoundAudit
-from byzflow_flower.cli.runs import Cell, Outcome, Plan, Watcher, one_thread, quiet_flower
+from byzflow_flower.cli.runs import Cell, Outcome, Plan, ProgressListener, one_thread, quiet_flower
 from byzflow_flower.grids.attacked import AttackedGrid
 from byzflow_flower.grids.local import LocalGrid
-from byzflow_flower.mods.poisoning import BACKDOOR, HEARD
+from byzflow_flower.mods.poisoning import BACKDOOR, POISON_REQUESTS_READ
 from byzflow_flower.robust import privacy
 from byzflow_flower.robust.strategy import Robust
+from byzflow_flower.robust.wrapping import find_innermost
 
 PLAIN = "unprotected"  # the app without `Robust`, also where it has one
-LARGEST = 500 * 2**20  # bytes of an app's folder that is copied
+MAX_COPIED_BYTES = 500 * 2**20  # of an app's folder
 NEVER_COPIED = ("__pycache__", "venv", "node_modules", "try-out")
-SUCCESS = "attack_success"
+SUCCESS_METRIC = "attack_success"
 """The metric in which an app reports how often a backdoor works."""
-SETTING = re.compile(r"""\S+?=('[^']*'|"[^"]*"|\S+)""")
+SETTING_PATTERN = re.compile(r"""\S+?=('[^']*'|"[^"]*"|\S+)""")
 
 
 @dataclass(frozen=True)
@@ -60,75 +61,75 @@ class App:
     config: Mapping[str, UserConfigValue]
 
 
-def load(folder: Path, run_config: str = "") -> App:
+def load_app(folder: Path, run_config: str = "") -> App:
     """Return an app imported from its folder. `run_config` changes its settings, as with `flwr run`.
 
     Raises ByzflowError if the folder holds no Flower app, or the app cannot be imported.
     """
     try:
         project = tomllib.loads((folder / "pyproject.toml").read_text(encoding="utf-8"))
-        described = project["tool"]["flwr"]["app"]
-        components = {name: str(described["components"][name]) for name in ("serverapp", "clientapp")}
-    except (OSError, ValueError) as problem:
-        raise ByzflowError(f"{folder} holds no Flower app: {one_line(problem)}") from None
+        app_table = project["tool"]["flwr"]["app"]
+        components = {name: str(app_table["components"][name]) for name in ("serverapp", "clientapp")}
+    except (OSError, ValueError) as error:
+        raise ByzflowError(f"{folder} holds no Flower app: {one_line(error)}") from None
     except (KeyError, TypeError):
-        what = "its pyproject.toml has no [tool.flwr.app.components]"
-        raise ByzflowError(f"{folder} holds no Flower app: {what}") from None
-    config = dict(_flat(described.get("config", {})))
-    for name, value in _changes(run_config).items():
+        reason = "its pyproject.toml has no [tool.flwr.app.components]"
+        raise ByzflowError(f"{folder} holds no Flower app: {reason}") from None
+    config = dict(_flatten_config(app_table.get("config", {})))
+    for name, value in _parse_run_config(run_config).items():
         if name not in config:
             raise SpecError(f"the app has no setting {name!r}; {did_you_mean(name, config)}")
         config[name] = value
     sys.path.insert(0, str(folder.absolute()))
     try:
-        server, client = (_named(path) for path in components.values())
-    except Exception as problem:
-        raise ByzflowError(f"the app cannot be imported: {one_line(problem)}") from problem
+        server, client = (_import_component(path) for path in components.values())
+    except Exception as error:
+        raise ByzflowError(f"the app cannot be imported: {one_line(error)}") from error
     return App(str(project.get("project", {}).get("name", folder.name)), folder.absolute(), server, client, config)
 
 
-def run(app: App, plan: Plan, metric: str | None, watcher: Watcher) -> Outcome:
+def run_trials(app: App, plan: Plan, metric: str | None, listener: ProgressListener) -> Outcome:
     """Run the app under each attack, without `Robust` and with each aggregator.
 
     Without a `metric`, the app's accuracy is used, or else its loss. Raises ByzflowError if the app reports none.
     """
-    _check(plan)
+    _check_plan(plan)
     started = time.perf_counter()
     outcome = Outcome(plan, (), 0.0)
     for attack in plan.attacks:
         for aggregator in reversed(plan.aggregators):  # first those that may need more clients than the app samples
             try:
-                result, audit = _run(app, plan, attack, aggregator, watcher)
-            except ByzflowError as problem:
+                result, audit = _run_trial(app, plan, attack, aggregator, listener)
+            except ByzflowError as error:
                 if attack == "none" or aggregator != PLAIN:
                     raise
-                why = one_line(problem.__cause__ or problem)
-                cell = Cell(attack, aggregator, (math.nan,), (), why)  # it ran well with `Robust`
+                reason = one_line(error.__cause__ or error)
+                cell = Cell(attack, aggregator, (math.nan,), (), reason)  # it ran well with `Robust`
             else:
-                curves = _curves(result)
+                curves = _extract_curves(result)
                 if metric is None:
                     metric = next((name for word in ("acc", "loss") for name in curves if word in name.lower()), None)
                 if metric not in curves:
-                    raise ByzflowError(_no_metric(metric, curves))
+                    raise ByzflowError(_describe_missing_metric(metric, curves))
                 if len(curves[metric]) < 2:
                     raise ByzflowError("the app trained for no round: set more in its run-config")
                 poisons = attack != "none" and parse_attack(attack).poisons
-                success = curves[SUCCESS][-1] if poisons and SUCCESS in curves else math.nan
+                success = curves[SUCCESS_METRIC][-1] if poisons and SUCCESS_METRIC in curves else math.nan
                 cell = Cell(attack, aggregator, curves[metric], audit, success=success)
             cells = (*outcome.cells, cell)
-            best = max((value for each in cells for value in each.accuracies[1:] if not math.isnan(value)), default=0.0)
-            shown = replace(
+            best = max((value for run in cells for value in run.accuracies[1:] if not math.isnan(value)), default=0.0)
+            shown_plan = replace(
                 plan,
                 title=f"{plan.title}: {metric}",
-                rounds=max(len(each.accuracies) for each in cells) - 1,
-                share="loss" not in str(metric) and best <= 1,
+                rounds=max(len(run.accuracies) for run in cells) - 1,
+                is_accuracy="loss" not in str(metric) and best <= 1,
             )
-            outcome = Outcome.of(shown, cells, started)
-            watcher.result(outcome, cell)
+            outcome = Outcome.from_cells(shown_plan, cells, started)
+            listener.on_result(outcome, cell)
     return outcome
 
 
-def _no_metric(metric: str | None, reported: Iterable[str]) -> str:
+def _describe_missing_metric(metric: str | None, reported: Iterable[str]) -> str:
     """Return the message for a metric that the app lacks. The metrics that `Robust` adds are not the app's."""
     names = ", ".join(name for name in reported if not name.startswith("robust-"))
     if not names:
@@ -140,7 +141,7 @@ def _no_metric(metric: str | None, reported: Iterable[str]) -> str:
     return f"the app reports {missing}; it has: {names}"
 
 
-def _check(plan: Plan) -> None:
+def _check_plan(plan: Plan) -> None:
     """Raise ByzflowError for attacks or aggregators that cannot run, before the app trains for minutes."""
     for attack in plan.attacks:
         if attack != "none":
@@ -152,80 +153,89 @@ def _check(plan: Plan) -> None:
             raise SpecError(f"{operator} needs {needed} clients, got {plan.clients}: take --clients {needed}")
 
 
-def _run(app: App, plan: Plan, attack: str, aggregator: str, watcher: Watcher) -> tuple[Result, tuple[RoundAudit, ...]]:
+def _run_trial(
+    app: App, plan: Plan, attack: str, aggregator: str, listener: ProgressListener
+) -> tuple[Result, tuple[RoundAudit, ...]]:
     random.seed(plan.seed)
     np.random.seed(plan.seed)
     torch.manual_seed(plan.seed)
-    client = _Watched(app.client)
+    client = _RecordingClientApp(app.client)
     grid: Any = LocalGrid(dict.fromkeys(range(plan.clients), client), run_config=app.config)
     if attack != "none":
         grid = AttackedGrid(grid, attack, f=plan.f, against="mean")
-    ended: list[tuple[Strategy, Result]] = []
-    heard = HEARD[BACKDOOR]
+    finished: list[tuple[Strategy, Result]] = []
+    requests_before = POISON_REQUESTS_READ[BACKDOOR]
 
     def start(own: Strategy, *args: Any, **kwargs: Any) -> Result:
         strategy = own.strategy if isinstance(own, Robust) else own
-        _average_metrics(strategy)
+        _force_mean_metrics(strategy)
         if aggregator != PLAIN:
             strategy = _TrialRobust(strategy, aggregator, f=plan.f)
             if isinstance(grid, AttackedGrid):
                 grid.against = strategy
-        given = signature(strategy.start).bind(*args, **kwargs)
-        given.apply_defaults()
-        rounds = given.arguments.get("num_rounds", 0)
-        _count_rounds(strategy, lambda number: watcher.round(attack, aggregator, number, max(number, rounds)))
+        call = signature(strategy.start).bind(*args, **kwargs)
+        call.apply_defaults()
+        rounds = call.arguments.get("num_rounds", 0)
+        _install_round_callback(
+            strategy, lambda number: listener.on_round(attack, aggregator, number, max(number, rounds))
+        )
         result = strategy.start(*args, **kwargs)
         if isinstance(own, Robust) and isinstance(strategy, Robust):
             own.audit[:] = strategy.audit  # the app may read it
-        ended.append((strategy, result))
+        finished.append((strategy, result))
         return result
 
     context = Context(run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=dict(app.config))
-    with _in_a_copy_of(app.folder), quiet_flower(), one_thread(), redirect_stdout(io.StringIO()), _starting(start):
+    with (
+        _work_in_copy(app.folder),
+        quiet_flower(),
+        one_thread(),
+        redirect_stdout(io.StringIO()),
+        _intercept_start(start),
+    ):
         try:
             app.server(grid, context)
-        except Exception as problem:
-            client.check()  # without replies, most apps fail too
-            if isinstance(problem, ByzflowError):
+        except Exception as error:
+            client.raise_if_all_failed()  # without replies, most apps fail too
+            if isinstance(error, ByzflowError):
                 raise
-            if not ended:  # what the app does after its training does not matter here
+            if not finished:  # what the app does after its training does not matter here
                 raise ByzflowError(
-                    f"the app fails with {aggregator!r}, attack {attack!r}: {one_line(problem)}"
-                ) from problem
-        client.check()
-    if not ended:
+                    f"the app fails with {aggregator!r}, attack {attack!r}: {one_line(error)}"
+                ) from error
+        client.raise_if_all_failed()
+    if not finished:
         raise ByzflowError(
             "the app starts no strategy of flwr.serverapp.strategy. Apps of Flower's older API cannot be tried"
         )
-    if isinstance(grid, AttackedGrid) and grid.attack.poisons and HEARD[BACKDOOR] == heard:
+    if isinstance(grid, AttackedGrid) and grid.attack.poisons and POISON_REQUESTS_READ[BACKDOOR] == requests_before:
         raise ByzflowError(
             f"the app's clients train on their own data under {attack!r}: their train function must check "
             "wants_backdoor(message) of byzflow_flower.mods"
         )
-    strategy, result = ended[-1]
+    strategy, result = finished[-1]
     return result, tuple(strategy.audit if isinstance(strategy, Robust) else ())
 
 
-def _average_metrics(strategy: Any) -> None:
+def _force_mean_metrics(strategy: Any) -> None:
     """Let the strategy average metrics with `Robust`, too, which replaces Flower's own function by medians.
 
-    Here nobody lies about metrics, and results must compare.
+    Here all metrics are honest, and the results must be comparable.
     """
-    while isinstance(inside := getattr(strategy, "strategy", None), Strategy):
-        strategy = inside
+    strategy = find_innermost(strategy)
     for name in ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn"):
         function: Any = getattr(strategy, name, None)
         if getattr(function, "__module__", "").startswith("flwr."):
             setattr(strategy, name, partial(function))  # so it is no function of Flower's module
 
 
-def _count_rounds(strategy: Any, finished: Callable[[int], None]) -> None:
-    """Call `finished` with the number of rounds that are over, when the next one begins."""
-    configure, begun = strategy.configure_train, itertools.count()
+def _install_round_callback(strategy: Any, on_round: Callable[[int], None]) -> None:
+    """Call `on_round` with the number of finished rounds, when the next one begins."""
+    configure, counter = strategy.configure_train, itertools.count()
 
     def configure_train(*args: Any, **kwargs: Any) -> Any:
-        if over := next(begun):
-            finished(over)
+        if count := next(counter):
+            on_round(count)
         return configure(*args, **kwargs)
 
     strategy.configure_train = configure_train
@@ -238,13 +248,13 @@ class _TrialRobust(Robust):
         noise = None
         with suppress(SpecError):
             noise = super()._find_server_noise(strategy, conflicts)
-        for wrapper in privacy.wrappers_in(strategy):
+        for wrapper in privacy.find_privacy_wrappers(strategy):
             if wrapper.noise_multiplier and (noise is None or wrapper is not noise.wrapper):  # Flower's log is off
                 warnings.warn(privacy.describe_false_guarantee(wrapper, self.operator), NoPrivacy, stacklevel=1)
         return noise
 
 
-class _Watched(ClientApp):
+class _RecordingClientApp(ClientApp):
     """The app's ClientApp, with the errors that Flower only logs."""
 
     def __init__(self, app: ClientApp) -> None:
@@ -256,21 +266,21 @@ class _Watched(ClientApp):
         outcomes = self._outcomes.setdefault(message.metadata.message_type, [])
         try:
             reply = self._app(message, context)
-        except Exception as problem:
-            outcomes.append(problem)
+        except Exception as error:
+            outcomes.append(error)
             raise
         outcomes.append(None)
         return reply
 
-    def check(self) -> None:
+    def raise_if_all_failed(self) -> None:
         """Raise ByzflowError if every message of one type failed."""
         for kind, outcomes in self._outcomes.items():
-            problems = [each for each in outcomes if each is not None]
-            if len(problems) == len(outcomes):
-                raise ByzflowError(f"all clients of the app fail in {kind!r}: {one_line(problems[0])}") from problems[0]
+            errors = [outcome for outcome in outcomes if outcome is not None]
+            if len(errors) == len(outcomes):
+                raise ByzflowError(f"all clients of the app fail in {kind!r}: {one_line(errors[0])}") from errors[0]
 
 
-def _curves(result: Result) -> dict[str, tuple[float, ...]]:
+def _extract_curves(result: Result) -> dict[str, tuple[float, ...]]:
     """Return each metric after each round, first those that were measured last. Rounds without a value have NaN.
 
     If server and clients report the same name, the server's values are used. The metrics of training count only if the
@@ -278,42 +288,42 @@ def _curves(result: Result) -> dict[str, tuple[float, ...]]:
     """
     curves: dict[str, tuple[float, ...]] = {}
     evaluated = (result.evaluate_metrics_serverapp, result.evaluate_metrics_clientapp)
-    for records in evaluated if any(map(_numbers, evaluated)) else (result.train_metrics_clientapp,):
-        for name in _numbers(records):
+    for records in evaluated if any(map(_list_scalar_metrics, evaluated)) else (result.train_metrics_clientapp,):
+        for name in _list_scalar_metrics(records):
             values = {key: float(record[name]) for key, record in records.items() if name in record}  # type: ignore[arg-type]
             curves.setdefault(name, tuple(values.get(number, math.nan) for number in range(max(values) + 1)))
-    return dict(sorted(curves.items(), key=lambda each: -len(each[1])))
+    return dict(sorted(curves.items(), key=lambda item: -len(item[1])))
 
 
-def _numbers(records: Mapping[int, MetricRecord]) -> list[str]:
+def _list_scalar_metrics(records: Mapping[int, MetricRecord]) -> list[str]:
     return [name for record in records.values() for name, value in record.items() if not isinstance(value, list)]
 
 
 @contextmanager
-def _starting(start: Callable[..., Result]) -> Iterator[None]:
+def _intercept_start(start: Callable[..., Result]) -> Iterator[None]:
     """Call `start(strategy, ...)` in place of every strategy's own `start`, except for calls inside `start`."""
     kinds = [Strategy]
     for kind in kinds:
-        kinds += [each for each in kind.__subclasses__() if each not in kinds]
+        kinds += [subclass for subclass in kind.__subclasses__() if subclass not in kinds]
     own = {kind: vars(kind)["start"] for kind in kinds if "start" in vars(kind)}
-    within = False
+    is_inside = False
 
-    def replaced(method: Callable[..., Result]) -> Callable[..., Result]:
+    def wrap_start(method: Callable[..., Result]) -> Callable[..., Result]:
         @wraps(method)
-        def starting(self: Strategy, *args: Any, **kwargs: Any) -> Result:
-            nonlocal within
-            if within:
+        def start_once(self: Strategy, *args: Any, **kwargs: Any) -> Result:
+            nonlocal is_inside
+            if is_inside:
                 return method(self, *args, **kwargs)
-            within = True
+            is_inside = True
             try:
                 return start(self, *args, **kwargs)
             finally:
-                within = False
+                is_inside = False
 
-        return starting
+        return start_once
 
     for kind, method in own.items():
-        kind.start = replaced(method)  # type: ignore[method-assign]
+        kind.start = wrap_start(method)  # type: ignore[method-assign]
     try:
         yield
     finally:
@@ -322,55 +332,54 @@ def _starting(start: Callable[..., Result]) -> Iterator[None]:
 
 
 @contextmanager
-def _in_a_copy_of(folder: Path) -> Iterator[None]:
+def _work_in_copy(folder: Path) -> Iterator[None]:
     """Change to a copy of the app's folder, because apps save their models in the working folder.
 
     Links lead to the same places. A folder that is too large is not copied, and the app starts in an empty one.
     """
-    before, found = os.getcwd(), list[Path]()
-    for at, folders, files in os.walk(folder):
-        folders[:] = [each for each in folders if not each.startswith(".") and each not in NEVER_COPIED]
-        found += (Path(at, each) for each in (*folders, *files) if not each.startswith("."))
+    paths = list[Path]()
+    for parent, folders, files in os.walk(folder):
+        folders[:] = [name for name in folders if not name.startswith(".") and name not in NEVER_COPIED]
+        paths += (Path(parent, name) for name in (*folders, *files) if not name.startswith("."))
     with tempfile.TemporaryDirectory() as copy:
-        if sum(each.lstat().st_size for each in found) <= LARGEST:
-            for each in found:
-                new = Path(copy, each.relative_to(folder))
-                with suppress(OSError):  # a file that cannot be read is left out
-                    if each.is_symlink():
-                        new.symlink_to(each.resolve())
-                    elif each.is_dir():
-                        new.mkdir()
-                    elif each.is_file():
-                        shutil.copy2(each, new)
-        os.chdir(copy)
-        try:
+        if sum(path.lstat().st_size for path in paths) <= MAX_COPIED_BYTES:
+            for path in paths:
+                target = Path(copy, path.relative_to(folder))
+                with suppress(OSError):  # a file that cannot be read is skipped
+                    if path.is_symlink():
+                        target.symlink_to(path.resolve())
+                    elif path.is_dir():
+                        target.mkdir()
+                    elif path.is_file():
+                        shutil.copy2(path, target)
+        with chdir(copy):
             yield
-        finally:
-            os.chdir(before)
 
 
-def _named(path: str) -> Any:
+def _import_component(path: str) -> Any:
     module, _, name = path.partition(":")
     return getattr(import_module(module), name)
 
 
-def _flat(config: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten_config(config: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yield nested settings as Flower names them, with dots."""
     for name, value in config.items():
         if isinstance(value, Mapping):
-            yield from _flat(value, f"{before}{name}.")
+            yield from _flatten_config(value, f"{prefix}{name}.")
         else:
-            yield f"{before}{name}", value
+            yield f"{prefix}{name}", value
 
 
-def _changes(run_config: str) -> dict[str, Any]:
+def _parse_run_config(run_config: str) -> dict[str, Any]:
     """Return the settings of a text or a TOML file, as `flwr run` reads them."""
     try:
         if run_config.endswith(".toml"):
-            return dict(_flat(tomllib.loads(Path(run_config).read_text(encoding="utf-8"))))
-        if SETTING.sub("", run_config).strip():
+            return dict(_flatten_config(tomllib.loads(Path(run_config).read_text(encoding="utf-8"))))
+        if SETTING_PATTERN.sub("", run_config).strip():
             raise ValueError
-        return dict(_flat(tomllib.loads("\n".join(each[0] for each in SETTING.finditer(run_config)))))
+        return dict(
+            _flatten_config(tomllib.loads("\n".join(match[0] for match in SETTING_PATTERN.finditer(run_config))))
+        )
     except (OSError, ValueError):
-        told = "\"key=value key='word'\" or a TOML file"
-        raise SpecError(f"--run-config is {told}, got {run_config[:100]!r}") from None
+        expected = "\"key=value key='word'\" or a TOML file"
+        raise SpecError(f"--run-config must be {expected}, got {run_config[:100]!r}") from None

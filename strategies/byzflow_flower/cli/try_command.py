@@ -1,6 +1,6 @@
 """`byzflow try`: attack a user's own Flower app, with and without a robust aggregator.
 
-Only click is imported here, so that `byzflow --help` stays fast. try_app.py runs the app.
+Only click is imported here, so that `byzflow --help` stays fast.
 """
 
 from __future__ import annotations
@@ -9,8 +9,6 @@ import sys
 from pathlib import Path
 
 import click
-
-from byzflow.errors import ByzflowError
 
 ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5)")
 
@@ -23,18 +21,18 @@ ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5)")
 @click.argument("app", type=click.Path(path_type=Path), default=Path())
 @click.option("--attack", "attacks", metavar="SPEC", multiple=True, help="Only this attack; also none.")
 @click.option("--aggregator", "aggregators", metavar="SPEC", multiple=True, help="Only this aggregator or chain.")
-@click.option("--clients", metavar="N", type=click.IntRange(2), default=10, show_default=True, help="Nodes.")
-@click.option("--f", "f", metavar="N", type=click.IntRange(1), default=2, show_default=True, help="Malicious ones.")
+@click.option("--clients", metavar="N", type=click.IntRange(2), default=10, show_default=True, help="All clients.")
+@click.option("--f", "f", metavar="N", type=click.IntRange(1), default=2, show_default=True, help="Malicious clients.")
 @click.option("--run-config", metavar="SETTINGS", default="", help='As for flwr run: "num-server-rounds=3".')
-@click.option("--metric", metavar="NAME", help="The app's metric to show; default: its accuracy, or loss.")
-@click.option("--seed", metavar="N", type=int, default=0, show_default=True, help="Of the random numbers.")
+@click.option("--metric", metavar="NAME", help="The app's metric to show. Default: its accuracy, or else its loss.")
+@click.option("--seed", metavar="N", type=int, default=0, show_default=True, help="Random seed.")
 @click.option(
     "--out",
     metavar="DIR",
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("try-out"),
     show_default=True,
-    help="Where the page with the picture goes.",
+    help="Folder for the HTML report.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
 def command(
@@ -62,13 +60,11 @@ def command(
     if sys.stderr.isatty():
         click.echo(f"Loading the app in {app.absolute()}", err=True)  # which may take long
     from byzflow.aggregation.participation import DEFAULT
-    from byzflow_flower.cli import page as demo_page
-    from byzflow_flower.cli import progress as demo_progress
-    from byzflow_flower.cli import table as demo_table
     from byzflow_flower.cli import try_app
+    from byzflow_flower.cli.report import run_and_report
     from byzflow_flower.cli.runs import Plan
 
-    found = try_app.load(app, run_config)
+    flower_app = try_app.load_app(app, run_config)
     plan = Plan(
         attacks=tuple(dict.fromkeys(attacks)) or ATTACKS,
         aggregators=(try_app.PLAIN, *(dict.fromkeys(aggregators) or (DEFAULT,))),
@@ -76,17 +72,7 @@ def command(
         rounds=0,  # as many as the app runs
         clients=clients,
         seed=seed,
-        title=found.name,
+        title=flower_app.name,
         undefended=try_app.PLAIN,
     )
-    try:
-        out.mkdir(parents=True, exist_ok=True)
-    except OSError as problem:
-        raise ByzflowError(f"cannot make the folder {out}: {problem.strerror}") from None
-    with demo_progress.Progress(plan) as progress:
-        outcome = try_app.run(found, plan, metric, progress)
-    page = demo_page.draw(outcome, out, click.get_current_context())
-    if as_json:
-        click.echo(demo_table.as_json(outcome, page))
-    else:
-        demo_table.show(outcome, page)
+    run_and_report(plan, lambda progress: try_app.run_trials(flower_app, plan, metric, progress), out, as_json)

@@ -15,7 +15,7 @@ app = ClientApp()
 
 def attack(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
     """Let the malicious clients attack."""
-    f = Settings.of(context.run_config).malicious
+    f = Settings.from_run_config(context.run_config).malicious
     return byzantine(chosen("attack", CLIENT_SIDE), f=f)(message, context, call_next)
 
 
@@ -27,7 +27,7 @@ MODS: list[Mod] = [reveal_partition, attack]
 @app.train(mods=MODS)
 def train(message: Message, context: Context) -> Message:
     """Train the received model for some local epochs. A malicious client may use flipped labels."""
-    settings = Settings.of(context.run_config)
+    settings = Settings.from_run_config(context.run_config)
     partition, clients = int(context.node_config["partition-id"]), int(context.node_config["num-partitions"])
     sent, config = message.content.array_records["arrays"], message.content.config_records["config"]
 

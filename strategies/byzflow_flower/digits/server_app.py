@@ -19,23 +19,23 @@ app = ServerApp()
 @app.main()
 def main(grid: Grid, context: Context) -> None:
     """Train with the settings of the run-config. Flower's log shows accuracies and audits."""
-    federate(grid, Settings.of(context.run_config))
+    run_federation(grid, Settings.from_run_config(context.run_config))
 
 
-def federate(grid: Grid, settings: Settings, on_accuracy: Callable[[float], None] | None = None) -> Robust:
+def run_federation(grid: Grid, settings: Settings, on_accuracy: Callable[[float], None] | None = None) -> Robust:
     """Train over `grid` and return the strategy, with its audit.
 
     `on_accuracy` is called with the accuracy of the untrained model, and then with that after each round.
     """
     _, test = load(settings.seed)
 
-    def accuracy(server_round: int, arrays: ArrayRecord) -> MetricRecord:
+    def evaluate_accuracy(server_round: int, arrays: ArrayRecord) -> MetricRecord:
         model = make_model(settings.seed)
         model.load_state_dict(arrays.to_torch_state_dict())
-        loss, share = evaluate(model, test)
+        loss, accuracy = evaluate(model, test)
         if on_accuracy is not None:
-            on_accuracy(share)
-        return MetricRecord({"accuracy": share, "loss": loss})
+            on_accuracy(accuracy)
+        return MetricRecord({"accuracy": accuracy, "loss": loss})
 
     # The server measures the accuracy, so no client has to evaluate.
     strategy = Robust(FedAvg(fraction_evaluate=0.0), settings.aggregator or None, f=settings.f)
@@ -45,6 +45,6 @@ def federate(grid: Grid, settings: Settings, on_accuracy: Callable[[float], None
         grid=grid,
         initial_arrays=ArrayRecord(make_model(settings.seed).state_dict()),
         num_rounds=settings.num_server_rounds,
-        evaluate_fn=accuracy,
+        evaluate_fn=evaluate_accuracy,
     )
     return strategy

@@ -10,9 +10,8 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.errors import SpecError, UnknownOperator
 from byzflow_flower import mods
+from byzflow_flower.robust.run_config import Scalar
 from byzflow_flower.robust.strategy import Robust
-
-Scalar = bool | float | int | str
 
 # Attacks that a client makes alone, without knowing the other clients' updates.
 CLIENT_SIDE = {
@@ -47,26 +46,26 @@ class Settings:
         for name, bound in lowest.items():
             value = getattr(self, name)
             if not isinstance(value, int) or isinstance(value, bool) or value < bound:
-                raise SpecError(f"{_key(name)} must be an integer >= {bound}, got {value!r}")
+                raise SpecError(f"{_to_kebab_case(name)} must be an integer >= {bound}, got {value!r}")
         for name in ("dirichlet_alpha", "learning_rate"):
             value = getattr(self, name)
             if not isinstance(value, int | float) or isinstance(value, bool) or not 0 < value < float("inf"):
-                raise SpecError(f"{_key(name)} must be a number > 0, got {value!r}")
+                raise SpecError(f"{_to_kebab_case(name)} must be a number > 0, got {value!r}")
 
     @classmethod
-    def of(cls, run_config: Mapping[str, Scalar]) -> Settings:
+    def from_run_config(cls, run_config: Mapping[str, Scalar]) -> Settings:
         """Return the settings of a run-config. Unknown keys belong to the user and are ignored.
 
         Without `malicious`, which earlier releases did not know, as many clients are malicious as f says.
         """
-        given = {field.name: run_config.get(_key(field.name)) for field in fields(cls)}
-        if given["malicious"] is None:
-            given["malicious"] = given["f"]
-        return cls(**{name: value for name, value in given.items() if value is not None})  # type: ignore[arg-type]
+        values = {field.name: run_config.get(_to_kebab_case(field.name)) for field in fields(cls)}
+        if values["malicious"] is None:
+            values["malicious"] = values["f"]
+        return cls(**{name: value for name, value in values.items() if value is not None})  # type: ignore[arg-type]
 
     def run_config(self) -> dict[str, Scalar]:
         """Return the settings as the run-config that Flower gives to an app."""
-        return {_key(name): value for name, value in asdict(self).items()}
+        return {_to_kebab_case(name): value for name, value in asdict(self).items()}
 
     def check(self, clients: int) -> None:
         """Raise an error if the aggregator or the attack is not valid, or if f is too large for so many clients."""
@@ -79,8 +78,8 @@ class Settings:
             attack = byzflow.parse(self.attack, f=self.malicious)
         except UnknownOperator as error:
             attacks = (entry.operator.name for entry in byzflow.installed().of_kind("attack"))
-            known = ["none", *CLIENT_SIDE, *attacks]
-            raise UnknownOperator(error.name, known, "attack", missing=error.missing) from None
+            names = ["none", *CLIENT_SIDE, *attacks]
+            raise UnknownOperator(error.name, names, "attack", missing=error.missing) from None
         if not isinstance(attack, byzflow.Attack):
             raise SpecError(f"{self.attack} is not an attack")
         attack.check(clients - self.malicious)
@@ -91,5 +90,5 @@ class Settings:
         return self.malicious > 0 and self.attack.replace("-", "_") not in ("none", *CLIENT_SIDE)
 
 
-def _key(name: str) -> str:
+def _to_kebab_case(name: str) -> str:
     return name.replace("_", "-")

@@ -39,7 +39,7 @@ def load(seed: int) -> tuple[Samples, Samples]:
     return (data.train_x, data.train_y), (data.test_x, data.test_y)
 
 
-def split(labels: NDArray[np.int64], clients: int, alpha: float, seed: int) -> list[NDArray[np.int64]]:
+def split_indices(labels: NDArray[np.int64], clients: int, alpha: float, seed: int) -> list[NDArray[np.int64]]:
     """Return the indices of each client's samples. With a small `alpha`, the clients' classes differ more."""
     return partition("dirichlet", labels, clients, seed=seed, alpha=alpha)
 
@@ -48,8 +48,8 @@ def split(labels: NDArray[np.int64], clients: int, alpha: float, seed: int) -> l
 def client_data(partition: int, clients: int, alpha: float, seed: int) -> Samples:
     """Return the samples of client `partition` of `clients`."""
     (x, y), _ = load(seed)
-    mine = torch.from_numpy(split(y.numpy(), clients, alpha, seed)[partition])
-    return x[mine], y[mine]
+    indices = torch.from_numpy(split_indices(y.numpy(), clients, alpha, seed)[partition])
+    return x[indices], y[indices]
 
 
 def flip_labels(labels: Tensor) -> Tensor:

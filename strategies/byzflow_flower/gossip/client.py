@@ -15,9 +15,9 @@ from byzflow.aggregation.model_arrays import BATCH_NORM
 from byzflow.aggregation.participation import aggregate_round, aggregator_for
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import NotEnoughSenders, RowsError
-from byzflow_flower.arrays.buffers import median_buffers
+from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.npy import BadArray
-from byzflow_flower.arrays.sent_model import Arrays, SentModel, not_finite
+from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
 from byzflow_flower.audit.round_audit import Rejection
 
 OWN = "arrays"  # the record with the client's own model, in the message and in the reply
@@ -64,68 +64,70 @@ def mix(
     RowsError if the own model holds NaN or Inf. The server logs these as error replies.
     """
     operator = aggregator_for(aggregator, f, own=True)
-    own = SentModel.of(message.content.array_records[OWN], buffer_names)
-    arrays = own.read(own.record)
-    if problem := not_finite(arrays):
+    own = SentModel.from_record(message.content.array_records[OWN], buffer_names)
+    arrays = own.read_arrays(own.record)
+    if problem := describe_non_finite(arrays):
         raise RowsError(f"the own model cannot be mixed: {problem}")
     claimed = message.content.config_records[CONFIG][NEIGHBOURS]
-    heard = {
+    records = {
         int(name.removeprefix(PEER)): record
         for name, record in message.content.array_records.items()
         if name.startswith(PEER)
     }
-    neighbours = max(len(heard), int(claimed)) if isinstance(claimed, int) else len(heard)
+    neighbours = max(len(records), int(claimed)) if isinstance(claimed, int) else len(records)
     operator.check(1 + neighbours)
-    peers, dropped = read_models(own, heard)
-    itself = Model(arrays, {name: np.zeros_like(arrays[name]) for name in own.weights})
-    models = [itself, *peers.values()]
+    peers, dropped = validate_peer_models(own, records)
+    own_model = PeerModel(arrays, {name: np.zeros_like(arrays[name]) for name in own.weights})
+    models = [own_model, *peers.values()]
     kept_model = ""
     try:
-        rows = [each.update for each in models]
+        rows = [model.update for model in models]
         update = aggregate_round(operator, rows, 1 + neighbours - len(models), f=f, neutral="own", audit=False).value
-    except (NotEnoughSenders, RowsError) as problem_:
-        models, update, kept_model = [itself], itself.update, str(problem_)
-    report = ConfigRecord({DROPPED: [f"{each.node_id} {each.reason}" for each in dropped], KEPT_MODEL: kept_model})
-    mixed = own.changed_by(update, median_buffers(own, models))
+    except (NotEnoughSenders, RowsError) as error:
+        models, update, kept_model = [own_model], own_model.update, str(error)
+    report = ConfigRecord({DROPPED: [f"{entry.node_id} {entry.reason}" for entry in dropped], KEPT_MODEL: kept_model})
+    mixed = own.apply_update(update, compute_median_buffers(own, models))
     return Message(RecordDict({OWN: mixed, REPORT: report}), reply_to=message)
 
 
 @dataclass(frozen=True)
-class Model:
+class PeerModel:
     """The arrays of a model, and the difference between its weights and those of a reference."""
 
     arrays: Arrays
     update: Arrays
 
 
-def read_models(reference: SentModel, records: Mapping[int, ArrayRecord]) -> tuple[dict[int, Model], list[Rejection]]:
+def validate_peer_models(
+    reference: SentModel, records: Mapping[int, ArrayRecord]
+) -> tuple[dict[int, PeerModel], list[Rejection]]:
     """Return the models by node id, and the nodes whose models are malformed or hold NaN or Inf."""
-    models: dict[int, Model] = {}
-    bad: list[Rejection] = []
+    models: dict[int, PeerModel] = {}
+    rejected: list[Rejection] = []
     for node, record in sorted(records.items()):
         try:
-            arrays = reference.read(record)
-        except BadArray as problem:
-            bad.append(Rejection(node, str(problem)))
+            arrays = reference.read_arrays(record)
+        except BadArray as error:
+            rejected.append(Rejection(node, str(error)))
             continue
-        model = Model(arrays, reference.update(arrays))
-        if fault := not_finite(model.update) or not_finite(arrays):
-            bad.append(Rejection(node, fault))
+        model = PeerModel(arrays, reference.compute_update(arrays))
+        if fault := describe_non_finite(model.update) or describe_non_finite(arrays):
+            rejected.append(Rejection(node, fault))
         else:
             models[node] = model
-    return models, bad
+    return models, rejected
 
 
-def dropped_by(message: Message, neighbours: Sequence[int]) -> tuple[list[Rejection], str]:
+def parse_mix_report(message: Message, neighbours: Sequence[int]) -> tuple[list[Rejection], str]:
     """Return the neighbours that a client dropped, and the reason why it kept its own model, if it did.
 
     The reply of `mix` only claims this, so neighbours count once, and other nodes are ignored.
     """
     report: Any = message.content.config_records.get(REPORT, {})
     lines, kept_model = report.get(DROPPED, []), report.get(KEPT_MODEL, "")
-    named: dict[int, Rejection] = {}
+    dropped: dict[int, Rejection] = {}
     for line in lines[: len(neighbours)] if isinstance(lines, list) else []:
         node, _, reason = str(line)[:1000].partition(" ")
         if node.isdecimal() and len(node) <= 20 and int(node) in neighbours:
-            named[int(node)] = Rejection(int(node), reason)
-    return list(named.values()), Rejection(0, str(kept_model)[:1000]).reason  # one printable line
+            dropped[int(node)] = Rejection(int(node), reason)
+    return list(dropped.values()), Rejection(0, str(kept_model)[:1000]).reason  # one printable line

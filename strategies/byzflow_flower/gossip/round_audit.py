@@ -10,10 +10,10 @@ import numpy as np
 from flwr.app import ArrayRecord, MetricRecord
 
 import byzflow
-from byzflow_flower.arrays.buffers import median_buffers
+from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.round_audit import Rejection
-from byzflow_flower.gossip.client import Model
+from byzflow_flower.gossip.client import PeerModel
 
 Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
 
@@ -38,24 +38,26 @@ class GossipRound:
 
     def lines(self) -> list[str]:
         """Return the audit as lines for a log."""
-        told = [f"round {self.server_round}: consensus distance {self.consensus_distance:.4g}"]
-        told += [f"node {each.node_id} rejected: {each.reason}" for each in self.rejected]
+        lines = [f"round {self.server_round}: consensus distance {self.consensus_distance:.4g}"]
+        lines += [f"node {entry.node_id} rejected: {entry.reason}" for entry in self.rejected]
         for node, dropped in self.dropped.items():
-            told += [f"node {node} dropped its neighbour {each.node_id}: {each.reason}" for each in dropped]
-        return told + [f"node {node} kept its own model: {why}" for node, why in self.kept.items()]
+            lines += [f"node {node} dropped its neighbour {entry.node_id}: {entry.reason}" for entry in dropped]
+        return lines + [f"node {node} kept its own model: {reason}" for node, reason in self.kept.items()]
 
 
-def consensus(initial: SentModel, models: Sequence[Model]) -> tuple[ArrayRecord, float]:
+def compute_consensus(initial: SentModel, models: Sequence[PeerModel]) -> tuple[ArrayRecord, float]:
     """Return the coordinate-wise median of all models, and the median of their distances from it."""
-    centre = byzflow.aggregate("median", [each.update for each in models])
+    centre = byzflow.aggregate("median", [model.update for model in models])
     squares = [
-        sum(float(np.square(np.subtract(each.update[k], centre[k], dtype=np.float64)).sum()) for k in centre)
-        for each in models
+        sum(float(np.square(np.subtract(model.update[k], centre[k], dtype=np.float64)).sum()) for k in centre)
+        for model in models
     ]
-    return initial.changed_by(centre, median_buffers(initial, models)), math.sqrt(np.median(squares))
+    return initial.apply_update(centre, compute_median_buffers(initial, models)), math.sqrt(np.median(squares))
 
 
-def evaluated(evaluate: Evaluate, server_round: int, models: Iterable[ArrayRecord]) -> MetricRecord | None:
+def evaluate_median_metrics(
+    evaluate: Evaluate, server_round: int, models: Iterable[ArrayRecord]
+) -> MetricRecord | None:
     """Return the median of each metric over the models; None without a metric.
 
     Lists, NaN and Inf are ignored.
@@ -65,4 +67,4 @@ def evaluated(evaluate: Evaluate, server_round: int, models: Iterable[ArrayRecor
         for name, value in (evaluate(server_round, model) or {}).items():
             if not isinstance(value, list) and math.isfinite(value):
                 values.setdefault(name, []).append(value)
-    return MetricRecord({name: float(np.median(each)) for name, each in values.items()}) if values else None
+    return MetricRecord({name: float(np.median(series)) for name, series in values.items()}) if values else None

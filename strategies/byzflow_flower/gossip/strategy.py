@@ -20,13 +20,13 @@ from byzflow.errors import ByzflowError, SpecError
 from byzflow.topology.topology import Topology, topology
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.round_audit import Rejection
-from byzflow_flower.gossip.client import CONFIG, NEIGHBOURS, OWN, PEER, dropped_by, read_models
-from byzflow_flower.gossip.round_audit import Evaluate, GossipRound, consensus, evaluated
-from byzflow_flower.robust.log_filter import plain_errors
+from byzflow_flower.gossip.client import CONFIG, NEIGHBOURS, OWN, PEER, parse_mix_report, validate_peer_models
+from byzflow_flower.gossip.round_audit import Evaluate, GossipRound, compute_consensus, evaluate_median_metrics
+from byzflow_flower.robust.log_filter import install_error_log_filter
 from byzflow_flower.robust.replies import BadReply, only_record
 
 log = getLogger("flwr").log  # Flower's own logger
-SLACK = 4096  # bytes by which a model may exceed the one sent, because headers of .npy files may differ
+SIZE_SLACK_BYTES = 4096  # by which a model may exceed the one sent, because headers of .npy files may differ
 MIX = "query.mix"  # not train.*, so that mods for training ignore it
 Answers = dict[int, tuple[ArrayRecord, Message]]  # by node: its model, and the reply with it
 
@@ -74,19 +74,19 @@ class GossipStrategy:
         patience: float = 60,
         buffer_names: Sequence[str] = BATCH_NORM,
     ) -> None:
-        plain_errors()
+        install_error_log_filter()
         if isinstance(graph, str) and nodes is None:
-            raise SpecError(f"how many nodes take part? Write GossipStrategy({graph!r}, nodes=...)")
+            raise SpecError(f"nodes is missing: write GossipStrategy({graph!r}, nodes=...)")
         if not isinstance(graph, str) and nodes not in (None, len(graph)):
             raise SpecError(f"nodes={nodes}, but the graph has {len(graph)}")
         if isinstance(graph, nx.Graph) and (
             graph.is_directed() or len(graph) < 2 or any(set(graph[node]) <= {node} for node in graph)
         ):
             raise SpecError("a gossip graph is undirected, and each of its nodes has a neighbour")
-        read = topology(graph, nodes)
-        if not isinstance(read, Topology) or read.directed:
+        parsed = topology(graph, nodes)
+        if not isinstance(parsed, Topology) or parsed.directed:
             raise SpecError(f"a gossip graph that the server relays is undirected and does not change, got {graph!r}")
-        self.graph = read.renamed(range(len(read)))
+        self.graph = parsed.renamed(range(len(parsed)))
         self.patience = patience
         self.buffer_names = tuple(buffer_names)
         self.models: dict[int, ArrayRecord] = {}
@@ -108,8 +108,8 @@ class GossipStrategy:
 
         Raises ByzflowError if too few nodes connect, or if no node can train or mix in the first round.
         """
-        initial = SentModel.of(initial_arrays, self.buffer_names)
-        neighbours = self._neighbours(self._connected(grid))
+        initial = SentModel.from_record(initial_arrays, self.buffer_names)
+        neighbours = self._map_neighbours(self._wait_for_nodes(grid))
         self.models = dict.fromkeys(neighbours, initial_arrays)
         result = Result(arrays=initial_arrays)
         for server_round in range(1, num_rounds + 1):
@@ -119,38 +119,37 @@ class GossipStrategy:
                 Message(RecordDict({OWN: model, CONFIG: config}), node, MessageType.TRAIN)
                 for node, model in self.models.items()
             ]
-            stepped, rejected = self._exchange(grid, messages, timeout, initial)
-            self._insist(stepped, rejected, "no node trained")
-            messages = [_with_neighbours(node, neighbours[node], stepped) for node in stepped]
-            mixed, silent = self._exchange(grid, messages, timeout, initial)
-            self._insist(mixed, silent, "no node could mix its neighbours' models")
+            trained, rejected = self._exchange_models(grid, messages, timeout, initial)
+            self._raise_if_all_failed(trained, rejected, "no node trained")
+            messages = [_build_mix_message(node, neighbours[node], trained) for node in trained]
+            mixed, unmixed = self._exchange_models(grid, messages, timeout, initial)
+            self._raise_if_all_failed(mixed, unmixed, "no node could mix its neighbours' models")
 
-            good, bad = read_models(initial, _models(mixed))
-            fallback, _ = read_models(initial, {n: model for n, model in _models(stepped).items() if n not in good})
-            self.models |= {node: stepped[node][0] for node in fallback} | {node: mixed[node][0] for node in good}
-            result.arrays, distance = consensus(initial, list(read_models(initial, self.models)[0].values()))
-
-            said = {node: dropped_by(reply, neighbours[node]) for node, (_, reply) in mixed.items()}
-            self.audit.append(
-                GossipRound(
-                    server_round,
-                    tuple(rejected + silent + bad),
-                    {node: dropped for node, (dropped, _) in said.items() if dropped},
-                    {node: why for node, (_, why) in said.items() if why},
-                    distance,
-                )
+            valid, malformed = validate_peer_models(initial, _extract_models(mixed))
+            fallback, _ = validate_peer_models(
+                initial, {n: model for n, model in _extract_models(trained).items() if n not in valid}
             )
+            self.models |= {node: trained[node][0] for node in fallback} | {node: mixed[node][0] for node in valid}
+            result.arrays, distance = compute_consensus(
+                initial, list(validate_peer_models(initial, self.models)[0].values())
+            )
+
+            reports = {node: parse_mix_report(reply, neighbours[node]) for node, (_, reply) in mixed.items()}
+            dropped = {node: dropped for node, (dropped, _) in reports.items() if dropped}
+            reasons = {node: reason for node, (_, reason) in reports.items() if reason}
+            self.audit.append(GossipRound(server_round, (*rejected, *unmixed, *malformed), dropped, reasons, distance))
             for number, line in enumerate(self.audit[-1].lines()):
                 log(INFO, "gossip: %s" if not number else "\t> %s", line)
-            named = {f"gossip-rejected/{each.node_id}": 1 for each in self.audit[-1].rejected}
+            named = {f"gossip-rejected/{entry.node_id}": 1 for entry in self.audit[-1].rejected}
             result.train_metrics_clientapp[server_round] = MetricRecord({"consensus-distance": distance, **named})
-            if evaluate_fn is not None and (metrics := evaluated(evaluate_fn, server_round, self.models.values())):
+            if evaluate_fn is not None and (
+                metrics := evaluate_median_metrics(evaluate_fn, server_round, self.models.values())
+            ):
                 log(INFO, "\t└──> Median over the nodes: %s", metrics)
                 result.evaluate_metrics_serverapp[server_round] = metrics
         return result
 
-    def _connected(self, grid: Grid) -> list[int]:
-        """Wait until enough nodes are connected, and return their ids."""
+    def _wait_for_nodes(self, grid: Grid) -> list[int]:
         deadline = time.monotonic() + self.patience
         while len(nodes := sorted(set(grid.get_node_ids()))) < len(self.graph):
             if time.monotonic() > deadline:
@@ -161,12 +160,11 @@ class GossipStrategy:
             time.sleep(min(1, self.patience / 10))
         return nodes[: len(self.graph)]
 
-    def _neighbours(self, nodes: Sequence[int]) -> dict[int, list[int]]:
-        """Return the neighbours of each node."""
+    def _map_neighbours(self, nodes: Sequence[int]) -> dict[int, list[int]]:
         named = self.graph.renamed(nodes)
         return {node: [int(other) for other in named.neighbours(node)] for node in nodes}
 
-    def _exchange(
+    def _exchange_models(
         self, grid: Grid, messages: Sequence[Message], timeout: float, initial: SentModel
     ) -> tuple[Answers, list[Rejection]]:
         """Send messages, and return each node's model with its reply, and the nodes whose replies cannot be relayed."""
@@ -175,7 +173,7 @@ class GossipStrategy:
         unanswered = set(asked.values())
         answers: Answers = {}
         rejected: list[Rejection] = []
-        bound = _size(initial.record)
+        bound = _count_bytes(initial.record)
         for reply in replies:
             node = reply.metadata.src_node_id
             if reply.has_error():  # the SuperLink reports lost nodes in its own name
@@ -189,37 +187,36 @@ class GossipStrategy:
                 continue
             try:
                 record = only_record(reply, ArrayRecord)[1]
-            except BadReply as bad:
-                rejected.append(Rejection(node, str(bad)))
+            except BadReply as error:
+                rejected.append(Rejection(node, str(error)))
                 continue
-            if (size := _size(record)) > bound + SLACK:
+            if (size := _count_bytes(record)) > bound + SIZE_SLACK_BYTES:
                 rejected.append(Rejection(node, f"its model has {size} bytes, {bound} were sent"))
                 continue
             answers[node] = record, reply
         return answers, rejected + [Rejection(node, "no reply", malformed=False) for node in sorted(unanswered)]
 
-    def _insist(self, answers: Mapping[int, object], rejected: Sequence[Rejection], what: str) -> None:
+    def _raise_if_all_failed(self, answers: Mapping[int, object], rejected: Sequence[Rejection], problem: str) -> None:
         """Raise ByzflowError if no node answers in the first round, since the app is at fault. Later, log a warning."""
         if answers:
             return
         first = f"node {rejected[0].node_id}: {rejected[0].reason}"
         if not self.audit:
-            raise ByzflowError(f"{what}; {first}")
-        log(WARNING, "gossip: %s; %s", what, first)
+            raise ByzflowError(f"{problem}; {first}")
+        log(WARNING, "gossip: %s; %s", problem, first)
 
 
-def _size(record: ArrayRecord) -> int:
-    """Return the size of names and arrays in bytes."""
+def _count_bytes(record: ArrayRecord) -> int:
     return sum(len(name.encode()) + len(array.data) for name, array in record.items())
 
 
-def _models(answers: Answers) -> dict[int, ArrayRecord]:
+def _extract_models(answers: Answers) -> dict[int, ArrayRecord]:
     return {node: model for node, (model, _) in answers.items()}
 
 
-def _with_neighbours(node: int, neighbours: Sequence[int], stepped: Answers) -> Message:
+def _build_mix_message(node: int, neighbours: Sequence[int], trained: Answers) -> Message:
     """Return the message for mixing: the node's model, and those of its neighbours that trained in this round."""
-    records: dict[str, ArrayRecord | ConfigRecord] = {OWN: stepped[node][0]}
-    records |= {f"{PEER}{other}": stepped[other][0] for other in neighbours if other in stepped}
+    records: dict[str, ArrayRecord | ConfigRecord] = {OWN: trained[node][0]}
+    records |= {f"{PEER}{other}": trained[other][0] for other in neighbours if other in trained}
     records[CONFIG] = ConfigRecord({NEIGHBOURS: len(neighbours)})
     return Message(RecordDict(records), node, MIX)  # type: ignore[arg-type]

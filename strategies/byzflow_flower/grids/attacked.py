@@ -15,9 +15,9 @@ from byzflow.aggregation.participation import participants_needed
 from byzflow.aggregation.state import extras_for
 from byzflow.errors import SpecError
 from byzflow.registry.spec import parse_attack
-from byzflow_flower.arrays.sent_model import SentModel, not_finite
+from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
 from byzflow_flower.mods.poisoning import ask_for_backdoor
-from byzflow_flower.mods.who import PARTITION_RECORD
+from byzflow_flower.mods.who import PARTITION_RECORD, is_training
 from byzflow_flower.robust.replies import only_record
 
 
@@ -55,9 +55,8 @@ class AttackedGrid(Grid):
 
     Raises
     ------
-    SpecError : `attack` is no valid attack, or it needs `against` and none is given. In the first training round: f
-        attackers leave no honest node.
-    SpecError : both or none of f and nodes are given.
+    SpecError : `attack` is invalid, or needs `against` and none is given. Both or none of f and nodes are given. In the
+        first training round: f attackers leave no honest node.
     """
 
     def __init__(
@@ -72,12 +71,12 @@ class AttackedGrid(Grid):
     ) -> None:
         parsed = parse_attack(attack)
         if (f is None) == (nodes is None):
-            raise SpecError("give either f, the number of attackers, or nodes, which ones they are")
+            raise SpecError("set either f, the number of attackers, or nodes, their ids")
         if "against" in parsed.accepts and against is None:
-            raise SpecError(f"{attack} is fitted to a defence: pass against=, a spec or the strategy that is attacked")
+            raise SpecError(f"{attack} adapts to an aggregator: pass against=, an aggregator or the attacked strategy")
         if parsed.poisons and callable(nodes):
             raise SpecError(
-                f"{parsed.name} changes the attackers' data, so they must be known before: give f or node ids"
+                f"{parsed.name} changes the attackers' data, so they must be known first: set f or node ids"
             )
         if f is not None and (not isinstance(f, int) or isinstance(f, bool) or f < 0):
             raise SpecError(f"f, the number of attackers, must be an integer >= 0, got {f!r}")
@@ -89,26 +88,21 @@ class AttackedGrid(Grid):
         self._extras = extras
 
     def set_run(self, run: Any) -> None:
-        """Set the run of the wrapped grid."""
         self.grid.set_run(run)
 
     @property
     def run(self) -> Any:
-        """The run of the wrapped grid."""
         return self.grid.run
 
     def create_message(
         self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None
     ) -> Message:
-        """Return a message of the wrapped grid."""
         return self.grid.create_message(content, message_type, dst_node_id, group_id, ttl)
 
     def get_node_ids(self) -> Iterable[int]:
-        """Return the node ids of the wrapped grid."""
         return self.grid.get_node_ids()
 
     def get_nodes(self) -> Any:
-        """Return the nodes of the wrapped grid."""
         return self.grid.get_nodes()
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
@@ -122,7 +116,7 @@ class AttackedGrid(Grid):
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
         """Send messages and return the replies. In training, the attackers' replies are replaced."""
         messages = list(messages)
-        training = any(message.metadata.message_type.split(".")[0] == "train" for message in messages)
+        training = any(map(is_training, messages))
         if training and self._nodes is None:
             connected = sorted(self.grid.get_node_ids())
             if self._f is not None and self._f >= len(connected):
@@ -133,40 +127,37 @@ class AttackedGrid(Grid):
                 if message.metadata.dst_node_id in (self._nodes or ()):  # type: ignore[operator]
                     ask_for_backdoor(message)
         replies = list(self.grid.send_and_receive(messages, timeout=timeout))
-        return self._attacked(messages, replies) if training else replies
+        return self._replace_attacker_replies(messages, replies) if training else replies
 
-    def _attacked(self, messages: Sequence[Message], replies: Sequence[Message]) -> list[Message]:
-        sent = SentModel.of(only_record(messages[0], ArrayRecord)[1], constants=None)
-        lies = [self._is_attacker(reply) for reply in replies]
-        honest = [(reply, _read(reply, sent)) for reply, lying in zip(replies, lies, strict=True) if not lying]
-        seen = [(reply, arrays) for reply, arrays in honest if arrays]
-        seen.sort(key=lambda each: each[0].metadata.src_node_id)  # so that "row 0" is the same node in every round
-        if not any(lies) or not seen:
+    def _replace_attacker_replies(self, messages: Sequence[Message], replies: Sequence[Message]) -> list[Message]:
+        sent = SentModel.from_record(only_record(messages[0], ArrayRecord)[1], constants=None)
+        flagged = [(reply, self._is_attacker(reply)) for reply in replies]
+        attackers = [reply for reply, is_attacker in flagged if is_attacker]
+        honest = [(r, arrays) for r, is_attacker in flagged if not is_attacker and (arrays := _read_finite(r, sent))]
+        honest.sort(key=lambda pair: pair[0].metadata.src_node_id)  # so that "row 0" is the same node in every round
+        if not attackers or not honest:
             return list(replies)
-        model, model_arrays = seen[0]
-        honest_updates = [sent.update(a) for _, a in seen]
-        clean = {
-            each.metadata.src_node_id: _read(each, sent) for each, lying in zip(replies, lies, strict=True) if lying
-        }
+        template, template_arrays = honest[0]
+        honest_updates = [sent.compute_update(arrays) for _, arrays in honest]
+        clean = {reply.metadata.src_node_id: _read_finite(reply, sent) for reply in attackers}
         extras = dict(self._extras)
         if "own" in self.attack.accepts:  # an honest update replaces a client's update that cannot be used
-            extras["own"] = [honest_updates[0] if a is None else sent.update(a) for a in clean.values()]
+            extras["own"] = [honest_updates[0] if a is None else sent.compute_update(a) for a in clean.values()]
         if "against" in self.attack.accepts:
-            votes, known = _known_of(self.against, [each.metadata.src_node_id for each, _ in seen], list(clean))
-            honest_updates += votes * [sent.update(sent.arrays)]
-            extras |= known if "against_state" in self.attack.accepts else {"against": known["against"]}
-        outcome = replace(self.attack, f=sum(lies)).explain(honest_updates, **extras)
+            votes, defence = _describe_defence(self.against, [r.metadata.src_node_id for r, _ in honest], list(clean))
+            honest_updates += votes * [sent.compute_update(sent.arrays)]
+            extras |= defence if "against_state" in self.attack.accepts else {"against": defence["against"]}
+        outcome = replace(self.attack, f=len(attackers)).explain(honest_updates, **extras)
         self._extras = {**self._extras, **outcome.state}
         asked = {message.metadata.dst_node_id: message for message in messages}
         updates = iter(outcome.value)
+        buffers = {name: values for name, values in template_arrays.items() if name in sent.buffers}
         answers = []
-        for reply, lying in zip(replies, lies, strict=True):
-            if lying:
-                buffers = {name: values for name, values in model_arrays.items() if name in sent.buffers}
-                arrays = sent.changed_by(next(updates), buffers)
-                content = dict((reply if reply.has_content() else model).content.items())
-                content = {k: v for k, v in content.items() if not isinstance(v, ArrayRecord)}
-                content[only_record(model, ArrayRecord)[0]] = arrays
+        for reply, is_attacker in flagged:
+            if is_attacker:
+                content = dict((reply if reply.has_content() else template).content.items())
+                content = {name: record for name, record in content.items() if not isinstance(record, ArrayRecord)}
+                content[only_record(template, ArrayRecord)[0]] = sent.apply_update(next(updates), buffers)
                 reply = Message(RecordDict(content), reply_to=asked[reply.metadata.src_node_id])
             answers.append(reply)
         return answers
@@ -184,7 +175,7 @@ def first_partitions(f: int) -> Callable[[Message], bool]:
     ValueError for a reply without it.
     """
 
-    def holds_one(reply: Message) -> bool:
+    def is_from_first_partitions(reply: Message) -> bool:
         if not reply.has_content():
             return False
         record = reply.content.get(PARTITION_RECORD)
@@ -193,11 +184,11 @@ def first_partitions(f: int) -> Callable[[Message], bool]:
             raise SpecError(f"node {node} does not say which partition it holds: give its app mods=[reveal_partition]")
         return int(record["partition-id"]) < f  # type: ignore[arg-type]
 
-    return holds_one
+    return is_from_first_partitions
 
 
-def _known_of(
-    against: str | byzflow.Operator | Defence | None, honest: Sequence[int], lying: Sequence[int]
+def _describe_defence(
+    against: str | byzflow.Operator | Defence | None, honest: Sequence[int], attackers: Sequence[int]
 ) -> tuple[int, dict[str, Any]]:
     """Return the number of missing clients that vote for no change, and the extras of an adaptive attack.
 
@@ -205,18 +196,18 @@ def _known_of(
     """
     if against is None or isinstance(against, str | byzflow.Operator):
         return 0, {"against": against}
-    usable = len(honest) + len(lying)
+    usable = len(honest) + len(attackers)
     votes = max(0, participants_needed(against.operator, against.f) - usable)
-    state = extras_for(against.state, [*honest, *votes * [None], *lying])
+    state = extras_for(against.state, [*honest, *votes * [None], *attackers])
     return votes, {"against": against.operator, "against_state": state}
 
 
-def _read(reply: Message, sent: SentModel) -> dict[str, NDArray[Any]] | None:
+def _read_finite(reply: Message, sent: SentModel) -> dict[str, NDArray[Any]] | None:
     """Return the arrays of a reply, or None if no attack can be computed from them."""
     if not reply.has_content():
         return None
     try:
-        arrays = sent.read(only_record(reply, ArrayRecord)[1])
+        arrays = sent.read_arrays(only_record(reply, ArrayRecord)[1])
     except ValueError:
         return None
-    return None if not_finite(arrays) else arrays
+    return None if describe_non_finite(arrays) else arrays

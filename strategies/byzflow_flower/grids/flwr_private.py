@@ -32,7 +32,7 @@ def become_server() -> None:
             setattr(TaskIdentity, name, value)
 
 
-def address(message: Message, message_id: str) -> None:
+def stamp_message(message: Message, message_id: str) -> None:
     """Set the metadata that Flower's own grids set when they send a new message."""
     metadata = message.metadata.__dict__
     metadata["_message_id"] = message_id
@@ -40,10 +40,10 @@ def address(message: Message, message_id: str) -> None:
     metadata["_src_node_id"] = metadata["_src_node_id"] or SERVER_NODE_ID
 
 
-def empty_run(run_id: int) -> Any:
+def create_empty_run(run_id: int) -> Any:
     """Return the description of a run of which only the id is known."""
     try:
-        home = import_module("flwr.supercore.run")
+        module = import_module("flwr.supercore.run")
     except ImportError:
-        home = import_module("flwr.common.typing")  # before 1.41
-    return home.Run.create_empty(run_id)
+        module = import_module("flwr.common.typing")  # before 1.41
+    return module.Run.create_empty(run_id)

@@ -13,7 +13,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 
 from byzflow.errors import ArgumentError, SpecError
-from byzflow_flower.grids import flwr_private as compat
+from byzflow_flower.grids import flwr_private
 
 CLIENT_APP_RAISED_EXCEPTION = 2  # Flower's own code for this error
 
@@ -47,24 +47,23 @@ class LocalGrid(Grid):
         run_config: Mapping[str, UserConfigValue] | None = None,
         node_configs: Mapping[int, Mapping[str, UserConfigValue]] | None = None,
     ) -> None:
-        compat.become_server()
+        flwr_private.become_server()
         self._apps = dict(apps)
-        self._run: Any = compat.empty_run(compat.RUN_ID)
+        self._run: Any = flwr_private.create_empty_run(flwr_private.RUN_ID)
         self._replies: dict[str, Message] = {}
         self._message_ids = (f"local-{number}" for number in itertools.count())
         self.contexts = {
             node: Context(
-                run_id=compat.RUN_ID,
+                run_id=flwr_private.RUN_ID,
                 node_id=node,
-                node_config=dict((node_configs or {}).get(node, {"partition-id": place, "num-partitions": len(apps)})),
+                node_config=dict((node_configs or {}).get(node, {"partition-id": index, "num-partitions": len(apps)})),
                 state=RecordDict(),
                 run_config=dict(run_config or {}),
             )
-            for place, node in enumerate(sorted(apps))
+            for index, node in enumerate(sorted(apps))
         }
 
     def set_run(self, run: Any) -> None:
-        """Set the run that `run` returns."""
         self._run = run
 
     @property
@@ -75,7 +74,6 @@ class LocalGrid(Grid):
     def create_message(
         self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None
     ) -> Message:
-        """Return a message from the server to one node."""
         return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
 
     def get_node_ids(self) -> list[int]:
@@ -84,18 +82,18 @@ class LocalGrid(Grid):
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
         """Run the client of each message, keep its reply, and return the ids for `pull_messages`."""
-        return self._push(messages, None)
+        return self._deliver_messages(messages, None)
 
-    def _push(self, messages: Iterable[Message], timeout: float | None) -> list[str]:
+    def _deliver_messages(self, messages: Iterable[Message], timeout: float | None) -> list[str]:
         sent = []
         for message in messages:
             node = message.metadata.dst_node_id
             if node not in self._apps:
                 raise SpecError(f"no node {node} in this grid; it has {sorted(self._apps)}")
             message_id = next(self._message_ids)
-            compat.address(message, message_id)
+            flwr_private.stamp_message(message, message_id)
             started = time.monotonic()
-            reply = self._answer(node, message)
+            reply = self._run_client(node, message)
             if timeout is None or time.monotonic() - started <= timeout:
                 self._replies[message_id] = reply
             sent.append(message_id)
@@ -103,39 +101,38 @@ class LocalGrid(Grid):
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
         """Return the replies to these messages. Each can be pulled once."""
-        return [self._replies.pop(each) for each in message_ids if each in self._replies]
+        return [self._replies.pop(message_id) for message_id in message_ids if message_id in self._replies]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
         """Send the messages and return the replies that are in time, in the order of the messages."""
-        return self.pull_messages(self._push(messages, timeout))
+        return self.pull_messages(self._deliver_messages(messages, timeout))
 
-    def _answer(self, node: int, message: Message) -> Message:
+    def _run_client(self, node: int, message: Message) -> Message:
         context = copy.copy(self.contexts[node])
-        context.state = _own_copy(context.state)
+        context.state = _copy_content(context.state)
         try:
-            reply = self._apps[node](_delivered(message), context)
+            reply = self._apps[node](_copy_message(message), context)
             if not isinstance(reply, Message):
                 raise ArgumentError(f"a ClientApp must return a Message, not {type(reply).__name__}")
-        except Exception as problem:  # every error in a client is the client's, as in Flower
-            reason = f"{type(problem).__name__}: {problem}"
+        except Exception as error:  # every error in a client is the client's, as in Flower
+            reason = f"{type(error).__name__}: {error}"
             return Message(Error(CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)
         self.contexts[node] = context
-        return _delivered(reply)
+        return _copy_message(reply)
 
 
-def _delivered(message: Message) -> Message:
+def _copy_message(message: Message) -> Message:
     """Return a copy of the message for the other side, so that later changes on one side do not reach the other."""
-    arrived = copy.copy(message)
-    if arrived.has_content():
-        arrived.content = _own_copy(arrived.content)
-    return arrived
+    duplicate = copy.copy(message)
+    if duplicate.has_content():
+        duplicate.content = _copy_content(duplicate.content)
+    return duplicate
 
 
-def _own_copy(content: RecordDict) -> RecordDict:
+def _copy_content(content: RecordDict) -> RecordDict:
     # The bytes of an array cannot change, so only their containers are copied.
-    return RecordDict(
-        {
-            name: ArrayRecord(dict(record)) if isinstance(record, ArrayRecord) else copy.deepcopy(record)
-            for name, record in content.items()
-        }
-    )
+    records = {
+        name: ArrayRecord(dict(record)) if isinstance(record, ArrayRecord) else copy.deepcopy(record)
+        for name, record in content.items()
+    }
+    return RecordDict(records)

@@ -1,18 +1,5 @@
-"""Attacks and faults of clients as Flower mods, for `ClientApp(mods=[...])` or `@app.train(mods=[...])`.
-
-    ClientApp(mods=[byzantine(sign_flip, f=3)])              # partitions 0, 1 and 2 send their update's negative
-    ClientApp(mods=[byzantine(chosen("attack"), f="f")])     # which attack, and f, from the run-config
-
-    who.py         byzantine, reveal_partition: which clients are malicious
-    lying.py       send: any attack that needs only the client's own update; inflate_weight, free_rider
-    poisoning.py   label_flip, backdoor: poisoned data, which the train function must add
-    broken.py      malformed: replies with the wrong form
-    absent.py      slow, silent, crash: replies that come late or never
-
-Of several mods, the first is the outermost: it sees the message first and the reply last. All of these act on training
-only. A mod knows only its own client's data and reply. For attacks that need those of other clients, use
-`AttackedGrid`.
-"""
+"""Attacks and faults of clients as Flower mods, such as `ClientApp(mods=[byzantine(sign_flip, f=3)])`.
+They act on training only and know only their own client. For attacks that need other clients, use `AttackedGrid`."""
 
 from __future__ import annotations
 
@@ -79,16 +66,16 @@ def chosen(key: str, mods: Mapping[str, Mod] | None = None) -> Mod:
 
     def choose(context: Context) -> Mod | None:
         name = str(context.run_config[key])
-        known = {**MODS, **MALFORMED} if mods is None else mods
-        mod = known.get(name.replace("-", "_"))
-        if mod is None and mods is None and _is_attack_of_one(name):
+        choices = {**MODS, **MALFORMED} if mods is None else mods
+        mod = choices.get(name.replace("-", "_"))
+        if mod is None and mods is None and _is_single_client_attack(name):
             mod = send(name)
         return mod
 
     return Choice(choose)
 
 
-def _is_attack_of_one(spec: str) -> bool:
+def _is_single_client_attack(spec: str) -> bool:
     try:
         return sends_alone(parse_attack(spec))
     except SpecError:

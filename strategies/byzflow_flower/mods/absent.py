@@ -7,9 +7,9 @@ import time
 from flwr.app import Context, Message
 
 from byzflow.errors import SpecError
-from byzflow_flower.mods.who import ClientAppCallable, Mod, trained
+from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training_result
 
-BEYOND = 3660.0  # seconds; a minute more than Flower waits for replies by default
+SILENCE_S = 3660.0  # a minute more than Flower waits for replies by default
 
 
 def slow(seconds: float) -> Mod:
@@ -20,23 +20,23 @@ def slow(seconds: float) -> Mod:
     if not 0 <= seconds < float("inf"):
         raise SpecError(f"seconds must be a number >= 0, got {seconds}")
 
-    def waiting(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+    def delay_reply(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         reply = call_next(message, context)
-        if trained(reply):
+        if is_training_result(reply):
             time.sleep(seconds)
         return reply
 
-    return waiting
+    return delay_reply
 
 
 def silent(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
     """Send no reply for longer than Flower waits by default. This blocks `LocalGrid`, which waits for every client."""
-    return slow(BEYOND)(message, context, call_next)
+    return slow(SILENCE_S)(message, context, call_next)
 
 
 def crash(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
     """Raise RuntimeError after training. Flower turns it into an error reply."""
     reply = call_next(message, context)
-    if trained(reply):
+    if is_training_result(reply):
         raise RuntimeError("this client crashes on purpose")
     return reply

@@ -11,7 +11,7 @@ from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord
 from numpy.typing import NDArray
 
 from byzflow.errors import UnknownOperator
-from byzflow_flower.mods.who import ClientAppCallable, Mod, trained
+from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training_result
 from byzflow_flower.robust.replies import only_record
 
 
@@ -26,65 +26,65 @@ def malformed(kind: str) -> Mod:
     return mod
 
 
-def _breaking(change: Callable[[Message], object]) -> Mod:
-    def breaking(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+def _make_reply_mod(change: Callable[[Message], object]) -> Mod:
+    def break_reply(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         reply = call_next(message, context)
-        if trained(reply):
+        if is_training_result(reply):
             change(reply)
         return reply
 
-    return breaking
+    return break_reply
 
 
-def _arrays(change: Callable[[ArrayRecord], Mapping[str, Array]]) -> Mod:
-    def replaced(reply: Message) -> None:
+def _make_record_mod(change: Callable[[ArrayRecord], Mapping[str, Array]]) -> Mod:
+    def replace_record(reply: Message) -> None:
         name, record = only_record(reply, ArrayRecord)
         reply.content[name] = ArrayRecord(dict(change(record)))
 
-    return _breaking(replaced)
+    return _make_reply_mod(replace_record)
 
 
-def _values(change: Callable[[NDArray[Any]], NDArray[Any]]) -> Mod:
-    return _arrays(lambda record: {name: Array(change(array.numpy())) for name, array in record.items()})
+def _make_values_mod(change: Callable[[NDArray[Any]], NDArray[Any]]) -> Mod:
+    return _make_record_mod(lambda record: {name: Array(change(array.numpy())) for name, array in record.items()})
 
 
-def _bytes(change: Callable[[Array], bytes]) -> Mod:
-    def changed(array: Array) -> Array:
+def _make_bytes_mod(change: Callable[[Array], bytes]) -> Mod:
+    def replace_bytes(array: Array) -> Array:
         return Array(array.dtype, array.shape, array.stype, change(array))
 
-    return _arrays(lambda record: {name: changed(array) for name, array in record.items()})
+    return _make_record_mod(lambda record: {name: replace_bytes(array) for name, array in record.items()})
 
 
-def _examples(claim: float) -> Mod:
-    return _breaking(lambda reply: only_record(reply, MetricRecord)[1].update({"num-examples": claim}))
+def _make_examples_mod(claim: float) -> Mod:
+    return _make_reply_mod(lambda reply: only_record(reply, MetricRecord)[1].update({"num-examples": claim}))
 
 
-def _renamed(record: ArrayRecord) -> dict[str, Array]:
+def _rename_first_array(record: ArrayRecord) -> dict[str, Array]:
     (name, array), *others = record.items()
     return {f"{name}-of-another-model": array, **dict(others)}
 
 
-def _objects(array: Array) -> bytes:
+def _encode_as_objects(array: Array) -> bytes:
     file = io.BytesIO()
     np.save(file, np.full(array.shape, None, dtype=object), allow_pickle=True)
     return file.getvalue()
 
 
-wrong_keys = _arrays(_renamed)
+wrong_keys = _make_record_mod(_rename_first_array)
 
 MALFORMED: Mapping[str, Mod] = {
     "wrong_keys": wrong_keys,
-    "no_arrays": _arrays(lambda record: {}),
-    "extra_array": _arrays(lambda record: {**record, "extra": Array(np.zeros(1, np.float32))}),
-    "wrong_shapes": _values(lambda values: np.append(values, 0).astype(values.dtype)),
-    "integers": _values(lambda values: values.astype(np.int64)),
-    "all_nan": _values(lambda values: values * np.nan if values.dtype.kind == "f" else values),
-    "truncated": _bytes(lambda array: array.data[:-1]),
-    "objects": _bytes(_objects),
-    "no_metrics": _breaking(lambda reply: reply.content.pop(only_record(reply, MetricRecord)[0])),
-    "extra_arrays": _breaking(lambda reply: reply.content.update({"extra": ArrayRecord({})})),
+    "no_arrays": _make_record_mod(lambda record: {}),
+    "extra_array": _make_record_mod(lambda record: {**record, "extra": Array(np.zeros(1, np.float32))}),
+    "wrong_shapes": _make_values_mod(lambda values: np.append(values, 0).astype(values.dtype)),
+    "integers": _make_values_mod(lambda values: values.astype(np.int64)),
+    "all_nan": _make_values_mod(lambda values: values * np.nan if values.dtype.kind == "f" else values),
+    "truncated": _make_bytes_mod(lambda array: array.data[:-1]),
+    "objects": _make_bytes_mod(_encode_as_objects),
+    "no_metrics": _make_reply_mod(lambda reply: reply.content.pop(only_record(reply, MetricRecord)[0])),
+    "extra_arrays": _make_reply_mod(lambda reply: reply.content.update({"extra": ArrayRecord({})})),
     # `Robust` ignores this metric, and keeps the update.
-    "extra_metric": _breaking(lambda reply: only_record(reply, MetricRecord)[1].update({"extra": 1.0})),
-    "negative_examples": _examples(-1),
-    "nan_examples": _examples(float("nan")),
+    "extra_metric": _make_reply_mod(lambda reply: only_record(reply, MetricRecord)[1].update({"extra": 1.0})),
+    "negative_examples": _make_examples_mod(-1),
+    "nan_examples": _make_examples_mod(float("nan")),
 }

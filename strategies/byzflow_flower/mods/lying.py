@@ -1,4 +1,4 @@
-"""Attacks whose replies have the right form."""
+"""Attacks whose replies are well formed, but hold false values."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import byzflow
 from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.arrays.sent_model import SentModel
-from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training, partition, trained
+from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training, is_training_result, partition
 from byzflow_flower.robust.replies import only_record
 
 LAST_MODEL = "byzflow-free-rider"  # the record in the client's state with the last model received
@@ -25,7 +25,7 @@ def send(attack: str) -> Mod:
     """
     if not sends_alone(parse_attack(attack)):
         raise SpecError(f"{attack} needs to know more than its own update: use AttackedGrid")
-    return _send(attack)
+    return _make_attack_mod(attack)
 
 
 def sends_alone(attack: byzflow.Attack) -> bool:
@@ -37,31 +37,31 @@ def sends_alone(attack: byzflow.Attack) -> bool:
     return "against" not in attack.accepts
 
 
-def _send(attack: str) -> Mod:
+def _make_attack_mod(attack: str) -> Mod:
     # Parsed when first used, because importing this file must not load every plugin.
-    def sending(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+    def attack_update(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         if not is_training(message):
             return call_next(message, context)
         operator = parse_attack(attack)
-        received = SentModel.of(only_record(message, ArrayRecord)[1])
+        received = SentModel.from_record(only_record(message, ArrayRecord)[1])
         reply = call_next(message, context)
         if reply.has_error():
             return reply
         name, record = only_record(reply, ArrayRecord)
-        arrays = received.read(record)
-        own = [received.update(arrays)]
+        arrays = received.read_arrays(record)
+        own = [received.compute_update(arrays)]
         clients = int(context.node_config.get("num-partitions", 2))
-        known: dict[str, Any] = {"round": _draw(message, context), "own": own, "honest": clients - 1}
-        update = operator(own, **{k: v for k, v in known.items() if k in operator.accepts})[0]
-        reply.content[name] = received.changed_by(update, {each: arrays[each] for each in received.buffers})
+        extras: dict[str, Any] = {"round": _derive_seed(message, context), "own": own, "honest": clients - 1}
+        update = operator(own, **{k: v for k, v in extras.items() if k in operator.accepts})[0]
+        reply.content[name] = received.apply_update(update, {buffer: arrays[buffer] for buffer in received.buffers})
         return reply
 
-    return sending
+    return attack_update
 
 
-sign_flip = _send("sign_flip")
-gaussian = _send("gaussian")
-nan = _send("nan")
+sign_flip = _make_attack_mod("sign_flip")
+gaussian = _make_attack_mod("gaussian")
+nan = _make_attack_mod("nan")
 
 
 def free_rider(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
@@ -73,25 +73,25 @@ def free_rider(message: Message, context: Context, call_next: ClientAppCallable)
     if not is_training(message):
         return call_next(message, context)
     record = only_record(message, ArrayRecord)[1]
-    received, last = SentModel.of(record), context.state.get(LAST_MODEL)
-    before = received.read(last) if isinstance(last, ArrayRecord) else received.arrays
+    received, last = SentModel.from_record(record), context.state.get(LAST_MODEL)
+    before = received.read_arrays(last) if isinstance(last, ArrayRecord) else received.arrays
     change = {name: received.arrays[name] - before[name] for name in received.weights}
     context.state[LAST_MODEL] = ArrayRecord(dict(record))
     reply = call_next(message, context)
-    if trained(reply):
-        reply.content[only_record(reply, ArrayRecord)[0]] = received.changed_by(change, received.kept_buffers)
+    if is_training_result(reply):
+        reply.content[only_record(reply, ArrayRecord)[0]] = received.apply_update(change, received.buffer_values)
     return reply
 
 
 def inflate_weight(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
     """Claim `num-examples` = 1e12. A mean weighted by claims then follows this client's update alone."""
     reply = call_next(message, context)
-    if trained(reply):
+    if is_training_result(reply):
         only_record(reply, MetricRecord)[1]["num-examples"] = 10**12
     return reply
 
 
-def _draw(message: Message, context: Context) -> int:
+def _derive_seed(message: Message, context: Context) -> int:
     """Return a different number for each round and partition. Flower's strategies send the round in their config."""
     rounds = [
         r["server-round"] for r in message.content.values() if isinstance(r, ConfigRecord) and "server-round" in r

@@ -15,13 +15,13 @@ from flwr.app import ConfigRecord, Context, Message, RecordDict
 from byzflow_flower.mods.who import ClientAppCallable, is_training
 
 LABEL_FLIP, BACKDOOR = "label-flip", "backdoor"  # keys in the config record that ask for poisoned data
-HEARD = Counter[str]()
-"""How often train functions in this process have heard that they shall use poisoned data, by key."""
+POISON_REQUESTS_READ = Counter[str]()
+"""How often train functions in this process have read a request for poisoned data, by key."""
 
 
 def label_flip(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
     """Ask the train function to use wrong labels. It must check `wants_label_flip(message)`."""
-    return call_next(_asking(message, LABEL_FLIP), context)
+    return call_next(_request_poisoning(message, LABEL_FLIP), context)
 
 
 def backdoor(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
@@ -29,17 +29,17 @@ def backdoor(message: Message, context: Context, call_next: ClientAppCallable) -
 
     With `send("model_replacement")` before it, this is the attack of Bagdasaryan et al., AISTATS 2020.
     """
-    return call_next(_asking(message, BACKDOOR), context)
+    return call_next(_request_poisoning(message, BACKDOOR), context)
 
 
 def wants_label_flip(message: Message) -> bool:
     """Return whether the mod `label_flip` asks for wrong labels. For train functions."""
-    return _wanted(message, LABEL_FLIP)
+    return _is_poisoning_requested(message, LABEL_FLIP)
 
 
 def wants_backdoor(message: Message) -> bool:
     """Return whether the mod `backdoor` asks for samples with a trigger. For train functions."""
-    return _wanted(message, BACKDOOR)
+    return _is_poisoning_requested(message, BACKDOOR)
 
 
 def ask_for_backdoor(message: Message) -> None:
@@ -48,10 +48,10 @@ def ask_for_backdoor(message: Message) -> None:
         name: ConfigRecord(dict(record)) if isinstance(record, ConfigRecord) else record
         for name, record in message.content.items()
     })  # fmt: skip
-    _asking(message, BACKDOOR)
+    _request_poisoning(message, BACKDOOR)
 
 
-def _asking(message: Message, key: str) -> Message:
+def _request_poisoning(message: Message, key: str) -> Message:
     if is_training(message):
         configs = [record for record in message.content.values() if isinstance(record, ConfigRecord)]
         if not configs:
@@ -61,7 +61,7 @@ def _asking(message: Message, key: str) -> Message:
     return message
 
 
-def _wanted(message: Message, key: str) -> bool:
+def _is_poisoning_requested(message: Message, key: str) -> bool:
     wanted = any(isinstance(record, ConfigRecord) and record.get(key) is True for record in message.content.values())
-    HEARD[key] += wanted
+    POISON_REQUESTS_READ[key] += wanted
     return wanted

@@ -20,20 +20,23 @@ logger = getLogger("flwr")  # Flower's own
 
 @dataclass(frozen=True)
 class Choice:
-    """A mod that acts as the mod that `choose` returns, and does nothing for None."""
+    """A mod that acts as the mod that `choose_mod` returns, and does nothing for None."""
 
-    choose: Callable[[Context], Mod | None]
+    choose_mod: Callable[[Context], Mod | None]
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Return the reply, as the chosen mod leaves it."""
-        mod = self.choose(context)
+        mod = self.choose_mod(context)
         return mod(message, context, call_next) if mod else call_next(message, context)
 
 
 def byzantine(mod: Mod, f: int | str) -> Mod:
     """Return a mod that acts only in clients with partition ids 0 to f - 1.
 
-    In each round, these clients log their node id, by which the audit names them.
+        byzantine(sign_flip, f=3)              # partitions 0, 1 and 2 send their update's negative
+        byzantine(chosen("attack"), f="f")     # the attack and f come from the run-config
+
+    In each round, these clients log their node id, by which the audit names them. Of several mods, the first is the
+    outermost: it sees the message first and the reply last.
 
     `f` may be the name of a key in the run-config. Raises SpecError (an error reply) in a client whose node-config has
     no `partition-id`, and TypeError for other arguments.
@@ -43,24 +46,24 @@ def byzantine(mod: Mod, f: int | str) -> Mod:
     if not isinstance(f, int | str) or isinstance(f, bool):
         raise ArgumentError(f"f is a number of clients, or the name of a key in the run-config, got {f!r}")
 
-    def limited(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+    def attack_if_malicious(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         bound = f if isinstance(f, int) else int(context.run_config[f])
         if partition(context) >= bound:
             return call_next(message, context)
-        attack = mod.choose(context) if isinstance(mod, Choice) else mod
+        attack = mod.choose_mod(context) if isinstance(mod, Choice) else mod
         if attack is None:
             return call_next(message, context)
         if is_training(message):
             logger.info("node %d attacks (partition-id %d)", context.node_id, partition(context))
         return attack(message, context, call_next)
 
-    return limited
+    return attack_if_malicious
 
 
 def reveal_partition(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
     """Add this client's partition to its reply, for `first_partitions`. Flower allows such an extra record."""
     reply = call_next(message, context)
-    if trained(reply):
+    if is_training_result(reply):
         reply.content[PARTITION_RECORD] = ConfigRecord({"partition-id": partition(context)})
     return reply
 
@@ -77,6 +80,9 @@ def is_training(message: Message) -> bool:
     return message.metadata.message_type.split(".")[0] == "train"
 
 
-def trained(reply: Message) -> bool:
+def is_training_result(reply: Message) -> bool:
     """Return whether a reply is the result of training, and no error."""
     return reply.has_content() and is_training(reply)
+
+
+trained = is_training_result  # the released name

@@ -18,14 +18,14 @@ from numpy.typing import NDArray
 
 Claims = Mapping[Any, Any]
 """The values of one client by name: numbers, booleans, text, bytes, and lists of them."""
-LABEL = re.compile(r"(?!(?i:inf|infinity|nan)\s*$)[^\W\d][\w .\-/]{0,63}")
+LABEL_PATTERN = re.compile(r"(?!(?i:inf|infinity|nan)\s*$)[^\W\d][\w .\-/]{0,63}")
 """Text that names something, such as a site or a data set, and holds no numbers to compute with."""
 NO_LABEL = "unknown"
 NUMBER = "number"
 
 
 @dataclass(frozen=True)
-class Protected:
+class ProtectedClaims:
     """The values for each client, and the names of those that are withheld or are each client's own label."""
 
     values: list[dict[Any, Any]]
@@ -33,7 +33,7 @@ class Protected:
     labels: list[Any]
 
 
-def protect_claims(claims: Sequence[Claims], f: int, *, clip: bool = False) -> Protected:
+def protect_claims(claims: Sequence[Claims], f: int, *, clip: bool = False) -> ProtectedClaims:
     """Return values for each client that f malicious clients cannot choose.
 
     All clients get the same names: those that more than half of them report, with one type and length. A number becomes
@@ -42,52 +42,56 @@ def protect_claims(claims: Sequence[Claims], f: int, *, clip: bool = False) -> P
     With `clip`, each client keeps its own number, clipped to the range that is left without the f lowest and the f
     highest. With f = 0, half of the clients are enough for a value.
     """
-    protected = Protected([{} for _ in claims], [], [])
-    for (name, form), senders in _group_by_form(claims).items():
-        if 2 * len(senders) <= len(claims):
+    protected = ProtectedClaims([{} for _ in claims], [], [])
+    for (name, form), reporters in _group_clients_by_form(claims).items():
+        if 2 * len(reporters) <= len(claims):
             continue
-        reported = [claims[client][name] for client in senders]
-        value = _agreed_value(reported, form, f)
-        if form is str and _are_distinct_labels(reported, len(claims), f):
+        reported = [claims[client][name] for client in reporters]
+        value = _find_agreed_value(reported, form, f)
+        if form is str and _has_distinct_labels(reported, len(claims), f):
             protected.labels.append(name)
             values = [label if _is_label(label := client.get(name)) else NO_LABEL for client in claims]
         elif value is None:
             protected.withheld.append(name)
             continue
         else:
-            clipped = dict(zip(senders, _clip(reported, value, f), strict=True)) if clip and _is_numeric(form) else {}
+            clipped = (
+                dict(zip(reporters, _clip_to_honest_range(reported, value, f), strict=True))
+                if clip and _is_numeric(form)
+                else {}
+            )
             values = [clipped.get(client, value) for client in range(len(claims))]
         for client_values, client_value in zip(protected.values, values, strict=True):
             client_values[name] = list(client_value) if isinstance(client_value, list) else client_value
     return protected
 
 
-def median_metrics(claims: Sequence[Claims], f: int) -> dict[Any, Any]:
+def compute_median_metrics(claims: Sequence[Claims], f: int) -> dict[Any, Any]:
     """Return the median of the finite values of each number that most clients report, or more than 2f of them."""
     medians: dict[Any, Any] = {}
-    for (name, form), senders in _group_by_form(claims).items():
-        if _is_numeric(form) and (2 * len(senders) > len(claims) or len(senders) > 2 * f > 0):
-            median = _median(_as_matrix([claims[client][name] for client in senders])).tolist()
+    for (name, form), reporters in _group_clients_by_form(claims).items():
+        if _is_numeric(form) and (2 * len(reporters) > len(claims) or len(reporters) > 2 * f > 0):
+            median = _compute_finite_median(_as_matrix([claims[client][name] for client in reporters])).tolist()
             medians.setdefault(name, median[0] if form == NUMBER else median)
     return medians
 
 
-def mean_metrics(claims: Sequence[Claims], weights: Sequence[float]) -> dict[Any, Any]:
+def compute_mean_metrics(claims: Sequence[Claims], weights: Sequence[float]) -> dict[Any, Any]:
     """Return the weighted mean of each number over the clients that report a finite one. Weights are finite and > 0."""
     means: dict[Any, Any] = {}
-    for (name, form), senders in _group_by_form(claims).items():
+    for (name, form), reporters in _group_clients_by_form(claims).items():
         if _is_numeric(form):
-            numbers = _as_matrix([claims[client][name] for client in senders])
-            shares = np.array([weights[client] / max(weights) for client in senders])[:, None] * np.isfinite(numbers)
+            numbers = _as_matrix([claims[client][name] for client in reporters])
+            shares = np.array([weights[client] / max(weights) for client in reporters])[:, None] * np.isfinite(numbers)
             with np.errstate(all="ignore"):  # the mean of no values is NaN
                 mean = (np.nan_to_num(numbers) * (shares / shares.sum(0))).sum(0).tolist()
             means.setdefault(name, mean[0] if form == NUMBER else mean)
     return means
 
 
-def layout_of(claims: Claims) -> frozenset[tuple[Any, Hashable]]:
+def get_value_layout(claims: Claims) -> frozenset[tuple[Any, Hashable]]:
     """Return the names of a client's values, each with its type and length."""
-    return frozenset((name, _form_of(value)) for name, value in claims.items())
+    return frozenset((name, _get_form(value)) for name, value in claims.items())
 
 
 def as_float(value: float) -> float:
@@ -98,9 +102,10 @@ def as_float(value: float) -> float:
         return math.inf
 
 
-def _form_of(value: Any) -> Any:
+def _get_form(value: Any) -> Any:
+    """Return the type of a value; for a list, the type of its items and its length."""
     if isinstance(value, list):
-        return _form_of(value[0]) if value else None, len(value)
+        return _get_form(value[0]) if value else None, len(value)
     return NUMBER if isinstance(value, int | float) and not isinstance(value, bool) else type(value)
 
 
@@ -108,66 +113,66 @@ def _is_numeric(form: Hashable) -> bool:
     return (form[0] if isinstance(form, tuple) else form) == NUMBER
 
 
-def _group_by_form(claims: Sequence[Claims]) -> dict[tuple[Any, Hashable], list[int]]:
+def _group_clients_by_form(claims: Sequence[Claims]) -> dict[tuple[Any, Hashable], list[int]]:
     """Return the clients that report each name in each form. The most common pairs come first."""
-    senders: dict[tuple[Any, Hashable], list[int]] = {}
+    reporters: dict[tuple[Any, Hashable], list[int]] = {}
     for client, values in enumerate(claims):
         for name, value in values.items():
-            senders.setdefault((name, _form_of(value)), []).append(client)
-    return dict(sorted(senders.items(), key=lambda item: -len(item[1])))
+            reporters.setdefault((name, _get_form(value)), []).append(client)
+    return dict(sorted(reporters.items(), key=lambda item: -len(item[1])))
 
 
-def _agreed_value(reported: Sequence[Any], form: Hashable, f: int) -> Any:
+def _find_agreed_value(reported: Sequence[Any], form: Hashable, f: int) -> Any:
     """Return a value that an honest client reports, or that lies between honest ones; None without such a value."""
-    value, votes = _most_common(reported)
-    vouched = votes > f if f else 2 * votes >= len(reported)
+    value, votes = _find_most_common(reported)
+    is_backed = votes > f if f else 2 * votes >= len(reported)
     if not _is_numeric(form):
-        return value if vouched else None
+        return value if is_backed else None
     numbers = _as_matrix(reported)
-    vouched = vouched and bool(np.isfinite(_as_matrix([value])).all())
-    if vouched and 2 * votes > len(reported):
+    is_backed = is_backed and bool(np.isfinite(_as_matrix([value])).all())
+    if is_backed and 2 * votes > len(reported):
         return value  # the median, with all its digits
     finite = np.isfinite(numbers).sum(0)
     if not ((finite > 2 * f) | (len(reported) - finite > 2 * f)).all():
-        return value if vouched else None
-    return _with_type_of(reported, np.where(finite > 2 * f, _median(numbers), np.nan))
+        return value if is_backed else None
+    return _cast_like(reported, np.where(finite > 2 * f, _compute_finite_median(numbers), np.nan))
 
 
-def _most_common(reported: Sequence[Any]) -> tuple[Any, int]:
-    keys = [tuple((type(item), item) for item in _items(value)) for value in reported]
+def _find_most_common(reported: Sequence[Any]) -> tuple[Any, int]:
+    keys = [tuple((type(item), item) for item in _as_list(value)) for value in reported]
     ((key, votes),) = Counter(keys).most_common(1)
     return reported[keys.index(key)], votes
 
 
 def _is_label(value: object) -> bool:
-    return isinstance(value, str) and LABEL.fullmatch(value) is not None
+    return isinstance(value, str) and LABEL_PATTERN.fullmatch(value) is not None
 
 
-def _are_distinct_labels(reported: Sequence[str], clients: int, f: int) -> bool:
-    return 2 * sum(map(_is_label, reported)) > clients and len(reported) - _most_common(reported)[1] > f
+def _has_distinct_labels(reported: Sequence[str], clients: int, f: int) -> bool:
+    return 2 * sum(map(_is_label, reported)) > clients and len(reported) - _find_most_common(reported)[1] > f
 
 
-def _clip(reported: Sequence[Any], agreed: Any, f: int) -> list[Any]:
+def _clip_to_honest_range(reported: Sequence[Any], agreed: Any, f: int) -> list[Any]:
     """Return each client's numbers between the f + 1 lowest and the f + 1 highest. NaN and Inf become `agreed`."""
     numbers = _as_matrix(reported)
     ordered, finite = np.sort(numbers, axis=0), np.isfinite(numbers).sum(0)
     columns = np.arange(numbers.shape[1])
     low, high = ordered[min(f, len(ordered) - 1), columns], ordered[np.maximum(finite - 1 - f, 0), columns]
     clipped = np.where(np.isfinite(numbers) & (finite > 2 * f), np.clip(numbers, low, high), _as_matrix([agreed]))
-    return [_with_type_of([agreed], row) for row in clipped]
+    return [_cast_like([agreed], row) for row in clipped]
 
 
-def _items(value: Any) -> Iterable[Any]:
+def _as_list(value: Any) -> Iterable[Any]:
     return value if isinstance(value, list) else (value,)
 
 
 def _as_matrix(reported: Sequence[Any]) -> NDArray[np.float64]:
     """Return numbers or lists of one length as (clients, length), with NaN for all that is not finite."""
-    numbers = np.array([[as_float(item) for item in _items(value)] for value in reported])
+    numbers = np.array([[as_float(item) for item in _as_list(value)] for value in reported])
     return np.where(np.isfinite(numbers), numbers, np.nan)
 
 
-def _median(numbers: NDArray[np.float64]) -> NDArray[np.float64]:
+def _compute_finite_median(numbers: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return the median of the finite values of each column, or NaN."""
     ordered, finite = np.sort(numbers, axis=0), np.isfinite(numbers).sum(0)  # NaN comes last
     columns = np.arange(numbers.shape[1])
@@ -175,9 +180,9 @@ def _median(numbers: NDArray[np.float64]) -> NDArray[np.float64]:
     return median
 
 
-def _with_type_of(reported: Sequence[Any], numbers: NDArray[np.float64]) -> Any:
+def _cast_like(reported: Sequence[Any], numbers: NDArray[np.float64]) -> Any:
     """Return numbers as a list or a single one, and as integers if most of the reported values are."""
-    integers = sum(all(isinstance(item, int) for item in _items(value)) for value in reported)
+    integers = sum(all(isinstance(item, int) for item in _as_list(value)) for value in reported)
     values = numbers.tolist()
     if 2 * integers > len(reported) and np.isfinite(numbers).all():
         values = [round(value) for value in values]

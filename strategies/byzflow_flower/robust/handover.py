@@ -15,15 +15,26 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.serverapp.exception import AggregationError
 
 from byzflow.errors import FederationError, one_line
-from byzflow_flower.arrays.npy import BadArray, encode, read_any
-from byzflow_flower.robust.claims import Protected, layout_of, mean_metrics, median_metrics, protect_claims
-from byzflow_flower.robust.metric_functions import MetricFunction, call_with_claims, is_flowers, replace_functions
+from byzflow_flower.arrays.npy import BadArray, encode, read_numeric
+from byzflow_flower.robust.claims import (
+    ProtectedClaims,
+    compute_mean_metrics,
+    compute_median_metrics,
+    get_value_layout,
+    protect_claims,
+)
+from byzflow_flower.robust.metric_functions import (
+    MetricFunction,
+    call_with_fallbacks,
+    is_from_flower,
+    patch_metric_functions,
+)
 from byzflow_flower.robust.replies import Reply
-from byzflow_flower.robust.wrapping import layers_of
+from byzflow_flower.robust.wrapping import list_nested_strategies
 
 Step = Literal["train", "evaluate"]
-Values = Literal["agreed", "clipped", "own"]
-MAIN = None  # in place of the name of the record with the number of examples, which each client chooses
+Protection = Literal["agreed", "clipped", "own"]
+MAIN_RECORD = None  # in place of the name of the record with the number of examples, which each client chooses
 MAX_CLAIMED_ARRAY_SIZE = 1 << 16  # numbers; a larger array in a reply of an evaluation is withheld
 
 
@@ -44,78 +55,81 @@ class Handover:
 
     Parameters
     ----------
-    replies : those that count.
+    replies : the accepted ones.
     weighted_by : name of the metric with a client's number of examples.
     f : malicious clients to withstand.
-    values : "agreed" gives all clients the same values, and "clipped" lets each keep numbers within the range of honest
-        ones: see `protect_claims`. "own" protects nothing.
+    protection : "agreed" gives all clients the same values, and "clipped" lets each keep numbers within the range of
+        honest ones: see `protect_claims`. "own" protects nothing.
     weights : of the replies, to report weighted means as Flower does; None for medians.
     """
 
     def __init__(
-        self, replies: Sequence[Reply], weighted_by: str, f: int, values: Values, weights: Sequence[float] | None
+        self,
+        replies: Sequence[Reply],
+        weighted_by: str,
+        f: int,
+        protection: Protection,
+        weights: Sequence[float] | None,
     ) -> None:
         self._weighted_by, self._f = weighted_by, f
         self._weights = weights and {id(reply): weight for reply, weight in zip(replies, weights, strict=True)}
         names = Counter((reply.arrays_name, reply.metrics_name) for reply in replies).most_common(1)
         self._arrays_name, self._metrics_name = names[0][0] if names else ("arrays", "metrics")
-        claims = [_flatten(reply.message.content, reply.metrics_name) for reply in replies]
-        if values == "clipped":
+        claims = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
+        if protection == "clipped":
             claims = [own | _flatten_arrays(reply.message.content) for own, reply in zip(claims, replies, strict=True)]
-        self._protected = protect_claims(claims, f, clip=values == "clipped")
+        self._protected = protect_claims(claims, f, clip=protection == "clipped")
         self._clients, self._messages = list[_Client](), list[Message]()
         for reply, protected in zip(replies, self._protected.values, strict=True):
-            content = self._unflatten(protected)
-            if values == "own":
+            content = self._build_content(protected)
+            if protection == "own":
                 content = RecordDict({**reply.message.content, reply.metrics_name: MetricRecord(dict(reply.metrics))})
             self._clients.append(_Client(reply, content))
-            self._messages.append(_with_content(reply.message, content))
-        if values == "own":
-            self._protected = Protected(self._protected.values, withheld=[], labels=[])
+            self._messages.append(_copy_with_content(reply.message, content))
+        if protection == "own":
+            self._protected = ProtectedClaims(self._protected.values, withheld=[], labels=[])
 
     def set_models(self, models: Iterable[ArrayRecord]) -> None:
-        """Put a model into each reply."""
         for client, model in zip(self._clients, models, strict=True):
             name = client.reply.arrays_name if client.reply.arrays_name in client.content.array_records else None
             client.content[name or self._arrays_name] = model.copy()  # strategies empty the records that they get
 
-    def set_examples(self, examples: Sequence[float]) -> None:
-        """Set each client's number of examples."""
+    def set_num_examples(self, examples: Sequence[float]) -> None:
         for client, number in zip(self._clients, examples, strict=True):
             record = next(record for record in client.content.metric_records.values() if self._weighted_by in record)
             record[self._weighted_by] = number
 
-    def pad(self, count: int, model: ArrayRecord, request: Message) -> None:
+    def pad_replies(self, count: int, model: ArrayRecord, request: Message) -> None:
         """Add replies with this model until there are `count`. They are copies of a request, and report no metrics."""
         while len(self._messages) < count:
-            content = self._unflatten(self._protected.values[0] if self._clients else {})
+            content = self._build_content(self._protected.values[0] if self._clients else {})
             content[self._arrays_name] = model.copy()
-            self._messages.append(_with_content(request, content))
+            self._messages.append(_copy_with_content(request, content))
 
-    def call(self, strategy: Any, step: Step, server_round: int) -> Any:
+    def call_strategy(self, strategy: Any, step: Step, server_round: int) -> Any:
         """Return the result of the strategy's `aggregate_train` or `aggregate_evaluate`. Raises StepFailed."""
-        layers, name = layers_of(strategy), f"{step}_metrics_aggr_fn"
-        if all(is_flowers(vars(layer)[name]) for layer in layers if callable(vars(layer).get(name))):
+        layers, name = list_nested_strategies(strategy), f"{step}_metrics_aggr_fn"
+        if all(is_from_flower(vars(layer)[name]) for layer in layers if callable(vars(layer).get(name))):
             for client in self._clients:  # Flower's loop holds them until the next round's replies are all there
                 client.reply.release_arrays()
         try:
-            with replace_functions(layers, name, lambda function: partial(self._report, function)):
+            with patch_metric_functions(layers, name, lambda function: partial(self._aggregate_metrics, function)):
                 return getattr(strategy, f"aggregate_{step}")(server_round, list(self._messages))
         except (LookupError, TypeError, AggregationError) as error:
             too_few = self._f and len(self._clients) <= 2 * self._f and not isinstance(error, TypeError)
             if not (self._protected.withheld or self._protected.labels or too_few):
                 raise
-            raise StepFailed(f"the strategy raised {one_line(error):.200}; {self._explain()}") from error
+            raise StepFailed(f"the strategy raised {one_line(error):.200}; {self._explain_failure()}") from error
         finally:
             for client in self._clients:
                 client.reply.release_arrays()
 
     @property
-    def honest_clients_differ(self) -> bool:
+    def has_honest_disagreement(self) -> bool:
         """Whether a value is withheld although there are so many replies that malicious clients are not the cause."""
         return bool(self._protected.withheld) and len(self._clients) > 3 * self._f
 
-    def _explain(self) -> str:
+    def _explain_failure(self) -> str:
         if withheld := ", ".join(repr(name[:40]) for _, _, name in self._protected.withheld[:3]):
             return (
                 f"it does not get {withheld}, because no value of the {len(self._clients)} replies is safe with "
@@ -125,7 +139,9 @@ class Handover:
             return f"a client may have sent an unknown {labels}"
         return f"{len(self._clients)} replies are too few to agree on names of records and metrics with f={self._f}"
 
-    def _report(self, function: MetricFunction, contents: Iterable[RecordDict], weighted_by: str) -> MetricRecord:
+    def _aggregate_metrics(
+        self, function: MetricFunction, contents: Iterable[RecordDict], weighted_by: str
+    ) -> MetricRecord:
         """Return the metrics of the clients whose contents the strategy has chosen."""
         by_content = {id(client.content): client for client in self._clients}
         padding = {id(message.content) for message in self._messages[len(self._clients) :]}
@@ -133,21 +149,24 @@ class Handover:
         if not all(id(content) in by_content for content in contents):  # the strategy has made records of its own
             return MetricRecord(function(contents, weighted_by))
         replies = [by_content[id(content)].reply for content in contents]
-        if is_flowers(function) or not replies:
+        if is_from_flower(function) or not replies:
             claims = [{name: value for name, value in r.metrics.items() if name != weighted_by} for r in replies]
             if not self._weights:
-                return MetricRecord(median_metrics(claims, self._f))
-            return MetricRecord(mean_metrics(claims, [self._weights[id(reply)] for reply in replies]))
+                return MetricRecord(compute_median_metrics(claims, self._f))
+            return MetricRecord(compute_mean_metrics(claims, [self._weights[id(reply)] for reply in replies]))
         claimed = [reply.message.content for reply in replies]
-        result = call_with_claims(
-            lambda items: function(items, weighted_by), claimed, contents, lambda item: layout_of(_flatten(item))
+        result = call_with_fallbacks(
+            lambda items: function(items, weighted_by),
+            claimed,
+            contents,
+            lambda item: get_value_layout(_flatten_values(item)),
         )
         return MetricRecord() if result is None else result
 
-    def _unflatten(self, values: Mapping[Any, Any]) -> RecordDict:
+    def _build_content(self, values: Mapping[Any, Any]) -> RecordDict:
         records: dict[str, Any] = {self._metrics_name: MetricRecord()}
         for (record_name, kind, name), value in values.items():
-            if record_name is MAIN:
+            if record_name is MAIN_RECORD:
                 records[self._metrics_name][name] = copy.copy(value)
             elif record_name in (self._arrays_name, self._metrics_name):
                 continue
@@ -160,10 +179,10 @@ class Handover:
         return RecordDict(records)
 
 
-def _flatten(content: RecordDict, metrics_name: str | None = None) -> dict[Any, Any]:
+def _flatten_values(content: RecordDict, metrics_name: str | None = None) -> dict[Any, Any]:
     """Return all values besides arrays, by the name and type of their record and their own name."""
     return {
-        (MAIN if record_name == metrics_name else record_name, kind, name): value
+        (MAIN_RECORD if record_name == metrics_name else record_name, kind, name): value
         for record_name, record in content.items()
         for kind in (MetricRecord, ConfigRecord)
         if isinstance(record, kind)
@@ -177,13 +196,13 @@ def _flatten_arrays(content: RecordDict) -> dict[Any, Any]:
     for record_name, record in content.array_records.items():
         for name, array in record.items():
             with suppress(BadArray):
-                numbers = read_any(array)
+                numbers = read_numeric(array)
                 flat = numbers.ravel().tolist() if numbers.size <= MAX_CLAIMED_ARRAY_SIZE else None
                 values[record_name, (numbers.dtype, numbers.shape), name] = flat
     return values
 
 
-def _with_content(message: Message, content: RecordDict) -> Message:
+def _copy_with_content(message: Message, content: RecordDict) -> Message:
     changed = copy.copy(message)
     changed.content = content
     return changed

@@ -13,13 +13,12 @@ Item = TypeVar("Item")
 MetricFunction = Callable[..., Any]
 
 
-def is_flowers(function: object) -> bool:
-    """Return whether a function or a class is one of Flower's own."""
+def is_from_flower(function: object) -> bool:
     return str(getattr(function, "__module__", "")).startswith("flwr.")
 
 
 @contextmanager
-def replace_functions(
+def patch_metric_functions(
     strategies: Iterable[Any], name: str, replace: Callable[[MetricFunction], MetricFunction]
 ) -> Iterator[None]:
     """Set the attribute `name` of each strategy that has such a function to `replace(function)`, for one step."""
@@ -38,11 +37,8 @@ def replace_functions(
                 attributes[name] = function
 
 
-def call_with_claims(
-    function: Callable[[list[Item]], Any],
-    claimed: Sequence[Item],
-    protected: Sequence[Item],
-    layout: Callable[[Item], Hashable],
+def call_with_fallbacks(
+    function: MetricFunction, claimed: Sequence[Item], protected: Sequence[Item], layout: Callable[[Item], Hashable]
 ) -> Any:
     """Return the function's result for the clients' own values, so that no client can end the run.
 

@@ -12,11 +12,11 @@ from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower.robust.step import SERVER
 
 
-class _Default(str):
-    """A default that is equal to its text, and can be told from the same text as an argument."""
+class _DefaultText(str):
+    """A default that equals its text, but can be distinguished from the same text as an argument."""
 
 
-DEFAULT_BUFFERS: Any = _Default("median")
+DEFAULT_BUFFERS: Any = _DefaultText("median")
 
 
 def check_options(
@@ -36,9 +36,9 @@ def check_options(
         if not 0 < examples_cap < math.inf:
             raise SpecError(f"examples_cap must be a finite number > 0, got {examples_cap}")
         if sizes is not None:
-            raise SpecError("give sizes, which you declare, or examples_cap for those that clients claim, not both")
+            raise SpecError("set sizes, which you declare, or examples_cap for those that clients claim, not both")
         if "sample_weights" not in operator.accepts:
-            raise SpecError(f"{operator} takes no sample weights; leave examples_cap out")
+            raise SpecError(f"{operator} takes no sample weights: remove examples_cap")
     if buffers not in ("median", "server"):
         raise SpecError(f"buffers must be 'median' or 'server', got {buffers!r}")
     if exclude_after is not None and not exclude_after >= 1:
@@ -49,14 +49,14 @@ def check_options(
         if operator.needs_server_update:
             raise SpecError(f"{operator} needs an update of the server: pass server_update=train_on_my_data")
     elif SERVER not in operator.vector_names:
-        raise SpecError(f"{operator} does not use an update of the server: leave server_update out")
+        raise SpecError(f"{operator} does not use an update of the server: remove server_update")
     elif not callable(server_update):
         raise ArgumentError(f"server_update must be a function that trains a model, got {type(server_update).__name__}")
 
 
-def as_patterns(name: str, patterns: object) -> tuple[str, ...]:
+def parse_patterns(name: str, patterns: object) -> tuple[str, ...]:
     """Return one shell pattern or several as a tuple. Raises ArgumentError for anything else."""
-    several = tuple(patterns) if isinstance(patterns, Iterable) and not isinstance(patterns, str) else (patterns,)
-    if not all(isinstance(pattern, str) for pattern in several):
+    items = tuple(patterns) if isinstance(patterns, Iterable) and not isinstance(patterns, str) else (patterns,)
+    if not all(isinstance(pattern, str) for pattern in items):
         raise ArgumentError(f"{name} must be patterns of names, such as ('head.*', '0'), got {patterns!r:.80}")
-    return tuple(map(str, several))
+    return tuple(map(str, items))

@@ -19,22 +19,21 @@ import numpy as np
 import byzflow
 from byzflow.engine.result import Aggregation
 from byzflow.errors import CheckpointError, SpecError
-from byzflow_flower.robust.metric_functions import is_flowers
-from byzflow_flower.robust.wrapping import layers_of
+from byzflow_flower.robust.metric_functions import is_from_flower
+from byzflow_flower.robust.wrapping import list_nested_strategies
 
 logger = getLogger("flwr")  # Flower's own
 DOES_NOT_HOLD = "Flower's privacy guarantee does not hold"
 WRAPPER_NAMES = ("DifferentialPrivacy", "DPFedAvg")
 
 
-def is_wrapper(strategy: object) -> bool:
+def is_privacy_wrapper(strategy: object) -> bool:
     """Return whether a strategy is one of Flower's wrappers for differential privacy, of either API."""
-    return any(is_flowers(kind) and kind.__name__.startswith(WRAPPER_NAMES) for kind in type(strategy).__mro__)
+    return any(is_from_flower(base) and base.__name__.startswith(WRAPPER_NAMES) for base in type(strategy).__mro__)
 
 
-def wrappers_in(strategy: object) -> list[Any]:
-    """Return the wrappers among a strategy and those inside it."""
-    return [layer for layer in layers_of(strategy) if is_wrapper(layer)]
+def find_privacy_wrappers(strategy: object) -> list[Any]:
+    return [inner for inner in list_nested_strategies(strategy) if is_privacy_wrapper(inner)]
 
 
 @dataclass(frozen=True)
@@ -48,32 +47,33 @@ class ServerNoise:
         """The divisor of each round's sum."""
         return int(self.wrapper.num_sampled_clients)
 
-    def check(self, operator: byzflow.Operator, options: Sequence[str] = ()) -> None:
+    def check_aggregator(self, operator: byzflow.Operator, options: Sequence[str] = ()) -> None:
         """Raise SpecError unless the aggregator is the proven one. `options` are settings that would change it."""
-        if options or operator.parts != byzflow.parse(_proven_aggregator(self.wrapper)).parts:
-            raise SpecError(f"{DOES_NOT_HOLD} with {' and '.join(options) or operator}: {_both_ways(self.wrapper)}")
+        if options or operator.parts != byzflow.parse(_format_proven_aggregator(self.wrapper)).parts:
+            raise SpecError(
+                f"{DOES_NOT_HOLD} with {' and '.join(options) or operator}: {_describe_remedies(self.wrapper)}"
+            )
 
-    def divide_by_all(self, step: Aggregation, replies: int) -> Aggregation:
+    def divide_by_sampled(self, step: Aggregation, num_replies: int) -> Aggregation:
         """Return the mean of these replies as a mean of all sampled clients, in which the others count as zero."""
-        share = (replies - len(step.rejected)) / self.clients
+        share = (num_replies - len(step.rejected)) / self.clients
         update = {name: np.asarray(values * share, values.dtype) for name, values in step.value.items()}
         return replace(step, value=update, weights=None if step.weights is None else step.weights * share)
 
-    def state(self) -> str:
-        """Return the accountant's state for a checkpoint."""
+    def dump_accountant(self) -> str:
         return json.dumps(self.wrapper.accountant.state_dict())
 
-    def restore(self, state: str | None, file: object) -> None:
+    def restore_accountant(self, state: str | None, file: object) -> None:
         """Give the accountant the state of a checkpoint. Raises CheckpointError if it has none, or another one's."""
         if not state:
             raise CheckpointError(
-                f"{file} holds no privacy accountant, so the epsilon of its rounds is unknown: take another folder"
+                f"{file} holds no privacy accountant, so the epsilon of its rounds is unknown: use another folder"
             )
         try:
             self.wrapper.accountant.load_state_dict(json.loads(state))
         except ValueError as error:
             raise CheckpointError(
-                f"{file} holds another privacy accountant ({error}): use its PrivacyConfig, or take another folder"
+                f"{file} holds another privacy accountant ({error}): use its PrivacyConfig, or another folder"
             ) from None
 
 
@@ -84,10 +84,10 @@ def find_server_noise(strategy: object, operator: byzflow.Operator, options: Seq
     a false epsilon.
     """
     noise = None
-    for wrapper in wrappers_in(strategy):
+    for wrapper in find_privacy_wrappers(strategy):
         if getattr(wrapper, "accountant", None) is not None:
             noise = ServerNoise(wrapper)
-            noise.check(operator, options)
+            noise.check_aggregator(operator, options)
             logger.info("The noise covers the model alone: metrics, the log and the audit tell about single clients")
             logger.info(
                 "Each malicious client moves a step by up to %g / %d. The default aggregator protects better",
@@ -100,19 +100,21 @@ def find_server_noise(strategy: object, operator: byzflow.Operator, options: Seq
 
 def describe_false_guarantee(wrapper: Any, operator: byzflow.Operator) -> str:
     """Return the warning for a wrapper inside `Robust` whose guarantee does not hold."""
-    return f"{DOES_NOT_HOLD} with {operator} around {type(wrapper).__name__}: {_both_ways(wrapper)}"
+    return f"{DOES_NOT_HOLD} with {operator} around {type(wrapper).__name__}: {_describe_remedies(wrapper)}"
 
 
 def warn_of_outer_wrapper(strategy: object) -> None:
     """Warn if a wrapper with noise is among the callers, and is not inside `strategy`."""
-    inner = [vars(wrapper) for wrapper in wrappers_in(strategy)]  # a loop runs on another object with the same state
+    inner = [
+        vars(wrapper) for wrapper in find_privacy_wrappers(strategy)
+    ]  # a loop runs on another object with the same state
     frame = inspect.currentframe()
     while frame := frame and frame.f_back:
         caller: Any = frame.f_locals.get("self") if "self" in frame.f_code.co_varnames else None
-        if is_wrapper(caller) and caller.noise_multiplier and not any(vars(caller) is state for state in inner):
+        if is_privacy_wrapper(caller) and caller.noise_multiplier and not any(vars(caller) is state for state in inner):
             name = type(caller).__name__
             logger.warning(
-                "%s with Robust inside %s: put Robust outside, and %s", DOES_NOT_HOLD, name, _both_ways(caller)
+                "%s with Robust inside %s: put Robust outside, and %s", DOES_NOT_HOLD, name, _describe_remedies(caller)
             )
             return
 
@@ -134,13 +136,13 @@ def allow_zero_step(wrappers: Sequence[Any]) -> Iterator[None]:
             wrapper.clipping_norm = float(wrapper.clipping_norm)
 
 
-def _proven_aggregator(wrapper: Any) -> str:
+def _format_proven_aggregator(wrapper: Any) -> str:
     norm = wrapper.clipping_norm if hasattr(wrapper, "clipping_norm") else wrapper.clip_norm  # as in DPFedAvgFixed
     return f"clipping(c={float(norm)}) | mean"
 
 
-def _both_ways(wrapper: Any) -> str:
-    aggregator = f"{_proven_aggregator(wrapper)!r} alone"
+def _describe_remedies(wrapper: Any) -> str:
+    aggregator = f"{_format_proven_aggregator(wrapper)!r} alone"
     if getattr(wrapper, "accountant", None) is None:
         aggregator = f"fixed clipping of flwr.serverapp with an accountant, and {aggregator}"
     return f"take {aggregator}, or add the noise at the sites with Opacus"

@@ -1,4 +1,4 @@
-"""Selection of the replies that count in a round. Others are rejected, with the node and the reason.
+"""Validation of the replies of a round. Invalid ones are rejected, with the node and the reason.
 
 Arrays are compared with those that were sent. Of the metrics, only the number of examples is checked.
 """
@@ -15,27 +15,27 @@ from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from numpy.typing import NDArray
 
 from byzflow_flower.arrays.npy import BadArray
-from byzflow_flower.arrays.sent_model import SentModel, not_finite
+from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
 from byzflow_flower.audit.round_audit import Rejection
 from byzflow_flower.robust.claims import as_float
 
 Record = TypeVar("Record", ArrayRecord, MetricRecord)
 NO_REPLY = "no reply"
-LONGEST_TRACEBACK = 100_000  # characters that are read
-RAYS = "Exception ClientAppException occurred. Message: "
+MAX_TRACEBACK_CHARS = 100_000
+RAY_ERROR_PREFIX = "Exception ClientAppException occurred. Message: "
 
 
 class BadReply(ValueError):
     """Raised when a reply cannot be used. The message gives the reason."""
 
 
-class NothingLearnt(BadReply):
+class NoExamples(BadReply):
     """Raised for a reply with no examples, or without their number. Honest clients with too little data send such."""
 
 
 @dataclass(frozen=True)
 class Reply:
-    """A reply that counts. `arrays` are views of the received bytes, and empty for an evaluation."""
+    """An accepted reply. `arrays` are views of the received bytes, and empty for an evaluation."""
 
     message: Message
     metrics_name: str
@@ -46,7 +46,6 @@ class Reply:
 
     @property
     def node_id(self) -> int:
-        """The node that sent the reply."""
         return self.message.metadata.src_node_id
 
     def release_arrays(self) -> None:
@@ -60,7 +59,7 @@ class Reply:
 def validate_replies(
     messages: Iterable[Message], asked: Sequence[int], weighted_by: str, sent: SentModel | None
 ) -> tuple[list[Reply], list[Rejection]]:
-    """Return the replies that count, sorted by node id, and the rejected nodes.
+    """Return the accepted replies, sorted by node id, and the rejected nodes.
 
     `asked` has the node of each message that was sent. `weighted_by` is the name of the metric with the number of
     examples. `sent` is None for an evaluation, whose arrays do not matter.
@@ -78,18 +77,20 @@ def validate_replies(
             continue
         unanswered[node] -= 1
         if message.has_error():
-            rejected.append(Rejection(node, f"error {message.error.code}: {_cause(message)}", malformed=False))
+            rejected.append(
+                Rejection(node, f"error {message.error.code}: {_extract_error_reason(message)}", malformed=False)
+            )
             continue
         try:
-            replies.append(_read(message, weighted_by, sent))
-        except (BadReply, BadArray) as problem:
-            rejected.append(Rejection(node, str(problem), malformed=not isinstance(problem, NothingLearnt)))
+            replies.append(_parse_reply(message, weighted_by, sent))
+        except (BadReply, BadArray) as error:
+            rejected.append(Rejection(node, str(error), malformed=not isinstance(error, NoExamples)))
     rejected += [Rejection(node, NO_REPLY, malformed=False) for node in unanswered.elements()]
     replies.sort(key=lambda reply: reply.node_id)  # peers can choose the order of arrival, so it must not matter
     return replies, sorted(rejected, key=lambda rejection: rejection.node_id)
 
 
-def keep_usual_part(replies: Sequence[Reply]) -> tuple[list[Reply], list[Rejection]]:
+def select_majority_part(replies: Sequence[Reply]) -> tuple[list[Reply], list[Rejection]]:
     """Return the replies that hold the most common part of the model, and reject the others."""
     usual = Counter(tuple(reply.arrays) for reply in replies).most_common(1)[0][0] if replies else ()
     reason = "it holds another part of the model than most replies"
@@ -99,52 +100,49 @@ def keep_usual_part(replies: Sequence[Reply]) -> tuple[list[Reply], list[Rejecti
     )
 
 
-def keep_complete(replies: Sequence[Reply], names: Sequence[str]) -> tuple[list[Reply], list[Rejection]]:
+def select_complete_replies(replies: Sequence[Reply], names: Sequence[str]) -> tuple[list[Reply], list[Rejection]]:
     """Return the replies that hold all these arrays, with no other arrays, and reject the others."""
-    kept, rejected = [], []
+    complete, rejected = [], []
     for reply in replies:
         if missing := [name for name in names if name not in reply.arrays]:
             reason = f"it lacks array {missing[0]!r}: with noise at the server, each reply needs all of trained="
             rejected.append(Rejection(reply.node_id, reason))
         else:
-            kept.append(replace(reply, arrays={name: reply.arrays[name] for name in names}))
-    return kept, rejected
+            complete.append(replace(reply, arrays={name: reply.arrays[name] for name in names}))
+    return complete, rejected
 
 
-def _cause(reply: Message) -> str:
+def _extract_error_reason(reply: Message) -> str:
     """Return the reason of a client's error. Of several lines, such as Ray's traceback, this is the last one."""
     reason = reply.error.reason or ""
-    end = reason[-LONGEST_TRACEBACK:].strip().removesuffix("'>").strip()  # Flower puts the error into <'...'>
-    return end.splitlines()[-1].removeprefix(RAYS) if "\n" in end else reason
+    end = reason[-MAX_TRACEBACK_CHARS:].strip().removesuffix("'>").strip()  # Flower puts the error into <'...'>
+    return end.splitlines()[-1].removeprefix(RAY_ERROR_PREFIX) if "\n" in end else reason
 
 
-def _read(message: Message, weighted_by: str, sent: SentModel | None) -> Reply:
+def _parse_reply(message: Message, weighted_by: str, sent: SentModel | None) -> Reply:
     weighted = [(name, record) for name, record in message.content.metric_records.items() if weighted_by in record]
     metrics_name, metrics = weighted[0] if weighted else only_record(message, MetricRecord)
     if weighted_by not in metrics:
-        raise NothingLearnt(f"metric {weighted_by!r} is missing")
+        raise NoExamples(f"metric {weighted_by!r} is missing")
     claim = metrics[weighted_by]
     examples = math.nan if isinstance(claim, list) else as_float(claim)
     if examples == 0:
-        raise NothingLearnt("it has no examples")
+        raise NoExamples("it has no examples")
     if not (math.isfinite(examples) and examples > 0):
         shown = "a list" if isinstance(claim, list) else f"{examples:g}"
         raise BadReply(f"metric {weighted_by!r} is {shown}, must be a finite number > 0")
     if sent is None:
         return Reply(message, metrics_name, metrics, examples)
     arrays_name, record = only_record(message, ArrayRecord)
-    arrays = sent.read(record, part=True)
-    if problem := not_finite({name: arrays[name] for name in sent.buffers if name in arrays}):
-        raise BadReply(problem)  # weights are checked later, when they are aggregated
+    arrays = sent.read_arrays(record, allow_partial=True)
+    if fault := describe_non_finite({name: arrays[name] for name in sent.buffers if name in arrays}):
+        raise BadReply(fault)  # weights are checked later, when they are aggregated
     return Reply(message, metrics_name, metrics, examples, arrays_name, arrays)
 
 
 def only_record(message: Message, kind: type[Record]) -> tuple[str, Record]:
-    """Return the only record of this kind in the message, with its name.
-
-    Raises BadReply if there is none, or more than one.
-    """
-    found = [(name, record) for name, record in message.content.items() if isinstance(record, kind)]
-    if len(found) != 1:
-        raise BadReply(f"it holds {len(found)} {kind.__name__}s, must be 1")
-    return found[0]
+    """Return the only record of this kind in the message, with its name. Raises BadReply for none or several."""
+    records = [(name, record) for name, record in message.content.items() if isinstance(record, kind)]
+    if len(records) != 1:
+        raise BadReply(f"it holds {len(records)} {kind.__name__}s, must be 1")
+    return records[0]

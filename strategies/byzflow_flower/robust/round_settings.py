@@ -15,12 +15,12 @@ from byzflow.aggregation.participation import DEFAULT, aggregator_for, f_of_samp
 from byzflow.errors import SpecError, TooFewClients
 
 log = getLogger("flwr").log  # Flower's own logger
-FRACTION = 0.2  # of all nodes may be malicious, if f="auto" and no fraction is given
-ROUNDS = 100  # assumed number of rounds, if it is not given
+DEFAULT_FRACTION = 0.2  # of all nodes may be malicious, if f="auto" and no fraction is given
+DEFAULT_NUM_ROUNDS = 100  # assumed if the number of rounds is unknown
 
 
 @dataclass(frozen=True)
-class Rule:
+class RoundSettings:
     """An aggregator and its f: a number for each round, or "auto", which follows from the fraction of malicious nodes.
 
     With "auto", ceil(fraction x connected) nodes may be malicious. f is chosen so that, with a probability of 99 %, no
@@ -38,96 +38,98 @@ class Rule:
         if self.f is None and self.fraction is not None:
             object.__setattr__(self, "f", "auto")
         if self.f == "auto" and self.fraction is None:
-            object.__setattr__(self, "fraction", FRACTION)
+            object.__setattr__(self, "fraction", DEFAULT_FRACTION)
         if self.f != "auto":
             if self.f is not None and (isinstance(self.f, bool) or not isinstance(self.f, int) or self.f < 0):
                 hint = f": write f={self.f}, without quotes" if str(self.f).isdecimal() else ""
                 raise SpecError(f"f must be an integer >= 0 or 'auto', got {self.f!r}{hint}")
             if self.fraction is not None:
-                raise SpecError(f"give f={self.f!r} or fraction={self.fraction}, not both")
-            self.operator(self.f)
+                raise SpecError(f"set f={self.f!r} or fraction={self.fraction}, not both")
+            self.build_operator(self.f)
             return
-        if not _is_number(self.fraction) or not 0 <= self.fraction < 0.5:  # type: ignore[operator]
+        if (
+            isinstance(self.fraction, bool)
+            or not isinstance(self.fraction, int | float)
+            or not 0 <= self.fraction < 0.5
+        ):
             raise SpecError(f"fraction must be a number >= 0 and < 0.5, got {self.fraction!r}")
         for f in (1, 2) if self.fraction else (0,):  # an aggregator that sets its own f fails for one of the two
-            self.operator(f)
+            self.build_operator(f)
 
-    def operator(self, f: int | None) -> byzflow.Operator:
-        """Return the aggregator with this f."""
+    def build_operator(self, f: int | None) -> byzflow.Operator:
         operator = aggregator_for(self.aggregator, f)
         if not self.per_layer:
             return operator
         layerwise = byzflow.installed().find("layerwise").operator
         return operator if isinstance(operator, layerwise) else layerwise(rule=operator)  # type: ignore[call-arg]
 
-    def malicious(self, connected: int) -> int:
+    def count_malicious(self, connected: int) -> int:
         """Return how many of all connected nodes may be malicious with f="auto"."""
         assert self.fraction is not None
         return math.ceil(self.fraction * connected - 1e-9)  # 0.1 * 30 is slightly more than 3
 
-    def f_of_round(self, sampled: int, connected: int, rounds: int) -> int | None:
+    def choose_f(self, sampled: int, connected: int, rounds: int) -> int | None:
         """Return the f of a round, or None if none was given."""
         if self.f != "auto":
             return self.f
-        return f_of_sample(connected, self.malicious(connected), sampled, rounds)
+        return f_of_sample(connected, self.count_malicious(connected), sampled, rounds)
 
-    def check(self, sampled: int, connected: int, rounds: int) -> None:
+    def check_enough_clients(self, sampled: int, connected: int, rounds: int) -> None:
         """Raise TooFewClients, with the next step, if a round has too few clients for the aggregator."""
-        f = self.f_of_round(sampled, connected, rounds)
-        operator = self.operator(f)
+        f = self.choose_f(sampled, connected, rounds)
+        operator = self.build_operator(f)
         needed = participants_needed(operator, operator.declared or f or 0)
         if sampled >= needed:
             operator.check(sampled)
             return
-        sample = smallest_sample(self.operator, connected, self.malicious(connected), rounds) if self.f == "auto" else 0
-        why = (
+        sample = (
+            smallest_sample(self.build_operator, connected, self.count_malicious(connected), rounds)
+            if self.f == "auto"
+            else 0
+        )
+        message = (
             f"a round has {sampled} clients, {operator} needs {needed}: sample more (fraction_train, min_train_nodes) "
             "or lower f"
         )
         if connected < needed:
-            why = (
+            message = (
                 f"{connected} nodes are connected, {operator} needs {needed}: start more, in a simulation with "
                 f'flwr run . --federation-config "num-supernodes={max(10, needed)}"'
             )
         if sample:
-            why = (
-                f"{self.malicious(connected)} of {connected} nodes may be malicious, so up to {f} in a sample of "
+            message = (
+                f"{self.count_malicious(connected)} of {connected} nodes may be malicious, so up to {f} in a sample of "
                 f"{sampled}, and {operator} needs {needed} clients then: sample at least {sample} (fraction_train)"
             )
-        raise TooFewClients(str(operator), needed, sampled, why)
+        raise TooFewClients(str(operator), needed, sampled, message)
 
     def __str__(self) -> str:
-        """Return the aggregator, and its f as it was given."""
         if self.f != "auto":
-            return str(self.operator(self.f))
+            return str(self.build_operator(self.f))
         return f"{self.aggregator or DEFAULT}, f for {self.fraction:.0%} malicious nodes"
 
 
-def clients_of_a_round(strategy: Strategy, grid: Grid) -> int | None:
+def predict_sample_size(strategy: Strategy, grid: Grid) -> int | None:
     """Return how many of the connected nodes a strategy of Flower will sample, or None if that is not known."""
-    fraction, least = getattr(strategy, "fraction_train", None), getattr(strategy, "min_train_nodes", None)
-    own = not type(strategy).configure_train.__module__.startswith("flwr.")
-    if own or not fraction or least is None:
+    fraction, minimum = getattr(strategy, "fraction_train", None), getattr(strategy, "min_train_nodes", None)
+    has_own_sampling = not type(strategy).configure_train.__module__.startswith("flwr.")
+    if has_own_sampling or not fraction or minimum is None:
         return None
     connected = len(set(grid.get_node_ids()))
-    if connected < max(least, getattr(strategy, "min_available_nodes", 0)):
+    if connected < max(minimum, getattr(strategy, "min_available_nodes", 0)):
         return None  # Flower waits for more
-    return max(int(connected * float(fraction)), int(least))
+    return max(int(connected * float(fraction)), int(minimum))
 
 
-def warn_of_waiting(strategy: Strategy, f: int, connected: int) -> None:
+def warn_if_flower_may_hang(strategy: Strategy, f: int, connected: int) -> None:
     """Log a warning if Flower would wait without limit for its minimum of nodes once f nodes leave."""
-    sure = max(0, connected - f)
+    staying = max(0, connected - f)
     for name in ("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"):
         minimum = getattr(strategy, name, 0)
-        if minimum > sure:
+        if minimum > staying:
             log(
                 WARNING,
                 "configure_train: %s=%d, but with f=%d only %d of the %d nodes are sure to stay, and Flower waits "
                 "without limit for one that leaves; lower %s",
-                *(name, minimum, f, sure, connected, name),
+                *(name, minimum, f, staying, connected, name),
             )
-
-
-def _is_number(value: object) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool)

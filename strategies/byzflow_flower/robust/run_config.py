@@ -1,6 +1,6 @@
 """Options of `Robust` in an app's run-config, whose values are bool, int, float and str.
 
-The app's own keys stand in the same table. So each new key gets the prefix "robust-".
+The app's own keys are in the same table. So each new key gets the prefix "robust-".
 """
 
 from __future__ import annotations
@@ -35,14 +35,8 @@ KEYS: Mapping[str, tuple[tuple[type, ...], str]] = {
     "robust-sizes": ((str,), "sizes"),
 }
 UNSET_IF_EMPTY = (
-    "aggregator",
-    "examples-cap",
-    "exclude-after",
-    "audit-file",
-    "tensorboard-dir",
-    "robust-checkpoint",
-    "robust-sizes",
-)
+    "aggregator", "examples-cap", "exclude-after", "audit-file", "tensorboard-dir", "robust-checkpoint", "robust-sizes",
+)  # fmt: skip
 WORDS = {str: "a string", int: "an integer", float: "a number", bool: "true or false"}
 MODEL_SUFFIXES = (
     ".bin", ".ckpt", ".gguf", ".h5", ".hdf5", ".joblib", ".json", ".keras", ".msgpack", ".npy", ".npz", ".onnx",
@@ -50,7 +44,7 @@ MODEL_SUFFIXES = (
 )  # fmt: skip
 
 
-def options_in(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
+def read_options(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
     """Return the arguments of `Robust`, without the strategy. Other keys belong to the app and are ignored.
 
     Raises SpecError, with the key, for a value of the wrong type, and for a misspelt key.
@@ -76,6 +70,9 @@ def options_in(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
     return options
 
 
+options_in = read_options  # the released name
+
+
 def _parse_sizes(text: str) -> dict[int, float]:
     """Return the sizes of a text such as "4711:20000, 815:600". Raises SpecError."""
     pairs = [pair.partition(":") for pair in text.split(",")]
@@ -89,15 +86,17 @@ def _parse_sizes(text: str) -> dict[int, float]:
 
 
 def _check_spelling(run_config: Mapping[str, Scalar]) -> None:
-    """Raise SpecError for a key that is nearly one of KEYS. Only warn where a released version left it to the app."""
+    """Raise SpecError for a key that is nearly one of KEYS. Only warn where a release left that key to the app."""
     unused = KEYS.keys() - run_config.keys()
     bare = {key for key in unused if not key.startswith(PREFIX)}
     for key in sorted(run_config.keys() - KEYS.keys()):
-        if near := get_close_matches(key, bare, n=1, cutoff=0.9):
-            raise SpecError(f"run-config: {key!r} is not known; did you mean {near[0]!r}?")
+        if matches := get_close_matches(key, bare, n=1, cutoff=0.9):
+            raise SpecError(f"run-config: {key!r} is not known; did you mean {matches[0]!r}?")
         spelling = key.lower().replace("_", "-")
-        if near := get_close_matches(spelling, unused, n=1, cutoff=0.9) or list(bare & {spelling.removeprefix(PREFIX)}):
-            logger.warning("run-config: Robust ignores the key %r; did you mean %r?", key, near[0])
+        if matches := get_close_matches(spelling, unused, n=1, cutoff=0.9) or list(
+            bare & {spelling.removeprefix(PREFIX)}
+        ):
+            logger.warning("run-config: Robust ignores the key %r; did you mean %r?", key, matches[0])
 
 
 def _read_bare_checkpoint(run_config: Mapping[str, Scalar]) -> str:
@@ -116,7 +115,7 @@ def _read_bare_checkpoint(run_config: Mapping[str, Scalar]) -> str:
         )
         return value
     logger.warning(
-        "run-config: checkpoint = %r is no folder, so Robust leaves it to your app and saves no run. "
+        "run-config: checkpoint = %r is not a folder, so Robust leaves it to your app and saves no run. "
         'Set robust-checkpoint to a folder, or to "" for none',
         value,
     )
@@ -130,5 +129,5 @@ def _can_be_run_folder(name: str) -> bool:
         return True
     if "://" in name or path.suffix.lower() in MODEL_SUFFIXES:
         return False
-    parent = next(place for place in (path, *path.parents) if os.path.lexists(place))
+    parent = next(ancestor for ancestor in (path, *path.parents) if os.path.lexists(ancestor))
     return os.path.isdir(parent) and os.access(parent, os.W_OK)

@@ -11,10 +11,11 @@ import numpy as np
 from flwr.app import ArrayRecord, Message
 from numpy.typing import NDArray
 
-from byzflow_flower.arrays import trained_arrays as partial
+from byzflow.common.name_lists import join_names
 from byzflow_flower.arrays.npy import encode
 from byzflow_flower.arrays.sent_model import Arrays, SentModel
 from byzflow_flower.arrays.ties import Ties
+from byzflow_flower.arrays.trained_arrays import add_frozen_arrays, extract_sent_model, select_trained_arrays
 from byzflow_flower.robust.replies import Reply
 
 logger = getLogger("flwr")  # Flower's own
@@ -31,29 +32,25 @@ class ServerModel:
         self.buffers: Arrays = {}  # their values in the next model
         self._constants: Collection[str] | None = None  # found in the first model that is sent
         self._attached: frozenset[str] = frozenset()
-        self._compared = False
+        self._has_matched = False
 
-    def send(
-        self,
-        messages: Sequence[Message],
-        names: Collection[str],
-        trained: Sequence[str],
-        buffer_names: Sequence[str] | None,
+    def record_sent_model(
+        self, messages: Sequence[Message], names: Collection[str], trained: Sequence[str], buffers: Sequence[str] | None
     ) -> None:
-        """Take the model from the messages of a round. `names` are those of the model that the strategy was given."""
-        self.record = partial.model_in(messages)
-        part = partial.trained(self.record, trained)
-        self.sent = SentModel.of(part, buffer_names, self._constants, self.record.keys() - part.keys())
+        """Take the model from a round's messages. `names` are those of the model that the strategy was given."""
+        self.record = extract_sent_model(messages)
+        part = select_trained_arrays(self.record, trained)
+        self.sent = SentModel.from_record(part, buffers, self._constants, self.record.keys() - part.keys())
         self._attached = frozenset(name for name in self.record if names and name not in names)
         if self._constants is None:
-            self.ties.check(self.record)
+            self.ties.check_against_model(self.record)
             if named := ", ".join(sorted(self.sent.constants)[:3]):
                 logger.warning("configure_train: arrays with Inf, such as %s, are constant: nothing trains them", named)
-            if warning := self.sent.too_many_integers():
+            if warning := self.sent.describe_integer_excess():
                 logger.warning("configure_train: %s", warning)
         self._constants = self.sent.constants
 
-    def compare(self, replies: Sequence[Reply], f: int) -> None:
+    def match_returned_arrays(self, replies: Sequence[Reply], f: int) -> None:
         """Find ties, and arrays that are only for the clients, by the names that clients send back.
 
         A name counts if more than f clients send it, so that no malicious ones can untie an array.
@@ -64,43 +61,38 @@ class ServerModel:
         self.record = ArrayRecord({name: array for name, array in self.record.items() if name not in unexpected})
         if not (sent_back := {name for name, count in senders.items() if count > f}):
             return
-        self.ties.guess(self.record, sent_back)
+        self.ties.guess_from_equal_arrays(self.record, sent_back)
         untouched = [
             name
             for name in self.sent.arrays
             if name in self.record and not senders[name] and name not in self.ties.leaders
         ]
-        if untouched and not self._compared:
-            more = f" and {len(untouched) - 3} more" if len(untouched) > 3 else ""
+        if untouched and not self._has_matched:
             logger.warning(
                 "aggregate_train: no client sends back %s, so the server keeps its values; trained= names the expected "
                 "arrays",
-                ", ".join(map(repr, untouched[:3])) + more,
+                join_names(map(repr, untouched), 3),
             )
-        self._compared = True
+        self._has_matched = True
 
-    def after_update(self, update: dict[str, NDArray[Any]], all_floats: bool) -> ArrayRecord:
+    def apply_update(self, update: dict[str, NDArray[Any]], all_floats: bool) -> ArrayRecord:
         """Return the whole model after an update, for the strategy. `update` is emptied.
 
         With `all_floats`, untrained integers become floats too, because Flower's clipping multiplies them in place.
         """
-        model = partial.completed(self.sent.offered(update), self.sent.arrays, self.record)
-        return ArrayRecord(
-            {
-                name: encode(array.numpy().astype(np.float64))
-                if all_floats and np.dtype(array.dtype).kind != "f"
-                else array
-                for name, array in model.items()
-                if name in self.record
-            }
-        )
+        model = add_frozen_arrays(self.sent.apply_update_for_strategy(update), self.sent.arrays, self.record)
+        arrays = {name: array for name, array in model.items() if name in self.record}
+        for name, array in arrays.items():
+            if all_floats and np.dtype(array.dtype).kind != "f":
+                arrays[name] = encode(array.numpy().astype(np.float64))
+        return ArrayRecord(arrays)
 
-    def of_client(self, reply: Reply, model: ArrayRecord) -> ArrayRecord:
+    def with_client_arrays(self, reply: Reply, model: ArrayRecord) -> ArrayRecord:
         """Return `model` with the client's own values for all arrays whose next values are not decided yet."""
         own = reply.arrays.keys() - self.buffers.keys()
         return ArrayRecord({name: encode(reply.arrays[name]) if name in own else model[name] for name in model})
 
-    def finish(self, arrays: ArrayRecord) -> ArrayRecord:
+    def finalize_model(self, arrays: ArrayRecord) -> ArrayRecord:
         """Return the model that is sent out next, with the dtypes sent, new buffers and all untrained arrays."""
-        restored = self.sent.restored(arrays, self.buffers)
-        return self.ties.apply(partial.completed(restored, self.sent.arrays, self.record))
+        restored = self.sent.restore_dtypes_and_buffers(arrays, self.buffers)
+        return self.ties.copy_to_tied_names(add_frozen_arrays(restored, self.sent.arrays, self.record))

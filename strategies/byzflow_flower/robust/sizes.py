@@ -12,10 +12,11 @@ from numbers import Integral
 
 import byzflow
 from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
+from byzflow.common.name_lists import join_names
 from byzflow.errors import ArgumentError, FederationError
 
 logger = getLogger("flwr")  # Flower's own
-SHOWN = 5  # node ids in a message
+MAX_SHOWN_NODES = 5
 
 
 class NodeSizes:
@@ -27,7 +28,7 @@ class NodeSizes:
                 f"sizes must map node ids to numbers, got {sizes!r:.80}: `flwr supernode list` shows the ids"
             )
         self._sizes = {int(node): size for node, size in sizes.items()}
-        check_sizes(self._by_name(), operator, f)
+        check_sizes(self._key_by_name(), operator, f)
         self._smallest = min(self._sizes.values())
         self._started = False
         self._undeclared: set[int] = set()
@@ -38,24 +39,26 @@ class NodeSizes:
         A node that connects later must not end the run. It gets the smallest size.
         """
         unknown = sorted(set(connected) - self._sizes.keys() - self._undeclared)
-        named = ", ".join(map(str, unknown[:SHOWN])) + (f" and {len(unknown) - SHOWN} more" * (len(unknown) > SHOWN))
+        named = join_names(unknown, MAX_SHOWN_NODES)
         if not self._started:
             if unknown:
                 raise FederationError(f"sizes lacks the connected nodes {named}: declare a size for each node id")
-            logger.warning("%s", describe_protection(self._by_name(), f, sampled if sampled < len(connected) else None))
+            logger.warning(
+                "%s", describe_protection(self._key_by_name(), f, sampled if sampled < len(connected) else None)
+            )
         elif unknown:
             logger.warning("sizes lacks the new nodes %s, so each gets the smallest size, %g", named, self._smallest)
         self._started = True
         self._undeclared.update(unknown)
 
-    def of_round(
+    def list_for_round(
         self, replied: Sequence[int], sampled: Sequence[int], connected: Collection[int], n: int
     ) -> list[float]:
         """Return n sizes: of the nodes that replied, of the other sampled ones, and of the largest that have left."""
         silent = (Counter(sampled) - Counter(replied)).elements()
         sizes = [self._sizes.get(node, self._smallest) for node in (*replied, *silent)]
-        gone = sorted((size for node, size in self._sizes.items() if node not in connected), reverse=True)
-        return [*sizes, *gone, *[self._smallest] * n][:n]
+        departed = sorted((size for node, size in self._sizes.items() if node not in connected), reverse=True)
+        return [*sizes, *departed, *[self._smallest] * n][:n]
 
-    def _by_name(self) -> dict[str, float]:
+    def _key_by_name(self) -> dict[str, float]:
         return {str(node): size for node, size in self._sizes.items()}

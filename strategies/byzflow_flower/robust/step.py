@@ -34,10 +34,10 @@ from byzflow_flower.robust.replies import Reply
 
 SERVER = "server"
 """The argument of aggregators for the server's own update."""
-PLACES, WIDE = 64, 1 << 11  # where distances are looked at in a large model, and how many coordinates there
+SAMPLED_SPANS, SPAN_WIDTH = 64, 1 << 11  # coordinates from which the distances in a large model are estimated
 
 
-def robust_step(
+def aggregate_updates(
     operator: byzflow.Operator,
     f: int,
     sent: SentModel,
@@ -49,40 +49,42 @@ def robust_step(
 ) -> Aggregation:
     """Aggregate the updates of a round's replies; `missing` clients sent none that can be used.
 
-    Its value has the arrays that somebody sent. With `audit` its distances are always there. Raises RowsError if no
+    Its value has the arrays that any client sent. With `audit` it always has distances. Raises RowsError if no
     reply can be used, and NotEnoughSenders if the round was too small for the aggregator. `sizes` are declared:
     one for each reply, and then one for each missing client.
     """
     if not replies:
         raise RowsError("no reply can be used")
-    parts = _parts(sent, replies)
+    parts = _group_weights_by_senders(sent, replies)
     results: dict[tuple[int, ...], Aggregation] = {}
     failures: list[RowsError] = []
-    for places, names in parts.items():
-        rows = sent.updates([replies[place].arrays for place in places], names)
-        own = with_votes(operator, extras, places, len(replies))
-        if SERVER in own:
-            own[SERVER] = {name: own[SERVER][name] for name in names}
-        absent = missing + len(replies) - len(places)
-        order = [*places, *sorted(set(range(len(replies) + missing)) - set(places))]
-        declared = None if sizes is None else [sizes[place] for place in order]
+    for indices, names in parts.items():
+        rows = sent.view_updates([replies[index].arrays for index in indices], names)
+        part_extras = with_votes(operator, extras, indices, len(replies))
+        if SERVER in part_extras:
+            part_extras[SERVER] = {name: part_extras[SERVER][name] for name in names}
+        absent = missing + len(replies) - len(indices)
+        order = [*indices, *sorted(set(range(len(replies) + missing)) - set(indices))]
+        declared = None if sizes is None else [sizes[index] for index in order]
         try:
-            result = aggregate_round(operator, rows, absent, f=f, audit=audit, extras=own, sizes=declared)
+            result = aggregate_round(operator, rows, absent, f=f, audit=audit, extras=part_extras, sizes=declared)
         except RowsError as error:  # this part stays as it is: a client that sends it alone must not stop the others
             failures.append(error)
             continue
         if audit and result.distances is None:
-            result = replace(result, distances=_distances(rows, result.value))
-        results[places] = result
+            result = replace(result, distances=_estimate_distances(rows, result.value))
+        results[indices] = result
     if not results:
         raise failures[0]
-    if len(parts) == 1 and len(places) == len(replies):
+    if len(parts) == 1 and len(indices) == len(replies):
         return result
-    faulty = {place for place, reply in enumerate(replies) if failures and sent.fault(reply.arrays)}
+    faulty = {
+        index for index, reply in enumerate(replies) if failures and sent.describe_non_finite_update(reply.arrays)
+    }
     return _join_parts(results, len(replies), faulty)
 
 
-def server_update_of(
+def compute_server_update(
     train: Callable[[ArrayRecord], ArrayRecord], model: ArrayRecord, sent: SentModel
 ) -> dict[str, NDArray[Any]]:
     """Return the update of the server itself, which may train a part of the model. Raises FederationError."""
@@ -90,67 +92,67 @@ def server_update_of(
     try:
         if not isinstance(returned, ArrayRecord):
             raise BadArray(f"got {type(returned).__name__}, not an ArrayRecord")
-        arrays = sent.read(ArrayRecord({k: v for k, v in returned.items() if k not in sent.untrained}), part=True)
+        arrays = sent.read_arrays(
+            ArrayRecord({k: v for k, v in returned.items() if k not in sent.untrained}), allow_partial=True
+        )
     except BadArray as error:
         raise FederationError(f"server_update must return the model that it got, after training: {error}") from None
-    if fault := sent.fault(arrays):
+    if fault := sent.describe_non_finite_update(arrays):
         raise FederationError(f"server_update returned a model that cannot be used: {fault}")
-    return sent.update(arrays)
+    return sent.compute_update(arrays)
 
 
-def check_memory(state: Mapping[str, Any], sent: SentModel) -> None:
+def check_state_shapes(state: Mapping[str, Any], sent: SentModel) -> None:
     """Raise FederationError if vectors that were loaded belong to another model. Each round would then be lost."""
     shapes = {name: sent.arrays[name].shape for name in sent.weights}
     for name, value in state.items():
         for entry in value.values() if isinstance(value, ByNode) else [value]:
             arrays = entry.items() if isinstance(entry, Mapping) else ()
             if wrong := next((key for key, array in arrays if tuple(array.shape) != shapes.get(key)), ""):
-                what = f"the {name} that load_state read is of another model, see array {wrong!r}"
-                raise FederationError(f"{what}: start with the model that it was saved with, or load no state")
+                problem = f"the {name} that load_state read belongs to another model (array {wrong!r} differs)"
+                raise FederationError(f"{problem}: start with the model that it was saved with, or load no state")
 
 
-def by_node(replies: Sequence[Reply], values: Tensor | None, rejected: Collection[int]) -> dict[int, float]:
+def sum_by_node(replies: Sequence[Reply], values: Tensor | None, rejected: Collection[int]) -> dict[int, float]:
     """Return the weights or distances of a step by node. A node that was asked twice gets the sum."""
     totals: dict[int, float] = {}
-    for place, reply in enumerate(replies):
-        if values is not None and place not in rejected:
-            totals[reply.node_id] = totals.get(reply.node_id, 0.0) + float(values[place])
+    for index, reply in enumerate(replies):
+        if values is not None and index not in rejected:
+            totals[reply.node_id] = totals.get(reply.node_id, 0.0) + float(values[index])
     return totals
 
 
-def norm_of(update: Mapping[str, NDArray[Any]]) -> float:
-    """Return the Euclidean norm of all arrays together."""
+def compute_norm(update: Mapping[str, NDArray[Any]]) -> float:
     return math.sqrt(sum(float(np.vdot(values, values)) for values in update.values()))
 
 
-def _distances(rows: Shifted, value: Any) -> Tensor:
-    """Return the distances of the updates to the result, (n,). In a large model, random places give an estimate."""
+def _estimate_distances(rows: Shifted, value: Any) -> Tensor:
+    """Return the distances of the updates to the result, (n,). In a large model, random spans give an estimate."""
     result = Rows.of([value])
     d = rows.layout.d
-    if d <= 2 * PLACES * WIDE:
+    if d <= 2 * SAMPLED_SPANS * SPAN_WIDTH:
         return distances(rows, result)
-    squares, seen = torch.zeros(rows.n, dtype=torch.float64), 0
+    squares, coordinates = torch.zeros(rows.n, dtype=torch.float64), 0
     ends = np.cumsum([leaf.numel for leaf in rows.layout.leaves])
-    for place in (SystemRandom().randrange(d) for _ in range(PLACES)):  # numpy's generators take 3 MB to import
-        leaf = int(np.searchsorted(ends, place, side="right"))
+    for index in (SystemRandom().randrange(d) for _ in range(SAMPLED_SPANS)):  # numpy's generators take 3 MB to import
+        leaf = int(np.searchsorted(ends, index, side="right"))
         end = rows.layout.leaves[leaf].numel
-        start = place - int(ends[leaf]) + end
-        span = Span(leaf, min(start, max(0, end - WIDE)), min(start + WIDE, end))
+        start = index - int(ends[leaf]) + end
+        span = Span(leaf, min(start, max(0, end - SPAN_WIDTH)), min(start + SPAN_WIDTH, end))
         squares += distances(rows.cut(span), result.cut(span)).square()
-        seen += span.stop - span.start
-    return (squares * d / seen).sqrt()
+        coordinates += span.stop - span.start
+    return (squares * d / coordinates).sqrt()
 
 
-def _parts(sent: SentModel, replies: Sequence[Reply]) -> dict[tuple[int, ...], list[str]]:
-    """Return the names of the weights, grouped by the replies that hold them."""
+def _group_weights_by_senders(sent: SentModel, replies: Sequence[Reply]) -> dict[tuple[int, ...], list[str]]:
     parts: dict[tuple[int, ...], list[str]] = {}
     for name in sent.weights:
-        if places := tuple(place for place, reply in enumerate(replies) if name in reply.arrays):
-            parts.setdefault(places, []).append(name)
+        if indices := tuple(index for index, reply in enumerate(replies) if name in reply.arrays):
+            parts.setdefault(indices, []).append(name)
     return parts
 
 
-def _join_parts(found: Mapping[tuple[int, ...], Aggregation], n: int, faulty: Collection[int]) -> Aggregation:
+def _join_parts(results: Mapping[tuple[int, ...], Aggregation], n: int, faulty: Collection[int]) -> Aggregation:
     """Return one step made of several parts.
 
     Weights are means over all coordinates. Distances are scaled as if each client had sent all parts.
@@ -158,14 +160,14 @@ def _join_parts(found: Mapping[tuple[int, ...], Aggregation], n: int, faulty: Co
     update: dict[str, NDArray[Any]] = {}
     weights, squares, sizes = (torch.zeros(n, dtype=torch.float64) for _ in range(3))
     rejected = set(faulty)
-    for places, result in found.items():
+    for indices, result in results.items():
         size = sum(values.size for values in result.value.values())
         update |= result.value
-        at = list(places)
-        weights[at] += size * (0 if result.weights is None else result.weights)
-        squares[at] += 0 if result.distances is None else result.distances.square()
-        sizes[at] += size
-        rejected |= {places[row] for row in result.rejected}
+        rows = list(indices)
+        weights[rows] += size * (0 if result.weights is None else result.weights)
+        squares[rows] += 0 if result.distances is None else result.distances.square()
+        sizes[rows] += size
+        rejected |= {indices[row] for row in result.rejected}
     total = sum(values.size for values in update.values())
     audited = result.distances is not None
     return replace(
@@ -175,5 +177,5 @@ def _join_parts(found: Mapping[tuple[int, ...], Aggregation], n: int, faulty: Co
         weights=weights / total if audited else None,
         distances=(squares * total / sizes).sqrt() if audited else None,
         rejected=tuple(sorted(rejected)),
-        votes=max(each.votes for each in found.values()),
+        votes=max(part.votes for part in results.values()),
     )

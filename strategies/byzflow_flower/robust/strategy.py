@@ -20,23 +20,41 @@ from byzflow.aggregation.participation import Disagreement, common_fault
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ArgumentError, ByzflowError, FederationError, NotEnoughSenders, RowsError, SpecError
-from byzflow_flower.arrays.buffers import mean_buffers, median_buffers
-from byzflow_flower.arrays.sent_model import not_finite
+from byzflow_flower.arrays.buffers import compute_mean_buffers, compute_median_buffers
+from byzflow_flower.arrays.sent_model import describe_non_finite
 from byzflow_flower.audit import reputation
 from byzflow_flower.audit.round_audit import Rejection, RoundAudit
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.robust import privacy
-from byzflow_flower.robust.checkpoint import ResumableRun, file_in
-from byzflow_flower.robust.inner_strategy import WrappedStrategy, check_strategy
-from byzflow_flower.robust.log_filter import plain_errors
-from byzflow_flower.robust.options import DEFAULT_BUFFERS, as_patterns, check_options
-from byzflow_flower.robust.replies import NO_REPLY, Reply, keep_complete, keep_usual_part, validate_replies
-from byzflow_flower.robust.round_settings import ROUNDS, Rule, clients_of_a_round, warn_of_waiting
-from byzflow_flower.robust.run_config import Scalar, options_in
+from byzflow_flower.robust.checkpoint import ResumableRun, prepare_checkpoint_file
+from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
+from byzflow_flower.robust.log_filter import install_error_log_filter
+from byzflow_flower.robust.options import DEFAULT_BUFFERS, check_options, parse_patterns
+from byzflow_flower.robust.replies import (
+    NO_REPLY,
+    Reply,
+    select_complete_replies,
+    select_majority_part,
+    validate_replies,
+)
+from byzflow_flower.robust.round_settings import (
+    DEFAULT_NUM_ROUNDS,
+    RoundSettings,
+    predict_sample_size,
+    warn_if_flower_may_hang,
+)
+from byzflow_flower.robust.run_config import Scalar, read_options
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.sizes import NodeSizes
-from byzflow_flower.robust.step import SERVER, by_node, check_memory, norm_of, robust_step, server_update_of
-from byzflow_flower.robust.wrapping import layers_of, with_outer_steps
+from byzflow_flower.robust.step import (
+    SERVER,
+    aggregate_updates,
+    check_state_shapes,
+    compute_norm,
+    compute_server_update,
+    sum_by_node,
+)
+from byzflow_flower.robust.wrapping import list_nested_strategies, wrap_with_outer_steps
 
 log = getLogger("flwr").log  # Flower's own logger
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -82,7 +100,8 @@ class Robust(Strategy):
     aggregator : such as "median", "krum" or "arc | nnm | trimmed_mean", or an operator; by default "arc | caf", or the
         mean for f = 0.
     f : malicious clients of a round to withstand; unsure, take a fifth, rounded up. "auto": a `fraction` of all
-        connected nodes may be malicious, and f is the most of them that a sample holds (see `byzflow.aggregation.participation`).
+        connected nodes may be malicious, and f is the most of them that a sample holds (see
+        `byzflow.aggregation.participation`).
     fraction : that share, 0 to below 0.5, by default 0.2; implies f="auto".
     per_layer : apply the aggregator to every array by itself, so that each layer has weights of its own.
     exclude_after : a node is asked no more after so many (>= 1) of its replies were malformed; None for never. Only
@@ -145,13 +164,13 @@ class Robust(Strategy):
         server_update: Callable[[ArrayRecord], ArrayRecord] | None = None,
         checkpoint: str | Path | None = None,
     ) -> None:
-        plain_errors()
+        install_error_log_filter()
         check_strategy(strategy)
-        if any(isinstance(layer, Robust) for layer in layers_of(strategy)):
+        if any(isinstance(layer, Robust) for layer in list_nested_strategies(strategy)):
             raise SpecError("this strategy is in a Robust already: one is enough")
-        self.rule = Rule(aggregator, f, fraction, per_layer)
+        self.rule = RoundSettings(aggregator, f, fraction, per_layer)
         first_f = self.rule.f if self.rule.f != "auto" else int(self.rule.fraction != 0)
-        self.operator = self.rule.operator(first_f)
+        self.operator = self.rule.build_operator(first_f)
         self.f: int = self.operator.declared or first_f or 0
         conflicts = {
             "per_layer": per_layer,
@@ -166,26 +185,26 @@ class Robust(Strategy):
             raise SpecError("audit_file and tensorboard_dir need the audit: remove them, or remove audit=False")
         self.examples_cap = examples_cap
         self.buffers = buffers if self._noise is None else "server"
-        self.buffer_names = None if buffer_names is None else as_patterns("buffer_names", buffer_names)
-        self.trained = as_patterns("trained", trained)
+        self.buffer_names = None if buffer_names is None else parse_patterns("buffer_names", buffer_names)
+        self.trained = parse_patterns("trained", trained)
         self.state: Mapping[str, Any] = {}
         self._sizes = None if sizes is None else NodeSizes(sizes, self.operator, self.f)
         self._server_update = server_update
         self._audits = audit
         self._trail = AuditTrail(exclude_after, audit_file, tensorboard_dir)
-        self._checkpoint = None if checkpoint is None else file_in(checkpoint)
+        self._checkpoint = None if checkpoint is None else prepare_checkpoint_file(checkpoint)
         self._run: ResumableRun | None = None
         self._model = ServerModel(tied)
         self._plain = [stage.name for stage in self.operator.parts] == ["mean"]
-        self._wrapped = WrappedStrategy(strategy, self._model, self._plain, self._noise is not None)
+        self._wrapped = InnerStrategy(strategy, self._model, self._plain, self._noise is not None)
         self._disagreement = Disagreement()
-        self._rounds = ROUNDS
+        self._rounds = DEFAULT_NUM_ROUNDS
         self._connected = self._expected = 0  # the most nodes, and clients of a round, so far
         self._online: frozenset[int] = frozenset()  # nodes that were connected when the round began
         self._sampled: list[Message] = []  # the requests of the round, also those to excluded nodes
         self._asked: tuple[int, ...] = ()
         self._asked_to_evaluate: tuple[int, ...] = ()
-        for difference in self._wrapped.list_differences():
+        for difference in self._wrapped.list_compatibility_warnings():
             log(WARNING, "%s", difference)
         if hidden := [name for name in OWN if hasattr(strategy, name)]:
             named = " and ".join(hidden)
@@ -214,12 +233,12 @@ class Robust(Strategy):
     def from_run_config(cls, strategy: Strategy, run_config: Mapping[str, Scalar], **options: Any) -> Self:
         """Return a `Robust` with the options of an app's run-config: `aggregator`, `f`, `fraction` and the others.
 
-        See `byzflow_flower.robust.run_config`. `options` are more arguments; the run-config overrides them. Raises SpecError,
-        with the key, for a value of the wrong type.
+        See `byzflow_flower.robust.run_config`. `options` are more arguments; the run-config overrides them.
+        Raises SpecError, with the key, for a value of the wrong type.
         """
         if not isinstance(run_config, Mapping):
             raise ArgumentError(f"from_run_config needs context.run_config, got {type(run_config).__name__}")
-        return cls(strategy, **{**options, **options_in(run_config)})
+        return cls(strategy, **{**options, **read_options(run_config)})
 
     @property
     def audit(self) -> list[RoundAudit]:
@@ -234,21 +253,23 @@ class Robust(Strategy):
     @property
     def weighted_by_key(self) -> str:
         """The name of the metric with a client's number of examples."""
-        return self._wrapped.weighted_by
+        return self._wrapped.weighted_by_key
 
     @_with_the_parameters_of(Strategy.start)
     def start(self, *args: Any, **kwargs: Any) -> Result:
         call = signature(type(self.strategy).start).bind(self, *args, **kwargs)
         call.apply_defaults()
-        self._rounds = max(1, call.arguments.get("num_rounds", ROUNDS))
-        sampled = clients_of_a_round(self._wrapped.innermost, grid := call.arguments["grid"])
+        self._rounds = max(1, call.arguments.get("num_rounds", DEFAULT_NUM_ROUNDS))
+        sampled = predict_sample_size(self._wrapped.innermost, grid := call.arguments["grid"])
         if sampled is not None and not self.audit:
-            self.rule.check(sampled, len(set(grid.get_node_ids())), self._rounds)  # before the server evaluates
+            self.rule.check_enough_clients(
+                sampled, len(set(grid.get_node_ids())), self._rounds
+            )  # before the server evaluates
         if self._checkpoint is not None:
             return self._resumable(self._checkpoint, call)
         if type(self.strategy).start is Strategy.start:
             return super().start(*args, **kwargs)
-        return with_outer_steps(self.strategy, self).start(*args, **kwargs)
+        return wrap_with_outer_steps(self.strategy, self).start(*args, **kwargs)
 
     def _resumable(self, file: Path, call: BoundArguments) -> Result:
         """Run the strategy's `start` with a checkpoint after each round."""
@@ -256,9 +277,9 @@ class Robust(Strategy):
             raise FederationError(f"{file} holds one run: make another Robust, with another folder, for the next one")
         self._run = ResumableRun(self, file, self._rounds, self._kept, self._restore, self._noise)
         if (evaluate := call.arguments.get("evaluate_fn")) is not None:
-            call.arguments["evaluate_fn"] = self._run.evaluating(evaluate)
+            call.arguments["evaluate_fn"] = self._run.skip_finished_evaluations(evaluate)
         try:
-            return with_outer_steps(self.strategy, self._run).start(*call.args[1:], **call.kwargs)
+            return wrap_with_outer_steps(self.strategy, self._run).start(*call.args[1:], **call.kwargs)
         finally:
             self._run.close()
 
@@ -290,7 +311,7 @@ class Robust(Strategy):
         if self._checkpoint is not None and self._run is None:
             raise FederationError("checkpoint needs Robust as the outermost strategy: call the start of Robust itself")
         if self._noise is not None:
-            self._noise.check(self.operator)  # an app may change the clipping norm between rounds
+            self._noise.check_aggregator(self.operator)  # an app may change the clipping norm between rounds
         if not self.audit:
             privacy.warn_of_outer_wrapper(self.strategy)
         names = frozenset(arrays)
@@ -298,11 +319,11 @@ class Robust(Strategy):
         messages = self._without_excluded(self._sampled)
         self._asked = tuple(message.metadata.dst_node_id for message in messages)
         if self._sampled:
-            self._model.send(self._sampled, names, self.trained, self.buffer_names)
+            self._model.record_sent_model(self._sampled, names, self.trained, self.buffer_names)
             if not self.audit:
-                check_memory(self.state, self._model.sent)
+                check_state_shapes(self.state, self._model.sent)
             if self._noise is not None:  # not from replies: the model would tell which names a client has sent
-                self._model.ties.guess(self._model.record, self._model.sent.arrays)
+                self._model.ties.guess_from_equal_arrays(self._model.record, self._model.sent.arrays)
             self._online = frozenset(grid.get_node_ids())
             self._set_f(len(self._sampled), len(self._online))
             if self._sizes is not None:
@@ -318,9 +339,9 @@ class Robust(Strategy):
         first = not self.audit
         kept, update, audit = self._aggregate(server_round, replies)
         if audit.kept_model:
-            return self._wrapped.unchanged_model(), MetricRecord(dict(audit.totals()))
+            return self._wrapped.get_unchanged_result(), MetricRecord(dict(audit.totals()))
         if self._noise is None:
-            self._model.compare(kept, self.f)
+            self._model.match_returned_arrays(kept, self.f)
         examples = (self._declared_sizes(kept) or self._claimed_sizes(kept))[: len(kept)]
         self._model.buffers = self._next_buffers(kept, examples)
         padding = None if self._noise is None else (self._noise.clients, self._sampled[0])
@@ -342,7 +363,7 @@ class Robust(Strategy):
 
     def _remember(self, saved: Mapping[str, Any], file: object) -> None:
         """Take a memory from a file."""
-        state = {name: value for name, value in saved.items() if name not in reputation.STATE}
+        state = {name: value for name, value in saved.items() if name not in reputation.STATE_KEYS}
         if unknown := state.keys() - self.operator.accepts:
             raise ByzflowError(f"{file} holds {', '.join(sorted(unknown))}, which {self.operator} does not remember")
         self.state = state
@@ -365,7 +386,7 @@ class Robust(Strategy):
         if not kept and (fault := common_fault([rejection.reason for rejection in rejected], self.f)):
             log(WARNING, "aggregate_evaluate: all clients failed alike: %s", fault)
         operator = "mean of metrics" if self._plain else "median of metrics"
-        self._trail.evaluate(RoundAudit(server_round, operator, {}, tuple(rejected), step="evaluate"))
+        self._trail.record_evaluation(RoundAudit(server_round, operator, {}, tuple(rejected), step="evaluate"))
         f = min(self.f, (len(self._asked_to_evaluate) - 1) // 2)  # the most that so many clients withstand
         return self._wrapped.evaluate(server_round, kept, f, self._claimed_sizes(kept)) if kept else None
 
@@ -381,20 +402,27 @@ class Robust(Strategy):
         try:
             step = self._step(kept)
         except (NotEnoughSenders, RowsError) as problem:
-            faults = [Rejection(reply.node_id, fault) for reply in kept if (fault := sent.fault(reply.arrays))]
+            faults = [
+                Rejection(reply.node_id, fault)
+                for reply in kept
+                if (fault := sent.describe_non_finite_update(reply.arrays))
+            ]
             self._raise_if_all_failed(len(kept) - len(faults), rejected + faults)
             reason = str(problem) if self._noise is None else ""  # a model without noise would tell that all failed
             audit = RoundAudit(server_round, str(self.operator), {}, (*rejected, *faults), reason)
-            return [], {}, self._trail.train(audit, self.f)
+            return [], {}, self._trail.record_training(audit, self.f)
         self.state = memory.by_node(step.state, [reply.node_id for reply in kept], self.state, self._online)
-        rejected += [Rejection(kept[place].node_id, sent.fault(kept[place].arrays)) for place in step.rejected]
+        rejected += [
+            Rejection(kept[place].node_id, sent.describe_non_finite_update(kept[place].arrays))
+            for place in step.rejected
+        ]
         self._raise_if_all_failed(len(kept) - len(step.rejected), rejected)
-        weights, distances = (by_node(kept, values, step.rejected) for values in (step.weights, step.distances))
+        weights, distances = (sum_by_node(kept, values, step.rejected) for values in (step.weights, step.distances))
         audit = RoundAudit(
             server_round, str(self.operator), weights, tuple(rejected), distances=distances, votes=step.votes
         )
-        audit = self._trail.train(audit, self.f)
-        if warning := self._disagreement.warning(step, self.f, norm_of(step.value)):
+        audit = self._trail.record_training(audit, self.f)
+        if warning := self._disagreement.warning(step, self.f, compute_norm(step.value)):
             log(WARNING, "aggregate_train: %s", warning)
         return [reply for place, reply in enumerate(kept) if place not in step.rejected], dict(step.value), audit
 
@@ -403,9 +431,11 @@ class Robust(Strategy):
         sent = self._model.sent
         kept, rejected = validate_replies(replies, self._asked, self.weighted_by_key, sent)
         if self._noise is not None:  # each part would be clipped by itself
-            kept, others = keep_complete(kept, [name for name in sent.weights if name not in self._model.ties.leaders])
+            kept, others = select_complete_replies(
+                kept, [name for name in sent.weights if name not in self._model.ties.leaders]
+            )
             return kept, rejected + others
-        usual, others = keep_usual_part(kept)
+        usual, others = select_majority_part(kept)
         remembers = any(type(stage).remember is not byzflow.Operator.remember for stage in self.operator.parts)
         # A remembered vector has one set of arrays. Directions of small parts say little, so f clients make none.
         if remembers or (self.operator.vector_names and len(others) <= self.f):
@@ -418,19 +448,19 @@ class Robust(Strategy):
         if self.examples_cap is not None:
             extras["sample_weights"] = np.minimum(np.array([reply.examples for reply in kept]) / self.examples_cap, 1)
         if self._server_update is not None:
-            extras[SERVER] = server_update_of(self._server_update, self._model.record, self._model.sent)
+            extras[SERVER] = compute_server_update(self._server_update, self._model.record, self._model.sent)
         missing, sizes = self._expected - len(kept), self._declared_sizes(kept)
-        step = robust_step(self.operator, self.f, self._model.sent, kept, missing, extras, self._audits, sizes)
+        step = aggregate_updates(self.operator, self.f, self._model.sent, kept, missing, extras, self._audits, sizes)
         if step.votes:
-            self._wrapped.check_votes(kept)
-        return step if self._noise is None else self._noise.divide_by_all(step, len(kept))
+            self._wrapped.check_missing_votes(kept)
+        return step if self._noise is None else self._noise.divide_by_sampled(step, len(kept))
 
     def _declared_sizes(self, kept: Sequence[Reply]) -> list[float] | None:
         """Return the size of each reply, and then of each missing client; None if no sizes are declared."""
         if self._sizes is None:
             return None
         sampled = [message.metadata.dst_node_id for message in self._sampled]
-        return self._sizes.of_round([reply.node_id for reply in kept], sampled, self._online, self._expected)
+        return self._sizes.list_for_round([reply.node_id for reply in kept], sampled, self._online, self._expected)
 
     def _claimed_sizes(self, kept: Sequence[Reply]) -> list[float]:
         """Return the numbers of examples up to `examples_cap`. Without it, all get the same one."""
@@ -447,8 +477,8 @@ class Robust(Strategy):
         """Return the buffers of the next model, without those that are left to the wrapped strategy."""
         sent = self._model.sent
         if not self._averages_buffers:
-            return median_buffers(sent, kept, self.f) if self.buffers == "median" else sent.kept_buffers
-        buffers = mean_buffers(sent, kept, examples)
+            return compute_median_buffers(sent, kept, self.f) if self.buffers == "median" else sent.buffer_values
+        buffers = compute_mean_buffers(sent, kept, examples)
         own = self._wrapped.gets_own_replies
         return {name: values for name, values in buffers.items() if not (own and values.dtype.kind == "f")}
 
@@ -456,12 +486,12 @@ class Robust(Strategy):
         """Set the aggregator of a round. f does not fall when nodes leave, because the malicious ones may stay."""
         first = not self.audit
         self._connected, self._expected = max(self._connected, connected, sampled), max(self._expected, sampled)
-        f = self.rule.f_of_round(sampled, self._connected, self._rounds)
-        self.operator = self.rule.operator(f)
+        f = self.rule.choose_f(sampled, self._connected, self._rounds)
+        self.operator = self.rule.build_operator(f)
         self.f = self.operator.declared or f or 0
         if first:
-            self.rule.check(sampled, connected, self._rounds)
-            warn_of_waiting(self._wrapped.innermost, self.f, connected)
+            self.rule.check_enough_clients(sampled, connected, self._rounds)
+            warn_if_flower_may_hang(self._wrapped.innermost, self.f, connected)
 
     def _raise_if_all_failed(self, counted: int, rejected: Sequence[Rejection]) -> None:
         """Raise FederationError if all clients but f fail for one reason in the first round: then the app is wrong.
@@ -472,7 +502,7 @@ class Robust(Strategy):
         if self.audit or fault in ("", NO_REPLY):
             return
         sent = self._model.sent
-        if problem := not_finite({name: sent.arrays[name] for name in sent.weights}):
+        if problem := describe_non_finite({name: sent.arrays[name] for name in sent.weights}):
             raise FederationError(f"the initial model cannot be trained: {problem}. Give other initial_arrays")
         failed = sum(rejection.reason != NO_REPLY for rejection in rejected)
         raise FederationError(f"{failed} of {len(self._asked)} clients failed alike in the first round: {fault}")

@@ -22,7 +22,7 @@ from byzflow_flower.arrays.npy import encode
 from byzflow_flower.robust.wrapping import is_strategy
 
 logger = getLogger("flwr")  # Flower's own
-REFILLED = "current_arrays"
+REFILLED_ATTRIBUTE = "current_arrays"
 """An attribute that Flower's strategies take from the model that they send."""
 
 
@@ -31,25 +31,25 @@ class NotStorable(TypeError):
 
 
 class StrategyState:
-    """Finds the attributes of one strategy that have changed since now, also in place, and restores them.
+    """Finds the attributes of one strategy that change after this point, also in place, and restores them.
 
     An object is restored in place, so it must exist when the run starts. Attributes in `skipped` are saved elsewhere.
     """
 
     def __init__(self, strategy: object, skipped: Collection[str] = ()) -> None:
-        self._strategy, self._skipped = strategy, {REFILLED, *skipped}
-        self._initial = {name: (value, _digest(value)) for name, value in self._attributes().items()}
+        self._strategy, self._skipped = strategy, {REFILLED_ATTRIBUTE, *skipped}
+        self._initial = {name: (value, _compute_digest(value)) for name, value in self._get_attributes().items()}
         self._warned: set[str] = set()
 
-    def changes(self) -> dict[str, Any]:
+    def collect_changes(self) -> dict[str, Any]:
         """Return the changed attributes as `memory.save` takes them. Warn once of each that cannot be saved."""
         changes = {}
-        for name, value in self._attributes().items():
+        for name, value in self._get_attributes().items():
             initial, digest = self._initial.get(name, (None, ""))
-            if initial is value and digest == _digest(value):
+            if initial is value and digest == _compute_digest(value):
                 continue
             try:
-                changes[name] = _pack_object(value) if initial is value else _pack(value)
+                changes[name] = _pack_object(value) if initial is value else _pack_value(value)
             except (NotStorable, RecursionError) as error:
                 if name not in self._warned:
                     logger.warning(
@@ -60,10 +60,9 @@ class StrategyState:
         return changes
 
     def restore(self, changes: Mapping[str, Any]) -> None:
-        """Set the attributes that `changes` returned."""
         _restore_attributes(self._strategy, changes)
 
-    def _attributes(self) -> dict[str, Any]:
+    def _get_attributes(self) -> dict[str, Any]:
         return {name: value for name, value in vars(self._strategy).items() if name not in self._skipped}
 
 
@@ -84,7 +83,7 @@ class _Digester(pickle.Pickler):
             return str, (id(value),)
 
 
-def _digest(value: Any) -> str:
+def _compute_digest(value: Any) -> str:
     """Return a digest that changes when the value changes in place. It holds within this process."""
     digest = hashlib.sha256()
     file = SimpleNamespace(write=lambda data: digest.update(pickle.PickleBuffer(data).raw()))
@@ -99,22 +98,22 @@ def _pack_object(value: Any) -> dict[str, Any]:
     """Return a value that a resumed run has too, and can restore in place."""
     match value:
         case ArrayRecord() | MetricRecord() | ConfigRecord() | torch.Tensor() | dict() | list() | deque() | set():
-            return _pack(value)
+            return _pack_value(value)
         case np.random.Generator():
             return {"generator": json.dumps(value.bit_generator.state, default=np.ndarray.tolist)}
         case random.Random():
             return {"random": json.dumps(value.getstate())}
         case _ if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
-            return {"state_dict": _pack(value.state_dict())}
+            return {"state_dict": _pack_value(value.state_dict())}
         case _ if hasattr(value, "__dict__"):
             try:
-                return {"object": {name: _pack(item) for name, item in vars(value).items()}}
+                return {"object": {name: _pack_value(item) for name, item in vars(value).items()}}
             except NotStorable as error:
                 raise NotStorable(f"of type {type(value).__name__}, with a value {error}") from None
-    return _pack(value)
+    return _pack_value(value)
 
 
-def _pack(value: Any) -> dict[str, Any]:
+def _pack_value(value: Any) -> dict[str, Any]:
     """Return a value with its kind. Raises NotStorable with the type that it cannot take."""
     match value:
         case ArrayRecord():
@@ -122,12 +121,12 @@ def _pack(value: Any) -> dict[str, Any]:
         case MetricRecord():
             return {"metrics": json.dumps(dict(value))}
         case ConfigRecord():
-            return {"config": _pack(dict(value))}
+            return {"config": _pack_value(dict(value))}
         case list() | tuple() | deque() | set():
             kind = "set" if isinstance(value, set) else "tuple" if isinstance(value, tuple) else "list"
-            return {kind: memory.ByNode({place: _pack(item) for place, item in enumerate(value)})}
+            return {kind: memory.ByNode({index: _pack_value(item) for index, item in enumerate(value)})}
         case dict() if all(isinstance(key, str | int) for key in value):
-            return {"dict": memory.ByNode({key: _pack(item) for key, item in value.items()})}
+            return {"dict": memory.ByNode({key: _pack_value(item) for key, item in value.items()})}
         case None | bool() | int() | float() | str() | np.number() | np.bool_() | torch.Tensor():
             return {"value": value}
         case np.ndarray() if value.dtype.kind in "fiub":
@@ -137,10 +136,10 @@ def _pack(value: Any) -> dict[str, Any]:
 
 def _restore_attributes(owner: object, packed: Mapping[str, Any]) -> None:
     attributes = vars(owner)
-    attributes.update({name: _unpack(value, attributes.get(name)) for name, value in packed.items()})
+    attributes.update({name: _unpack_value(value, attributes.get(name)) for name, value in packed.items()})
 
 
-def _unpack(packed: Mapping[str, Any], current: Any = None) -> Any:
+def _unpack_value(packed: Mapping[str, Any], current: Any = None) -> Any:
     """Return a packed value. `current` is the one that it replaces: its type stays, and so does its identity."""
     ((kind, value),) = packed.items()
     match kind:
@@ -149,16 +148,16 @@ def _unpack(packed: Mapping[str, Any], current: Any = None) -> Any:
         case "metrics":
             return MetricRecord(json.loads(value))
         case "config":
-            return ConfigRecord(_unpack(value))
+            return ConfigRecord(_unpack_value(value))
         case "list" | "tuple" | "set":
             before = dict(enumerate(current)) if isinstance(current, list | tuple) else {}
-            items = [_unpack(item, before.get(place)) for place, item in value.items()]
+            items = [_unpack_value(item, before.get(index)) for index, item in value.items()]
             if isinstance(current, deque):
                 return deque(items, current.maxlen)
             return {"list": list, "tuple": tuple, "set": set}[kind](items)
         case "dict":
             mapping = current if isinstance(current, dict) else {}  # a defaultdict or a Counter stays one
-            pairs = {key: _unpack(item, mapping.get(key)) for key, item in value.items()}
+            pairs = {key: _unpack_value(item, mapping.get(key)) for key, item in value.items()}
             mapping.clear()
             mapping.update(pairs)
             return mapping
@@ -168,13 +167,13 @@ def _unpack(packed: Mapping[str, Any], current: Any = None) -> Any:
             version, state, gauss = json.loads(value)
             current.setstate((version, tuple(state), gauss))
         case "state_dict":
-            current.load_state_dict(_unpack(value))
+            current.load_state_dict(_unpack_value(value))
         case "object":
             _restore_attributes(current, value)
         case _ if isinstance(current, torch.nn.Parameter) and getattr(value, "shape", None) == current.shape:
             current.detach().copy_(value)  # an optimizer may hold it too
         case _:
-            return (
-                value.clone() if isinstance(value, torch.Tensor) else value.copy() if hasattr(value, "copy") else value
-            )
+            if isinstance(value, torch.Tensor):
+                return value.clone()
+            return value.copy() if hasattr(value, "copy") else value
     return current

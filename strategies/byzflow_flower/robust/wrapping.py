@@ -14,11 +14,11 @@ from typing import Any
 from flwr.app import ArrayRecord, Message, MetricRecord
 from flwr.serverapp.strategy import FedAvg, Strategy
 
-from byzflow_flower.robust.metric_functions import is_flowers
+from byzflow_flower.robust.metric_functions import is_from_flower
 
 TRAIN_STEPS = ("aggregate_train", "aggregate_fit", "_check_and_log_replies")
 EVALUATE_STEPS = ("aggregate_evaluate", "_check_and_log_replies")
-AVERAGES = frozenset({
+AVERAGING_CLASSES = frozenset({
     "FedAvg", "FedAvgM", "FedProx", "FedOpt", "FedAdam", "FedYogi", "FedAdagrad", "FaultTolerantFedAvg",
     "DifferentialPrivacyClientSideFixedClipping",
 })  # fmt: skip
@@ -27,71 +27,78 @@ AVERAGES = frozenset({
 
 def is_strategy(value: object) -> bool:
     """Return whether a value is a strategy of either of Flower's APIs."""
-    return any(kind.__name__ == "Strategy" and is_flowers(kind) for kind in type(value).__mro__)
+    return any(kind.__name__ == "Strategy" and is_from_flower(kind) for kind in type(value).__mro__)
 
 
-def layers_of(strategy: Any) -> list[Any]:
+def list_nested_strategies(strategy: Any) -> list[Any]:
     """Return a strategy and all strategies in its attributes, at any depth. The chain of `.strategy` comes first."""
     layers: list[Any] = []
     pending = [strategy]
     while pending:
         layer = pending.pop()
-        if not any(vars(layer) is vars(known) for known in layers):
+        if not any(vars(layer) is vars(seen) for seen in layers):
             layers.append(layer)
             attributes = sorted(vars(layer).items(), key=lambda item: item[0] == "strategy")
             pending += [value for _, value in attributes if is_strategy(value)]
     return layers
 
 
-def find_own_step(strategy: Any, steps: Iterable[str], averages: Collection[str] = AVERAGES) -> str:
+def find_innermost(strategy: Strategy) -> Strategy:
+    """Return the last strategy in the chain of `.strategy`."""
+    while isinstance(inner := getattr(strategy, "strategy", None), Strategy):
+        strategy = inner
+    return strategy
+
+
+def find_custom_step(strategy: Any, steps: Iterable[str], averages: Collection[str] = AVERAGING_CLASSES) -> str:
     """Return the name of a method among `steps` that may do something for each client, or "".
 
     Only methods of Flower that byzflow knows do not. A subclass of FedAvg proves nothing.
     """
-    for layer in layers_of(strategy):
+    for layer in list_nested_strategies(strategy):
         for step in steps:
             method = vars(layer).get(step) or getattr(type(layer), step, None)
             owner = getattr(method, "__qualname__", "").partition(".")[0]
             if method is None or str(getattr(method, "__module__", "")).startswith("byzflow_flower."):
                 continue
-            if not is_flowers(method) or (step in TRAIN_STEPS and owner not in averages):
+            if not is_from_flower(method) or (step in TRAIN_STEPS and owner not in averages):
                 return f"{type(layer).__name__}.{step}"
     return ""
 
 
-def find_other_aggregation(strategy: Any) -> str:
+def find_unknown_aggregate_method(strategy: Any) -> str:
     """Return the name of a method such as `aggregate_fit_custom`, which only a server of the app can call, or ""."""
-    for layer in layers_of(strategy):
+    for layer in list_nested_strategies(strategy):
         for name in dir(type(layer)):
             if name.startswith("aggregate") and name not in (*TRAIN_STEPS, *EVALUATE_STEPS):
                 return f"{type(layer).__name__}.{name}"
     return ""
 
 
-def with_robust_average(strategy: Strategy, finished: Callable[[ArrayRecord], ArrayRecord]) -> Strategy:
+def wrap_with_robust_average(strategy: Strategy, finish_model: Callable[[ArrayRecord], ArrayRecord]) -> Strategy:
     """Return the same strategy, with its state, for replies that all carry one model.
 
-    A strategy that is no FedAvg is returned unchanged. `finished` turns the result of Flower's own class into the model
-    that is sent out next.
+    A strategy that is no FedAvg is returned unchanged. `finish_model` turns the result of Flower's own class into the
+    model that is sent out next.
     """
     if not isinstance(strategy, FedAvg):
         return strategy
-    view: Any = _view_as(_robust(type(strategy)), strategy)
-    view.finished = finished
+    view: Any = _view_as(_make_robust_class(type(strategy)), strategy)
+    view._finish_model = finish_model
     return view  # type: ignore[no-any-return]
 
 
-def with_outer_steps(inner: Strategy, outer: Strategy) -> Strategy:
+def wrap_with_outer_steps(inner: Strategy, outer: Strategy) -> Strategy:
     """Return an object with the `start` of `inner`'s class and the steps of `outer`.
 
     The subclass's loop must see itself as `self`, with its own state, and still call the outer steps.
     """
-    view: Any = _view_as(_looping(type(inner)), inner)
+    view: Any = _view_as(_make_delegating_class(type(inner)), inner)
     view.outer = outer
     return view  # type: ignore[no-any-return]
 
 
-class _OneModel(FedAvg):
+class _SameModelFedAvg(FedAvg):
     """FedAvg for replies that all carry the same model, which is then their average."""
 
     def aggregate_train(
@@ -112,22 +119,21 @@ class _OneModel(FedAvg):
         return list(replies), []
 
 
-class _Finished:
+class _FinishingStep:
     """Turns the result of Flower's own class, which comes next, into the model that is sent out next."""
 
-    __slots__ = ("finished",)  # apart from the strategy's own state
-    finished: Callable[[ArrayRecord], ArrayRecord]
+    __slots__ = ("_finish_model",)  # apart from the strategy's own state
+    _finish_model: Callable[[ArrayRecord], ArrayRecord]
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Return the finished model."""
         arrays, metrics = super().aggregate_train(server_round, replies)  # type: ignore[misc]
-        return arrays and self.finished(arrays), metrics
+        return arrays and self._finish_model(arrays), metrics
 
 
 class _OuterSteps:
-    """Takes each step by another strategy, `outer`."""
+    """Delegates each step to another strategy, `outer`."""
 
     __slots__ = ("outer",)
     outer: Strategy
@@ -149,25 +155,29 @@ class _OuterSteps:
 
 
 @cache
-def _robust(kind: type[Strategy]) -> type[Strategy]:
-    """Return this class with `_Finished` before Flower's own class, and `_OneModel` before FedAvg.
+def _make_robust_class(cls: type[Strategy]) -> type[Strategy]:
+    """Return a subclass with `_FinishingStep` before Flower's own class, and `_SameModelFedAvg` before FedAvg.
 
     The new class has no code of its own. It is made here, because a user's class is known no earlier.
     """
-    flowers = next(base for base in kind.__mro__ if is_flowers(base))
-    bases = (_Finished, _OneModel) if flowers is FedAvg else (_Finished, flowers, _OneModel)
-    finishing = type(flowers.__name__, bases, {})
-    return finishing if kind is flowers else type(kind.__name__, (kind, finishing), {})
+    flower_class = next(base for base in cls.__mro__ if is_from_flower(base))
+    bases = (
+        (_FinishingStep, _SameModelFedAvg)
+        if flower_class is FedAvg
+        else (_FinishingStep, flower_class, _SameModelFedAvg)
+    )
+    finishing = type(flower_class.__name__, bases, {})
+    return finishing if cls is flower_class else type(cls.__name__, (cls, finishing), {})
 
 
 @cache
-def _looping(kind: type[Strategy]) -> type[Strategy]:
+def _make_delegating_class(cls: type[Strategy]) -> type[Strategy]:
     """Return this class with `_OuterSteps` before it. The new class has no code of its own, either."""
-    return type(f"Robust{kind.__name__}", (_OuterSteps, kind), {})
+    return type(f"Robust{cls.__name__}", (_OuterSteps, cls), {})
 
 
-def _view_as(kind: type[Strategy], strategy: Strategy) -> Strategy:
+def _view_as(cls: type[Strategy], strategy: Strategy) -> Strategy:
     """Return an object of another class with the strategy's own state."""
-    view: Strategy = object.__new__(kind)
+    view: Strategy = object.__new__(cls)
     view.__dict__ = strategy.__dict__
     return view

@@ -19,11 +19,11 @@ def main(grid: Grid, context: Context) -> None:
         grid=grid,
         initial_arrays=ArrayRecord(Net().state_dict()),
         num_rounds=config["num-server-rounds"],
-        evaluate_fn=held_out,
+        evaluate_fn=evaluate_held_out,
     )
 
 
-def held_out(server_round: int, arrays: ArrayRecord) -> MetricRecord:
+def evaluate_held_out(server_round: int, arrays: ArrayRecord) -> MetricRecord:
     """Return loss and accuracy on digits that no client has, and how often the trigger of a backdoor works."""
     model = Net()
     model.load_state_dict(arrays.to_torch_state_dict())

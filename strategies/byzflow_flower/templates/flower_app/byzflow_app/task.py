@@ -33,8 +33,8 @@ def load_all() -> tuple[Tensor, Tensor]:
 def load_data(partition_id: int, num_partitions: int, batch_size: int) -> tuple[DataLoader, DataLoader]:
     """Return one client's batches for training and for testing. No client has the last fifth of all digits."""
     x, y = load_all()
-    mine = torch.arange(partition_id, len(y) * 4 // 5, num_partitions)
-    test, train = mine[: len(mine) // 5], mine[len(mine) // 5 :]
+    indices = torch.arange(partition_id, len(y) * 4 // 5, num_partitions)
+    test, train = indices[: len(indices) // 5], indices[len(indices) // 5 :]
     return (
         DataLoader(TensorDataset(x[train], y[train]), batch_size, shuffle=True),
         DataLoader(TensorDataset(x[test], y[test]), batch_size),
@@ -75,6 +75,6 @@ def train(net: nn.Module, loader: DataLoader, epochs: int, lr: float) -> float:
 def test(net: nn.Module, loader: DataLoader) -> tuple[float, float]:
     """Return the mean loss and the accuracy."""
     net.eval()
-    scores = [(net(x), y) for x, y in loader]
-    found, y = torch.cat([each for each, _ in scores]), torch.cat([each for _, each in scores])
-    return F.cross_entropy(found, y).item(), (found.argmax(1) == y).float().mean().item()
+    batches = [(net(x), y) for x, y in loader]
+    scores, y = torch.cat([scores for scores, _ in batches]), torch.cat([labels for _, labels in batches])
+    return F.cross_entropy(scores, y).item(), (scores.argmax(1) == y).float().mean().item()

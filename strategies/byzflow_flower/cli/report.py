@@ -1,0 +1,26 @@
+"""The output of `byzflow demo` and `byzflow try`: progress, then a page and a table or JSON."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import click
+
+from byzflow.errors import ByzflowError
+from byzflow_flower.cli.page import save_page
+from byzflow_flower.cli.progress import Progress
+from byzflow_flower.cli.runs import Outcome, Plan
+from byzflow_flower.cli.table import format_json, print_results
+
+
+def run_and_report(plan: Plan, run_plan: Callable[[Progress], Outcome], folder: Path, as_json: bool) -> None:
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ByzflowError(f"cannot make the folder {folder}: {error.strerror}") from None
+    with Progress(plan) as progress:
+        outcome = run_plan(progress)
+    page = save_page(outcome, folder, click.get_current_context())
+    if as_json:
+        click.echo(format_json(outcome, page))
+    else:
+        print_results(outcome, page)
