@@ -9,7 +9,6 @@ from byzflow.common.deprecation import warn_deprecated, warn_of_attribute
 
 
 def translate_run_config(run_config: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a Flower app's run-config with the current keys."""
     if "byzantine-fraction" not in run_config:
         return run_config
     warn_deprecated("byzantine-fraction in a run-config", "fraction")

@@ -14,18 +14,9 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 import numpy as np
+from flwr import common
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MessageType, MetricRecord, RecordDict
-from flwr.common import (
-    Code,
-    EvaluateIns,
-    EvaluateRes,
-    FitIns,
-    FitRes,
-    Parameters,
-    Scalar,
-    Status,
-    parameters_to_ndarrays,
-)
+from flwr.common import EvaluateIns, EvaluateRes, FitIns, FitRes, Parameters, Scalar
 from flwr.server.client_manager import ClientManager
 from flwr.server.client_proxy import ClientProxy
 from flwr.server.strategy import FedXgbBagging, FedXgbCyclic, FedXgbNnAvg
@@ -46,7 +37,7 @@ from byzflow_flower.robust.wrapping import list_nested_strategies
 Failures = list[tuple[ClientProxy, Any] | BaseException]
 Instructions = TypeVar("Instructions", FitIns, EvaluateIns)
 EXAMPLES, LOSS, REPORTED = "num-examples", "loss", "reported"
-OK = Status(Code.OK, "")
+OK = common.Status(common.Code.OK, "")
 
 
 class Robust(LegacyStrategy):
@@ -98,23 +89,21 @@ class Robust(LegacyStrategy):
         return self.robust.audit
 
     def initialize_parameters(self, client_manager: ClientManager) -> Parameters | None:
-        """Return the initial parameters of the wrapped strategy."""
         return self.strategy.initialize_parameters(client_manager)
 
     def evaluate(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
-        """Return the evaluation of the wrapped strategy."""
         return self.strategy.evaluate(server_round, parameters)
 
     def configure_fit(
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
     ) -> list[tuple[ClientProxy, FitIns]]:
         """Return the wrapped strategy's instructions, and keep their parameters to compare replies with them."""
-        asked = self.strategy.configure_fit(server_round, parameters, client_manager)
+        sample = self.strategy.configure_fit(server_round, parameters, client_manager)
         connected = [self._assign_node_id(cid) for cid in client_manager.all()]
-        self._inner.messages = self._build_requests(asked, MessageType.TRAIN)
+        self._inner.messages = self._build_requests(sample, MessageType.TRAIN)
         grid: Any = _NodeListGrid(connected)
         messages = self.robust.configure_train(server_round, _to_unchecked_record(parameters), ConfigRecord(), grid)
-        return self._filter_instructions(messages, asked)
+        return self._filter_instructions(messages, sample)
 
     def aggregate_fit(
         self, server_round: int, results: list[tuple[ClientProxy, FitRes]], failures: Failures
@@ -133,11 +122,11 @@ class Robust(LegacyStrategy):
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
     ) -> list[tuple[ClientProxy, EvaluateIns]]:
         """Return the wrapped strategy's instructions."""
-        asked = self.strategy.configure_evaluate(server_round, parameters, client_manager)
-        self._inner.messages = self._build_requests(asked, MessageType.EVALUATE)
+        sample = self.strategy.configure_evaluate(server_round, parameters, client_manager)
+        self._inner.messages = self._build_requests(sample, MessageType.EVALUATE)
         grid: Any = _NodeListGrid(())
         messages = self.robust.configure_evaluate(server_round, ArrayRecord(), ConfigRecord(), grid)
-        return self._filter_instructions(messages, asked)
+        return self._filter_instructions(messages, sample)
 
     def aggregate_evaluate(
         self, server_round: int, results: list[tuple[ClientProxy, EvaluateRes]], failures: Failures
@@ -148,30 +137,29 @@ class Robust(LegacyStrategy):
         return self._inner.loss, {**self._inner.reported, **_select_scalars(metrics)}
 
     def _filter_instructions(
-        self, messages: Iterable[Message], asked: Sequence[tuple[ClientProxy, Instructions]]
+        self, messages: Iterable[Message], sample: Sequence[tuple[ClientProxy, Instructions]]
     ) -> list[tuple[ClientProxy, Instructions]]:
-        """Return the instructions for the clients that the robust wrapper asks."""
         nodes = {message.metadata.dst_node_id for message in messages}
-        return [(client, ins) for client, ins in asked if self._assign_node_id(client.cid) in nodes]
+        return [(client, ins) for client, ins in sample if self._assign_node_id(client.cid) in nodes]
 
-    def _build_requests(self, asked: Sequence[tuple[ClientProxy, Any]], kind: str) -> list[Message]:
+    def _build_requests(self, sample: Sequence[tuple[ClientProxy, Any]], kind: str) -> list[Message]:
         flwr_private.become_server()
         records: dict[int, ArrayRecord] = {}  # clients with the same object get the same record
-        self._inner.proxies = {self._assign_node_id(client.cid): client for client, _ in asked}
+        self._inner.proxies = {self._assign_node_id(client.cid): client for client, _ in sample}
         requests = []
-        for client, ins in asked:
+        for client, ins in sample:
             content = RecordDict({"arrays": records.setdefault(id(ins.parameters), _to_record(ins.parameters))})
             requests.append(Message(content, self._assign_node_id(client.cid), kind))
         return requests
 
     def _build_replies(self, results: Sequence[tuple[ClientProxy, Any]]) -> list[Message]:
         """Return each result as a reply to its client's message. Results that were not requested are ignored."""
-        asked = {message.metadata.dst_node_id: message for message in self._inner.messages}
+        requests = {message.metadata.dst_node_id: message for message in self._inner.messages}
         self._inner.results = {}
         replies = []
         for client, result in results:
-            if (node := self._assign_node_id(client.cid)) in asked:
-                replies.append(Message(_to_content(result), reply_to=asked[node]))
+            if (node := self._assign_node_id(client.cid)) in requests:
+                replies.append(Message(_to_content(result), reply_to=requests[node]))
                 self._inner.results.setdefault(node, (result, replies[-1].content[REPORTED]))
         return replies
 
@@ -205,7 +193,6 @@ class _LegacyAdapter(Strategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Return the messages made of the wrapped strategy's instructions."""
         return self.messages
 
     configure_evaluate = configure_train
@@ -274,13 +261,9 @@ class _NodeListGrid:
 
 def _to_record(parameters: Parameters) -> ArrayRecord:
     """Return the server's own parameters as a record."""
-    arrays = zip(parameters_to_ndarrays(parameters), parameters.tensors, strict=True)
-    return ArrayRecord(
-        {
-            str(index): Array(str(values.dtype), values.shape, parameters.tensor_type, data)
-            for index, (values, data) in enumerate(arrays)
-        }
-    )
+    pairs = zip(common.parameters_to_ndarrays(parameters), parameters.tensors, strict=True)
+    arrays = (Array(str(values.dtype), values.shape, parameters.tensor_type, data) for values, data in pairs)
+    return ArrayRecord({str(index): array for index, array in enumerate(arrays)})
 
 
 def _to_unchecked_record(parameters: Parameters) -> ArrayRecord:

@@ -33,7 +33,7 @@ def arrays(reply: Message) -> dict[str, np.ndarray]:
 
 
 @pytest.mark.parametrize("attack", ["sign_flip(scale=8)", "ipm(tau=8)"])
-def test_it_takes_fedavg_over_and_not_robust(attack: str) -> None:
+def test_an_attack_takes_over_fedavg_but_not_robust(attack: str) -> None:
     free = distance(train(FedAvg(), grid(), ROUNDS).arrays)
     plain = distance(train(FedAvg(), AttackedGrid(grid(), attack, f=2), ROUNDS).arrays)
     robust = Robust(FedAvg(), "nnm | trimmed_mean", f=2)
@@ -73,7 +73,7 @@ def test_only_the_attackers_asked_in_a_round_attack_in_it() -> None:
     assert lying
 
 
-def test_evaluation_is_left_alone() -> None:
+def test_evaluation_is_not_attacked() -> None:
     robust = Robust(FedAvg(), "median", f=2)
     assert train(robust, AttackedGrid(grid(), "nan", f=2), 2).evaluate_metrics_clientapp[2]["accuracy"] == 0.53
     assert not robust.evaluate_audit[0].rejected
@@ -94,7 +94,7 @@ def test_partitions_that_are_not_revealed_are_an_error() -> None:
         train(FedAvg(), AttackedGrid(grid(), "nan", nodes=first_partitions(2)), 1)
 
 
-def test_an_attackers_broken_client_does_not_spare_us_the_attack() -> None:
+def test_an_attacker_attacks_although_its_client_fails() -> None:
     def breaks(message, arrays, metrics):
         raise ValueError
 
@@ -104,7 +104,7 @@ def test_an_attackers_broken_client_does_not_spare_us_the_attack() -> None:
     np.testing.assert_allclose(arrays(strategy.heard[0][100])["layer.bias"], -honest, atol=1e-6)
 
 
-def test_broken_honest_replies_are_not_attacked_with() -> None:
+def test_an_attack_ignores_malformed_honest_replies() -> None:
     nan = client(lambda m, a, s: reply(m, {name: v * np.nan for name, v in a.items()}, s))
     strategy = Listening()
     train(strategy, AttackedGrid(grid(hostile={5: nan}), "sign_flip", f=1), 1)
@@ -183,7 +183,7 @@ def test_model_replacement_is_made_from_the_attackers_own_updates() -> None:
 
 @pytest.mark.parametrize("attack", ["opt_alie", "dyn_opt", "hidden_vulnerability"])
 def test_an_adaptive_attack_without_a_defence_is_an_error_at_once(attack: str) -> None:
-    with pytest.raises(SpecError, match="is fitted to a defence: pass against="):
+    with pytest.raises(SpecError, match="pass against="):
         AttackedGrid(grid(), attack, f=1)
 
 
@@ -201,17 +201,17 @@ def test_other_attacks_make_no_use_of_the_defence() -> None:
     [
         ("median", {"f": 1}, SpecError, "is no attack"),
         ("sing_flip", {"f": 1}, SpecError, "did you mean sign_flip"),
-        ("alie", {}, ValueError, "give either f"),
-        ("alie", {"f": 1, "nodes": [3]}, ValueError, "give either f"),
+        ("alie", {}, ValueError, "either f"),
+        ("alie", {"f": 1, "nodes": [3]}, ValueError, "either f"),
         ("alie", {"f": "2"}, SpecError, "the number of attackers, must be an integer >= 0, got '2'"),
     ],
 )
-def test_wrong_options(attack, options, error, words) -> None:
+def test_invalid_options_are_refused(attack, options, error, words) -> None:
     with pytest.raises(error, match=words):
         AttackedGrid(grid(), attack, **options)
 
 
-def test_attackers_leave_somebody_to_attack() -> None:
+def test_f_must_leave_an_honest_node() -> None:
     """Else the run looks as if the attack had done no harm."""
     with pytest.raises(SpecError, match=f"f={CLIENTS} attackers leave no honest node of {CLIENTS}: lower f"):
         train(FedAvg(), AttackedGrid(grid(), "nan", f=CLIENTS))
@@ -224,7 +224,7 @@ def test_the_honest_rows_are_in_the_order_of_the_nodes() -> None:
         np.testing.assert_allclose(arrays(heard[100])["layer.bias"], arrays(heard[101])["layer.bias"], atol=1e-6)
 
 
-def test_no_attackers() -> None:
+def test_zero_attackers_change_no_reply() -> None:
     found, free = train(FedAvg(), AttackedGrid(grid(), "nan", f=0), 2), train(FedAvg(), grid(), 2)
     for name, values in numpy(free.arrays).items():
         np.testing.assert_allclose(numpy(found.arrays)[name], values, rtol=0, atol=1e-6)

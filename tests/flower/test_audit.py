@@ -50,7 +50,7 @@ def test_without_the_audit_nothing_is_computed_for_it(monkeypatch: pytest.Monkey
     assert (found.weights, found.distances, [each.node_id for each in found.rejected]) == ({}, {}, [100])
 
 
-def test_what_needs_the_audit_says_so(tmp_path: Path) -> None:
+def test_audit_outputs_are_refused_without_the_audit(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="need the audit: remove them, or remove audit=False"):
         Robust(FedAvg(), f=2, audit=False, audit_file=tmp_path / "audit.jsonl")
 
@@ -73,7 +73,7 @@ def test_distances_are_those_of_the_updates_to_the_one_result(spec: str) -> None
 
 
 @pytest.mark.parametrize("spec", ["krum", "median", "nnm | trimmed_mean", "geometric_median", "sign_majority"])
-def test_the_suspicion_of_liars_nears_1_and_that_of_honest_ones_stays_near_0(spec: str) -> None:
+def test_suspicion_nears_1_for_malicious_nodes_and_0_for_honest_ones(spec: str) -> None:
     robust = Robust(FedAvg(), spec, f=2)
     train(robust, grid(hostile={0: client(far), 1: client(wrong_keys)}), 12)
     suspicion = robust.audit[-1].suspicion
@@ -90,9 +90,9 @@ def test_silence_and_errors_make_nobody_suspect() -> None:
     assert max(robust.audit[-1].suspicion.values()) < 0.25
 
 
-def test_an_evaluation_that_fails_everywhere_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_evaluation_that_fails_everywhere_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     robust = Robust(FedAvg(), f=1)
-    robust._asked_to_evaluate = (1, 2, 3, 4)
+    robust._round_nodes.asked["evaluate"] = [1, 2, 3, 4]
     assert robust.aggregate_evaluate(1, []) is None
     assert "aggregate_evaluate: all clients failed alike: no reply" in caplog.text
 
@@ -103,7 +103,7 @@ def test_the_mean_suspects_nobody() -> None:
     assert set(robust.audit[-1].suspicion.values()) == {0.0}
 
 
-def test_one_judgement() -> None:
+def test_the_suspicion_after_one_round() -> None:
     distances = {1: 1.0, 2: 1.0, 3: 1.5, 4: 9.0, 5: 9.0, 7: 1.5, 8: 2.625}
     weights = {1: 0.2, 2: 0.2, 3: 0.1, 4: 0.0, 5: 0.4, 7: 0.1, 8: 0.0}
     found = Reputation().after(weights, distances, [Rejection(6, "bytes")], f=1).suspicion
@@ -155,7 +155,7 @@ def test_without_the_option_nobody_is_excluded() -> None:
 
 
 @pytest.mark.parametrize("answer", [far, fails, odd_metric])
-def test_weight_0_errors_and_what_only_others_show_exclude_nobody(answer) -> None:
+def test_zero_weight_errors_and_faults_by_comparison_exclude_no_node(answer) -> None:
     robust = Robust(FedAvg(), "krum", f=1, exclude_after=1)
     train(robust, grid(hostile={3: client(answer)}), 4)
     assert not any(each.excluded for each in robust.audit)
@@ -206,7 +206,7 @@ def test_exclusion_needs_a_count_and_an_f(options, words) -> None:
 # -- files
 
 
-def test_the_file_holds_what_the_audit_holds(tmp_path: Path) -> None:
+def test_the_audit_file_round_trips(tmp_path: Path) -> None:
     path = tmp_path / "audit.jsonl"
     robust = Robust(FedAvg(), "nnm | trimmed_mean", f=2, audit_file=path, exclude_after=2)
     train(robust, grid(hostile={0: client(fails), 3: client(wrong_keys)}), 3)
@@ -231,7 +231,7 @@ def test_a_line_that_a_crash_cut_off_is_left_out_and_other_damage_is_named(tmp_p
     assert np.isnan(found.weights[5])
     for damage in ("{}\n", "[1]\n", "nonsense\n", '{"round": "x"}\n', "[" * 100_000 + "\n"):
         path.write_text(whole + damage)
-        with pytest.raises(ByzflowError, match=r"line 2 is no round of an audit"):
+        with pytest.raises(ByzflowError, match=r"line 2 is not a valid"):
             audit_file.read(path)
     for data, words in ((b"", "holds no round"), (b"\xff\n", "line 1: is not UTF-8")):
         path.write_bytes(data)
@@ -277,7 +277,7 @@ def test_tensorboard_gets_the_same_figures(monkeypatch: pytest.MonkeyPatch, tmp_
     assert written["train/distance/103", 1] == robust.audit[0].distances[103]
 
 
-def test_without_tensorboard_it_is_said_before_the_run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_tensorboard_is_an_error_before_the_run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", None)
     with pytest.raises(ByzflowError, match="pip install tensorboard"):
         Robust(FedAvg(), "median", tensorboard_dir=tmp_path)

@@ -32,7 +32,7 @@ def run(*arguments: object) -> Result:
     return CliRunner().invoke(command, list(map(str, arguments)), catch_exceptions=False)
 
 
-def test_json_tells_each_node_the_most_suspect_first(recorded: Path) -> None:
+def test_json_lists_the_most_suspect_node_first(recorded: Path) -> None:
     told = json.loads(run(recorded, "--json").output)
     assert told["rounds"] == 12
     nodes = {each["node"]: each for each in told["nodes"]}
@@ -47,7 +47,7 @@ def test_json_tells_each_node_the_most_suspect_first(recorded: Path) -> None:
     assert max(nodes[str(honest)]["suspicion"] for honest in (103, 104, 105, 106)) < 0.25
 
 
-def test_the_table(recorded: Path) -> None:
+def test_the_table_shows_all_results(recorded: Path) -> None:
     shown = run(recorded).output
     assert "12 rounds, 7 nodes, trimmed_mean(f=2)" in shown
     assert "node 101: excluded; last rejected: other keys than sent" in shown
@@ -56,7 +56,7 @@ def test_the_table(recorded: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["picture.png", "picture.svg"])
-def test_the_picture(recorded: Path, tmp_path: Path, name: str) -> None:
+def test_plot_saves_a_picture(recorded: Path, tmp_path: Path, name: str) -> None:
     shown = run(recorded, "--plot", tmp_path / name).output
     assert "picture: " in shown
     assert (tmp_path / name).stat().st_size > 5_000
@@ -66,7 +66,7 @@ def test_the_picture(recorded: Path, tmp_path: Path, name: str) -> None:
         assert drawn.count("<!-- × -->") == 5  # two replies in two panels, and the legend
 
 
-def test_many_nodes_and_rounds_that_tell_little(tmp_path: Path) -> None:
+def test_many_nodes_and_rounds_without_figures_are_shown(tmp_path: Path) -> None:
     path = tmp_path / "audit.jsonl"
     for number in range(1, 80):
         weights = {2**63 + node: 1 / 300 for node in range(300)}
@@ -87,9 +87,9 @@ def test_many_nodes_and_rounds_that_tell_little(tmp_path: Path) -> None:
         (["{recorded}", "--run", "3"], "holds 2 runs: --run must be 1 to 2, got 3"),
         (["{recorded}", "--plot", "no/folder.png"], "cannot save the picture"),
         (["{recorded}", "--plot", "picture.nonsense"], "cannot save the picture"),
-        (["{recorded}", "--plot", "picture"], "the name says the format, such as picture.png"),
+        (["{recorded}", "--plot", "picture"], "such as picture.png"),
     ],
 )
-def test_mistakes(recorded: Path, arguments: list[str], words: str) -> None:
+def test_invalid_input_is_an_error(recorded: Path, arguments: list[str], words: str) -> None:
     with pytest.raises(ByzflowError, match=words):
         run(*(each.format(recorded=recorded) for each in arguments))

@@ -201,11 +201,11 @@ def test_a_finished_run_gives_its_result_again_and_trains_on_if_there_are_more_r
     with caplog.at_level("WARNING", "flwr"):
         assert numpy(train(again, grid(), rounds=2).arrays).keys() == numpy(first.arrays).keys()
     assert not again.audit
-    assert "2 of 2 rounds are done, so no client trains; to train anew, take another folder" in caplog.text
+    assert "2 of 2 rounds are done, so no client trains" in caplog.text
     more = Robust(FedAvg(), f=1, checkpoint=tmp_path)
     train(more, grid(), rounds=3)
     assert [audit.server_round for audit in more.audit] == [3]
-    with pytest.raises(FederationError, match="holds 3 rounds, this run has 2: take another folder"):
+    with pytest.raises(FederationError, match="holds 3 rounds, this run has 2"):
         train(Robust(FedAvg(), f=1, checkpoint=tmp_path), grid(), rounds=2)
 
 
@@ -232,7 +232,7 @@ def test_a_damaged_or_foreign_file_is_one_line_before_the_first_round(tmp_path: 
     assert "\n" not in str(error.value)
 
 
-def test_the_checkpoint_before_a_damaged_one_counts(tmp_path: Path) -> None:
+def test_a_damaged_checkpoint_falls_back_to_the_previous_one(tmp_path: Path) -> None:
     stopped(Robust(FedAvg(), f=1, checkpoint=tmp_path), at=4)
     (tmp_path / "flower.safetensors").write_bytes(b"torn")
     second = Robust(FedAvg(), f=1, checkpoint=tmp_path)
@@ -244,7 +244,7 @@ def test_the_checkpoint_before_a_damaged_one_counts(tmp_path: Path) -> None:
 def test_another_model_or_aggregator_is_refused(tmp_path: Path) -> None:
     train(Robust(FedAvg(), MOMENTUM, f=1, checkpoint=tmp_path), grid(), rounds=1)
     other = record({name: values[..., :1].copy() for name, values in numpy(initial()).items()})
-    with pytest.raises(FederationError, match=r"is of another model, see array 'layer.weight'"):
+    with pytest.raises(FederationError, match=r"another model.*'layer.weight'"):
         train(Robust(FedAvg(), MOMENTUM, f=1, checkpoint=tmp_path), grid(), rounds=2, arrays=other)
     with pytest.raises(ByzflowError, match="holds momentum, which"):
         train(Robust(FedAvg(), "median", f=1, checkpoint=tmp_path), grid(), rounds=2)
@@ -264,7 +264,7 @@ def test_a_full_disk_does_not_end_the_training(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_folder_that_cannot_be_made_is_said_at_once(tmp_path: Path) -> None:
+def test_a_folder_that_cannot_be_created_is_an_error_at_once(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(CheckpointError, match="must be a folder for this run"):
         Robust(FedAvg(), f=1, checkpoint=tmp_path / "file")

@@ -33,7 +33,7 @@ if "bob" in sys.orig_argv and "--superlink" in sys.orig_argv and not os.path.exi
 """
 
 
-def test_what_a_run_must_show() -> None:
+def test_the_checks_of_a_deployment_run() -> None:
     deploy.check(LOG, "finished:completed", IDS, came_back=False)
     with pytest.raises(deploy.Failed, match="the run is finished:failed"):
         deploy.check(LOG, "finished:failed", IDS, came_back=False)
@@ -44,7 +44,7 @@ def test_what_a_run_must_show() -> None:
 
 
 @pytest.mark.slow
-def test_it_needs_a_new_folder(tmp_path: Path) -> None:
+def test_a_deployment_needs_a_new_folder(tmp_path: Path) -> None:
     command = [sys.executable, str(SCRIPT), "--keep", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
     assert (done.returncode, done.stdout) == (1, "")
@@ -55,7 +55,7 @@ def test_it_needs_a_new_folder(tmp_path: Path) -> None:
 @pytest.mark.skipif(not CAN_END, reason="looks in /proc for what is left running")
 @pytest.mark.skipif(FLWR < (1, 35), reason="older releases have no --port")
 @pytest.mark.skipif(not all(map(shutil.which, ("openssl", "ssh-keygen"))), reason="needs openssl and ssh-keygen")
-def test_it_completes_names_the_liar_and_leaves_nothing(tmp_path: Path) -> None:
+def test_a_deployment_completes_names_the_attacker_and_cleans_up(tmp_path: Path) -> None:
     """With `--kill`, which does all that the script does without."""
     folder = tmp_path / "deployment"
     command = [sys.executable, str(SCRIPT), "--keep", str(folder), "--kill"]

@@ -56,7 +56,7 @@ def test_named_graphs(spec: str, n: int, degree: int) -> None:
 
 
 @pytest.mark.parametrize("spec", ["rings", "ring:3", "k_regular:x", "k_regular:3", "k_regular:9", "k_regular:0"])
-def test_graphs_that_do_not_read(spec: str) -> None:
+def test_malformed_graph_names_are_refused(spec: str) -> None:
     with pytest.raises(SpecError, match="k_regular:"):
         GossipStrategy(spec, 9)
     with pytest.raises(SpecError, match="2 to 10000 nodes"):
@@ -73,7 +73,7 @@ def test_graphs_that_are_refused() -> None:
             GossipStrategy(graph)
     with pytest.raises(SpecError, match=r"nodes=5, but the graph has 4"):
         GossipStrategy(nx.star_graph(3), 5)
-    with pytest.raises(SpecError, match="how many nodes"):
+    with pytest.raises(SpecError, match="nodes is missing"):
         GossipStrategy("ring")
 
 
@@ -173,7 +173,7 @@ def test_a_malformed_neighbour_is_dropped_and_named_by_its_neighbours(name: str,
     ],
     ids=["error", "two models", "no model", "too large"],
 )
-def test_what_cannot_be_relayed_is_named_by_the_server(answer: Callable[..., Message], reason: str) -> None:
+def test_the_server_rejects_replies_that_it_cannot_relay(answer: Callable[..., Message], reason: str) -> None:
     strategy = GossipStrategy("ring", NODES)
     result = start(strategy, grid(liar=app(answer)))
     for audit in strategy.audit:
@@ -193,7 +193,7 @@ class Lossy(LocalGrid):
         return replies + replies[:1]
 
 
-def test_silence_and_repetition_are_named_and_borne() -> None:
+def test_missing_and_repeated_replies_are_reported_and_tolerated() -> None:
     strategy = GossipStrategy("k_regular:4", NODES)
     start(strategy, Lossy(dict.fromkeys(range(100, 108), app())))
     reasons = {(each.node_id, each.reason) for each in strategy.audit[-1].rejected}
@@ -215,7 +215,7 @@ class Loses(LocalGrid):
         return replies
 
 
-def test_a_lost_node_is_named_though_the_superlink_says_so() -> None:
+def test_an_error_of_the_superlink_is_attributed_to_the_lost_node() -> None:
     strategy = GossipStrategy("ring", NODES)
     start(strategy, Loses(dict.fromkeys(range(100, 108), app())))
     for audit in strategy.audit:
@@ -286,7 +286,7 @@ def test_for_neighbours_that_cannot_be_used_the_own_model_stands_in() -> None:
     np.testing.assert_allclose(numpy(strategy.models[1])["layer.weight"], 0.5 * target(0)["layer.weight"], atol=1e-6)
 
 
-def test_mods_that_lie_in_training_leave_mixing_alone() -> None:
+def test_attack_mods_do_not_act_on_mixing() -> None:
     honest = app()
     liar = ClientApp(mods=[sign_flip])
 

@@ -214,7 +214,7 @@ def test_a_hostile_reply_does_not_end_an_adaptive_optimiser() -> None:
     assert [len(each.rejected) for each in robust.audit] == [1] * 6
 
 
-def test_key_order_is_the_clients_own_business() -> None:
+def test_the_order_of_keys_does_not_matter() -> None:
     """Krum compares by key: Flower's own compares the arrays in the order of each reply."""
     backwards = client(lambda m, a, s: reply(m, dict(reversed(a.items())), s))
     one, other = (Robust(FedAvg(), "krum", f=1) for _ in range(2))
@@ -245,7 +245,7 @@ EVALUATE = {
 
 
 @pytest.mark.parametrize("name", EVALUATE)
-def test_hostile_evaluation(name: str) -> None:
+def test_malicious_evaluation_replies_do_not_move_the_metrics(name: str) -> None:
     changes, reason = EVALUATE[name]
 
     def evaluate(message, metrics):
@@ -262,7 +262,7 @@ def test_hostile_evaluation(name: str) -> None:
     assert reported.keys() == {"accuracy"}
 
 
-def test_nobody_evaluates_usefully() -> None:
+def test_an_evaluation_without_valid_replies_has_no_result() -> None:
     def broken(message, metrics):
         raise ValueError("no test data")
 

@@ -22,7 +22,7 @@ def test_every_name_that_is_offered_exists() -> None:
         assert getattr(byzflow_flower, name) is not None
 
 
-def test_only_compat_imports_what_flower_keeps_private() -> None:
+def test_only_one_module_imports_private_parts_of_flower() -> None:
     from pathlib import Path
 
     public = ("flwr.app", "flwr.serverapp", "flwr.serverapp.exception", "flwr.serverapp.strategy", "flwr.clientapp")
@@ -33,4 +33,7 @@ def test_only_compat_imports_what_flower_keeps_private() -> None:
         for line in path.read_text().splitlines()
         if line.strip().startswith(("from flwr", "import flwr")) and line.split()[1] not in public
     }
-    assert {line.split(":")[0] for line in lines} == {"compat.py", "legacy.py"}  # the latter serves a deprecated API
+    assert {line.split(":")[0] for line in lines} == {
+        "flwr_private.py",
+        "legacy.py",
+    }  # the latter serves a deprecated API

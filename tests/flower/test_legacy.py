@@ -190,7 +190,7 @@ def test_a_trillion_claimed_examples_and_1e30_move_nothing() -> None:
     assert np.abs(plain[0]).max() > 1e29
 
 
-def test_silence_and_strangers_do_not_end_the_round() -> None:
+def test_missing_and_unrequested_results_do_not_end_the_round() -> None:
     strategy = legacy.Robust(fedavg(), "trimmed_mean", f=1)
     clients = manager()
     asked = strategy.configure_fit(1, ndarrays_to_parameters(START), clients)
@@ -237,7 +237,7 @@ def test_too_few_clients_are_refused_before_anything_is_sent() -> None:
 @pytest.mark.parametrize(
     ("strategy", "told"),
     [
-        (Newer(), "got FedAvg of the newer API: take byzflow_flower.Robust"),
+        (Newer(), "got FedAvg of the newer API: use byzflow_flower.Robust"),
         (type(fedavg()), "got the class "),
         (legacy.Robust(fedavg(), f=1), "got Robust"),
     ],

@@ -26,7 +26,7 @@ def test_a_robust_rule_goes_on_where_the_mean_does_not(name: str) -> None:
     assert robust > mean + 2
 
 
-def test_the_table() -> None:
+def test_the_table_shows_all_results() -> None:
     rows = [{"strategy": "FedAvg", "alone": 90.4, "off": 2e-8, "cells": {"a | b, none": 80.6, "a | b, alie": 9.2}}]
     assert flower_matrix.table(rows).splitlines() == [
         "| strategy | alone | off | `a \\| b` |",

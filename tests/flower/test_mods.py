@@ -57,7 +57,7 @@ def test_sign_flip_sends_the_negative_update() -> None:
     assert arrays(reply)["w"].dtype == np.float32
 
 
-def test_nan() -> None:
+def test_the_nan_mod_sends_nan() -> None:
     (reply,) = replies(mods.nan, n=1)
     assert np.isnan(arrays(reply)["w"]).all()
     np.testing.assert_array_equal(arrays(reply)["steps"], [6, 7])
@@ -75,18 +75,18 @@ def test_any_attack_that_one_client_can_make() -> None:
     np.testing.assert_allclose(arrays(reply)["w"], [0.5, 5.0, 2.0])
 
 
-def test_an_attack_that_does_not_read_is_an_error_at_once() -> None:
+def test_an_invalid_attack_is_an_error_at_once() -> None:
     with pytest.raises(SpecError, match="did you mean sign_flip"):
         mods.send("sing_flip")
 
 
-def test_inflated_weight() -> None:
+def test_inflate_weight_claims_many_examples() -> None:
     (reply,) = replies(mods.inflate_weight, n=1)
     assert reply.content["metrics"]["num-examples"] == 10**12
     np.testing.assert_array_equal(arrays(reply)["w"], TRAINED["w"])
 
 
-def test_wrong_keys() -> None:
+def test_wrong_keys_renames_an_array() -> None:
     (reply,) = replies(mods.wrong_keys, n=1)
     assert arrays(reply).keys() == {"w-of-another-model", "steps"}
 
@@ -111,12 +111,12 @@ def lied(answers: list[Message]) -> list[bool]:
     return [not np.array_equal(arrays(reply)["w"], TRAINED["w"]) for reply in answers]
 
 
-def test_only_the_first_f_partitions_lie() -> None:
+def test_only_the_first_f_partitions_attack() -> None:
     assert lied(replies(byzantine(mods.sign_flip, f=2))) == [True, True, False]
     assert lied(replies(byzantine(mods.sign_flip, f="f"), run_config={"f": 1})) == [True, False, False]
 
 
-def test_the_run_config_chooses_the_lie() -> None:
+def test_the_run_config_chooses_the_attack() -> None:
     chosen = mods.chosen("attack")
     assert lied(replies(chosen, run_config={"attack": "sign-flip"})) == [True] * 3
     assert lied(replies(chosen, run_config={"attack": "alie"})) == [False] * 3  # for AttackedGrid, not for us
@@ -145,7 +145,7 @@ def test_partitions_are_revealed() -> None:
     assert [reply.content["byzflow"]["partition-id"] for reply in answers] == [0, 1, 2]
 
 
-def test_a_node_without_a_partition_says_so() -> None:
+def test_a_missing_partition_id_is_an_error() -> None:
     (reply,) = replies(byzantine(mods.nan, f=1), n=1, node_configs={100: {}})
     assert "this node's config has no partition-id" in reply.error.reason
 
@@ -203,7 +203,7 @@ def test_an_operator_that_is_no_attack_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("mod", "f", "told"), [("nan", 2, "takes a mod, .* got 'nan'"), (mods.nan, 0.2, "got 0.2")])
-def test_byzantine_tells_a_wrong_argument_at_once(mod: Any, f: Any, told: str) -> None:
+def test_byzantine_refuses_a_wrong_argument_at_once(mod: Any, f: Any, told: str) -> None:
     with pytest.raises(TypeError, match=told):
         mods.byzantine(mod, f)
 
@@ -249,7 +249,7 @@ def test_every_malformed_reply_is_rejected_and_counts(kind: str) -> None:
     assert mods.malformed(kind.replace("_", "-")) is mods.MALFORMED[kind]
 
 
-def test_a_malformed_reply_that_is_not_known() -> None:
+def test_an_unknown_kind_of_malformed_reply_is_refused() -> None:
     with pytest.raises(SpecError, match="did you mean truncated"):
         mods.malformed("truncate")
 
@@ -280,7 +280,7 @@ def test_a_crash_is_an_error_reply() -> None:
 
 
 @pytest.mark.parametrize("name", ["nan", "wrong_keys"])
-def test_malformed_lies_are_rejected(name: str) -> None:
+def test_malformed_attack_replies_are_rejected(name: str) -> None:
     local = grid(5, hostile=dict.fromkeys(range(5), app(byzantine(mods.MODS[name], f=2))))
     robust = Robust(FedAvg(), "median", f=2)
     robust.start(local, record(SENT), num_rounds=1)

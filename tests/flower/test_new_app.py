@@ -62,7 +62,7 @@ def test_a_bad_name_is_one_line_and_writes_nothing(name: str, folder: Path) -> N
     assert not list(folder.iterdir())
 
 
-def test_what_exists_is_left_alone(folder: Path) -> None:
+def test_an_existing_folder_is_not_overwritten(folder: Path) -> None:
     (folder / "mine").write_text("precious")
     done = new("mine")
     assert (done.exit_code, done.stdout) == (2, "")

@@ -101,7 +101,7 @@ def test_other_serialisations_are_refused() -> None:
         read_array(array(saved(VALUES), "pickle"), (2, 3), np.dtype(np.float32))
 
 
-def test_reserves_nothing_that_the_peer_asks_for() -> None:
+def test_a_header_cannot_force_an_allocation() -> None:
     data = header("{'descr': '<f4', 'fortran_order': False, 'shape': (100000000, 1), }")
     tracemalloc.start()
     with pytest.raises(BadArray):

@@ -32,7 +32,7 @@ def raise_and_log(error: Exception) -> None:
         flower.log(logging.ERROR, "%s raised an exception", "ServerApp", exc_info=caught)
 
 
-def test_what_byzflow_raises_is_one_line(said: list[str]) -> None:
+def test_byzflow_errors_are_logged_as_one_line(said: list[str]) -> None:
     raise_and_log(SpecError("f is odd"))
     assert "Traceback" in said.pop()
     install_error_log_filter()

@@ -153,7 +153,7 @@ def test_a_client_without_the_number_of_its_examples_is_no_suspect() -> None:
         started(robust("median"), plus_one, without_examples=tuple(range(5)))  # the app is wrong
 
 
-def test_clients_that_change_nothing_are_told_as_that(caplog: pytest.LogCaptureFixture) -> None:
+def test_clients_that_change_nothing_are_reported(caplog: pytest.LogCaptureFixture) -> None:
     started(robust("median"), lambda sent, place: dict(sent), rounds=3)
     told = [each for each in caplog.messages if "no participant changed the model" in each]
     assert len(told) == 1
@@ -168,7 +168,7 @@ def test_arrays_that_are_not_trained_are_named() -> None:
 def test_an_aggregator_that_needs_an_update_of_the_server() -> None:
     with pytest.raises(SpecError, match="pass server_update="):
         robust("fltrust")
-    with pytest.raises(SpecError, match="leave server_update out"):
+    with pytest.raises(SpecError, match="remove server_update"):
         robust("median", server_update=lambda arrays: arrays)
 
     def train(arrays: ArrayRecord) -> ArrayRecord:
@@ -183,7 +183,7 @@ def test_an_aggregator_that_needs_an_update_of_the_server() -> None:
         started(robust("fltrust", server_update=lambda arrays: record({"x": np.ones(2, np.float32)})), update)
 
 
-def test_too_few_sampled_clients_are_told_before_the_server_evaluates() -> None:
+def test_too_few_sampled_clients_are_an_error_before_the_server_evaluates() -> None:
     strategy = Robust(FedAvg(fraction_train=0.5, fraction_evaluate=0.0), "krum", f=1)
 
     def evaluate(number: int, arrays: ArrayRecord) -> MetricRecord:
@@ -193,7 +193,7 @@ def test_too_few_sampled_clients_are_told_before_the_server_evaluates() -> None:
         strategy.start(grid=grid(plus_one, 6), initial_arrays=record(START), num_rounds=1, evaluate_fn=evaluate)
 
 
-def test_a_model_of_integers_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_model_of_integers_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     start = record({"w": np.ones(3, np.float32), "half": np.ones(9, np.int16)})  # bfloat16, seen as int16
     robust("median").start(grid=grid(lambda sent, place: sent), initial_arrays=start, num_rounds=1)
     assert "75% of the numbers sent are integers" in caplog.text

@@ -55,9 +55,9 @@ class Losing(Grid):
 
 
 @pytest.mark.parametrize(
-    ("wrong", "named"), [(FedAvg, "the class FedAvg: make one of it"), (3, "int"), ("FedAvg", "str")]
+    ("wrong", "named"), [(FedAvg, "the class FedAvg: pass an instance.*"), (3, "int"), ("FedAvg", "str")]
 )
-def test_what_is_no_strategy_is_told_at_once(wrong, named) -> None:
+def test_a_non_strategy_is_refused_at_once(wrong, named) -> None:
     with pytest.raises(TypeError, match=rf"wraps a strategy, such as FedAvg\(.*\), got {named}$"):
         Robust(wrong, "median")
 
@@ -150,7 +150,7 @@ def test_missing_clients_vote_for_no_change_where_too_few_replies_are_left() -> 
     assert (robust.audit[0].operator, robust.audit[0].votes) == ("krum(f=2)", 2)
 
 
-def test_who_is_missing_and_what_helps_is_told_at_growing_intervals(caplog) -> None:
+def test_missing_clients_are_logged_at_growing_intervals(caplog) -> None:
     robust = Robust(FedAvg(), "krum", f=2)
     train(robust, Losing(grid(), lost={101, 104}), 9)
     told = [each.getMessage() for each in caplog.records if "count as 'no change'" in each.getMessage()]
@@ -278,7 +278,7 @@ def test_a_claim_weighs_no_more_than_the_cap() -> None:
 # -- the audit
 
 
-def test_the_audit_says_who_moved_the_model() -> None:
+def test_the_audit_has_the_weight_of_each_client() -> None:
     robust = Robust(FedAvg(), "krum", f=1)
     result = train(robust, grid(hostile={0: client(far), 6: client(fails)}), 2)
     first = robust.audit[0]
@@ -303,7 +303,7 @@ def test_log_lines_are_short_for_many_nodes() -> None:
     assert len(lines) == 2 + 24 / 4 + 1
 
 
-def test_the_summary_tells_both_settings(caplog) -> None:
+def test_the_summary_logs_the_settings_of_both_strategies(caplog) -> None:
     train(Robust(FedAvg(fraction_train=0.9), "arc | nnm | trimmed_mean", f=1), grid(), 1)
     assert "Robust aggregation: arc(f=1) | nnm(f=1) | trimmed_mean(f=1)" in caplog.text
     assert "Numbers of examples claimed: ignored" in caplog.text
@@ -313,7 +313,7 @@ def test_the_summary_tells_both_settings(caplog) -> None:
 # -- rules with state, and chains
 
 
-def test_what_a_rule_remembers_is_passed_to_its_next_call() -> None:
+def test_the_state_of_an_aggregator_is_passed_to_its_next_call() -> None:
     robust = Robust(FedAvg(), "bucketing(s=2) | median")
     train(robust, grid(), 3)
     assert robust.state["round"] == 3
@@ -362,7 +362,7 @@ def test_messages_are_the_wrapped_strategys_own() -> None:
     assert len({bytes(each.content["arrays"]["layer.weight"].data) for each in spy.replies}) == 1
 
 
-def test_the_superlinks_word_for_a_lost_node_names_that_node_and_no_other() -> None:
+def test_an_error_of_the_superlink_rejects_only_the_lost_node() -> None:
     class Telling(Losing):
         def send_and_receive(self, messages, *, timeout=None):
             messages = list(messages)

@@ -15,7 +15,7 @@ from byzflow_flower.robust.round_settings import RoundSettings
 from tests.flower.federation import client, grid, reply, target, train
 
 
-def test_a_run_config_says_it_all(tmp_path) -> None:
+def test_a_run_config_sets_all_options(tmp_path) -> None:
     config = {
         "aggregator": "arc | nnm | trimmed_mean",
         "f": 2,
@@ -76,7 +76,7 @@ def test_a_fraction_means_auto_unless_f_is_a_number() -> None:
         ({"aggregator": "median", "exclude-after": 2}, "exclude_after needs f"),
     ],
 )
-def test_mistakes_are_said_when_it_is_made(config, words) -> None:
+def test_an_invalid_run_config_is_refused_at_construction(config, words) -> None:
     with pytest.raises((SpecError, ValueError), match=words):
         Robust.from_run_config(FedAvg(), config)
 
@@ -110,15 +110,15 @@ def test_a_sample_too_small_for_auto_is_an_error_that_names_one_that_is_not() ->
 
 @pytest.mark.parametrize(("fraction", "n", "f"), [(0.1, 30, 3), (0.2, 10, 2), (0.25, 10, 3), (0, 10, 0), (0.3, 10, 3)])
 def test_a_fraction_is_rounded_up_and_not_by_rounding_errors(fraction, n, f) -> None:
-    assert RoundSettings("krum", "auto", fraction).f_of_round(n, n, rounds=10) == f
+    assert RoundSettings("krum", "auto", fraction).choose_f(n, n, rounds=10) == f
 
 
-def test_f_out_of_range_is_said_in_the_first_round_before_anything_is_sent() -> None:
+def test_f_out_of_range_is_an_error_before_anything_is_sent() -> None:
     with pytest.raises(FederationError, match=r"7 nodes are connected, krum\(f=3\) needs 9"):
         train(Robust(FedAvg(), "krum", f="auto", fraction=0.4), grid())
 
 
-def test_every_layer_by_itself() -> None:
+def test_per_layer_aggregates_each_array_separately() -> None:
     """A lie in the small layer hides behind the large one in distances of the whole model."""
 
     def hides(message, arrays, metrics):

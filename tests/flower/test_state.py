@@ -41,7 +41,7 @@ def test_a_resumed_run_goes_on_as_if_it_had_not_stopped(spec: str, tmp_path: Pat
 
 
 @pytest.mark.parametrize("spec", STATEFUL[:4])
-def test_without_its_state_it_goes_on_otherwise(spec: str) -> None:
+def test_a_run_resumed_without_its_state_differs(spec: str) -> None:
     whole = numpy(train(Robust(FedAvg(), spec, f=1), grid(), rounds=3, arrays=initial()).arrays)
     middle = train(Robust(FedAvg(), spec, f=1), grid(), rounds=2, arrays=initial()).arrays
     cut = numpy(train(Robust(FedAvg(), spec, f=1), grid(), rounds=1, arrays=middle).arrays)
@@ -71,11 +71,11 @@ def test_the_memory_of_another_model_ends_the_run_before_its_first_round(tmp_pat
     second = Robust(FedAvg(), "momentum | median", f=1)
     second.load_state(tmp_path / "memory")
     other = ArrayRecord({name: Array(values[..., :1].copy()) for name, values in numpy(initial()).items()})
-    with pytest.raises(FederationError, match="the momentum that load_state read is of another model, see array"):
+    with pytest.raises(FederationError, match=r"momentum.*another model"):
         train(second, grid(), rounds=1, arrays=other)
 
 
-def test_a_file_that_is_no_state_or_another_rules(tmp_path: Path) -> None:
+def test_an_invalid_or_foreign_state_file_is_refused(tmp_path: Path) -> None:
     robust = Robust(FedAvg(), "momentum | median", f=1)
     with pytest.raises(ByzflowError, match="is no checkpoint"):
         robust.load_state(tmp_path / "nothing")
@@ -89,7 +89,7 @@ def test_a_file_that_is_no_state_or_another_rules(tmp_path: Path) -> None:
         robust.load_state(tmp_path / "center")
 
 
-def test_what_an_aggregator_remembers_of_single_clients_follows_them(tmp_path: Path) -> None:
+def test_state_per_client_follows_the_node_id(tmp_path: Path) -> None:
     robust, nodes = Robust(FedAvg(), Grudge(), f=1), sorted(grid().get_node_ids())
     train(robust, grid(), rounds=1, arrays=initial())
     (excluded,) = [node for node, out in robust.state["excluded"].items() if out]

@@ -18,7 +18,7 @@ from byzflow_flower.arrays.sent_model import SentModel
 from tests.flower.federation import BATCH_NORM, CLIENTS, client, distance, grid, initial, numpy, record, reply, train
 
 
-def test_what_the_wrapped_strategy_has_is_reached_through_the_wrapper() -> None:
+def test_attributes_are_forwarded_to_the_wrapped_strategy() -> None:
     class Saving(FedAvg):
         def set_save_path(self, path: str) -> None:
             self.save_path = path
@@ -35,7 +35,7 @@ def test_what_the_wrapped_strategy_has_is_reached_through_the_wrapper() -> None:
     assert copy.copy(robust).save_path == "here"
 
 
-def test_a_name_that_both_have_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_shadowed_attribute_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     class Keeps(FedAvg):
         def save(self) -> str:
             return "mine"
@@ -52,7 +52,7 @@ def test_a_name_that_both_have_is_told(caplog: pytest.LogCaptureFixture) -> None
     )
 
 
-def test_one_wrapper_is_enough() -> None:
+def test_a_nested_robust_is_refused() -> None:
     with pytest.raises(SpecError, match="is in a Robust already"):
         Robust(Robust(FedAvg(), f=1), f=1)
 
@@ -95,7 +95,7 @@ def test_metrics_are_a_handful_however_many_clients_there_are() -> None:
     assert len(str(robust).splitlines()) <= len(str(plain).splitlines()) + 4
 
 
-def test_a_function_of_the_app_gets_each_clients_metrics_and_no_lie_ends_the_run() -> None:
+def test_a_metric_function_gets_each_clients_metrics_and_false_ones_end_no_run() -> None:
     def worst(contents: list[Any], weighted_by: str) -> MetricRecord:
         records = [next(iter(content.metric_records.values())) for content in contents]
         total = sum(each[weighted_by] for each in records)

@@ -280,11 +280,11 @@ def test_settings_are_read_as_flower_reads_them(tmp_path: Path) -> None:
     [
         ([], "holds no Flower app"),
         (["tried-app", "--run-config", "local-epoch=1"], "no setting 'local-epoch'; did you mean local-epochs"),
-        (["tried-app", "--run-config", "local-epochs"], "--run-config is"),
+        (["tried-app", "--run-config", "local-epochs"], "--run-config must be"),
         (["tried-app", "--metric", "f1", "--attack", "none", "--run-config", "num-server-rounds=1"], "it has: "),
         (["tried-app", "--attack", "none", "--attack", "alei"], "did you mean alie"),
         (["tried-app", "--run-config", "num-server-rounds=0"], "trained for no round"),
-        (["tried-app", "--run-config", "nothing.toml"], "--run-config is"),
+        (["tried-app", "--run-config", "nothing.toml"], "--run-config must be"),
         (["nowhere"], "No such file"),
         (["tried-app", "--aggregator", "krumm"], "did you mean krum"),
         (["tried-app", "--clients", "4"], "arc(f=2) | caf(f=2) needs 5 clients, got 4: take --clients 5"),

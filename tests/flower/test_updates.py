@@ -53,7 +53,7 @@ def one_round(
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
 @pytest.mark.parametrize("spec", SPECS)
-def test_the_model_is_what_the_rule_makes_of_the_differences(spec: str, dtype: type) -> None:
+def test_the_model_moves_by_the_aggregate_of_the_updates(spec: str, dtype: type) -> None:
     sent, clients = models(dtype)
     found = numpy(one_round(Robust(FedAvg(), spec), sent, clients)[0])
     wide = [{name: v.astype(np.float64) - sent[name] for name, v in arrays.items()} for arrays in clients]

@@ -89,7 +89,6 @@ class SentModel:
 
     @property
     def buffer_values(self) -> dict[str, NDArray[Any]]:
-        """The buffers as they were sent."""
         return {name: self.arrays[name] for name in self.buffers}
 
     def describe_integer_excess(self) -> str:

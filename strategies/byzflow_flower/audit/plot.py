@@ -67,8 +67,8 @@ def save_audit_plot(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit], pa
 def _draw_title_and_legend(
     figure: Figure, rounds: Sequence[RoundAudit], shown: int, nodes: int, width: float, height: float
 ) -> None:
-    which = f"{nodes} nodes" if shown == nodes else f"the {shown} most suspect of {nodes} nodes"
-    text = f"{len(rounds)} rounds, {which}, {rounds[-1].operator}"
+    scope = f"{nodes} nodes" if shown == nodes else f"the {shown} most suspect of {nodes} nodes"
+    text = f"{len(rounds)} rounds, {scope}, {rounds[-1].operator}"
     figure.text(
         0.2 / width, 1 - 0.24 / height, "Client weights", fontsize=13, fontweight="bold", color=INK, va="center"
     )
@@ -117,7 +117,6 @@ def _draw_heatmap(
 
 
 def _draw_suspicion_bars(axes: Axes, nodes: Sequence[NodeAudit]) -> None:
-    """Draw the suspicion after the last round as bars."""
     scores = [node.suspicion or 0.0 for node in nodes]
     colours = ["#b2182b" if score >= 0.5 else "#ef8a62" if score >= 0.25 else "#bbbbbb" for score in scores]
     axes.barh(range(len(nodes)), scores, color=colours, height=0.7)

@@ -61,10 +61,7 @@ class RoundAudit(DeprecatedRoundAudit):
     def totals(self) -> dict[str, int | float]:
         """Return a summary for the round's metrics, with the same few names in each round."""
         malformed = sum(entry.malformed for entry in self.rejected)
-        counts: dict[str, int | float] = {
-            "robust-rejected": malformed,
-            "robust-missing": len(self.rejected) - malformed,
-        }
+        counts: dict[str, float] = {"robust-rejected": malformed, "robust-missing": len(self.rejected) - malformed}
         if not self.weights:
             return counts
         shares = self.weights.values()
@@ -85,13 +82,13 @@ class RoundAudit(DeprecatedRoundAudit):
         counted = self.weights or self.distances
         used = self.operator + (f" over {len(counted)} replies" if counted else "")
         lines = [f"round {self.server_round}: " + (f"model kept, {self.kept_model}" if self.kept_model else used)]
-        shown = sorted(self.weights.items(), key=lambda item: item[1])
-        if len(shown) > SHOWN_NODES:
+        weights = sorted(self.weights.items(), key=lambda item: item[1])
+        if len(weights) > SHOWN_NODES:
             half = SHOWN_NODES // 2
-            lines.append(f"the {half} lowest and the {half} highest weights of {len(shown)}:")
-            shown = shown[:half] + shown[-half:]
-        for start in range(0, len(shown), NODES_A_LINE):
-            lines.append(", ".join(f"node {n} weighs {w:.4f}" for n, w in shown[start : start + NODES_A_LINE]))
+            lines.append(f"the {half} lowest and the {half} highest weights of {len(weights)}:")
+            weights = weights[:half] + weights[-half:]
+        for start in range(0, len(weights), NODES_A_LINE):
+            lines.append(", ".join(f"node {n} weighs {w:.4f}" for n, w in weights[start : start + NODES_A_LINE]))
         lines += [f"node {entry.node_id} rejected: {entry.reason}" for entry in self.rejected]
         return lines + [f"node {node} is excluded" for node in self.excluded]
 
@@ -112,13 +109,8 @@ class RoundAudit(DeprecatedRoundAudit):
             "votes": self.votes,
             "nodes": nodes,
             "rejected": [
-                {
-                    "node": str(entry.node_id),
-                    "reason": entry.reason,
-                    "malformed": entry.malformed,
-                    "by_comparison": entry.by_comparison,
-                }
-                for entry in self.rejected
+                {"node": str(r.node_id), "reason": r.reason, "malformed": r.malformed, "by_comparison": r.by_comparison}
+                for r in self.rejected
             ],
             "excluded": [str(node) for node in self.excluded],
         }

@@ -80,7 +80,6 @@ def compute_relative_distances(audit: RoundAudit) -> dict[int, float]:
 
 
 def summarize_run(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit]) -> dict[str, Any]:
-    """Return the audit of a run as plain data for JSON."""
     unchanged_rounds = [{"round": audit.server_round, "why": audit.kept_model} for audit in rounds if audit.kept_model]
     return {
         "rounds": len(rounds),

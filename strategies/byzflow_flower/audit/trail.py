@@ -38,11 +38,10 @@ class AuditTrail:
 
     @property
     def excluded(self) -> tuple[int, ...]:
-        """The nodes that are no longer asked."""
         return self.reputation.excluded(self._exclude_after)
 
-    def record_training(self, audit: RoundAudit, f: int) -> RoundAudit:
-        """Record a round of training with at most f malicious nodes, and return it with suspicions and exclusions."""
+    def record_training(self, audit: RoundAudit, f: int, warning: str) -> None:
+        """Record a round of training with at most f malicious nodes, add suspicions and exclusions, and log it."""
         self.reputation = self.reputation.add_round(audit.weights, audit.distances, audit.rejected, f)
         certain = dict.fromkeys(self.excluded, 1.0)
         audit = replace(audit, suspicion={**self.reputation.suspicion, **certain}, excluded=self.excluded)
@@ -57,7 +56,8 @@ class AuditTrail:
         if audit.votes and self._repeats.due("votes"):
             log(WARNING, "aggregate_train: %s", _describe_missing_clients(audit))
         self._write_outputs(audit)
-        return audit
+        if warning:
+            log(WARNING, "aggregate_train: %s", warning)
 
     def record_evaluation(self, audit: RoundAudit) -> None:
 
@@ -80,11 +80,11 @@ class AuditTrail:
 
 def _describe_missing_clients(audit: RoundAudit) -> str:
     """Return a warning that names the missing clients, the effect on the step, and ways to avoid it."""
-    named = join_names([*(rejection.node_id for rejection in audit.rejected), *audit.excluded], MAX_SHOWN_NODES)
+    node_ids = join_names([*(rejection.node_id for rejection in audit.rejected), *audit.excluded], MAX_SHOWN_NODES)
     usable = f"only {len(audit.distances)}" if audit.distances else "too few"
     return (
         f"round {audit.server_round}: {usable} replies can be used, so {audit.votes} missing "
-        f"clients count as 'no change' and the step is smaller. Missing: {named or 'nodes that left'}. "
+        f"clients count as 'no change' and the step is smaller. Missing: {node_ids or 'nodes that left'}. "
         "A longer timeout, more clients a round or a smaller f helps"
     )
 

@@ -102,11 +102,9 @@ class Outcome:
         return cls(plan, tuple(sorted(cells, key=get_position)), time.perf_counter() - started)
 
     def find_cell(self, attack: str, aggregator: str) -> Cell | None:
-        """Return the run of one attack against one aggregator; None if it is not done."""
         return next((cell for cell in self.cells if (cell.attack, cell.aggregator) == (attack, aggregator)), None)
 
     def get_cell(self, attack: str, aggregator: str) -> Cell:
-        """Return the run of one attack against one aggregator, which is done."""
         cell = self.find_cell(attack, aggregator)
         assert cell is not None
         return cell

@@ -362,7 +362,6 @@ def _import_component(path: str) -> Any:
 
 
 def _flatten_config(config: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield nested settings as Flower names them, with dots."""
     for name, value in config.items():
         if isinstance(value, Mapping):
             yield from _flatten_config(value, f"{prefix}{name}.")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -14,8 +14,7 @@ from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.round_audit import Rejection
 from byzflow_flower.gossip.client import PeerModel
-
-Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
+from byzflow_flower.robust.checkpoint import Evaluate
 
 
 @dataclass(frozen=True)

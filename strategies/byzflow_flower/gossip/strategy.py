@@ -21,7 +21,8 @@ from byzflow.topology.topology import Topology, topology
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.round_audit import Rejection
 from byzflow_flower.gossip.client import CONFIG, NEIGHBOURS, OWN, PEER, parse_mix_report, validate_peer_models
-from byzflow_flower.gossip.round_audit import Evaluate, GossipRound, compute_consensus, evaluate_median_metrics
+from byzflow_flower.gossip.round_audit import GossipRound, compute_consensus, evaluate_median_metrics
+from byzflow_flower.robust.checkpoint import Evaluate
 from byzflow_flower.robust.log_filter import install_error_log_filter
 from byzflow_flower.robust.replies import BadReply, only_record
 
@@ -140,8 +141,8 @@ class GossipStrategy:
             self.audit.append(GossipRound(server_round, (*rejected, *unmixed, *malformed), dropped, reasons, distance))
             for number, line in enumerate(self.audit[-1].lines()):
                 log(INFO, "gossip: %s" if not number else "\t> %s", line)
-            named = {f"gossip-rejected/{entry.node_id}": 1 for entry in self.audit[-1].rejected}
-            result.train_metrics_clientapp[server_round] = MetricRecord({"consensus-distance": distance, **named})
+            flags = {f"gossip-rejected/{entry.node_id}": 1 for entry in self.audit[-1].rejected}
+            result.train_metrics_clientapp[server_round] = MetricRecord({"consensus-distance": distance, **flags})
             if evaluate_fn is not None and (
                 metrics := evaluate_median_metrics(evaluate_fn, server_round, self.models.values())
             ):
@@ -161,8 +162,8 @@ class GossipStrategy:
         return nodes[: len(self.graph)]
 
     def _map_neighbours(self, nodes: Sequence[int]) -> dict[int, list[int]]:
-        named = self.graph.renamed(nodes)
-        return {node: [int(other) for other in named.neighbours(node)] for node in nodes}
+        graph = self.graph.renamed(nodes)
+        return {node: [int(other) for other in graph.neighbours(node)] for node in nodes}
 
     def _exchange_models(
         self, grid: Grid, messages: Sequence[Message], timeout: float, initial: SentModel

@@ -41,7 +41,6 @@ def stamp_message(message: Message, message_id: str) -> None:
 
 
 def create_empty_run(run_id: int) -> Any:
-    """Return the description of a run of which only the id is known."""
     try:
         module = import_module("flwr.supercore.run")
     except ImportError:

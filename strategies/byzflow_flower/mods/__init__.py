@@ -16,31 +16,10 @@ from byzflow_flower.mods.poisoning import backdoor, label_flip, wants_backdoor, 
 from byzflow_flower.mods.who import Choice, ClientAppCallable, Mod, byzantine, partition, reveal_partition
 
 __all__ = [
-    "MALFORMED",
-    "MODS",
-    "ClientAppCallable",
-    "Mod",
-    "backdoor",
-    "byzantine",
-    "chosen",
-    "crash",
-    "free_rider",
-    "gaussian",
-    "inflate_weight",
-    "label_flip",
-    "malformed",
-    "nan",
-    "partition",
-    "reveal_partition",
-    "send",
-    "sends_alone",
-    "sign_flip",
-    "silent",
-    "slow",
-    "wants_backdoor",
-    "wants_label_flip",
-    "wrong_keys",
-]
+    "MALFORMED", "MODS", "ClientAppCallable", "Mod", "backdoor", "byzantine", "chosen", "crash", "free_rider",
+    "gaussian", "inflate_weight", "label_flip", "malformed", "nan", "partition", "reveal_partition", "send",
+    "sends_alone", "sign_flip", "silent", "slow", "wants_backdoor", "wants_label_flip", "wrong_keys",
+]  # fmt: skip
 
 MODS: Mapping[str, Mod] = {
     "sign_flip": sign_flip,

@@ -62,6 +62,8 @@ def _request_poisoning(message: Message, key: str) -> Message:
 
 
 def _is_poisoning_requested(message: Message, key: str) -> bool:
-    wanted = any(isinstance(record, ConfigRecord) and record.get(key) is True for record in message.content.values())
-    POISON_REQUESTS_READ[key] += wanted
-    return wanted
+    is_requested = any(
+        isinstance(record, ConfigRecord) and record.get(key) is True for record in message.content.values()
+    )
+    POISON_REQUESTS_READ[key] += is_requested
+    return is_requested

@@ -5,20 +5,24 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from logging import getLogger
-from typing import Any
+from statistics import median_low
+from typing import Any, cast
 
 import numpy as np
-from flwr.app import ArrayRecord, Message, MetricRecord
+from flwr.app import ArrayRecord, MetricRecord
 from flwr.serverapp.strategy import FedXgbBagging, FedXgbCyclic, Strategy
-from numpy.typing import NDArray
 
 from byzflow.aggregation.participation import Repeats
 from byzflow.errors import ArgumentError, FederationError, RowsError
-from byzflow_flower.robust import privacy, wrapping
+from byzflow_flower.arrays.buffers import compute_mean_buffers, compute_median_buffers
+from byzflow_flower.arrays.sent_model import Arrays
+from byzflow_flower.robust import wrapping
 from byzflow_flower.robust.handover import Handover, Protection, StepFailed
+from byzflow_flower.robust.participants import Participants
+from byzflow_flower.robust.privacy import ServerNoise, allow_zero_step, find_privacy_wrappers
 from byzflow_flower.robust.replies import Reply
 from byzflow_flower.robust.server_model import ServerModel
-from byzflow_flower.robust.step import compute_norm
+from byzflow_flower.robust.step import AggregatorSettings, RoundResult, compute_norm
 
 logger = getLogger("flwr")  # Flower's own
 FIXED_CLIPPING = "DifferentialPrivacyServerSideFixedClipping"
@@ -41,59 +45,53 @@ def check_strategy(strategy: Any) -> None:
 class InnerStrategy:
     """A strategy that gets the robust model and protected values in each reply.
 
-    `plain` says that the aggregator is the plain mean, which withstands no malicious client. Then nothing needs
-    protection, and a strategy with a step of its own gets each client's own model and values, as without `Robust`.
-    `clips` says that the aggregator clips each update, as Flower's wrapper would.
+    The plain mean withstands no malicious client. With it, nothing needs protection, and a strategy with a step of its
+    own gets each client's own model and values, as without `Robust`. With `noise`, the aggregator clips each update, as
+    Flower's wrapper would.
     """
 
-    def __init__(self, strategy: Strategy, model: ServerModel, plain: bool, clips: bool) -> None:
-        self._model, self._plain = model, plain
+    def __init__(
+        self, strategy: Strategy, model: ServerModel, nodes: Participants, noise: ServerNoise | None, is_plain: bool
+    ) -> None:
+        self._model, self._participants, self._noise, self.is_plain_mean = model, nodes, noise, is_plain
         self._strategy = wrapping.wrap_with_robust_average(strategy, model.finalize_model)
-        self._privacy_wrappers = privacy.find_privacy_wrappers(strategy)
-        averages = (wrapping.AVERAGING_CLASSES | {FIXED_CLIPPING}) if clips else wrapping.AVERAGING_CLASSES
+        self._privacy_wrappers = find_privacy_wrappers(strategy)
+        averages = (wrapping.AVERAGING_CLASSES | {FIXED_CLIPPING}) if noise else wrapping.AVERAGING_CLASSES
         self._own_train = wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS, averages)
         self._own_evaluate = wrapping.find_custom_step(strategy, wrapping.EVALUATE_STEPS)
         self._own_loop = getattr(type(strategy), "start", Strategy.start) is not Strategy.start
         self._repeats = Repeats()
-        self.gets_own_replies = plain and bool(self._own_train) and not self._privacy_wrappers
+        self._gets_own_replies = is_plain and bool(self._own_train) and not self._privacy_wrappers
         self.innermost = wrapping.find_innermost(strategy)  # it samples nodes and names the weights
 
     @property
     def weighted_by_key(self) -> str:
-        """The name of the metric with a client's number of examples."""
         return str(getattr(self.innermost, "weighted_by_key", "num-examples"))
 
     def list_compatibility_warnings(self) -> list[str]:
         """Return a warning for each part of the strategy that may not work as it does alone."""
-        differences = []
-        if self._own_train and not self.gets_own_replies:
-            differences.append(
+        warnings = []
+        if self._own_train and not self._gets_own_replies:
+            warnings.append(
                 f"{self._own_train} gets the same robust model and the median of each metric in all replies, so what "
                 "it does for single clients, such as weighing or choosing them, has no effect"
             )
-        if self._own_evaluate and not self._plain:
-            differences.append(
+        if self._own_evaluate and not self.is_plain_mean:
+            warnings.append(
                 f"{self._own_evaluate} gets metrics that are clipped to the range of honest ones. A metric function "
                 "gets the exact values, and its result is not protected"
             )
-        if self._own_loop and not self._plain:
-            differences.append(
+        if self._own_loop and not self.is_plain_mean:
+            warnings.append(
                 f"{type(self._strategy).__name__}.start is protected only where it calls self.aggregate_train and "
                 "self.aggregate_evaluate: do not let it read replies itself"
             )
         if not self._own_train and (other := wrapping.find_unknown_aggregate_method(self._strategy)):
-            differences.append(
+            warnings.append(
                 f"{other} does not work with Robust, which knows only Flower's steps: move its code to "
                 "aggregate_train, or to aggregate_fit in the older API"
             )
-        return differences
-
-    def get_unchanged_result(self) -> ArrayRecord | None:
-        """Return the result of a round that changes nothing.
-
-        A strategy with its own step gets Flower's None, because it may return a difference in place of a model.
-        """
-        return None if self._own_train else self._model.record
+        return warnings
 
     def check_missing_votes(self, replies: Sequence[Reply]) -> None:
         """Raise RowsError if missing clients cannot vote for no change, because replies may be differences.
@@ -106,57 +104,56 @@ class InnerStrategy:
             if 2 * compute_norm(weights) < compute_norm(sent.compute_update(weights)) < math.inf:
                 raise RowsError(f"too few replies for {self._own_train}, whose clients seem to send differences")
 
-    def train(
-        self,
-        server_round: int,
-        replies: Sequence[Reply],
-        update: dict[str, NDArray[Any]],
-        *,
-        f: int,
-        examples: Sequence[float],
-        padding: tuple[int, Message] | None,
-        first: bool,
+    def finish_training(
+        self, result: RoundResult, settings: AggregatorSettings, buffer_rule: str, is_first: bool
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Let the strategy apply an update, and return the next model and the metrics.
+        """Let the strategy apply a round's update, and return the next model and the metrics.
 
-        `examples` are the weights of the replies in the plain mean. `padding` is the number of replies that the
-        strategy needs, and a request to make them of. Raises FederationError if the strategy needs a value that honest
-        clients do not agree on in the `first` round.
+        Raises FederationError if the strategy needs a value that honest clients do not agree on in the first round.
         """
-        model = self._model.apply_update(update, all_floats=bool(self._privacy_wrappers))
-        protection: Protection = "own" if self.gets_own_replies else "agreed"
-        handover = Handover(replies, self.weighted_by_key, f, protection, examples if self._plain else None)
-        if self.gets_own_replies:
+        if result.audit.kept_model:
+            return self._get_unchanged_model(), None
+        replies, f = result.replies, settings.f
+        if self._noise is None:
+            self._model.match_returned_arrays(replies, f)
+        sizes = self._participants.list_declared_sizes([reply.node_id for reply in replies])
+        examples = (sizes or self._cap_claimed_examples(replies, settings.examples_cap))[: len(replies)]
+        self._model.buffers = self._compute_buffers(buffer_rule, replies, f, examples)
+        model = self._model.apply_update(result.update, all_floats=bool(self._privacy_wrappers))
+        protection: Protection = "own" if self._gets_own_replies else "agreed"
+        handover = Handover(replies, self.weighted_by_key, f, protection, examples if self.is_plain_mean else None)
+        if self._gets_own_replies:
             handover.set_models(self._model.with_client_arrays(reply, model) for reply in replies)
             handover.set_num_examples(examples)
         else:
             handover.set_models(model for _ in replies)
-        if padding is not None:
-            handover.pad_replies(padding[0], model, padding[1])
+        if self._noise is not None:
+            handover.pad_replies(self._noise.clients, model, self._participants.requests[0])
         try:
             # FedAdam subtracts Inf from Inf in constant arrays.
             with (
                 np.errstate(invalid="ignore" if self._model.sent.constants else None),
-                privacy.allow_zero_step(self._privacy_wrappers),
+                allow_zero_step(self._privacy_wrappers),
             ):
-                arrays, metrics = handover.call_strategy(self._strategy, "train", server_round)
+                arrays, metrics = handover.call_strategy(self._strategy, "train", result.audit.server_round)
         except StepFailed as error:
-            if first and handover.has_honest_disagreement:
+            if is_first and handover.has_honest_disagreement:
                 raise FederationError(str(error)) from error.__cause__
             if self._repeats.due("train"):
-                logger.warning("aggregate_train: round %d changes nothing: %s", server_round, error)
-            return self.get_unchanged_result(), None
+                logger.warning("aggregate_train: round %d changes nothing: %s", result.audit.server_round, error)
+            return self._get_unchanged_model(), None
         return None if arrays is None else self._model.finalize_model(arrays), metrics
 
-    def evaluate(
-        self, server_round: int, replies: Sequence[Reply], f: int, examples: Sequence[float]
+    def finish_evaluation(
+        self, server_round: int, replies: Sequence[Reply], settings: AggregatorSettings
     ) -> MetricRecord | None:
-        """Return the metrics that the strategy reports for an evaluation."""
-        protection: Protection = "clipped" if self._plain or (self._own_evaluate and f) else "agreed"
-        if self._plain and self._own_evaluate:
+        f = min(settings.f, (len(self._participants.asked["evaluate"]) - 1) // 2)  # the most that so many withstand
+        examples = self._cap_claimed_examples(replies, settings.examples_cap)
+        protection: Protection = "clipped" if self.is_plain_mean or (self._own_evaluate and f) else "agreed"
+        if self.is_plain_mean and self._own_evaluate:
             protection = "own"
-        handover = Handover(replies, self.weighted_by_key, f, protection, examples if self._plain else None)
-        if self._plain and not self._own_evaluate:
+        handover = Handover(replies, self.weighted_by_key, f, protection, examples if self.is_plain_mean else None)
+        if self.is_plain_mean and not self._own_evaluate:
             handover.set_num_examples(examples)
         try:
             metrics: MetricRecord | None = handover.call_strategy(self._strategy, "evaluate", server_round)
@@ -165,3 +162,22 @@ class InnerStrategy:
                 logger.warning("aggregate_evaluate: round %d has no result: %s", server_round, error)
             return None
         return metrics
+
+    def _get_unchanged_model(self) -> ArrayRecord | None:
+        """Return the model that was sent, or None for a custom step, which may return a difference and no model."""
+        return None if self._own_train else self._model.record
+
+    def _cap_claimed_examples(self, replies: Sequence[Reply], cap: float | None) -> list[float]:
+        """Return the numbers of examples up to `cap`. Without one, all replies get the lower median."""
+        claims = [cast(float, reply.metrics[self.weighted_by_key]) for reply in replies]
+        if cap is None:
+            return [median_low(claims)] * len(claims) if claims else []
+        return [min(claim, cap) for claim in claims]
+
+    def _compute_buffers(self, rule: str, replies: Sequence[Reply], f: int, examples: Sequence[float]) -> Arrays:
+        """Return the next buffers by "mean", "median" or "server", without those that are left to the strategy."""
+        sent = self._model.sent
+        if rule != "mean":
+            return compute_median_buffers(sent, replies, f) if rule == "median" else sent.buffer_values
+        buffers = compute_mean_buffers(sent, replies, examples).items()
+        return {name: values for name, values in buffers if not (self._gets_own_replies and values.dtype.kind == "f")}

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from numbers import Real
 from typing import Any
 
-import byzflow
+from byzflow import Operator
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower.robust.step import SERVER
 
@@ -20,13 +20,7 @@ DEFAULT_BUFFERS: Any = _DefaultText("median")
 
 
 def check_options(
-    operator: byzflow.Operator,
-    f: int,
-    examples_cap: Any,
-    sizes: object,
-    buffers: object,
-    exclude_after: Any,
-    server_update: object,
+    operator: Operator, f: int, examples_cap: Any, sizes: Any, buffers: Any, exclude_after: Any, server_update: Any
 ) -> None:
     """Raise SpecError for an option that is out of range or would be ignored, and ArgumentError for a wrong type."""
     for name, value in (("examples_cap", examples_cap), ("exclude_after", exclude_after)):

@@ -99,7 +99,6 @@ def find_server_noise(strategy: object, operator: byzflow.Operator, options: Seq
 
 
 def describe_false_guarantee(wrapper: Any, operator: byzflow.Operator) -> str:
-    """Return the warning for a wrapper inside `Robust` whose guarantee does not hold."""
     return f"{DOES_NOT_HOLD} with {operator} around {type(wrapper).__name__}: {_describe_remedies(wrapper)}"
 
 

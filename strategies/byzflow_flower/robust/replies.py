@@ -9,16 +9,24 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from logging import getLogger
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from numpy.typing import NDArray
 
+import byzflow
+from byzflow.aggregation.participation import common_fault
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
 from byzflow_flower.audit.round_audit import Rejection
 from byzflow_flower.robust.claims import as_float
+from byzflow_flower.robust.participants import Participants
 
+if TYPE_CHECKING:
+    from byzflow_flower.robust.server_model import ServerModel
+
+logger = getLogger("flwr")  # Flower's own
 Record = TypeVar("Record", ArrayRecord, MetricRecord)
 NO_REPLY = "no reply"
 MAX_TRACEBACK_CHARS = 100_000
@@ -56,7 +64,40 @@ class Reply:
             self.message.content = RecordDict({name: record for name, record in records if name != self.arrays_name})
 
 
-def validate_replies(
+@dataclass(frozen=True)
+class ReplyValidator:
+    """Compares the replies of a round with its requests. Returns the accepted ones and the rejected nodes."""
+
+    model: ServerModel
+    participants: Participants
+    has_server_noise: bool
+
+    def validate_training(
+        self, messages: Iterable[Message], weighted_by: str, operator: byzflow.Operator, f: int
+    ) -> tuple[list[Reply], list[Rejection]]:
+        sent = self.model.sent
+        replies, rejected = _parse_replies(messages, self.participants.asked["train"], weighted_by, sent)
+        if self.has_server_noise:  # each part would be clipped by itself
+            required = [name for name in sent.weights if name not in self.model.ties.leaders]
+            replies, others = _select_complete_replies(replies, required)
+            return replies, rejected + others
+        majority, others = _select_majority_part(replies)
+        is_stateful = any(type(stage).remember is not byzflow.Operator.remember for stage in operator.parts)
+        # A remembered vector has one set of arrays. Directions of small parts say little, so f clients make none.
+        if is_stateful or (operator.vector_names and len(others) <= f):
+            return majority, rejected + others
+        return replies, rejected
+
+    def validate_evaluation(
+        self, messages: Iterable[Message], weighted_by: str, f: int
+    ) -> tuple[list[Reply], list[Rejection]]:
+        replies, rejected = _parse_replies(messages, self.participants.asked["evaluate"], weighted_by, None)
+        if not replies and (fault := common_fault([rejection.reason for rejection in rejected], f)):
+            logger.warning("aggregate_evaluate: all clients failed alike: %s", fault)
+        return replies, rejected
+
+
+def _parse_replies(
     messages: Iterable[Message], asked: Sequence[int], weighted_by: str, sent: SentModel | None
 ) -> tuple[list[Reply], list[Rejection]]:
     """Return the accepted replies, sorted by node id, and the rejected nodes.
@@ -90,7 +131,7 @@ def validate_replies(
     return replies, sorted(rejected, key=lambda rejection: rejection.node_id)
 
 
-def select_majority_part(replies: Sequence[Reply]) -> tuple[list[Reply], list[Rejection]]:
+def _select_majority_part(replies: Sequence[Reply]) -> tuple[list[Reply], list[Rejection]]:
     """Return the replies that hold the most common part of the model, and reject the others."""
     usual = Counter(tuple(reply.arrays) for reply in replies).most_common(1)[0][0] if replies else ()
     reason = "it holds another part of the model than most replies"
@@ -100,7 +141,7 @@ def select_majority_part(replies: Sequence[Reply]) -> tuple[list[Reply], list[Re
     )
 
 
-def select_complete_replies(replies: Sequence[Reply], names: Sequence[str]) -> tuple[list[Reply], list[Rejection]]:
+def _select_complete_replies(replies: Sequence[Reply], names: Sequence[str]) -> tuple[list[Reply], list[Rejection]]:
     """Return the replies that hold all these arrays, with no other arrays, and reject the others."""
     complete, rejected = [], []
     for reply in replies:
@@ -129,8 +170,8 @@ def _parse_reply(message: Message, weighted_by: str, sent: SentModel | None) -> 
     if examples == 0:
         raise NoExamples("it has no examples")
     if not (math.isfinite(examples) and examples > 0):
-        shown = "a list" if isinstance(claim, list) else f"{examples:g}"
-        raise BadReply(f"metric {weighted_by!r} is {shown}, must be a finite number > 0")
+        value = "a list" if isinstance(claim, list) else f"{examples:g}"
+        raise BadReply(f"metric {weighted_by!r} is {value}, must be a finite number > 0")
     if sent is None:
         return Reply(message, metrics_name, metrics, examples)
     arrays_name, record = only_record(message, ArrayRecord)

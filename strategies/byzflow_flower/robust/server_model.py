@@ -44,8 +44,10 @@ class ServerModel:
         self._attached = frozenset(name for name in self.record if names and name not in names)
         if self._constants is None:
             self.ties.check_against_model(self.record)
-            if named := ", ".join(sorted(self.sent.constants)[:3]):
-                logger.warning("configure_train: arrays with Inf, such as %s, are constant: nothing trains them", named)
+            if examples := ", ".join(sorted(self.sent.constants)[:3]):
+                logger.warning(
+                    "configure_train: arrays with Inf, such as %s, are constant: nothing trains them", examples
+                )
             if warning := self.sent.describe_integer_excess():
                 logger.warning("configure_train: %s", warning)
         self._constants = self.sent.constants

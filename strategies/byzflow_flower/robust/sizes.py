@@ -39,15 +39,15 @@ class NodeSizes:
         A node that connects later must not end the run. It gets the smallest size.
         """
         unknown = sorted(set(connected) - self._sizes.keys() - self._undeclared)
-        named = join_names(unknown, MAX_SHOWN_NODES)
+        node_ids = join_names(unknown, MAX_SHOWN_NODES)
         if not self._started:
             if unknown:
-                raise FederationError(f"sizes lacks the connected nodes {named}: declare a size for each node id")
+                raise FederationError(f"sizes lacks the connected nodes {node_ids}: declare a size for each node id")
             logger.warning(
                 "%s", describe_protection(self._key_by_name(), f, sampled if sampled < len(connected) else None)
             )
         elif unknown:
-            logger.warning("sizes lacks the new nodes %s, so each gets the smallest size, %g", named, self._smallest)
+            logger.warning("sizes lacks the new nodes %s, so each gets the smallest size, %g", node_ids, self._smallest)
         self._started = True
         self._undeclared.update(unknown)
 

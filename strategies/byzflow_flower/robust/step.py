@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from random import SystemRandom
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -20,71 +20,154 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 import byzflow
-from byzflow.aggregation.participation import aggregate_round
-from byzflow.aggregation.state import ByNode
+from byzflow.aggregation import state as memory
+from byzflow.aggregation.participation import Disagreement, aggregate_round, common_fault
 from byzflow.engine.extras import with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.engine.row_audit import distances
-from byzflow.errors import FederationError, RowsError
+from byzflow.errors import FederationError, NotEnoughSenders, RowsError
 from byzflow.layout import Span
 from byzflow.rows import Rows, Shifted
 from byzflow_flower.arrays.npy import BadArray
-from byzflow_flower.arrays.sent_model import SentModel
-from byzflow_flower.robust.replies import Reply
+from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
+from byzflow_flower.audit.round_audit import Rejection, RoundAudit
+from byzflow_flower.robust.participants import Participants
+from byzflow_flower.robust.privacy import ServerNoise
+from byzflow_flower.robust.replies import NO_REPLY, Reply
+from byzflow_flower.robust.server_model import ServerModel
 
 SERVER = "server"
 """The argument of aggregators for the server's own update."""
 SAMPLED_SPANS, SPAN_WIDTH = 64, 1 << 11  # coordinates from which the distances in a large model are estimated
 
 
-def aggregate_updates(
-    operator: byzflow.Operator,
-    f: int,
-    sent: SentModel,
-    replies: Sequence[Reply],
-    missing: int,
-    extras: Mapping[str, Any],
-    audit: bool = True,
-    sizes: Sequence[float] | None = None,
-) -> Aggregation:
-    """Aggregate the updates of a round's replies; `missing` clients sent none that can be used.
+class AggregatorSettings(Protocol):
+    """The public attributes of `Robust` that an aggregation reads. An app may set them between rounds."""
 
-    Its value has the arrays that any client sent. With `audit` it always has distances. Raises RowsError if no
-    reply can be used, and NotEnoughSenders if the round was too small for the aggregator. `sizes` are declared:
-    one for each reply, and then one for each missing client.
+    operator: byzflow.Operator
+    f: int
+    state: Mapping[str, Any]
+    examples_cap: float | None
+
+
+@dataclass(frozen=True)
+class RoundResult:
+    """The accepted replies, their robust update, the aggregator's next state, the audit, and a warning or ""."""
+
+    replies: list[Reply]
+    update: dict[str, NDArray[Any]]
+    state: Mapping[str, Any]
+    audit: RoundAudit
+    warning: str = ""
+
+
+@dataclass
+class RoundAggregator:
+    """Turns the valid replies of a round into one robust update.
+
+    `check_missing_votes` raises RowsError if missing clients cannot vote for no change beside these replies.
     """
-    if not replies:
-        raise RowsError("no reply can be used")
-    parts = _group_weights_by_senders(sent, replies)
-    results: dict[tuple[int, ...], Aggregation] = {}
-    failures: list[RowsError] = []
-    for indices, names in parts.items():
-        rows = sent.view_updates([replies[index].arrays for index in indices], names)
-        part_extras = with_votes(operator, extras, indices, len(replies))
-        if SERVER in part_extras:
-            part_extras[SERVER] = {name: part_extras[SERVER][name] for name in names}
-        absent = missing + len(replies) - len(indices)
-        order = [*indices, *sorted(set(range(len(replies) + missing)) - set(indices))]
-        declared = None if sizes is None else [sizes[index] for index in order]
+
+    model: ServerModel
+    participants: Participants
+    noise: ServerNoise | None
+    server_update: Callable[[ArrayRecord], ArrayRecord] | None
+    needs_audit: bool
+    check_missing_votes: Callable[[Sequence[Reply]], None]
+
+    def __post_init__(self) -> None:
+        self._disagreement = Disagreement()
+
+    def aggregate_replies(
+        self, number: int, replies: list[Reply], rejected: list[Rejection], settings: AggregatorSettings, is_first: bool
+    ) -> RoundResult:
+        """Return the result of round `number`. Raises FederationError if all clients fail in the first round."""
+        operator, describe_fault = str(settings.operator), self.model.sent.describe_non_finite_update
+        nodes = [reply.node_id for reply in replies]
         try:
-            result = aggregate_round(operator, rows, absent, f=f, audit=audit, extras=part_extras, sizes=declared)
-        except RowsError as error:  # this part stays as it is: a client that sends it alone must not stop the others
-            failures.append(error)
-            continue
-        if audit and result.distances is None:
-            result = replace(result, distances=_estimate_distances(rows, result.value))
-        results[indices] = result
-    if not results:
-        raise failures[0]
-    if len(parts) == 1 and len(indices) == len(replies):
-        return result
-    faulty = {
-        index for index, reply in enumerate(replies) if failures and sent.describe_non_finite_update(reply.arrays)
-    }
-    return _join_parts(results, len(replies), faulty)
+            step = self._run_aggregator(replies, nodes, settings)
+        except (NotEnoughSenders, RowsError) as error:
+            faults = [Rejection(reply.node_id, fault) for reply in replies if (fault := describe_fault(reply.arrays))]
+            if is_first:
+                self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, settings.f)
+            reason = str(error) if self.noise is None else ""  # a model without noise would reveal that all failed
+            return RoundResult([], {}, settings.state, RoundAudit(number, operator, {}, (*rejected, *faults), reason))
+        state = memory.by_node(step.state, nodes, settings.state, self.participants.connected)
+        faults = [Rejection(nodes[index], describe_fault(replies[index].arrays)) for index in step.rejected]
+        if is_first:
+            self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, settings.f)
+        weights, distances = (_sum_by_node(nodes, values, step.rejected) for values in (step.weights, step.distances))
+        audit = RoundAudit(number, operator, weights, (*rejected, *faults), distances=distances, votes=step.votes)
+        accepted = [reply for index, reply in enumerate(replies) if index not in step.rejected]
+        warning = self._disagreement.warning(step, settings.f, compute_norm(step.value))
+        return RoundResult(accepted, dict(step.value), state, audit, warning)
+
+    def _run_aggregator(self, replies: list[Reply], nodes: list[int], settings: AggregatorSettings) -> Aggregation:
+        sent, extras = self.model.sent, memory.extras_for(settings.state, nodes)
+        if (cap := settings.examples_cap) is not None:
+            extras["sample_weights"] = np.minimum(np.array([reply.examples for reply in replies]) / cap, 1)
+        if self.server_update is not None:
+            extras[SERVER] = _compute_server_update(self.server_update, self.model.record, sent)
+        step = self._aggregate_parts(replies, extras, settings.operator, settings.f)
+        if step.votes:
+            self.check_missing_votes(replies)
+        return step if self.noise is None else self.noise.divide_by_sampled(step, len(replies))
+
+    def _aggregate_parts(
+        self, replies: Sequence[Reply], extras: Mapping[str, Any], operator: byzflow.Operator, f: int
+    ) -> Aggregation:
+        """Return the update of the arrays that any client sent. With the audit, it always has distances.
+
+        Raises RowsError if no reply can be used, and NotEnoughSenders if the round was too small for the aggregator.
+        """
+        if not replies:
+            raise RowsError("no reply can be used")
+        sent, audit, missing = self.model.sent, self.needs_audit, self.participants.max_sampled - len(replies)
+        sizes = self.participants.list_declared_sizes([reply.node_id for reply in replies])
+        parts = _group_weights_by_senders(sent, replies)
+        results: dict[tuple[int, ...], Aggregation] = {}
+        failures: list[RowsError] = []
+        for indices, names in parts.items():
+            rows = sent.view_updates([replies[index].arrays for index in indices], names)
+            part_extras = with_votes(operator, extras, indices, len(replies))
+            if SERVER in part_extras:
+                part_extras[SERVER] = {name: part_extras[SERVER][name] for name in names}
+            absent = missing + len(replies) - len(indices)
+            order = [*indices, *sorted(set(range(len(replies) + missing)) - set(indices))]
+            declared = None if sizes is None else [sizes[index] for index in order]
+            try:
+                result = aggregate_round(operator, rows, absent, f=f, audit=audit, extras=part_extras, sizes=declared)
+            except RowsError as error:  # this part stays unchanged: its only sender must not stop the others
+                failures.append(error)
+                continue
+            if audit and result.distances is None:
+                result = replace(result, distances=_estimate_distances(rows, result.value))
+            results[indices] = result
+        if not results:
+            raise failures[0]
+        if len(parts) == 1 and len(indices) == len(replies):
+            return result
+        faulty = {
+            index for index, reply in enumerate(replies) if failures and sent.describe_non_finite_update(reply.arrays)
+        }
+        return _join_parts(results, len(replies), faulty)
+
+    def _raise_if_all_failed(self, num_accepted: int, rejected: Sequence[Rejection], f: int) -> None:
+        """Raise FederationError if all clients but f fail for one reason: then the app is wrong.
+
+        A missing reply is no such reason. Otherwise f malicious clients could end the run when others are silent.
+        """
+        fault = common_fault([*(rejection.reason for rejection in rejected), *[""] * num_accepted], f)
+        if fault in ("", NO_REPLY):
+            return
+        sent, num_asked = self.model.sent, len(self.participants.asked["train"])
+        if problem := describe_non_finite({name: sent.arrays[name] for name in sent.weights}):
+            raise FederationError(f"the initial model cannot be trained: {problem}. Give other initial_arrays")
+        num_failed = sum(rejection.reason != NO_REPLY for rejection in rejected)
+        raise FederationError(f"{num_failed} of {num_asked} clients failed alike in the first round: {fault}")
 
 
-def compute_server_update(
+def _compute_server_update(
     train: Callable[[ArrayRecord], ArrayRecord], model: ArrayRecord, sent: SentModel
 ) -> dict[str, NDArray[Any]]:
     """Return the update of the server itself, which may train a part of the model. Raises FederationError."""
@@ -106,19 +189,19 @@ def check_state_shapes(state: Mapping[str, Any], sent: SentModel) -> None:
     """Raise FederationError if vectors that were loaded belong to another model. Each round would then be lost."""
     shapes = {name: sent.arrays[name].shape for name in sent.weights}
     for name, value in state.items():
-        for entry in value.values() if isinstance(value, ByNode) else [value]:
+        for entry in value.values() if isinstance(value, memory.ByNode) else [value]:
             arrays = entry.items() if isinstance(entry, Mapping) else ()
             if wrong := next((key for key, array in arrays if tuple(array.shape) != shapes.get(key)), ""):
                 problem = f"the {name} that load_state read belongs to another model (array {wrong!r} differs)"
                 raise FederationError(f"{problem}: start with the model that it was saved with, or load no state")
 
 
-def sum_by_node(replies: Sequence[Reply], values: Tensor | None, rejected: Collection[int]) -> dict[int, float]:
+def _sum_by_node(nodes: Sequence[int], values: Tensor | None, rejected: Collection[int]) -> dict[int, float]:
     """Return the weights or distances of a step by node. A node that was asked twice gets the sum."""
     totals: dict[int, float] = {}
-    for index, reply in enumerate(replies):
+    for index, node in enumerate(nodes):
         if values is not None and index not in rejected:
-            totals[reply.node_id] = totals.get(reply.node_id, 0.0) + float(values[index])
+            totals[node] = totals.get(node, 0.0) + float(values[index])
     return totals
 
 

@@ -36,7 +36,7 @@ def list_nested_strategies(strategy: Any) -> list[Any]:
     pending = [strategy]
     while pending:
         layer = pending.pop()
-        if not any(vars(layer) is vars(seen) for seen in layers):
+        if not any(vars(layer) is vars(other) for other in layers):
             layers.append(layer)
             attributes = sorted(vars(layer).items(), key=lambda item: item[0] == "strategy")
             pending += [value for _, value in attributes if is_strategy(value)]
@@ -44,7 +44,6 @@ def list_nested_strategies(strategy: Any) -> list[Any]:
 
 
 def find_innermost(strategy: Strategy) -> Strategy:
-    """Return the last strategy in the chain of `.strategy`."""
     while isinstance(inner := getattr(strategy, "strategy", None), Strategy):
         strategy = inner
     return strategy
