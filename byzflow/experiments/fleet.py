@@ -21,67 +21,66 @@ from byzflow.config.resolved import Resolved
 from byzflow.engine.execute import remembers
 from byzflow.engine.stack import run_stack
 from byzflow.errors import ByzflowError
-from byzflow.experiments.identity import content
-from byzflow.experiments.store import Value
+from byzflow.experiments.identity import extract_settings
+from byzflow.experiments.store import MetricValue
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.nodes import UPDATE_STEPS, AttackNode, LearnerNode
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import STEPS
 from byzflow.federation.runtime.members import INLINE
 from byzflow.learning import datasets, partitions
-from byzflow.learning.optimizer import STACKS, OptimizerStep
+from byzflow.learning.optimizer import STACKABLE_FIELDS, OptimizerStep
 from byzflow.learning.task import Task
-from byzflow.learning.together import SMALL, Layers
+from byzflow.learning.together import SMALL, LinearLayers
 from byzflow.operators import Attack, Operator
 from byzflow.registry.spec import parse_attack
 
-MOST = 24  # runs of a fleet: more save little time, and a break loses them all
-EQUAL = (
+MAX_FLEET_RUNS = 24  # runs of a fleet: more save little time, and a break loses them all
+COMMON_KEYS = (
     "federation.rounds", "metrics.every", "model.name", "data.name", "data.features", "data.classes",
     "training.batch_size", "training.local_steps", "training.server_lr", "training.server_momentum",
     "data.label", "data.task",
 )  # fmt: skip
 """The keys that all runs of a fleet have in common."""
-KNOWN = {
-    *EQUAL,
+SUPPORTED_KEYS = {
+    *COMMON_KEYS,
     *(f"federation.{name}" for name in ("schema", "topology", "seed", "exchange")),
     *(f"data.{name}" for name in ("partition", "validation", *partitions.OPTIONS, *datasets.OPTIONS)),
-    *(f"training.{name}" for name in (*STACKS, "worker_momentum", "milestones", "lr_decay")),
+    *(f"training.{name}" for name in (*STACKABLE_FIELDS, "worker_momentum", "milestones", "lr_decay")),
     *("nodes.count", "nodes.byzantine", "aggregation.aggregator", "aggregation.f", "attack.name", "metrics.score"),
 }
-"""The keys that fleets know. A run trains alone if another one that can change its figures is set."""
+"""The keys that fleets support. A run trains alone if it sets another key that can change its figures."""
 
 SharedNodes = tuple[Sequence[LearnerNode], Mapping[NodeId, str]]
 """The honest nodes of runs with the same data, and the names of their sites."""
 
 
-def kind(config: Config) -> Hashable:
-    """Return the same value for runs that can train together.
+def get_fleet_key(config: Config) -> Hashable:
+    """Return the same key for runs that can train together, and None for a run that trains alone.
 
-    Return None for a run that trains alone. A fleet has stars in which all nodes take part in each round, the last ones
-    Byzantine.
+    A fleet has stars in which all nodes take part in each round, the last ones Byzantine.
     """
     byzantine = config.nodes.byzantine
     if schemas.of(config).name != "star" or not isinstance(byzantine, int) or config.nodes.backend != INLINE:
         return None
-    (equal, unknown), (_, default) = _settings(config), _settings(Config())
-    if unknown != default or config.model.name not in SMALL or _poisons(config):
+    (equal, unknown), (_, default) = _split_settings(config), _split_settings(Config())
+    if unknown != default or config.model.name not in SMALL or _has_data_poisoning(config):
         return None
     return equal, Resolved(config, "star").exchange, config.nodes.count - byzantine
 
 
-def _poisons(config: Config) -> bool:
-    """Return whether Byzantine nodes train on data of their own."""
-    given = config.attack.name
-    names = [given] if isinstance(given, str) else given.values()
+def _has_data_poisoning(config: Config) -> bool:
+    attack = config.attack.name
+    names = [attack] if isinstance(attack, str) else attack.values()
     return bool(config.nodes.byzantine) and any(name in TRAINING or poison(name) is not None for name in names)
 
 
-def _settings(config: Config) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the values of EQUAL, and the settings that fleets do not know."""
-    found = dict(flat(content(config)))
-    known = (*KNOWN, *(key for key in found if key.startswith("training.class_weights")))
-    return tuple(map(found.get, EQUAL)), {key: value for key, value in found.items() if key not in known}
+def _split_settings(config: Config) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the values of COMMON_KEYS, and the settings that fleets do not support."""
+    settings = dict(flat(extract_settings(config)))
+    supported = (*SUPPORTED_KEYS, *(key for key in settings if key.startswith("training.class_weights")))
+    unsupported = {key: value for key, value in settings.items() if key not in supported}
+    return tuple(map(settings.get, COMMON_KEYS)), unsupported
 
 
 @dataclass(eq=False)
@@ -99,24 +98,24 @@ class FleetRun:
     """The aggregator, if the attack needs it."""
     aggregator: NodeAggregator
     rule: Operator | None
-    """The aggregator, if it remembers nothing."""
+    """The aggregator, if it is stateless."""
     site_names: Mapping[NodeId, str]
     """The names of the nodes, if they have test data of their own."""
-    metrics: list[Value] = field(default_factory=list)
+    metrics: list[MetricValue] = field(default_factory=list)
     alone: bool = False
-    """Whether it left the fleet for an error or a NaN, to train as a federation, which tells the reason."""
+    """Whether it left the fleet after an error or a NaN. It then trains as a federation, which reports the cause."""
 
     @classmethod
-    def of(cls, config: Config, known: dict[Hashable, SharedNodes]) -> FleetRun:
-        """Build the run of a configuration. `known` has the nodes of earlier ones, and gets new ones."""
+    def from_config(cls, config: Config, node_cache: dict[Hashable, SharedNodes]) -> FleetRun:
+        """Build the run of a configuration. `node_cache` holds the nodes of earlier runs, and gets the new ones."""
         resolved = Resolved(config, "star")
         operator, f = resolved.aggregator, len(resolved.byzantine)
         data = msgspec.json.encode((config.data, config.federation.seed, config.training.class_weights, config.metrics))
-        if data not in known:
+        if data not in node_cache:
             learners = Learners.of(resolved)
             honest = [learners.makers[node]() for node in resolved.trainers if node not in resolved.byzantine]
-            known[data] = honest, learners.site_names
-        nodes, site_names = known[data]
+            node_cache[data] = honest, learners.site_names
+        nodes, site_names = node_cache[data]
         attack, attacker = parse_attack(str(config.attack.name), f) if f else None, AttackNode(str(config.attack.name))
         attacker.attack_against(str(operator), STEPS[resolved.exchange][0])
         against = str(operator) if attack is not None and "against" in attack.accepts else ""
@@ -124,36 +123,36 @@ class FleetRun:
         if attack is not None and (attack.knowledge != "omniscient" or attack.accepts - needs):
             attack = None
         rule = None if any(map(remembers, operator.parts)) else operator
-        whole = all(node.samples() >= config.training.batch_size for node in nodes)  # batches of one size
+        has_full_batches = all(node.samples() >= config.training.batch_size for node in nodes)  # batches of one size
         memory = NodeAggregator(operator, operator.declared, audit=False)
-        return cls(resolved, nodes, f, attacker, attack, against, memory, rule, site_names, alone=not whole)
+        return cls(resolved, nodes, f, attacker, attack, against, memory, rule, site_names, alone=not has_full_batches)
 
-    def evaluate(self, number: int, model: Tensor) -> None:
+    def evaluate(self, round_number: int, model: Tensor) -> None:
         """Measure a model after this round, from 1, as `record_rounds` does."""
-        last, judge = number == self.resolved.config.federation.rounds, self.nodes[0]
-        judge.set_parameters(model)
-        metrics = judge.evaluate() if last else judge.evaluate_briefly()
+        last, evaluator = round_number == self.resolved.config.federation.rounds, self.nodes[0]
+        evaluator.set_parameters(model)
+        metrics = evaluator.evaluate() if last else evaluator.evaluate_briefly()
         for id, node in enumerate(self.nodes) if last and self.site_names else ():
             node.set_parameters(model)
             metrics |= of_site(self.site_names[id], node.evaluate_site())
-        self.metrics += [(number, name, value) for name, value in metrics.items()]
+        self.metrics += [(round_number, name, value) for name, value in metrics.items()]
 
 
-def train(configs: Sequence[Config]) -> list[list[Value] | None]:
+def train_fleets(configs: Sequence[Config]) -> list[list[MetricValue] | None]:
     """Return the metrics of these runs of one kind; None for one that has to train alone."""
-    known: dict[Hashable, SharedNodes] = {}
+    node_cache: dict[Hashable, SharedNodes] = {}
     runs: list[FleetRun | None] = []
     for config in configs:
         try:
-            runs.append(FleetRun.of(config, known))
-        except ByzflowError:  # alone it tells the reason
+            runs.append(FleetRun.from_config(config, node_cache))
+        except ByzflowError:  # when the run trains alone, it reports the error
             runs.append(None)
     fleets: dict[Hashable, list[FleetRun]] = {}
     for run in runs:
         if run is not None and not run.alone:  # the words of a table, and so the model, may differ with the seed
-            fleets.setdefault(tuple(Layers(run.nodes[0].learner.module).shapes), []).append(run)
-    for alike in fleets.values():
-        _Fleet(alike).train()
+            fleets.setdefault(tuple(LinearLayers(run.nodes[0].learner.module).shapes), []).append(run)
+    for fleet_runs in fleets.values():
+        _Fleet(fleet_runs).train()
     return [None if run is None or run.alone else run.metrics for run in runs]
 
 
@@ -161,127 +160,125 @@ class _Fleet:
     """The models of all runs, side by side."""
 
     def __init__(self, runs: Sequence[FleetRun]) -> None:
-        self.runs, self.data, self.honest = runs, Data(runs), len(runs[0].nodes)
-        self.layers = Layers(runs[0].nodes[0].learner.module)
+        self.runs, self.data, self.honest = runs, _FleetBatches(runs), len(runs[0].nodes)
+        self.layers = LinearLayers(runs[0].nodes[0].learner.module)
         self.models = torch.stack([run.nodes[0].get_parameters() for run in runs]).unsqueeze(1)
         """(runs, 1, d)"""
         self.velocity: Tensor | None = None
         rows = torch.zeros(len(runs), self.honest + max(run.f for run in runs), self.models.shape[2])
-        self.sent, self.lies = rows[:, : self.honest], rows[:, self.honest :]
-        self.rows = [list(each) for each in rows]
+        self.honest_vectors, self.byzantine_vectors = rows[:, : self.honest], rows[:, self.honest :]
+        self.rows = [list(run_rows) for run_rows in rows]
         """The vectors that each server receives, honest ones first; they are in one memory."""
         momenta = [run.resolved.config.training.worker_momentum for run in runs]
-        self.class_weights = _class_weights([run.nodes[0].learner.task for run in runs], self.layers.shapes[-1][0])
+        tasks = [run.nodes[0].learner.task for run in runs]
+        self.class_weights = _stack_class_weights(tasks, self.layers.shapes[-1][0])
         self.worker_momentum = torch.tensor(momenta)[:, None, None]
 
     def train(self) -> None:
-        """Train all of them to the last round."""
         first, updates = self.runs[0].resolved.config, self.runs[0].resolved.exchange == "updates"
         for number in range(first.federation.rounds):
-            step = OptimizerStep.stacked([run.resolved.local_step(number) for run in self.runs])
-            self.update_round(step) if updates else self.gradient_round(step)
-            self.leave((~self.models.sum((1, 2)).isfinite()).nonzero().flatten().tolist())
+            step = OptimizerStep.stack([run.resolved.local_step(number) for run in self.runs])
+            self.run_update_round(step) if updates else self.run_gradient_round(step)
+            self.evict_runs((~self.models.sum((1, 2)).isfinite()).nonzero().flatten().tolist())
             if (number + 1) % first.metrics.every == 0 or number + 1 == first.federation.rounds:
                 for run, model in zip(self.runs, self.models, strict=True):
                     if not run.alone:
                         run.evaluate(number + 1, model[0])
 
-    def gradients(self, models: Tensor) -> Tensor:
+    def compute_gradients(self, models: Tensor) -> Tensor:
         """Return the gradients (runs, nodes, d) of the next batches, for a model of each run or of each node."""
         x, y = self.data.next()
         weights = None if self.class_weights is None else self.class_weights.gather(1, y.flatten(1)).view(y.shape)
-        return self.layers.gradients(models.flatten(0, 1), x, y, weights)[0]
+        return self.layers.compute_gradients(models.flatten(0, 1), x, y, weights)[0]
 
-    def gradient_round(self, step: OptimizerStep) -> None:
-        """Train one round by gradients."""
-        self.sent.lerp_(self.gradients(self.models), 1 - self.worker_momentum)  # `running_mean` in place
-        self.models, self.velocity = step(self.models, self.aggregated(), self.velocity)
+    def run_gradient_round(self, step: OptimizerStep) -> None:
+        self.honest_vectors.lerp_(self.compute_gradients(self.models), 1 - self.worker_momentum)  # `running_mean`
+        self.models, self.velocity = step(self.models, self.aggregate_vectors(), self.velocity)
 
-    def update_round(self, step: OptimizerStep) -> None:
-        """Train one round by updates of several local steps."""
+    def run_update_round(self, step: OptimizerStep) -> None:
         first = self.runs[0].resolved
         steps = first.config.training.local_steps or UPDATE_STEPS
-        self.sent.copy_(step.change(self.gradients, self.models.expand(self.sent.shape), steps))
-        self.models, self.velocity = first.server_step(self.models, -self.aggregated(), self.velocity)
+        start = self.models.expand(self.honest_vectors.shape)
+        self.honest_vectors.copy_(step.compute_update(self.compute_gradients, start, steps))
+        self.models, self.velocity = first.server_step(self.models, -self.aggregate_vectors(), self.velocity)
 
-    def aggregated(self) -> Tensor:
+    def aggregate_vectors(self) -> Tensor:
         """Return (runs, 1, d), the step of each run; zero for one that left."""
         steps = torch.zeros_like(self.models[:, 0])
-        self.leave((~self.sent.sum((1, 2)).isfinite()).nonzero().flatten().tolist())
-        self.attack()
-        finite = self.lies.sum((1, 2)).isfinite().tolist()
-        for places in self.groups(lambda run: (run.rule, run.f)):
-            rule, f = self.runs[places[0]].rule, self.runs[places[0]].f
-            together = [place for place in places if rule is not None and finite[place]]
-            if rule is not None and together:
-                steps[together] = self.answers(rule, together, self.honest + f)
-            for place in set(places) - set(together):
-                run, rows = self.runs[place], self.rows[place][: self.honest + f]
+        self.evict_runs((~self.honest_vectors.sum((1, 2)).isfinite()).nonzero().flatten().tolist())
+        self.fill_byzantine_vectors()
+        finite = self.byzantine_vectors.sum((1, 2)).isfinite().tolist()
+        for indices in self.group_runs(lambda run: (run.rule, run.f)):
+            rule, f = self.runs[indices[0]].rule, self.runs[indices[0]].f
+            stacked = [index for index in indices if rule is not None and finite[index]]
+            if rule is not None and stacked:
+                steps[stacked] = self.apply_operator(rule, stacked, self.honest + f)
+            for index in set(indices) - set(stacked):
+                run, rows = self.runs[index], self.rows[index][: self.honest + f]
                 outcome = run.aggregator.aggregate(Heard({k: row.clone() for k, row in enumerate(rows)}))
                 run.alone = outcome.value is None
-                steps[place] = 0 if outcome.value is None else outcome.value
+                steps[index] = 0 if outcome.value is None else outcome.value
         return steps.unsqueeze(1)
 
-    def attack(self) -> None:
-        """Fill in the vectors of the Byzantine nodes."""
-        for places in self.groups(lambda run: (run.attack, run.against)):
-            attack, against = self.runs[places[0]].attack, self.runs[places[0]].against
+    def fill_byzantine_vectors(self) -> None:
+        for indices in self.group_runs(lambda run: (run.attack, run.against)):
+            attack, against = self.runs[indices[0]].attack, self.runs[indices[0]].against
             if attack is not None and against:
                 try:
-                    self.lies[places, : attack.f] = torch.stack(attack.each([*self.sent[places]], against=against))
+                    vectors = attack.each([*self.honest_vectors[indices]], against=against)
+                    self.byzantine_vectors[indices, : attack.f] = torch.stack(vectors)
                 except ByzflowError:
-                    self.leave(places)
+                    self.evict_runs(indices)
                 continue
             if attack is not None:
-                self.lies[places, : attack.f] = self.answers(attack, places, self.honest)
+                self.byzantine_vectors[indices, : attack.f] = self.apply_operator(attack, indices, self.honest)
                 continue
-            for place in places:
-                run = self.runs[place]
+            for index in indices:
+                run = self.runs[index]
                 try:
-                    lies = run.attacker.lies([*self.sent[place].clone()], run.f) if run.f else []
+                    vectors = run.attacker.lies([*self.honest_vectors[index].clone()], run.f) if run.f else []
                     for k in range(run.f):
-                        self.lies[place, k] = lies[k if len(lies) > k else 0]
+                        self.byzantine_vectors[index, k] = vectors[k if len(vectors) > k else 0]
                 except Exception:  # the other runs go on
                     run.alone = True
 
-    def answers(self, operator: Operator, places: Sequence[int], count: int) -> Tensor:
-        """Return the results of an operator from the first rows of these runs, those that fail leave."""
-        rows = [row for place in places for row in self.rows[place][:count]]
-        found = run_stack(operator, rows, torch.arange(len(rows)).view(-1, count))
-        self.leave(places[k] for k in found.errors)
-        return found.values
+    def apply_operator(self, operator: Operator, indices: Sequence[int], row_count: int) -> Tensor:
+        """Return the results of an operator on the first rows of these runs. Runs that fail are evicted."""
+        rows = [row for index in indices for row in self.rows[index][:row_count]]
+        results = run_stack(operator, rows, torch.arange(len(rows)).view(-1, row_count))
+        self.evict_runs(indices[k] for k in results.errors)
+        return results.values
 
-    def groups(self, key: Callable[[FleetRun], Hashable]) -> Iterable[list[int]]:
-        """Return the places of the runs that are still in the fleet, those with one key together."""
-        found: dict[Hashable, list[int]] = {}
-        for place, run in enumerate(self.runs):
+    def group_runs(self, key: Callable[[FleetRun], Hashable]) -> Iterable[list[int]]:
+        """Return the indices of the runs that are still in the fleet, grouped by key."""
+        groups: dict[Hashable, list[int]] = {}
+        for index, run in enumerate(self.runs):
             if not run.alone:
-                found.setdefault(key(run), []).append(place)
-        return found.values()
+                groups.setdefault(key(run), []).append(index)
+        return groups.values()
 
-    def leave(self, places: Iterable[int]) -> None:
-        """Let these runs train alone."""
-        for place in places:
-            self.runs[place].alone = True
+    def evict_runs(self, indices: Iterable[int]) -> None:
+        for index in indices:
+            self.runs[index].alone = True
 
 
-def _class_weights(tasks: Sequence[Task], classes: int) -> Tensor | None:
+def _stack_class_weights(tasks: Sequence[Task], classes: int) -> Tensor | None:
     """Return the weights (runs, classes); None if no run has any."""
     if all(task.class_weights is None for task in tasks):
         return None
     return torch.tensor([task.class_weights or (1.0,) * classes for task in tasks], dtype=torch.float32)
 
 
-class Data:
+class _FleetBatches:
     """The batches of all runs; those with the same nodes share them."""
 
     def __init__(self, runs: Sequence[FleetRun]) -> None:
         sources = {id(run.nodes): [node.learner.batches for node in run.nodes] for run in runs}
-        self._sources, places = [*sources.values()], [*sources]
-        self._which = torch.tensor([places.index(id(run.nodes)) for run in runs])
+        self._sources, indices = [*sources.values()], [*sources]
+        self._source_indices = torch.tensor([indices.index(id(run.nodes)) for run in runs])
 
     def next(self) -> tuple[Tensor, Tensor]:
         """Return x (runs, nodes, batch, ...) and y (runs, nodes, batch)."""
-        drawn = [[source.next() for source in each] for each in self._sources]
-        x, y = (torch.stack([torch.stack([pair[k] for pair in each]) for each in drawn]) for k in (0, 1))
-        return x[self._which], y[self._which]
+        batches = [[source.next() for source in group] for group in self._sources]
+        x, y = (torch.stack([torch.stack([pair[k] for pair in group]) for group in batches]) for k in (0, 1))
+        return x[self._source_indices], y[self._source_indices]

@@ -39,58 +39,58 @@ SAME_FIGURES = {
 """Keys that change no figure; None for a whole table."""
 
 
-def ids(config: Config) -> tuple[str, ...]:
+def compute_run_ids(config: Config) -> tuple[str, ...]:
     """Return the id of a run, and after it the ids under which earlier releases stored the same run.
 
     Raises SpecError if the aggregator or the attack is invalid.
     """
-    return tuple(dict.fromkeys(digest(each) for each in _understood(config)))
+    return tuple(dict.fromkeys(hash_settings(settings) for settings in _resolve_id_settings(config)))
 
 
-def digest(settings: Mapping[str, Any]) -> str:
-    """Return the SHA-256 of plain data."""
+def hash_settings(settings: Mapping[str, Any]) -> str:
     return hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
 
 
 def told(config: Config) -> dict[str, Any]:
-    """Return a configuration for a database: as it is written, and under "understood" that of which the id is made.
+    """Return a configuration for a database: as it is written, and under "understood" the settings of its id.
 
     There the aggregator and the attack are those that byzflow takes if the file names none.
     """
-    return content(config) | {"understood": next(_understood(config))}
+    return extract_settings(config) | {"understood": next(_resolve_id_settings(config))}
 
 
-def _understood(config: Config) -> Iterator[dict[str, Any]]:
+def _resolve_id_settings(config: Config) -> Iterator[dict[str, Any]]:
     """Yield the settings that count, for each of the ids."""
     from byzflow.config import schemas
 
-    given, graph = config.federation, "star"
-    if given.schema and not given.topology:
-        with suppress(SpecError):  # of a schema that `byzflow sweep` cannot train, as `Plan.check` tells
+    federation, graph = config.federation, "star"
+    if federation.schema and not federation.topology:
+        with suppress(SpecError):  # of a schema that `byzflow sweep` cannot train, which `Plan.check` reports
             graph = schemas.graph(config)
     if graph == "star":
-        found = _over(config, given.topology or graph, graph_content(given.topology))
-        yield from _by_exchange(found, config) if {given.topology, given.schema} <= {"", "star"} else [found]
+        settings = _resolve_settings(config, federation.topology or graph, graph_content(federation.topology))
+        is_star = {federation.topology, federation.schema} <= {"", "star"}
+        yield from _vary_exchange(settings, config) if is_star else [settings]
         return
-    yield _over(config, graph, graph)
+    yield _resolve_settings(config, graph, graph)
     with suppress(SpecError):  # 7c9663f took the aggregator of a star here
-        yield _over(config, "star", "")
+        yield _resolve_settings(config, "star", "")
 
 
-def _by_exchange(found: dict[str, Any], config: Config) -> Iterator[dict[str, Any]]:
-    """Yield the settings of a star, see `first_exchange`.
+def _vary_exchange(settings: dict[str, Any], config: Config) -> Iterator[dict[str, Any]]:
+    """Yield the settings of a star, see `find_legacy_exchange`.
 
     A run with today's default counts as one that names it. One that names the earlier default has the id of runs that
     had it unnamed, too.
     """
-    first, named = first_exchange(config), config.federation.exchange
-    table = {key: value for key, value in found.get("federation", {}).items() if key != "exchange"}
-    yield found if named or not first else found | {"federation": table | {"exchange": "updates"}}
+    first, named = find_legacy_exchange(config), config.federation.exchange
+    table = {key: value for key, value in settings.get("federation", {}).items() if key != "exchange"}
+    yield settings if named or not first else settings | {"federation": table | {"exchange": "updates"}}
     if named and named == first:
-        yield found | {"federation": table}
+        yield settings | {"federation": table}
 
 
-def first_exchange(config: Config) -> str:
+def find_legacy_exchange(config: Config) -> str:
     """Return the exchange that release 7c9663f took for this star if none was named; "" if it is today's default.
 
     It depended on the aggregator, so that a sweep trained the mean less than the others.
@@ -104,104 +104,104 @@ def first_exchange(config: Config) -> str:
     return "gradients" if resolved.exchange == "updates" and not resolved.protects_or_steps else ""
 
 
-def _over(config: Config, graph: str, told: str) -> dict[str, Any]:
-    """Return the settings that count over this graph, which the result calls `told`."""
+def _resolve_settings(config: Config, graph: str, topology_id: str) -> dict[str, Any]:
+    """Return the settings that count for a run over this graph. The result has `topology_id` as its topology."""
     from byzflow.config.learners import TRAINING
     from byzflow.config.resolved import Resolved
     from byzflow.registry.plugins import GROUP, installed
     from byzflow.registry.spec import parse_attack, parse_rule, stored
 
-    found, attack, between = content(config), config.attack.name, config.clusters.between
+    settings, attack, between = extract_settings(config), config.attack.name, config.clusters.between
     operators = list(Resolved(config, graph).aggregator.parts)
-    found["federation"]["topology"] = told
-    found["aggregation"]["aggregator"] = " | ".join(map(stored, operators))
+    settings["federation"]["topology"] = topology_id
+    settings["aggregation"]["aggregator"] = " | ".join(map(stored, operators))
     own = graph != "star" and config.attack.knowledge == "omniscient"
     if isinstance(attack, dict):
-        known = {name: _as_first(name, parse_attack(name, own=own)) for name in {*attack.values()} - TRAINING}
-        found["attack"]["name"] = {node: known.get(name, name) for node, name in attack.items()}
+        specs = {name: _format_stable_spec(name, parse_attack(name, own=own)) for name in {*attack.values()} - TRAINING}
+        settings["attack"]["name"] = {node: specs.get(name, name) for node, name in attack.items()}
     elif attack not in TRAINING:
         operators.append(parse_attack(attack, own=own))
-        found["attack"]["name"] = stored(operators[-1])
+        settings["attack"]["name"] = stored(operators[-1])
     if graph == "cluster":
-        found["clusters"]["between"] = _as_first(between, parse_rule(between))
+        settings["clusters"]["between"] = _format_stable_spec(between, parse_rule(between))
     first, now = first_defaults()["keys"], type(config)().as_dict()
-    for section, table in found.items():
+    for section, table in settings.items():
         usual = now[section] | first.get(section, {})
-        found[section] = {key: value for key, value in table.items() if _plain(value) != _plain(usual[key])}
-    found = {section: table for section, table in found.items() if table}
+        settings[section] = {key: value for key, value in table.items() if _as_json(value) != _as_json(usual[key])}
+    settings = {section: table for section, table in settings.items() if table}
     if names_data(config.data.name):
-        found["data"]["name"] = data_content(config.data.name)
+        settings["data"]["name"] = hash_data(config.data.name)
     if config.data.description is not None:
-        found["data"]["description"] = _description_content(config.data.description)
+        settings["data"]["description"] = _hash_description(config.data.description)
     for key, name in (("code", config.model.name), ("data code", config.data.name)):
         if ":" in name:
-            found[key] = code_of(name.partition(":")[0])
-    others = {type(each).__module__ for each in operators if installed().find(each.name).package != GROUP}
+            settings[key] = code_of(name.partition(":")[0])
+    others = {type(operator).__module__ for operator in operators if installed().find(operator.name).package != GROUP}
     if others:
-        found["plugins"] = sorted(map(code_of, others))
-    return found
+        settings["plugins"] = sorted(map(code_of, others))
+    return settings
 
 
-def content(config: Config) -> dict[str, Any]:
+def extract_settings(config: Config) -> dict[str, Any]:
     """Return the configuration as plain data, without keys that change no figure."""
-    found = config.as_dict()
+    settings = config.as_dict()
     for section, names in SAME_FIGURES.items():
         if names is None:
-            del found[section]
+            del settings[section]
         else:
             for name in names:
-                del found[section][name]
-    return found
+                del settings[section][name]
+    return settings
 
 
-def asked(config: Config) -> str:
+def hash_raw_config(config: Config) -> str:
     """Return a digest of a configuration as it is written, and of all code and files that give it its meaning.
 
-    It says whether an id that was found earlier still holds. Unlike `ids` it needs no torch.
+    It shows whether a cached id is still valid. Unlike `compute_run_ids` it needs no torch.
     """
-    own = [code_of(name.partition(":")[0]) for name in (config.model.name, config.data.name) if ":" in name]
-    own += [data_content(config.data.name)] if names_data(config.data.name) else []
-    own += [] if config.data.description is None else [_description_content(config.data.description)]
-    return digest({"settings": content(config), "files": [graph_content(config.federation.topology), *own, _readers()]})
+    digests = [code_of(name.partition(":")[0]) for name in (config.model.name, config.data.name) if ":" in name]
+    digests += [hash_data(config.data.name)] if names_data(config.data.name) else []
+    digests += [] if config.data.description is None else [_hash_description(config.data.description)]
+    files = [graph_content(config.federation.topology), *digests, _hash_byzflow_source()]
+    return hash_settings({"settings": extract_settings(config), "files": files})
 
 
-def _description_content(name: str) -> str:
+def _hash_description(name: str) -> str:
     if not Path(name).is_file():
         raise SpecError(f"data.description: there is no file {name}: write it with `byzflow describe`")
-    return data_content(name)
+    return hash_data(name)
 
 
 @cache
-def data_content(name: str) -> str:
+def hash_data(name: str) -> str:
     """Return a digest of a file or a folder, so that data that change are other data. Images count by name and size."""
     from byzflow.learning.readers.image_folders import ENDINGS
 
-    path, known = Path(name), hashlib.sha256()
+    path, hasher = Path(name), hashlib.sha256()
     if path.is_dir():
-        for each in sorted(each for each in path.rglob("*") if each.is_file()):
-            mark = each.stat().st_size if each.suffix.lower() in ENDINGS else data_content(str(each))
-            known.update(f"{each.relative_to(path).as_posix()} {mark}\n".encode())
-        return known.hexdigest()
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+        for file in sorted(file for file in path.rglob("*") if file.is_file()):
+            mark = file.stat().st_size if file.suffix.lower() in ENDINGS else hash_data(str(file))
+            hasher.update(f"{file.relative_to(path).as_posix()} {mark}\n".encode())
+        return hasher.hexdigest()
+    with path.open("rb") as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest()
 
 
 @cache
 def code_of(module: str) -> str:
     """Return the SHA-256 of a module's source and, in a package, of its neighbours in the folder; "" if it has none."""
     try:
-        found = find_spec(module)
+        spec = find_spec(module)
     except ModuleNotFoundError:  # of the package around it
         return ""
-    source = None if found is None or found.origin is None else Path(found.origin)
-    if found is None or source is None or not source.is_file():
+    source = None if spec is None or spec.origin is None else Path(spec.origin)
+    if spec is None or source is None or not source.is_file():
         return ""
-    return _of_files(sorted(source.parent.glob("*.py")) if found.parent else [source])
+    return _hash_files(sorted(source.parent.glob("*.py")) if spec.parent else [source])
 
 
 @cache
-def _readers() -> str:
-    """Return the SHA-256 of the source of byzflow and its plugins."""
+def _hash_byzflow_source() -> str:
     specs = map(find_spec, ["byzflow", *sorted({point.module for point in entry_points(group="byzflow")})])
     files: list[Path] = []
     for spec in specs:
@@ -209,20 +209,20 @@ def _readers() -> str:
         files += [file for folder in folders for file in sorted(folder.rglob("*.py"))]
         if not folders and spec is not None and spec.origin is not None:
             files.append(Path(spec.origin))
-    return _of_files(file for file in files if file.is_file())
+    return _hash_files(file for file in files if file.is_file())
 
 
-def _of_files(files: Iterable[Path]) -> str:
-    return hashlib.sha256(b"\0".join(each.read_bytes() for each in files)).hexdigest()
+def _hash_files(files: Iterable[Path]) -> str:
+    return hashlib.sha256(b"\0".join(file.read_bytes() for file in files)).hexdigest()
 
 
-def _as_first(spec: str, operator: Operator) -> str:
+def _format_stable_spec(spec: str, operator: Operator) -> str:
     """Return a spec as it is written, unless a default has changed since the first release."""
     from byzflow.registry.spec import stored
 
     return spec if stored(operator) == str(operator) else stored(operator)
 
 
-def _plain(value: Any) -> Any:
-    """Return a value as JSON has it, for first defaults come from there."""
+def _as_json(value: Any) -> Any:
+    """Return a tuple as a list, because the first defaults come from JSON."""
     return list(value) if isinstance(value, tuple) else value

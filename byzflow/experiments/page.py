@@ -8,9 +8,9 @@ from dataclasses import replace
 from html import escape
 from math import isnan
 
-from byzflow.experiments.report import Cell, Table, has_unit, label, shade
+from byzflow.experiments.report import Cell, Table, format_metric, has_unit, pick_colours
 
-LINES = ("#d55e00", "#0072b2", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#222222")
+COLOURS = ("#d55e00", "#0072b2", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#222222")
 """Okabe and Ito's colours, which colour-blind readers tell apart."""
 STYLE = """
 body { font: 15px/1.45 system-ui, sans-serif; color: #1a1a1a; background: #fff; margin: 2rem auto; max-width: 76rem;
@@ -30,7 +30,7 @@ summary { cursor: pointer; padding: .2rem 0 } details .maps { margin: .4rem 0 1r
 """
 
 
-def head(title: str) -> str:
+def render_head(title: str) -> str:
     """Return the beginning of each page that byzflow writes, up to its title."""
     return (
         '<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">'
@@ -39,14 +39,13 @@ def head(title: str) -> str:
 
 
 def repeat(words: Iterable[str]) -> str:
-    """Return the section with the command that repeats a result."""
     return f"<h2>Repeat it</h2><p><code>{escape(shlex.join(words))}</code></p>"
 
 
 def page(
     title: str,
     text: str,
-    made: Sequence[Table],
+    tables: Sequence[Table],
     failed: Iterable[str] = (),
     axis: tuple[float, float] | None = None,
     more: str = "",
@@ -56,105 +55,108 @@ def page(
     Values that are no accuracies need the lowest and the highest value of their `axis`. Their tables have no colours.
     `more` is HTML for the end of the page.
     """
-    bad = "".join(f'<p class="bad">Failed: {escape(error)}</p>' for error in failed)
+    failures = "".join(f'<p class="bad">Failed: {escape(error)}</p>' for error in failed)
     return (
-        f"{head(title)}<p>{escape(text)}</p>"
-        f'{bad}<div class="maps">{"".join(_map(table, axis is None) for table in made)}</div>'
-        f"{_curves(made, axis or (0, 1))}{more}</html>\n"
+        f"{render_head(title)}<p>{escape(text)}</p>"
+        f'{failures}<div class="maps">{"".join(_render_heat_map(table, axis is None) for table in tables)}</div>'
+        f"{_render_curves(tables, axis or (0, 1))}{more}</html>\n"
     )
 
 
-def folded_maps(text: str, made: Sequence[Table]) -> str:
+def folded_maps(text: str, tables: Sequence[Table]) -> str:
     """Return a section with the heat maps of further metrics, each of which opens by a click."""
     sections = ""
-    for metric in dict.fromkeys(table.metric for table in made):
+    for metric in dict.fromkeys(table.metric for table in tables):
+        name, coloured = format_metric(metric), not has_unit(metric)
         maps = "".join(
-            _map(replace(table, title=table.title.removesuffix(label(metric)).rstrip(", ")), not has_unit(metric))
-            for table in made
+            _render_heat_map(replace(table, title=table.title.removesuffix(name).rstrip(", ")), coloured)
+            for table in tables
             if table.metric == metric
         )
-        sections += f'<details><summary>{escape(label(metric))}</summary><div class="maps">{maps}</div></details>'
+        sections += f'<details><summary>{escape(name)}</summary><div class="maps">{maps}</div></details>'
     return f"<h2>More metrics</h2><p>{escape(text)}</p>{sections}" if sections else ""
 
 
-def _map(table: Table, coloured: bool) -> str:
-    """A table whose cells can have the colour of their accuracy."""
+def _render_heat_map(table: Table, coloured: bool) -> str:
     corner = escape(" \\ ".join(filter(None, table.heads)))
-    columns = "".join(f"<th>{escape(str(each) or table.metric)}</th>" for each in table.columns)
+    columns = "".join(f"<th>{escape(str(column) or table.metric)}</th>" for column in table.columns)
     body = ""
     for row in table.rows:
-        cells = "".join(_map_cell(table.cells[row, column], coloured) for column in table.columns)
+        cells = "".join(_render_cell(table.cells[row, column], coloured) for column in table.columns)
         body += f"<tr><th>{escape(str(row))}</th>{cells}</tr>"
     caption = f"<caption>{escape(table.title)}</caption>" if table.title else ""
     table_head = f"<thead><tr><th>{corner}</th>{columns}</tr></thead>"
     return f"<div><table>{caption}{table_head}<tbody>{body}</tbody></table></div>"
 
 
-def _map_cell(cell: Cell, coloured: bool) -> str:
+def _render_cell(cell: Cell, coloured: bool) -> str:
     if cell.mean is None:
         return f'<td class="open">{escape(str(cell))}</td>'
-    ground, ink = shade(cell.mean.value if coloured else 0)
-    told = escape(cell.told())
-    return f'<td style="background:{ground};color:{ink}" title="{told}">{escape(str(cell))}<small>{told}</small></td>'
+    background, foreground = pick_colours(cell.mean.value if coloured else 0)
+    style, details = f"background:{background};color:{foreground}", escape(cell.format_details())
+    return f'<td style="{style}" title="{details}">{escape(str(cell))}<small>{details}</small></td>'
 
 
-WIDE, HIGH, LEFT, TOP, BOTTOM = 230, 134, 28, 8, 16
+PANEL_WIDTH, PANEL_HEIGHT, LEFT_MARGIN, TOP_MARGIN, BOTTOM_MARGIN = 230, 134, 28, 8, 16
 
 
-def panels_of(made: Sequence[Table]) -> dict[str, dict[str, Cell]]:
+def group_into_panels(tables: Sequence[Table]) -> dict[str, dict[str, Cell]]:
     """Return the curves by panel and line.
 
     One table has a panel for each column and a line for each row. Several have a panel for each cell, and a line each.
     """
-    first = made[0]
+    first = tables[0]
     panels: dict[str, dict[str, Cell]] = {}
-    for row in first.rows if len(made) > 1 else ():
+    for row in first.rows if len(tables) > 1 else ():
         for column in first.columns:
-            title = ", ".join(f"{head} {each}" for head, each in zip(first.heads, (row, column), strict=True) if head)
-            panels[title] = {table.title or table.metric: table.cells[row, column] for table in made}
-    for column in first.columns if len(made) == 1 else ():
+            title = ", ".join(f"{head} {value}" for head, value in zip(first.heads, (row, column), strict=True) if head)
+            panels[title] = {table.title or table.metric: table.cells[row, column] for table in tables}
+    for column in first.columns if len(tables) == 1 else ():
         title = f"{first.heads[1]} {column}".strip()
         panels[title] = {str(row): first.cells[row, column] for row in first.rows}
     return panels
 
 
-def _curves(made: Sequence[Table], axis: tuple[float, float]) -> str:
-    """The panels with their key; "" if there are no curves, or more than colours."""
-    panels = panels_of(made)
+def _render_curves(tables: Sequence[Table], axis: tuple[float, float]) -> str:
+    """Return the panels with their legend; "" if there are no curves, or more lines than colours."""
+    panels = group_into_panels(tables)
     lines = next(iter(panels.values()))
-    if len(lines) > len(LINES) or not any(len(cell.curve) > 1 for each in panels.values() for cell in each.values()):
+    has_curves = any(len(cell.curve) > 1 for panel in panels.values() for cell in panel.values())
+    if len(lines) > len(COLOURS) or not has_curves:
         return ""
-    colours = {line: LINES[k] for k, line in enumerate(lines)}
+    colours = {line: COLOURS[k] for k, line in enumerate(lines)}
     key = "".join(f'<span><b style="color:{colour}">━</b> {escape(line)}</span>' for line, colour in colours.items())
     figures = "".join(
-        f"<figure><figcaption>{escape(title)}</figcaption>{_panel(lines, colours, axis)}</figure>"
+        f"<figure><figcaption>{escape(title)}</figcaption>{_render_panel(lines, colours, axis)}</figure>"
         for title, lines in panels.items()
     )
     return f'<h2>Round by round</h2><p class="key">{key}</p><div class="curves">{figures}</div>'
 
 
-def _panel(lines: Mapping[str, Cell], colours: Mapping[str, str], axis: tuple[float, float]) -> str:
-    """Curves with their 95 % bands, cut at the ends of the axis."""
+def _render_panel(lines: Mapping[str, Cell], colours: Mapping[str, str], axis: tuple[float, float]) -> str:
+    """Return curves with their 95 % bands as SVG, cut at the ends of the axis."""
     low, high = axis
     last = max((round for cell in lines.values() for round in cell.curve), default=0)
 
-    def at(round: int, value: float) -> str:
+    def format_point(round: int, value: float) -> str:
         down = 1 - min(1, max(0, (value - low) / (high - low)))
-        return f"{LEFT + (WIDE - LEFT) * round / max(1, last):.1f},{TOP + (HIGH - BOTTOM - TOP) * down:.1f}"
+        x = LEFT_MARGIN + (PANEL_WIDTH - LEFT_MARGIN) * round / max(1, last)
+        return f"{x:.1f},{TOP_MARGIN + (PANEL_HEIGHT - BOTTOM_MARGIN - TOP_MARGIN) * down:.1f}"
 
-    drawn = ""
+    svg = ""
     for value in (low, (low + high) / 2, high):
-        x, y = at(0, value).split(",")
-        drawn += f'<path d="M{x} {y}H{WIDE}" stroke="#ddd"/>'
-        drawn += f'<text x="{LEFT - 4}" y="{y}" dy="3" text-anchor="end">{value:.3g}</text>'
+        x, y = format_point(0, value).split(",")
+        svg += f'<path d="M{x} {y}H{PANEL_WIDTH}" stroke="#ddd"/>'
+        svg += f'<text x="{LEFT_MARGIN - 4}" y="{y}" dy="3" text-anchor="end">{value:.3g}</text>'
     for line, cell in lines.items():
         bands = [(round, mean.value, mean.margin or 0.0) for round, mean in cell.curve.items() if not isnan(mean.value)]
-        upper = [at(round, value + margin) for round, value, margin in bands]
-        lower = [at(round, value - margin) for round, value, margin in reversed(bands)]
-        middle = " ".join(at(round, value) for round, value, _ in bands)
+        upper = [format_point(round, value + margin) for round, value, margin in bands]
+        lower = [format_point(round, value - margin) for round, value, margin in reversed(bands)]
+        middle = " ".join(format_point(round, value) for round, value, _ in bands)
         colour = colours[line]
         if any(margin for _, _, margin in bands):
-            drawn += f'<polygon points="{" ".join([*upper, *lower])}" fill="{colour}" opacity=".15"/>'
-        drawn += f'<polyline points="{middle}" fill="none" stroke="{colour}" stroke-width="1.8"/>'
-    drawn += f'<text x="{WIDE}" y="{HIGH - 2}" text-anchor="end">{f"round {last}" if last else "no runs"}</text>'
-    return f'<svg width="{WIDE}" height="{HIGH}" viewBox="0 0 {WIDE} {HIGH}" role="img">{drawn}</svg>'
+            svg += f'<polygon points="{" ".join([*upper, *lower])}" fill="{colour}" opacity=".15"/>'
+        svg += f'<polyline points="{middle}" fill="none" stroke="{colour}" stroke-width="1.8"/>'
+    caption, width, height = f"round {last}" if last else "no runs", PANEL_WIDTH, PANEL_HEIGHT
+    svg += f'<text x="{width}" y="{height - 2}" text-anchor="end">{caption}</text>'
+    return f'<svg width="{width}" height="{height}" viewBox="0 0 {width} {height}" role="img">{svg}</svg>'

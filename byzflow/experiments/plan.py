@@ -1,4 +1,4 @@
-"""From a file with a table [sweep] to its runs, each with an id of its content."""
+"""Expand a file with a table [sweep] into its runs, each with an id of its content."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from byzflow.experiments import identity
 
 T = TypeVar("T")
 ROLES = ("each", "worst", "choose", "mean")
-"""What a report does with the values of an axis."""
-MOST = 100_000  # runs
-PRESETS, DIGITS = Path(__file__).parent / "presets", "-digits"
+"""The ways in which a report treats the values of an axis."""
+MAX_RUNS = 100_000
+PRESETS, DIGITS_SUFFIX = Path(__file__).parent / "presets", "-digits"
 AGGREGATOR = "aggregation.aggregator"
-FILES = ("federation.checkpoint", "federation.ledger", "metrics.file", "metrics.monitors", "model.file")
+OUTPUT_FILE_KEYS = ("federation.checkpoint", "federation.ledger", "metrics.file", "metrics.monitors", "model.file")
 
 
 @dataclass(frozen=True)
@@ -35,16 +35,15 @@ class Planned:
     point: Mapping[str, Any]
     config: Config
     unnamed: Config | None = None
-    """The configuration before `_trained_alike` named its exchange."""
+    """The configuration before `_match_exchange` named its exchange."""
 
     @cached_property
     def ids(self) -> tuple[str, ...]:
         """The id of its content, and after it those of earlier releases. Raises SpecError for an invalid operator."""
-        return identity.ids(self.config)
+        return identity.compute_run_ids(self.config)
 
     @property
     def id(self) -> str:
-        """The id under which it is stored."""
         return self.ids[0]
 
     def found_in(self, stored: Mapping[str, T]) -> T | None:
@@ -52,23 +51,23 @@ class Planned:
         return next((stored[id] for id in self.ids if id in stored), None)
 
     @cached_property
-    def before(self) -> Planned | None:
+    def legacy_run(self) -> Planned | None:
         """The run as release 7c9663f trained it, with another exchange; None if it trained the same."""
-        given = self.config.federation
+        federation = self.config.federation
         if self.unnamed is not None:
             return Planned(self.point, self.unnamed)
-        if given.exchange or {given.topology, given.schema} - {"", "star"}:
+        if federation.exchange or {federation.topology, federation.schema} - {"", "star"}:
             return None
-        first = identity.first_exchange(self.config)
-        named = msgspec.structs.replace(self.config, federation=msgspec.structs.replace(given, exchange=first))
+        first = identity.find_legacy_exchange(self.config)
+        named = msgspec.structs.replace(self.config, federation=msgspec.structs.replace(federation, exchange=first))
         return Planned(self.point, named) if first else None
 
     @property
-    def work(self) -> int:
-        """The samples that its nodes learn from, by which runs of one sweep compare."""
-        given = self.config
-        steps = given.training.local_steps or 1
-        return given.federation.rounds * given.nodes.count * steps * given.training.batch_size
+    def cost(self) -> int:
+        """The number of samples that its nodes process, a measure of its cost within one sweep."""
+        config = self.config
+        steps = config.training.local_steps or 1
+        return config.federation.rounds * config.nodes.count * steps * config.training.batch_size
 
 
 @dataclass(frozen=True)
@@ -84,16 +83,15 @@ class Plan:
 
         If release 7c9663f began the sweep, the rest trains as it did: a table never mixes two ways.
         """
-        own = [{*run.ids} for run in self.runs]
-        if set().union(*own).issuperset(ids) or not any(each.isdisjoint(ids) for each in own):
+        ids_by_run = [{*run.ids} for run in self.runs]
+        if set().union(*ids_by_run).issuperset(ids) or not any(run_ids.isdisjoint(ids) for run_ids in ids_by_run):
             return self  # without torch, where the ids are known
-        earlier = [run.before or run for run in self.runs]
-        begun = any(
-            run is not old and not {*old.ids}.isdisjoint(ids) for run, old in zip(self.runs, earlier, strict=True)
-        )
+        earlier = [run.legacy_run or run for run in self.runs]
+        pairs = zip(self.runs, earlier, strict=True)
+        begun = any(run is not old and not {*old.ids}.isdisjoint(ids) for run, old in pairs)
         return replace(self, runs=tuple(earlier)) if begun else self
 
-    def part(self, place: int, parts: int, trained: Mapping[int, Collection[str]] | None = None) -> list[Planned]:
+    def part(self, index: int, parts: int, trained: Mapping[int, Collection[str]] | None = None) -> list[Planned]:
         """Return the runs of this part of the sweep, each once. All parts have about the same work.
 
         `trained` are the ids of runs by the part that trained them. If a part has runs of others, release 7c9663f
@@ -102,42 +100,42 @@ class Plan:
         runs = list({run.id: run for run in self.runs}.values())
         if parts == 1:
             return runs
-        order = sorted(runs, key=lambda run: (run.work, run.ids[-1]))
-        places = {id: number % parts for number, run in enumerate(order) for id in run.ids}
-        if any(places.get(id, part) != part for part, ids in (trained or {}).items() for id in ids):
-            places = {run.id: int(run.ids[-1], 16) % parts for run in runs}
-        return [run for run in runs if places[run.id] == place]
+        order = sorted(runs, key=lambda run: (run.cost, run.ids[-1]))
+        part_of = {id: number % parts for number, run in enumerate(order) for id in run.ids}
+        if any(part_of.get(id, part) != part for part, ids in (trained or {}).items() for id in ids):
+            part_of = {run.id: int(run.ids[-1], 16) % parts for run in runs}
+        return [run for run in runs if part_of[run.id] == index]
 
     def check(self) -> None:
         """Check the aggregator of each run, and build a federation for each value. Raises SpecError with the run."""
         from byzflow.config import schemas
         from byzflow.config.resolved import Resolved
 
-        met: set[str] | None = None
+        built_values: set[str] | None = None
         for run in self.runs:
             values = [f"{key}={value}" for key, value in run.point.items() if key not in self.axes["mean"]]
             with at(", ".join([self.name, *values])):
-                found = schemas.of(run.config)
-                if found.make not in schemas.BUILT_IN:
-                    raise SpecError(f"federation.schema: {found.name} makes its federation itself: use `byzflow run`")
+                schema = schemas.of(run.config)
+                if schema.make not in schemas.BUILT_IN:
+                    raise SpecError(f"federation.schema: {schema.name} makes its federation itself: use `byzflow run`")
                 Resolved(run.config, schemas.graph(run.config)).check_aggregator()
                 run.id  # noqa: B018 (it checks the attack)
-                if met is None or not met.issuperset(values):
-                    met = {*values}.union(met or ())
-                    found(run.config)
+                if built_values is None or not built_values.issuperset(values):
+                    built_values = {*values}.union(built_values or ())
+                    schema(run.config)
 
 
 def preset(name: str) -> str:
     """Return the text of a preset; NAME-digits is NAME with a small network on scikit-learn's digits.
 
-    Raises SpecError with a suggestion for a name that is none.
+    Raises SpecError, with a suggestion, for an unknown name.
     """
-    known = {each.stem: each for each in PRESETS.glob("*.toml")}
-    plain = name.removesuffix(DIGITS)
-    if plain not in known:
-        raise SpecError(f"no file and no preset {name!r}; {did_you_mean(name, known)}")
-    text = known[plain].read_text(encoding="utf-8")
-    return text if plain == name else re.sub('"mnist(1d)?"', '"digits"', text).replace('"cnn"', '"mlp"')
+    files = {file.stem: file for file in PRESETS.glob("*.toml")}
+    stem = name.removesuffix(DIGITS_SUFFIX)
+    if stem not in files:
+        raise SpecError(f"no file and no preset {name!r}; {did_you_mean(name, files)}")
+    text = files[stem].read_text(encoding="utf-8")
+    return text if stem == name else re.sub('"mnist(1d)?"', '"digits"', text).replace('"cnn"', '"mlp"')
 
 
 def read(name: str, overrides: Iterable[str] = (), note: Note = lambda text: None) -> Plan:
@@ -151,15 +149,15 @@ def read(name: str, overrides: Iterable[str] = (), note: Note = lambda text: Non
     only_tolerated = table.pop("only_tolerated", False) if isinstance(table, dict) else False
     if not isinstance(only_tolerated, bool):
         raise SpecError(f"{path}: sweep.only_tolerated: must be true or false, got {only_tolerated!r}")
-    axes = _axes(table, path)
-    for role, given in axes.items():
-        axes[role] = {key: tuple(located(path, key, value) for value in values) for key, values in given.items()}
+    axes = _parse_axes(table, path)
+    for role, role_axes in axes.items():
+        axes[role] = {key: tuple(located(path, key, value) for value in values) for key, values in role_axes.items()}
     for override in overrides:
         key, equals, text = override.partition("=")
         if not equals:
             raise SpecError(f"--set {override}: write key=value, such as federation.rounds=100")
         value = value_of(key, text)
-        if (axis := next((each for each in axes.values() if key in each), None)) is not None:
+        if (axis := next((role_axes for role_axes in axes.values() if key in role_axes), None)) is not None:
             axis[key] = tuple(value) if isinstance(value, list) else (value,)
         else:
             put(data, key, value, "--set")
@@ -168,11 +166,11 @@ def read(name: str, overrides: Iterable[str] = (), note: Note = lambda text: Non
     if axes["choose"] and "validation" not in data.get("data", {}):
         raise SpecError(f"{path}: sweep.choose: no choice is made on test data: set data.validation, such as 0.2")
     for axis in axes.values():  # a value that is there twice is one run
-        axis |= {key: _distinct(each) for key, each in axis.items()}
-    values = {key: each for axis in axes.values() for key, each in axis.items()}
-    if (count := prod(map(len, values.values()))) > MOST:
-        raise SpecError(f"{path} has {count} runs, at most {MOST} are made: take fewer values")
-    runs = tuple(run for run in _runs(data, values, path) if not only_tolerated or _is_tolerated(run))
+        axis |= {key: _deduplicate(choices) for key, choices in axis.items()}
+    values = {key: choices for axis in axes.values() for key, choices in axis.items()}
+    if (count := prod(map(len, values.values()))) > MAX_RUNS:
+        raise SpecError(f"{path} has {count} runs, at most {MAX_RUNS} are allowed: take fewer values")
+    runs = tuple(run for run in _expand_runs(data, values, path) if not only_tolerated or _is_tolerated(run))
     if not runs:
         raise SpecError(f"{path}: each run has more Byzantine nodes than it tolerates: raise aggregation.f")
     return Plan(path.stem, axes, runs)
@@ -184,7 +182,7 @@ def _is_tolerated(run: Planned) -> bool:
     return f is None or (byzantine if isinstance(byzantine, int) else len(set(byzantine))) <= f
 
 
-def _distinct(values: tuple[Any, ...]) -> tuple[Any, ...]:
+def _deduplicate(values: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return each value once, lists and tables in a form that can be a key of a report's cells."""
     kinds: dict[type, type] = {list: _HashableList, dict: _HashableTable}
     return tuple(dict.fromkeys(kinds[type(value)](value) if type(value) in kinds else value for value in values))
@@ -200,17 +198,16 @@ class _HashableTable(dict[Any, Any]):
         return hash(frozenset(self))
 
 
-def _axes(given: Any, path: Path) -> dict[str, dict[str, tuple[Any, ...]]]:
-    """The axes of the table [sweep], by role."""
-    if not isinstance(given, Mapping) or not given.keys() <= set(ROLES):
+def _parse_axes(sweep_table: Any, path: Path) -> dict[str, dict[str, tuple[Any, ...]]]:
+    if not isinstance(sweep_table, Mapping) or not sweep_table.keys() <= set(ROLES):
         raise SpecError(
-            f"{path}: sweep: each key stands in [sweep.each], [sweep.worst], [sweep.choose] or [sweep.mean], which say "
-            "what a report does with its values"
+            f"{path}: sweep: each key must be in [sweep.each], [sweep.worst], [sweep.choose] or [sweep.mean], which "
+            "set how a report treats its values"
         )
     axes: dict[str, dict[str, tuple[Any, ...]]] = {role: {} for role in ROLES}
     seen = set()
     for role in ROLES:
-        for key, values in flat(given.get(role, {})):
+        for key, values in flat(sweep_table.get(role, {})):
             if not isinstance(values, list) or not values:
                 raise SpecError(f"{path}: sweep.{role}.{key}: must be a list of at least one value, got {values!r}")
             if key in seen:
@@ -220,11 +217,10 @@ def _axes(given: Any, path: Path) -> dict[str, dict[str, tuple[Any, ...]]]:
     return axes
 
 
-def _runs(data: dict[str, Any], axes: Mapping[str, tuple[Any, ...]], path: Path) -> Iterator[Planned]:
-    """The run of each combination of values."""
-    for number, chosen in enumerate(product(*axes.values())):
-        point = dict(zip(axes, chosen, strict=True))
-        changed = _copy(data)
+def _expand_runs(data: dict[str, Any], axes: Mapping[str, tuple[Any, ...]], path: Path) -> Iterator[Planned]:
+    for number, combination in enumerate(product(*axes.values())):
+        point = dict(zip(axes, combination, strict=True))
+        changed = _copy_tables(data)
         for key, value in point.items():
             put(changed, key, value, "sweep")
         try:  # all runs have the keys of the first one
@@ -232,22 +228,22 @@ def _runs(data: dict[str, Any], axes: Mapping[str, tuple[Any, ...]], path: Path)
         except msgspec.ValidationError:
             config = None
         if config is None or config.data.task == "regression":  # `checked` knows its default step size
-            told = ", ".join(f"{key}={value}" for key, value in point.items())
-            config = checked(changed, f"{path} with {told}" if told else str(path))
-        for key in FILES:
+            assignments = ", ".join(f"{key}={value}" for key, value in point.items())
+            config = checked(changed, f"{path} with {assignments}" if assignments else str(path))
+        for key in OUTPUT_FILE_KEYS:
             section, _, name = key.partition(".")
             if getattr(getattr(config, section), name):
                 raise SpecError(f"{path}: {key}: a sweep keeps its figures itself: leave it out")
-        given = config.aggregation
-        if AGGREGATOR in point and given.f is not None and not _takes_f(given.aggregator):
-            config = msgspec.structs.replace(config, aggregation=msgspec.structs.replace(given, f=None))
-            if given.f and (alike := _trained_alike(config)) is not config:
-                yield Planned(point, alike, config)
+        aggregation = config.aggregation
+        if AGGREGATOR in point and aggregation.f is not None and not _has_f_parameter(aggregation.aggregator):
+            config = msgspec.structs.replace(config, aggregation=msgspec.structs.replace(aggregation, f=None))
+            if aggregation.f and (matched := _match_exchange(config)) is not config:
+                yield Planned(point, matched, config)
                 continue
         yield Planned(point, config)
 
 
-def _trained_alike(config: Config) -> Config:
+def _match_exchange(config: Config) -> Config:
     """Return a run without Byzantine nodes that exchanges updates, as those beside it do for their f > 0."""
     federation, alone = config.federation, not config.nodes.byzantine and not config.training.worker_momentum
     if federation.exchange or not alone or {federation.topology, federation.schema} - {"", "star"}:
@@ -256,16 +252,16 @@ def _trained_alike(config: Config) -> Config:
 
 
 @cache
-def _takes_f(aggregator: str) -> bool:
-    """Return whether an aggregator withstands anybody. Others are baselines, beside which f is for the rest."""
+def _has_f_parameter(aggregator: str) -> bool:
+    """Return whether an aggregator takes f. The others are baselines, to which the sweep's f does not apply."""
     from byzflow.registry.spec import parse_rule
 
     try:
         return parse_rule(aggregator, 1).made_for is not None
     except SpecError:
-        return True  # `check` tells what is wrong
+        return True  # `check` reports the error
 
 
-def _copy(table: Mapping[str, Any]) -> dict[str, Any]:
-    """A copy of nested tables, whose values are shared."""
-    return {key: _copy(value) if isinstance(value, dict) else value for key, value in table.items()}
+def _copy_tables(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of nested tables that shares their values."""
+    return {key: _copy_tables(value) if isinstance(value, dict) else value for key, value in table.items()}

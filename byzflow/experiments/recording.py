@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from byzflow.config.build import rounds
 from byzflow.config.config import Config
-from byzflow.experiments.store import Value
+from byzflow.experiments.store import MetricValue
 from byzflow.federation.federation import Federation
 
 
-async def record_rounds(federation: Federation, config: Config) -> list[Value]:
+async def record_rounds(federation: Federation, config: Config) -> list[MetricValue]:
     """Run all rounds of a started federation, and return the metrics to store."""
-    values, last = list[Value](), config.federation.rounds
+    values, last = list[MetricValue](), config.federation.rounds
     federation.observer.brief = last > 1
     async for report in rounds(federation, config):
         values += [(report.round + 1, name, value) for name, value in report.all_metrics().items()]

@@ -17,80 +17,78 @@ from byzflow.common import formats
 from byzflow.common.json_text import json_text
 from byzflow.common.metric_names import RECALL, is_share, without_recalls
 from byzflow.errors import SpecError
-from byzflow.experiments.page import LINES, head
-from byzflow.experiments.report import has_unit, label, shade
+from byzflow.experiments.page import COLOURS, render_head
+from byzflow.experiments.report import format_metric, has_unit, pick_colours
 
-SIZE, ROUND, NODE = 460, 180, 13  # the picture, the circle of the nodes, and a node
+SIDE, RADIUS, NODE_RADIUS = 460, 180, 13  # in pixels: the picture, the circle of the nodes, and a node
 SERVER = "the model"  # the node that stands for the server's model
-MOST = 32  # nodes that the circle has room for
-WIDE, HIGH, LEFT = 460, 170, 52  # a curve
+MAX_NODES = 32  # nodes that the circle has room for
+WIDTH, HEIGHT, MARGIN = 460, 170, 52  # in pixels: a curve, and the room for its left axis
 MAX_RECALL_CURVES = 4
-MOVER, IGNORED = LINES[1], LINES[0]
+MAIN_COLOUR, IGNORED = COLOURS[1], COLOURS[0]
 
 
 def run_page(file: str | Path) -> str:
     """Return the page of the rounds in a .jsonl file. Raises SpecError for a file that does not hold any."""
-    rounds = _rounds(Path(file))
-    malicious = {str(node) for each in rounds for node in each.get("byzantine", ())}
+    rounds = _read_rounds(Path(file))
+    malicious = {str(node) for record in rounds for node in record.get("byzantine", ())}
     return (
-        f"{head(str(file))}<p>{escape(_told(rounds, len(malicious)))}</p>{_curves(rounds)}"
-        f"{_recalls(rounds)}{_sites(rounds)}"
-        f"{_influence(rounds, malicious)}{_settings(rounds[0].get('settings') or {})}</html>\n"
+        f"{render_head(str(file))}<p>{escape(_summarize_run(rounds, len(malicious)))}</p>{_render_curves(rounds)}"
+        f"{_render_recalls(rounds)}{_render_sites(rounds)}"
+        f"{_render_influence(rounds, malicious)}{_render_settings(rounds[0].get('settings') or {})}</html>\n"
     )
 
 
-def _told(rounds: Sequence[Mapping[str, Any]], malicious: int) -> str:
-    """Return the run in one line."""
-    nodes = {str(node) for each in rounds for node in each.get("connected", ())}
-    last: dict[str, Any] = next((each["metrics"] for each in reversed(rounds) if each.get("metrics")), {})
-    who = f"{len(nodes)} nodes{f', {malicious} of them malicious' if malicious else ''}, {len(rounds)} rounds"
+def _summarize_run(rounds: Sequence[Mapping[str, Any]], malicious: int) -> str:
+    nodes = {str(node) for record in rounds for node in record.get("connected", ())}
+    last: dict[str, Any] = next((record["metrics"] for record in reversed(rounds) if record.get("metrics")), {})
+    sizes = f"{len(nodes)} nodes{f', {malicious} of them malicious' if malicious else ''}, {len(rounds)} rounds"
     figures = ", ".join(f"{name} {value:.4g}" for name, value in without_recalls(last).items() if value is not None)
-    if any(each.get("from_sites") for each in rounds):
+    if any(record.get("from_sites") for record in rounds):
         figures += " (medians of the sites)" * bool(figures)
-    return f"{who}. In the end: {figures}." if figures else f"{who}."
+    return f"{sizes}. In the end: {figures}." if figures else f"{sizes}."
 
 
-def _curves(rounds: Sequence[Mapping[str, Any]]) -> str:
+def _render_curves(rounds: Sequence[Mapping[str, Any]]) -> str:
     """Return a curve for each metric, and for the distance between the honest models."""
-    found: dict[str, dict[int, float]] = {}
-    for each in rounds:
-        for name, value in without_recalls(each.get("metrics") or {}).items():
+    series: dict[str, dict[int, float]] = {}
+    for record in rounds:
+        for name, value in without_recalls(record.get("metrics") or {}).items():
             if value is not None:
-                found.setdefault(name, {})[each["round"] + 1] = value
-    if apart := {each["round"] + 1: each["apart"] for each in rounds if each["apart"] is not None}:
-        found["mean distance of the honest models from their mean"] = apart
-    drawn = "".join(
-        f"<figure><figcaption>{escape(label(name))}</figcaption>"
-        f"{curve(values, 1.0 if is_share(name) else None)}</figure>"
-        for name, values in found.items()
+                series.setdefault(name, {})[record["round"] + 1] = value
+    if apart := {record["round"] + 1: record["apart"] for record in rounds if record["apart"] is not None}:
+        series["mean distance of the honest models from their mean"] = apart
+    svg = "".join(
+        f"<figure><figcaption>{escape(format_metric(name))}</figcaption>"
+        f"{draw_curve(values, 1.0 if is_share(name) else None)}</figure>"
+        for name, values in series.items()
     )
-    return f'<h2>Round by round</h2><div class="curves">{drawn}</div>' if drawn else ""
+    return f'<h2>Round by round</h2><div class="curves">{svg}</div>' if svg else ""
 
 
-def _recalls(rounds: Sequence[Mapping[str, Any]]) -> str:
+def _render_recalls(rounds: Sequence[Mapping[str, Any]]) -> str:
     """Return the recall of each class: a curve for few classes, and a table of the last values for many."""
     series: dict[str, dict[int, float]] = {}
-    for each in rounds:
-        for name, value in (each.get("metrics") or {}).items():
+    for record in rounds:
+        for name, value in (record.get("metrics") or {}).items():
             if name.startswith(RECALL) and value is not None:
-                series.setdefault(name.removeprefix(RECALL), {})[each["round"] + 1] = value
+                series.setdefault(name.removeprefix(RECALL), {})[record["round"] + 1] = value
     if not series:
         return ""
     last = {name: values[max(values)] for name, values in series.items()}
     if len(series) > MAX_RECALL_CURVES:
-        shown = _table("class", {name: {"recall": value} for name, value in last.items()})
+        shown = _render_table("class", {name: {"recall": value} for name, value in last.items()})
     else:
         figures = (
-            f"<figure><figcaption>class {escape(name)}: {last[name]:.4g}</figcaption>{curve(values, 1.0)}</figure>"
+            f"<figure><figcaption>class {escape(name)}: {last[name]:.4g}</figcaption>{draw_curve(values, 1.0)}</figure>"
             for name, values in series.items()
         )
         shown = f'<div class="curves">{"".join(figures)}</div>'
     return f"<h2>Recall by class</h2><p>The share of a class's test samples that the model finds.</p>{shown}"
 
 
-def _sites(rounds: Sequence[Mapping[str, Any]]) -> str:
-    """Return a table with the last metrics of each site; nothing if the file has none."""
-    last = next((each for each in reversed(rounds) if each.get("sites")), None)
+def _render_sites(rounds: Sequence[Mapping[str, Any]]) -> str:
+    last = next((record for record in reversed(rounds) if record.get("sites")), None)
     if last is None:
         return ""
     names = last.get("names", {})
@@ -98,10 +96,10 @@ def _sites(rounds: Sequence[Mapping[str, Any]]) -> str:
     if len({name for metrics in sites.values() for name in metrics if name.startswith(RECALL)}) > MAX_RECALL_CURVES:
         sites = {site: without_recalls(metrics) for site, metrics in sites.items()}
     text = f"Metrics after round {last['round'] + 1} on each site's own test data, as the site reports them."
-    return f"<h2>Site by site</h2><p>{text}</p>{_table('site', sites)}"
+    return f"<h2>Site by site</h2><p>{text}</p>{_render_table('site', sites)}"
 
 
-def _table(corner: str, rows: Mapping[str, Mapping[str, float | None]]) -> str:
+def _render_table(corner: str, rows: Mapping[str, Mapping[str, float | None]]) -> str:
     """Return named rows of metrics as a table, in which shares have colours."""
     columns = list(dict.fromkeys(name for metrics in rows.values() for name in metrics))
     body = ""
@@ -111,44 +109,42 @@ def _table(corner: str, rows: Mapping[str, Mapping[str, float | None]]) -> str:
             if (value := metrics.get(name)) is None:
                 body += '<td class="open">none</td>'
                 continue
-            ground, ink = shade(0 if has_unit(name) else value)
+            background, foreground = pick_colours(0 if has_unit(name) else value)
             shown = f"{value:,.0f}" if name == "samples" else f"{value:.4g}"
-            body += f'<td style="background:{ground};color:{ink}">{shown}</td>'
+            body += f'<td style="background:{background};color:{foreground}">{shown}</td>'
         body += "</tr>"
-    heads = "".join(f"<th>{escape(name)}</th>" for name in (corner, *map(label, columns)))
+    heads = "".join(f"<th>{escape(name)}</th>" for name in (corner, *map(format_metric, columns)))
     return f'<div class="maps"><div><table><thead><tr>{heads}</tr></thead><tbody>{body}</tbody></table></div></div>'
 
 
-def _influence(rounds: Sequence[Mapping[str, Any]], malicious: Collection[str]) -> str:
+def _render_influence(rounds: Sequence[Mapping[str, Any]], malicious: Collection[str]) -> str:
     """Return the picture of the weights. If the file has none, return a sentence that says so."""
-    moved = [each["moved"] for each in rounds if each["moved"]]
+    moved = [record["moved"] for record in rounds if record["moved"]]
     if not moved:
-        needs = f"at most {MOST} nodes, metrics.audit, and an aggregator with weights"
+        needs = f"at most {MAX_NODES} nodes, metrics.audit, and an aggregator with weights"
         return f"<h2>Who moved the model</h2><p>The file has no weights of single nodes. They need {needs}.</p>"
     squares = "Squares are malicious nodes. " if malicious else ""
     return (
         "<h2>Who moved the model</h2><p>An arrow is as wide as the weight of a node's model at its receiver, a mean "
         "over the rounds in which it arrived. Point at it to read the weight.</p>"
         f"<p>{squares}Orange nodes had less than half of an equal share. This is a hint: honest nodes can be orange, "
-        f"too.</p>{graph(moved, malicious)}{_node_names(rounds[-1].get('names', {}))}"
+        f"too.</p>{graph(moved, malicious)}{_render_node_names(rounds[-1].get('names', {}))}"
     )
 
 
-def _node_names(names: Mapping[str, str]) -> str:
-    """Return the key from the ids in the picture to the names of the sites."""
+def _render_node_names(names: Mapping[str, str]) -> str:
     named = (f"<span>{escape(node)}: {escape(name)}</span> " for node, name in names.items() if name != f"node-{node}")
     return f'<p class="key">{key}</p>' if (key := "".join(named)) else ""
 
 
-def _settings(given: Mapping[str, Any]) -> str:
+def _render_settings(settings: Mapping[str, Any]) -> str:
     """Return the settings of the run as a file that repeats it."""
-    lines = "\n".join(f"{_toml_key(key)} = {json_text(value)}" for key, value in given.items())
-    return f"<h2>Repeat it</h2><p>Run this file with <code>byzflow run</code>:</p><pre>{escape(lines)}</pre>" * bool(
-        lines
-    )
+    lines = "\n".join(f"{_quote_toml_key(key)} = {json_text(value)}" for key, value in settings.items())
+    section = f"<h2>Repeat it</h2><p>Run this file with <code>byzflow run</code>:</p><pre>{escape(lines)}</pre>"
+    return section if lines else ""
 
 
-def _toml_key(key: str) -> str:
+def _quote_toml_key(key: str) -> str:
     """Return a dotted key for TOML. The name of a class may be any text, so it is quoted."""
     table, _, name = key.partition(".class_weights.")
     return f"{table}.class_weights.{json_text(name)}" if name else key
@@ -157,57 +153,58 @@ def _toml_key(key: str) -> str:
 def graph(rounds: Sequence[Mapping[str, Mapping[str, float]]], malicious: Collection[str]) -> str:
     """Return the nodes on a circle, as SVG, with an arrow for the mean weight that a receiver gave a sender."""
     arrived, shares = defaultdict[tuple[str, str], list[float]](list), defaultdict[str, list[float]](list)
-    for each in rounds:
-        for receiver, weights in each.items():
+    for record in rounds:
+        for receiver, weights in record.items():
             for sender in weights.keys() - {receiver}:
                 arrived[sender, receiver].append(weights[sender])
                 shares[sender].append(weights[sender] * len(weights))  # 1 if all count alike
-    nodes = sorted({node for each in rounds for node in each} | shares.keys(), key=lambda n: (len(n), n))
+    nodes = sorted({node for record in rounds for node in record} | shares.keys(), key=lambda n: (len(n), n))
     around = [node for node in nodes if node != SERVER]
     turn = 2 * math.pi / len(around)
-    at = {
-        node: (SIZE / 2 + ROUND * math.sin(k * turn), SIZE / 2 - ROUND * math.cos(k * turn))
+    centres = {
+        node: (SIDE / 2 + RADIUS * math.sin(k * turn), SIDE / 2 - RADIUS * math.cos(k * turn))
         for k, node in enumerate(around)
-    } | ({SERVER: (SIZE / 2, SIZE / 2)} if SERVER in nodes else {})
-    head = f'<path d="M0 0L3 1.5L0 3" fill="{MOVER}"/>'
-    drawn = f'<marker id="head" viewBox="0 0 3 3" refY="1.5" orient="auto">{head}</marker>'
-    for (sender, receiver), told in sorted(arrived.items()):
-        weight = fmean(told)
+    } | ({SERVER: (SIDE / 2, SIDE / 2)} if SERVER in nodes else {})
+    head = f'<path d="M0 0L3 1.5L0 3" fill="{MAIN_COLOUR}"/>'
+    svg = f'<marker id="head" viewBox="0 0 3 3" refY="1.5" orient="auto">{head}</marker>'
+    for (sender, receiver), edge_weights in sorted(arrived.items()):
+        weight = fmean(edge_weights)
         width = 0.3 + 12 * max(0.0, weight)
-        (x, y), (u, v) = at[sender], at[receiver]
+        (x, y), (u, v) = centres[sender], centres[receiver]
         p, q = (x + u) / 2 + (v - y) / 8, (y + v) / 2 - (u - x) / 8  # a bend, so that both directions can be seen
-        half = 2.6 * NODE if receiver == SERVER else NODE
+        half = 2.6 * NODE_RADIUS if receiver == SERVER else NODE_RADIUS
         cut = min(0.9, (half + 3 * width) / math.dist((p, q), (u, v)))  # the head ends where the node begins
-        drawn += (
+        svg += (
             f'<path d="M{x:.1f} {y:.1f}Q{p:.1f} {q:.1f} {u + cut * (p - u):.1f} {v + cut * (q - v):.1f}" fill="none" '
-            f'stroke="{MOVER}" stroke-opacity=".6" stroke-width="{width:.2f}" marker-end="url(#head)">'
+            f'stroke="{MAIN_COLOUR}" stroke-opacity=".6" stroke-width="{width:.2f}" marker-end="url(#head)">'
             f"<title>{escape(sender)} to {escape(receiver)}: {weight:.3f}</title></path>"
         )
-    for node, (x, y) in at.items():
-        ignored, corner = node in shares and fmean(shares[node]) < 0.5, 0 if node in malicious else NODE
-        half = 2.5 * NODE if node == SERVER else NODE
-        drawn += (
-            f'<rect x="{x - half:.1f}" y="{y - NODE:.1f}" width="{2 * half:g}" height="{2 * NODE}" rx="{corner}" '
+    for node, (x, y) in centres.items():
+        ignored, corner = node in shares and fmean(shares[node]) < 0.5, 0 if node in malicious else NODE_RADIUS
+        half = 2.5 * NODE_RADIUS if node == SERVER else NODE_RADIUS
+        width, height = 2 * half, 2 * NODE_RADIUS
+        svg += (
+            f'<rect x="{x - half:.1f}" y="{y - NODE_RADIUS:.1f}" width="{width:g}" height="{height}" rx="{corner}" '
             f'fill="{IGNORED if ignored else "#fff"}" stroke="#222"/>'
             f'<text x="{x:.1f}" y="{y + 4:.1f}" text-anchor="middle" style="fill:#000">{escape(node)}</text>'
         )
-    return f'<svg width="{SIZE}" height="{SIZE}" viewBox="0 0 {SIZE} {SIZE}" role="img">{drawn}</svg>'
+    return f'<svg width="{SIDE}" height="{SIDE}" viewBox="0 0 {SIDE} {SIDE}" role="img">{svg}</svg>'
 
 
-def curve(values: Mapping[int, float], top: float | None = None) -> str:
-    """Return values by round as SVG, from 0 to `top`, by default the largest. Negative ones lie at 0."""
+def draw_curve(values: Mapping[int, float], top: float | None = None) -> str:
+    """Return values by round as SVG, from 0 to `top`, by default the largest. Negative ones are drawn at 0."""
     top, last = top or max([0.0, *values.values()]) or 1.0, max(values, default=1)
     points = " ".join(
-        f"{LEFT + (WIDE - LEFT - 8) * round / last:.1f},{HIGH - 20 - (HIGH - 32) * max(0.0, value) / top:.1f}"
+        f"{MARGIN + (WIDTH - MARGIN - 8) * round / last:.1f},{HEIGHT - 20 - (HEIGHT - 32) * max(0.0, value) / top:.1f}"
         for round, value in values.items()
     )
     return (
-        f'<svg width="{WIDE}" height="{HIGH}" viewBox="0 0 {WIDE} {HIGH}" role="img">'
-        f'<path d="M{LEFT} 12V{HIGH - 20}H{WIDE - 8}" fill="none" stroke="#999"/>'
-        f'<text x="{LEFT - 5}" y="16" text-anchor="end">{top:.3g}</text>'
-        f'<text x="{LEFT - 5}" y="{HIGH - 17}" text-anchor="end">0</text>'
-        f'<text x="{WIDE - 8}" y="{HIGH - 5}" text-anchor="end">round {last}</text>'
-        f'<polyline points="{points}" fill="none" stroke="{MOVER}" stroke-width="1.8"/></svg>'
+        f'<svg width="{WIDTH}" height="{HEIGHT}" viewBox="0 0 {WIDTH} {HEIGHT}" role="img">'
+        f'<path d="M{MARGIN} 12V{HEIGHT - 20}H{WIDTH - 8}" fill="none" stroke="#999"/>'
+        f'<text x="{MARGIN - 5}" y="16" text-anchor="end">{top:.3g}</text>'
+        f'<text x="{MARGIN - 5}" y="{HEIGHT - 17}" text-anchor="end">0</text>'
+        f'<text x="{WIDTH - 8}" y="{HEIGHT - 5}" text-anchor="end">round {last}</text>'
+        f'<polyline points="{points}" fill="none" stroke="{MAIN_COLOUR}" stroke-width="1.8"/></svg>'
     )
 
 
@@ -225,17 +222,17 @@ class _Round(TypedDict):
     settings: NotRequired[dict[str, Any]]
 
 
-def _alike(found: Any) -> Any:
+def _add_server_weights(record: Any) -> Any:
     """Return a round with the weights that nodes have in the model, if it has none for each receiver.
 
     That is so in a run with a server, and in the first format, which has neither `moved` nor `apart`.
     """
-    if not isinstance(found, dict) or found.get("moved") or not 0 < len(found.get("weights", ())) <= MOST:
-        return found
-    return {"apart": None, **found, "moved": {SERVER: found["weights"]}}
+    if not isinstance(record, dict) or record.get("moved") or not 0 < len(record.get("weights", ())) <= MAX_NODES:
+        return record
+    return {"apart": None, **record, "moved": {SERVER: record["weights"]}}
 
 
-def _rounds(file: Path) -> list[dict[str, Any]]:
+def _read_rounds(file: Path) -> list[dict[str, Any]]:
     """Return the rounds in a file. A last line that a crash has cut is skipped, with a warning."""
     if file.suffix.lower() != ".jsonl":
         raise SpecError(f"{file} has no weights of single nodes: let metrics.file end in .jsonl")
@@ -247,13 +244,13 @@ def _rounds(file: Path) -> list[dict[str, Any]]:
     for number, line in enumerate(lines, 1):
         try:
             formats.check_line(file, line, formats.ROUNDS)
-            rounds.append(_alike(msgspec.json.decode(line)))
+            rounds.append(_add_server_weights(msgspec.json.decode(line)))
             msgspec.convert(rounds[-1], _Round)  # raises for other keys and types
         except msgspec.ValidationError as error:
             raise SpecError(f"{file}, line {number} has no weights of single nodes: {error}") from None
         except (ValueError, RecursionError) as error:
             if number < len(lines):
-                raise SpecError(f"{file}, line {number} is no round of a run: {error}") from None
+                raise SpecError(f"{file}, line {number} is a malformed round: {error}") from None
             warnings.warn(f"{file}, line {number} is cut, so it is skipped: {error}", stacklevel=3)
     if not rounds:
         raise SpecError(f"{file} is empty: no round has ended")

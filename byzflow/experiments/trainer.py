@@ -25,17 +25,17 @@ from byzflow.config.config import Config
 from byzflow.config.typed_file import typed
 from byzflow.errors import ActorError, SpecError, WorkerDied, one_line
 from byzflow.experiments import fleet
-from byzflow.experiments.identity import content, told
+from byzflow.experiments.identity import extract_settings, told
 from byzflow.experiments.plan import Planned
 from byzflow.experiments.recording import record_rounds
-from byzflow.experiments.store import Result, Store, Value
+from byzflow.experiments.store import MetricValue, Result, Store
 from byzflow.federation.federation import Federation
 
 T = TypeVar("T")
 log = logging.getLogger("byzflow")
-Told = tuple[list[Value], float, str]
+PlainResult = tuple[list[MetricValue], float, str]
 """A `Result` as plain data."""
-LAST = 0.5  # seconds in which results that are on their way still arrive when a sweep is stopped
+CANCEL_GRACE_S = 0.5  # seconds in which results that are on their way still arrive when a sweep is stopped
 
 
 async def sweep(
@@ -43,62 +43,62 @@ async def sweep(
     store: Store,
     on: str,
     jobs: int | None,
-    done: Callable[[Planned, Result], None],
+    on_result: Callable[[Planned, Result], None],
     options: Mapping[str, Any] | None = None,
 ) -> None:
-    """Train `jobs` of these runs at a time, write each to the store as it ends, and then call `done`.
+    """Train `jobs` of these runs at a time, write each to the store as it ends, and then call `on_result`.
 
     `on` is the URL of the workers, and `options` are those of their backend. By default each core trains a run.
     """
     job = train_for_peer if on.startswith("tcp:") else train
 
-    async def trained(pool: Pool, batch: Sequence[Planned], alone: bool = False) -> Sequence[Planned]:
+    async def train_and_store(pool: Pool, batch: Sequence[Planned], alone: bool = False) -> Sequence[Planned]:
         """Train these runs, and write them. Return those that have to train alone."""
         call = SubTask(job, ([run.config.as_dict() for run in batch], alone), max_retries=1)
         try:
-            found: list[Told | None] = await pool.run_subtask(call)
+            replies: list[PlainResult | None] = await pool.run_subtask(call)
         except WorkerDied as error:
-            found = [([], 0.0, one_line(error))] * len(batch)
-        results = [(run, Result(*each)) for run, each in zip(batch, found, strict=True) if each is not None]
+            replies = [([], 0.0, one_line(error))] * len(batch)
+        results = [(run, Result(*reply)) for run, reply in zip(batch, replies, strict=True) if reply is not None]
         rows = [(run.id, told(run.config), result) for run, result in results]
         await asyncio.to_thread(store.add, rows)  # it may wait for a lock, and an interrupt does not reach it there
         for run, result in results:
-            done(run, result)
-        return [run for run, each in zip(batch, found, strict=True) if each is None]
+            on_result(run, result)
+        return [run for run, reply in zip(batch, replies, strict=True) if reply is None]
 
-    async def serve(pool: Pool, waiting: Iterator[Sequence[Planned]]) -> None:
-        for batch in waiting:
-            for run in await to_the_end(trained(pool, batch)):
-                await to_the_end(trained(pool, [run], alone=True))
+    async def train_batches(pool: Pool, pending: Iterator[Sequence[Planned]]) -> None:
+        for batch in pending:
+            for run in await _await_with_grace(train_and_store(pool, batch)):
+                await _await_with_grace(train_and_store(pool, [run], alone=True))
 
     if not runs:
         return
-    async with await _pool(on, jobs, len(runs), options or {}) as pool, task_group() as group:
+    async with await _start_pool(on, jobs, len(runs), options or {}) as pool, task_group() as group:
         jobs = min(pool.size, len(runs))
-        waiting = batches(runs, jobs)  # one iterator for all workers: each run is drawn once
+        pending = batches(runs, jobs)  # one iterator for all workers: each run is drawn once
         for _ in range(jobs):
-            group.create_task(serve(pool, waiting))
+            group.create_task(train_batches(pool, pending))
 
 
-async def to_the_end(work: Coroutine[Any, Any, T]) -> T:
-    """Return the result of a coroutine, which goes on for LAST seconds when this call is cancelled.
+async def _await_with_grace(work: Coroutine[Any, Any, T]) -> T:
+    """Return the result of a coroutine, which goes on for `CANCEL_GRACE_S` seconds when this call is cancelled.
 
-    It is not awaited after that: a worker that computes hears no cancellation, and ends with its pool.
+    It is not awaited after that: a busy worker ignores cancellation, and ends with its pool.
     """
     task = asyncio.create_task(work)
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:
-        await asyncio.wait([task], timeout=LAST)
+        await asyncio.wait([task], timeout=CANCEL_GRACE_S)
         task.cancel()
         raise
 
 
-async def _pool(on: str, jobs: int | None, most: int, options: Mapping[str, Any]) -> Tasks:
-    """Start at most so many workers. A scheduler needs none. Where no process can start, they are threads."""
+async def _start_pool(on: str, jobs: int | None, max_workers: int, options: Mapping[str, Any]) -> Tasks:
+    """Start at most `max_workers` workers. A scheduler needs none. Where no process can start, they are threads."""
     if (tasks := make_task_pool(resolve(on, **options), jobs)) is not None:
         return tasks
-    jobs = min(jobs or processors(), most)
+    jobs = min(jobs or processors(), max_workers)
     pool = ActorPool(ActorPoolConfig(on, jobs, options=dict(options)))
     try:
         await pool.start()
@@ -114,82 +114,82 @@ def batches(runs: Sequence[Planned], jobs: int) -> Iterator[Sequence[Planned]]:
     """Yield the runs that one call trains: a fleet, or one that trains alone."""
     kinds: dict[Hashable, list[Planned]] = {}
     for run in runs:
-        kinds.setdefault(fleet.kind(run.config) or run.id, []).append(run)
-    for same in kinds.values():
-        same.sort(key=_shared)
-        size = min(fleet.MOST, ceil(len(same) / jobs))
-        yield from (same[start : start + size] for start in range(0, len(same), size))
+        kinds.setdefault(fleet.get_fleet_key(run.config) or run.id, []).append(run)
+    for group in kinds.values():
+        group.sort(key=_get_sharing_key)
+        size = min(fleet.MAX_FLEET_RUNS, ceil(len(group) / jobs))
+        yield from (group[start : start + size] for start in range(0, len(group), size))
 
 
-def _shared(run: Planned) -> tuple[str, ...]:
-    """The parts of a configuration that take less time for all runs of a fleet at once."""
+def _get_sharing_key(run: Planned) -> tuple[str, ...]:
+    """Return the settings by which runs are sorted: a fleet is faster if its runs share them."""
     config = run.config
     return str(config.aggregation.aggregator), str(config.nodes.byzantine), str(config.attack.name)
 
 
-def train(configs: Sequence[Mapping[str, Any]], alone: bool = False) -> list[Told | None]:
+def train(configs: Sequence[Mapping[str, Any]], alone: bool = False) -> list[PlainResult | None]:
     """Train these runs, given as plain data, and return their results; None for one that has to train alone."""
     torch.set_num_threads(1)  # a worker a core
-    with QUIET:
-        given = [typed(config, Config, "run") for config in configs]
-        if alone or fleet.kind(given[0]) is None:
-            return [_alone(config) for config in given]
-        began = time.process_time()
-        found = fleet.train(given)
-        seconds = (time.process_time() - began) / len(found)
-        return [None if metrics is None else (metrics, seconds, "") for metrics in found]
+    with _SUPPRESS_WARNINGS:
+        parsed = [typed(config, Config, "run") for config in configs]
+        if alone or fleet.get_fleet_key(parsed[0]) is None:
+            return [_train_alone(config) for config in parsed]
+        start_s = time.process_time()
+        results = fleet.train_fleets(parsed)
+        seconds = (time.process_time() - start_s) / len(results)
+        return [None if metrics is None else (metrics, seconds, "") for metrics in results]
 
 
-class _Quiet:
+class _WarningSuppressor:
     """Hides the warnings of single runs, also on several threads at a time: a sweep compares their results."""
 
     def __init__(self) -> None:
-        self._lock, self._inside, self._undo = Lock(), 0, ExitStack()
+        self._lock, self._depth, self._exit_stack = Lock(), 0, ExitStack()
 
     def __enter__(self) -> None:
         with self._lock:
-            self._inside += 1
-            if self._inside == 1:
-                self._undo.enter_context(warnings.catch_warnings())
+            self._depth += 1
+            if self._depth == 1:
+                self._exit_stack.enter_context(warnings.catch_warnings())
                 warnings.simplefilter("ignore")
-                self._undo.callback(log.setLevel, log.level)
+                self._exit_stack.callback(log.setLevel, log.level)
                 log.setLevel(logging.ERROR)
 
-    def __exit__(self, *raised: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         with self._lock:
-            self._inside -= 1
-            if not self._inside:
-                self._undo.close()
+            self._depth -= 1
+            if not self._depth:
+                self._exit_stack.close()
 
 
-QUIET = _Quiet()
+_SUPPRESS_WARNINGS = _WarningSuppressor()
 
 
-def train_for_peer(configs: Sequence[Mapping[str, Any]], alone: bool = False) -> list[Told | None]:
-    """Return the same for another machine, which may name no code and no folder of this one.
+def train_for_peer(configs: Sequence[Mapping[str, Any]], alone: bool = False) -> list[PlainResult | None]:
+    """Call `train` for another machine, which may name no code and no folder of this one.
 
     Raises SpecError if it does.
     """
-    given = [typed(config, Config, "run") for config in configs]
-    for config in given:
-        own = ":" in config.model.name or config.federation.program is not None
-        if own or schemas.of(config).make not in schemas.BUILT_IN:
+    parsed = [typed(config, Config, "run") for config in configs]
+    for config in parsed:
+        has_user_code = ":" in config.model.name or config.federation.program is not None
+        if has_user_code or schemas.of(config).make not in schemas.BUILT_IN:
             raise SpecError("another machine runs no model, program or schema of yours: use --on process:")
-    return train([content(config) for config in given], alone)
+    return train([extract_settings(config) for config in parsed], alone)
 
 
-def _alone(config: Config) -> Told:
+def _train_alone(config: Config) -> PlainResult:
     """Train one run as a federation."""
-    began = time.process_time()
+    start_s = time.process_time()
 
-    async def whole() -> list[Value]:
+    async def run_federation() -> list[MetricValue]:
         federation = schemas.of(config)(config)
         assert isinstance(federation, Federation)
         async with federation:
             return await record_rounds(federation, config)
 
     try:
-        metrics = asyncio.run(whole())
+        metrics = asyncio.run(run_federation())
     except Exception as error:  # of an attack, a model or a plugin: the other runs go on
-        return [], time.process_time() - began, one_line(error)
-    return metrics, time.process_time() - began, ""
+        return [], time.process_time() - start_s, one_line(error)
+    return metrics, time.process_time() - start_s, ""

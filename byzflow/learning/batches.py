@@ -19,12 +19,12 @@ class TensorBatches:
     Each batch has `size` samples, or n if there are fewer. An incomplete batch at the end of an epoch is dropped, with
     other samples each time. Raises DataError for no samples, for x and y of different lengths, and for a size below 1.
 
-    The whole state is `epoch` and `position`, the number of batches given in this epoch.
+    The whole state is `epoch` and `position`, the number of batches returned in this epoch.
     """
 
     def __init__(self, x: Tensor, y: Tensor, size: int, seed: int) -> None:
         if len(x) != len(y) or not len(x):
-            raise DataError(f"a node needs as many samples as labels, and one at least: got {len(x)} and {len(y)}")
+            raise DataError(f"a node needs as many samples as labels, and at least one: got {len(x)} and {len(y)}")
         if size < 1:
             raise DataError(f"batch_size must be an int >= 1, got {size}")
         self.x, self.y, self.seed = x, y, seed
@@ -33,14 +33,13 @@ class TensorBatches:
 
     @property
     def samples(self) -> int:
-        """The number of samples."""
         return len(self.x)
 
     def seek(self, epoch: int, position: int) -> None:
         """Continue after `position` batches of this epoch."""
-        _check(epoch, position)
+        _check_position(epoch, position)
         if position > len(self.x) // self.size:
-            raise DataError(f"an epoch has {len(self.x) // self.size} batches, not {position}: is it other data?")
+            raise DataError(f"an epoch has {len(self.x) // self.size} batches, not {position}: check the data")
         self.epoch, self.position = epoch, position
         self._order = torch.randperm(len(self.x), generator=seeded(self.seed, "epoch", epoch))
 
@@ -50,12 +49,12 @@ class TensorBatches:
             self.seek(self.epoch + 1, 0)
         start = self.position * self.size
         self.position += 1
-        chosen = self._order[start : start + self.size]
-        return self.x.index_select(0, chosen), self.y.index_select(0, chosen)  # quicker than x[chosen]
+        indices = self._order[start : start + self.size]
+        return self.x.index_select(0, indices), self.y.index_select(0, indices)  # quicker than x[chosen]
 
 
 class _LoaderBatches:
-    """Batches from a DataLoader, or from another iterable that can be repeated; the methods are those above.
+    """Batches from a DataLoader, or from another iterable that can be repeated, with the methods of `TensorBatches`.
 
     During the call for a batch, global random numbers depend only on (seed, epoch, position). So loaders that shuffle
     by them repeat their order, and random transforms in this process repeat their results. If the loader has its own
@@ -65,7 +64,7 @@ class _LoaderBatches:
 
     def __init__(self, loader: Iterable[Any], seed: int) -> None:
         self.loader, self.seed = loader, seed
-        self._source: Iterator[Any] | None = None
+        self._iterator: Iterator[Any] | None = None
         self.epoch = self.position = 0
 
     @property
@@ -74,45 +73,41 @@ class _LoaderBatches:
         return len(data) if isinstance(data, Sized) else None
 
     def seek(self, epoch: int, position: int) -> None:
-        _check(epoch, position)
-        self.epoch, self.position, self._source = epoch, 0, None
+        _check_position(epoch, position)
+        self.epoch, self.position, self._iterator = epoch, 0, None
         while self.position < position:
             try:
-                self._draw()
+                self._draw_batch()
             except StopIteration:
-                raise DataError(
-                    f"epoch {epoch} has {self.position} batches, not {position}: is it other data?"
-                ) from None
+                raise DataError(f"epoch {epoch} has {self.position} batches, not {position}: check the data") from None
 
     def next(self) -> Any:
         try:
-            return self._draw()
+            return self._draw_batch()
         except StopIteration:
             if not self.position:
-                raise DataError(
-                    f"the loader gave no batch in epoch {self.epoch}: it must begin anew each time"
-                ) from None
-            self.epoch, self.position, self._source = self.epoch + 1, 0, None
+                raise DataError(f"the loader gave no batch in epoch {self.epoch}: it must be repeatable") from None
+            self.epoch, self.position, self._iterator = self.epoch + 1, 0, None
             return self.next()
 
-    def _draw(self) -> Any:
+    def _draw_batch(self) -> Any:
         with random_numbers(seed_of(self.seed, f"data {self.epoch}", self.position)):
-            if self._source is None:
-                self._seed_own()
-                self._source = iter(self.loader)
-            batch = next(self._source)
+            if self._iterator is None:
+                self._seed_loader_generator()
+                self._iterator = iter(self.loader)
+            batch = next(self._iterator)
         self.position += 1
         return batch
 
-    def _seed_own(self) -> None:
-        """Seed a generator of the loader's own, because no checkpoint holds its state."""
+    def _seed_loader_generator(self) -> None:
+        """Seed the generators of the loader and its sampler, because no checkpoint holds their state."""
         for owner in (self.loader, getattr(self.loader, "sampler", None)):
             generator = getattr(owner, "generator", None)
             if isinstance(generator, torch.Generator):
                 generator.manual_seed(seed_of(self.seed, "loader", self.epoch))
 
 
-def batches_of(data: Any, size: int, seed: int) -> TensorBatches | _LoaderBatches:
+def make_batches(data: Any, size: int, seed: int) -> TensorBatches | _LoaderBatches:
     """Return the batches of a pair (x, y) of tensors, or of a loader. Raises DataError for anything else."""
     match data:
         case (Tensor() as x, Tensor() as y):
@@ -121,10 +116,10 @@ def batches_of(data: Any, size: int, seed: int) -> TensorBatches | _LoaderBatche
             pass
         case Iterable():
             return _LoaderBatches(data, seed)
-    kinds = f" of {', '.join(type(each).__name__ for each in data)}" if isinstance(data, tuple) else ""
+    kinds = f" of {', '.join(type(part).__name__ for part in data)}" if isinstance(data, tuple) else ""
     raise DataError(f"data must be two tensors (x, y) or a DataLoader, got {type(data).__name__}{kinds[:80]}")
 
 
-def _check(epoch: int, position: int) -> None:
+def _check_position(epoch: int, position: int) -> None:
     if epoch < 0 or position < 0:
         raise DataError(f"epoch and position must be ints >= 0, got {epoch} and {position}")

@@ -1,9 +1,9 @@
-"""The data of a file or folder as tensors: read, described, divided into training and test samples, and encoded."""
+"""Load a file or folder as tensors: read it, describe it, split it into training and test samples, and encode it."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache
@@ -39,18 +39,18 @@ def read(
     task: Task | None = None,
     description: Description | None = None,
 ) -> Split:
-    """Return the data of a file or folder. A seeded share of the samples tests, unless the file has a test set.
+    """Return the data of a file or folder. A seeded share of the samples is held out, unless the file has a test set.
 
     `label` is the column of a table with the classes, and `column` the one by which the data are divided: `user` for
-    LEAF, `folder` for images. The samples are encoded by `description`. Without one, it is found from the samples to
-    learn from, for this `task`. `options` are further ones for the reader.
+    LEAF, `folder` for images. The samples are encoded by `description`. Without one, it is inferred from the training
+    samples, for this `task`. `options` are further options of the reader.
 
     Raises DataError, with the file and the next step, for data that cannot be learnt.
     """
     options = options or ReadOptions()
     path, options = Path(name), replace(options, label=label or options.label, group=column or options.group)
     stamp = path.stat()
-    return _read(path, (stamp.st_mtime_ns, stamp.st_size), options, seed, test_share, task, description)
+    return _read_cached(path, (stamp.st_mtime_ns, stamp.st_size), options, seed, test_share, task, description)
 
 
 def read_raw(path: Path, options: ReadOptions) -> tuple[Samples, Samples | None]:
@@ -65,7 +65,8 @@ def as_table(samples: Samples) -> Samples:
     array = samples.array
     if array is None or array.ndim != 2 or array.dtype == np.uint8:
         return samples
-    return replace(samples, array=None, columns={str(at + 1): Numbers(array[:, at]) for at in range(array.shape[1])})
+    columns = {str(number): Numbers(column) for number, column in enumerate(array.T, 1)}
+    return replace(samples, array=None, columns=columns)
 
 
 def check_excluded(path: Path, samples: Samples, options: ReadOptions) -> None:
@@ -73,14 +74,12 @@ def check_excluded(path: Path, samples: Samples, options: ReadOptions) -> None:
     names = [*samples.columns, *samples.unused]
     for name, kind in options.kinds:
         if kind == "unused" and fold_name(name) not in map(fold_name, samples.unused):
-            raise DataError(
-                f"{path} has no input column {name!r}, which data.exclude names; {did_you_mean(name, names)}"
-            )
+            hint = did_you_mean(name, names)
+            raise DataError(f"{path} has no input column {name!r}, which data.exclude names; {hint}")
 
 
 @contextmanager
 def naming(path: Path) -> Iterator[None]:
-    """Raise the errors of the block as DataError, with the file's name."""
     try:
         yield
     except (DataError, SpecError) as error:
@@ -94,12 +93,12 @@ def empty_split(description: Description) -> Split:
     x = torch.empty((0, *description.shape))
     y = torch.empty(0, dtype=torch.int64 if description.target_scale is None else torch.float32)
     summary = f"no samples here; the model takes {_format_shape(description)} numbers"
-    lines = [summary, *_column_lines(description, Findings()), _label_line(description, None)]
+    lines = [summary, *_format_column_lines(description, Findings()), _format_label_line(description, None)]
     return _make_split(description, (x, y), (x, y), told="\n".join(lines))
 
 
 @lru_cache(maxsize=2)
-def _read(
+def _read_cached(
     path: Path,
     stamp: tuple[int, int],
     options: ReadOptions,
@@ -108,42 +107,39 @@ def _read(
     task: Task | None,
     description: Description | None,
 ) -> Split:
-    """Return the data, of which each run of a sweep needs the same."""
+    """Return the data of a file. The cache serves the runs of a sweep, and `stamp` invalidates it."""
     samples, test = read_raw(path, options if description is None else description.read_options(options))
     with naming(path):
         if description is not None and not len(samples) and test is None:
             return empty_split(description)
         if test is None:
-            rows, test_rows = _hold_out(len(samples), seed, test_share)
+            rows, test_rows = _split_train_test(len(samples), seed, test_share)
         else:
             rows, test_rows = np.arange(len(samples)), np.arange(len(test))
         if description is None:
             check_excluded(path, samples, options)
             description = describe_file(samples, test, rows, task, options.missing_everywhere)
             description.check()
-        x, y, rows, findings = _encode(path, description, samples, rows)
-        tested = samples if test is None else test
-        test_x, test_y, test_rows, test_findings = _encode(path, description, tested, test_rows)
-        _check_fit(path, description, samples, findings, test_findings)
+        x, y, rows, findings = _encode_rows(path, description, samples, rows)
+        test_samples = samples if test is None else test
+        test_x, test_y, test_rows, test_findings = _encode_rows(path, description, test_samples, test_rows)
+        _check_columns(path, description, samples, findings, test_findings)
     for name, count in test_findings.missing.items():
         findings.missing[name] += count
     labels = torch.cat([y, test_y])
-    lines = [
-        _summary(path, description, len(labels), findings, (*samples.notes, *(() if test is None else test.notes))),
-        *_column_lines(description, findings),
-        _label_line(description, labels),
-    ]
-    groups = _encode_groups(samples, rows, tested, test_rows)
+    notes = (*samples.notes, *(() if test is None else test.notes))
+    summary = _format_summary(path, description, len(labels), findings, notes)
+    lines = [summary, *_format_column_lines(description, findings), _format_label_line(description, labels)]
+    groups = _encode_groups(samples, rows, test_samples, test_rows)
     return _make_split(description, (x, y), (test_x, test_y), told="\n".join(lines), **groups)
 
 
-def _make_split(description: Description, train: tuple[Any, Any], test: tuple[Any, Any], **more: Any) -> Split:
+def _make_split(description: Description, train: tuple[Any, Any], test: tuple[Any, Any], **fields: Any) -> Split:
     names, scale = description.label.classes, description.target_scale
-    return Split(*train, *test, description.outputs, names, target_scale=scale, description=description, **more)
+    return Split(*train, *test, description.outputs, names, target_scale=scale, description=description, **fields)
 
 
-def _hold_out(count: int, seed: int, share: float) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return the indices of the samples to learn from, and of those to test on."""
+def _split_train_test(count: int, seed: int, share: float) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     order = np.random.default_rng([seed, 0]).permutation(count)
     cut = round(count * share)
     if not count or (0 < share < 1 and not 0 < cut < count):
@@ -151,10 +147,10 @@ def _hold_out(count: int, seed: int, share: float) -> tuple[NDArray[np.int64], N
     return order[cut:], order[:cut]
 
 
-def _encode(
+def _encode_rows(
     path: Path, description: Description, samples: Samples, rows: NDArray[np.int64]
 ) -> tuple[torch.Tensor, torch.Tensor, NDArray[np.int64], Findings]:
-    """Return inputs and labels of those rows that have a usable label, these rows, and the findings."""
+    """Return inputs and labels of the rows that have a usable label, the indices of these rows, and the findings."""
     assert samples.labels is not None
     labels, usable, unknown = encode_labels(description.label, samples.labels)
     if unknown:
@@ -173,8 +169,8 @@ def _warn_once(message: str) -> None:
     log.warning("%s", message)
 
 
-def _check_fit(path: Path, description: Description, samples: Samples, train: Findings, test: Findings) -> None:
-    """Warn where the samples differ from the description. Raises DataError if they are other data."""
+def _check_columns(path: Path, description: Description, samples: Samples, train: Findings, test: Findings) -> None:
+    """Warn where the samples differ from the description. Raises DataError if too many columns are missing."""
     used = [column.name for column in description.columns if column.kind != "unused"]
     if only_test := [name for name in test.absent if name not in train.absent]:
         raise DataError(f"the samples to test on have no numbers in column {only_test[0]!r}: add the column")
@@ -207,7 +203,7 @@ def _format_shape(description: Description) -> str:
     return " x ".join(map(str, description.shape))
 
 
-def _summary(path: Path, description: Description, count: int, findings: Findings, notes: tuple[str, ...]) -> str:
+def _format_summary(path: Path, description: Description, count: int, findings: Findings, notes: Iterable[str]) -> str:
     classes = description.label.classes
     task = f"{len(classes)} classes: {join_words(classes)}" if classes else "regression"
     parts = [f"{path.name}: {count:,} samples of {_format_shape(description)} numbers, {task}", *dict.fromkeys(notes)]
@@ -218,7 +214,7 @@ def _summary(path: Path, description: Description, count: int, findings: Finding
     return "; ".join(parts)
 
 
-def _column_lines(description: Description, findings: Findings) -> list[str]:
+def _format_column_lines(description: Description, findings: Findings) -> list[str]:
     """Return a line on the encoding of each column. Of a wide table, the unused columns come first."""
     columns = [*description.columns]
     if len(columns) > MAX_SHOWN_COLUMNS:
@@ -233,12 +229,12 @@ def _column_lines(description: Description, findings: Findings) -> list[str]:
             text = f"not used: {column.reason or 'the description says so'}"
         missing = findings.missing.get(column.name)
         lines.append(f"column {column.name or '(no name)'}: {text}" + (f"; {missing:,} missing" if missing else ""))
-    if (more := len(columns) - MAX_SHOWN_COLUMNS) > 0:
-        lines.append(f"{more:,} more columns; `byzflow describe` lists all")
+    if (hidden := len(columns) - MAX_SHOWN_COLUMNS) > 0:
+        lines.append(f"{hidden:,} more columns; `byzflow describe` lists all")
     return [" ".join(line.splitlines()) for line in lines]
 
 
-def _label_line(description: Description, labels: torch.Tensor | None) -> str:
+def _format_label_line(description: Description, labels: torch.Tensor | None) -> str:
     label = description.label
     if not label.classes:
         return f"target {label.name}: number, centre {label.centre:.4g}, scale {label.scale:.4g}"

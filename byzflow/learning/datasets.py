@@ -18,9 +18,9 @@ from byzflow.errors import DataError, SpecError, did_you_mean
 from byzflow.learning.description.schema import Description
 from byzflow.learning.image_files import FASHION_FOLDERS, read_cifar10, read_mnist
 from byzflow.learning.randomness import random_numbers
+from byzflow.learning.samples import MAX_CLASSES
 
-MOST = 2**30  # numbers of synthetic data, which are 4 GiB
-MOST_CLASSES = 1_000_000
+MAX_NUMBERS = 2**30  # of synthetic data: 4 GiB
 
 
 @dataclass(frozen=True, eq=False)
@@ -45,7 +45,7 @@ class Split:
     test_groups: Tensor | None = None
     """The same as `groups`, for each test sample; -1 for a part that has no training samples."""
     description: Description | None = None
-    """By which the samples of a file were encoded."""
+    """The description by which the samples of a file were encoded."""
 
     @classmethod
     def of(
@@ -65,8 +65,8 @@ class Split:
         `regression`, the labels are numbers to predict, as they are. Raises DataError for missing values, and unless
         samples and labels fit together.
         """
-        train_x, test_x = _samples("train_x", train_x), _samples("test_x", test_x)
-        (train_y, test_y), names = (_targets if regression else _labels)(train_y, test_y)
+        train_x, test_x = _to_float_tensor("train_x", train_x), _to_float_tensor("test_x", test_x)
+        (train_y, test_y), names = (_convert_targets if regression else _convert_labels)(train_y, test_y)
         if partial:  # an empty list has no shape
             train_x = train_x if len(train_y) or len(train_x) else test_x[:0]
             test_x = test_x if len(test_y) or len(test_x) else train_x[:0]
@@ -81,12 +81,12 @@ class Split:
             raise DataError(f"samples to train and to test need one shape, got {shapes}")
         if regression:
             return cls(train_x, train_y, test_x, test_y, 1, target_scale=(0.0, 1.0))
-        found = 1 + max((int(y.max()) for y in (train_y, test_y) if len(y)), default=-1)
-        if found > MOST_CLASSES:
-            raise DataError(f"labels count the classes from 0, at most {MOST_CLASSES}; the largest one is {found - 1}")
-        if classes is not None and classes < found:
-            raise DataError(f"the largest label is {found - 1}, with {classes} classes it must be below {classes}")
-        return cls(train_x, train_y, test_x, test_y, found if classes is None else classes, names)
+        largest = max((int(y.max()) for y in (train_y, test_y) if len(y)), default=-1)
+        if largest >= MAX_CLASSES:
+            raise DataError(f"labels count the classes from 0, at most {MAX_CLASSES}; the largest one is {largest}")
+        if classes is not None and classes <= largest:
+            raise DataError(f"the largest label is {largest}, with {classes} classes it must be below {classes}")
+        return cls(train_x, train_y, test_x, test_y, largest + 1 if classes is None else classes, names)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -94,46 +94,42 @@ class Split:
         return tuple(self.train_x.shape[1:])
 
 
-def _samples(name: str, given: Any) -> Tensor:
-    """Return samples in float32. Raises DataError for values that are missing or no numbers."""
-    if not isinstance(given, Tensor):
-        given = np.ascontiguousarray(given)  # torch takes no array that is reversed by [::-1]
-        if given.dtype.kind not in "biuf":
-            raise DataError(f"{name} must hold numbers, got {given.dtype}")
-        given = torch.from_numpy(given)
-    x: Tensor = given.float()
+def _to_float_tensor(name: str, values: Any) -> Tensor:
+    """Return values in float32. Raises DataError for missing or non-numeric values."""
+    if not isinstance(values, Tensor):
+        values = np.ascontiguousarray(values)  # torch takes no array that is reversed by [::-1]
+        if values.dtype.kind not in "biuf":
+            raise DataError(f"{name} must hold numbers, got {values.dtype}")
+        values = torch.from_numpy(values)
+    x: Tensor = values.float()
     if x.numel() and not (x.min().isfinite() and x.max().isfinite()):
         bad = int((~x.isfinite()).flatten(1).any(1).sum()) if x.ndim > 1 else int((~x.isfinite()).sum())
         raise DataError(f"{name} has missing or infinite values in {bad} of {len(x)} samples: fill them, or drop these")
     return x
 
 
-def _targets(*sets: Any) -> tuple[list[Tensor], tuple[str, ...]]:
-    """Return the targets of a regression in float32, and no names."""
-    targets = [_samples("y", values) for values in sets]
+def _convert_targets(*target_sets: Any) -> tuple[list[Tensor], tuple[str, ...]]:
+    targets = [_to_float_tensor("y", values) for values in target_sets]
     return [y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y for y in targets], ()
 
 
-def _labels(*given: Any) -> tuple[list[Tensor], tuple[str, ...]]:
-    """Return the labels of some sets as whole numbers, and the names of words.
-
-    Raises DataError for fractions and missing ones.
-    """
-    found = [np.asarray(each) for each in given]
-    found = [each[:, 0] if each.ndim == 2 and each.shape[1] == 1 else each for each in found]
-    full = [each for each in found if each.size]
-    if any(each.dtype.kind in "OSU" for each in full):
+def _convert_labels(*label_sets: Any) -> tuple[list[Tensor], tuple[str, ...]]:
+    """Return the labels as int64, and the class names if they are words. Raises DataError for invalid labels."""
+    arrays = [np.asarray(labels) for labels in label_sets]
+    arrays = [labels[:, 0] if labels.ndim == 2 and labels.shape[1] == 1 else labels for labels in arrays]
+    nonempty = [labels for labels in arrays if labels.size]
+    if any(labels.dtype.kind in "OSU" for labels in nonempty):
         try:
-            names, numbers = np.unique(np.concatenate([each.ravel() for each in full]), return_inverse=True)
+            names, numbers = np.unique(np.concatenate([labels.ravel() for labels in nonempty]), return_inverse=True)
         except TypeError:
             raise DataError("labels are words, or whole numbers: both are there, or some are missing") from None
-        parts = np.split(numbers, np.cumsum([each.size for each in found])[:-1])
-        shaped = [torch.from_numpy(part.reshape(each.shape)) for part, each in zip(parts, found, strict=True)]
+        parts = np.split(numbers, np.cumsum([labels.size for labels in arrays])[:-1])
+        shaped = [torch.from_numpy(part.reshape(labels.shape)) for part, labels in zip(parts, arrays, strict=True)]
         return shaped, tuple(map(str, names))
-    for each in full:
-        if each.dtype.kind == "f" and len(broken := each[~np.equal(np.mod(each, 1), 0)]):
-            raise DataError(f"labels are whole numbers or words, got {broken[0]:g}: for a regression, set data.task")
-    return [torch.from_numpy(np.ascontiguousarray(each).astype(np.int64)) for each in found], ()
+    for labels in nonempty:
+        if labels.dtype.kind == "f" and len(fractions := labels[~np.equal(np.mod(labels, 1), 0)]):
+            raise DataError(f"labels are whole numbers or words, got {fractions[0]:g}: for a regression, set data.task")
+    return [torch.from_numpy(np.ascontiguousarray(labels).astype(np.int64)) for labels in arrays], ()
 
 
 def load(name: str, root: str | Path = "./data", **options: Any) -> Split:
@@ -147,18 +143,18 @@ def load(name: str, root: str | Path = "./data", **options: Any) -> Split:
     key = name.replace("-", "").lower()
     if key not in DATASETS:
         raise SpecError(f"unknown dataset {name!r}; {did_you_mean(name, DATASETS)}")
-    makes = DATASETS[key]
-    known = inspect.signature(makes).parameters
-    if unknown := sorted(options.keys() - (known.keys() - {"root"})):
-        raise SpecError(f"dataset {name}: unknown option {unknown[0]!r}; {did_you_mean(unknown[0], known)}")
-    return makes(**options, **({"root": Path(root)} if "root" in known else {}))
+    load_dataset = DATASETS[key]
+    parameters = inspect.signature(load_dataset).parameters
+    if unknown := sorted(options.keys() - (parameters.keys() - {"root"})):
+        raise SpecError(f"dataset {name}: unknown option {unknown[0]!r}; {did_you_mean(unknown[0], parameters)}")
+    return load_dataset(**options, **({"root": Path(root)} if "root" in parameters else {}))
 
 
 def digits(*, seed: int = 0, test_share: float = 0.25) -> Split:
     """Return scikit-learn's handwritten digits, (64,) each in [0, 1], shuffled by `seed` and split."""
     if not 0 < test_share < 1:
         raise SpecError(f"test_share must be between 0 and 1, got {test_share!r}")
-    images, labels = _digits()
+    images, labels = _read_digits_file()
     order = np.random.default_rng([seed, 0]).permutation(len(labels))
     x = torch.from_numpy(images[order].astype(np.float32) / 16.0)
     y = torch.from_numpy(labels[order].astype(np.int64))
@@ -167,7 +163,7 @@ def digits(*, seed: int = 0, test_share: float = 0.25) -> Split:
 
 
 @cache
-def _digits() -> tuple[Any, Any]:
+def _read_digits_file() -> tuple[Any, Any]:
     """Return images (1797, 64) from 0 to 16 and labels. The file is read as it is: to import scikit-learn takes 2 s."""
     package = find_spec("sklearn")
     if package is None or package.origin is None:
@@ -192,10 +188,8 @@ def synthetic(
     for name, count in counts.items():
         if not isinstance(count, int) or count < 1:
             raise SpecError(f"{name} must be an int >= 1, got {count!r}")
-    if (numbers := (train + test + classes) * features) > MOST:
-        raise SpecError(
-            f"synthetic data have at most {MOST} numbers, and these {numbers}: take fewer samples or features"
-        )
+    if (numbers := (train + test + classes) * features) > MAX_NUMBERS:
+        raise SpecError(f"synthetic data have at most {MAX_NUMBERS} numbers, got {numbers}: reduce samples or features")
     generator = torch.Generator().manual_seed(seed)
     means = spread * torch.randn(classes, features, generator=generator)
     y = torch.randint(classes, (train + test,), generator=generator)
@@ -214,9 +208,9 @@ def mnist1d() -> Split:
     except ImportError:
         raise DataError("dataset mnist1d needs the package of this name: pip install mnist1d") from None
     with random_numbers(0):  # the package seeds the global generators
-        made = data.make_dataset(data.get_dataset_args())
-    x, test_x = (torch.from_numpy(made[name].astype(np.float32)) for name in ("x", "x_test"))
-    y, test_y = (torch.from_numpy(made[name].astype(np.int64)) for name in ("y", "y_test"))
+        arrays = data.make_dataset(data.get_dataset_args())
+    x, test_x = (torch.from_numpy(arrays[name].astype(np.float32)) for name in ("x", "x_test"))
+    y, test_y = (torch.from_numpy(arrays[name].astype(np.int64)) for name in ("y", "y_test"))
     return Split(x, y, test_x, test_y, 10)
 
 
@@ -244,5 +238,5 @@ DATASETS: dict[str, Callable[..., Split]] = {
     "fmnist": fashion_mnist,
     "cifar10": cifar10,
 }
-OPTIONS = dict.fromkeys(name for makes in DATASETS.values() for name in inspect.signature(makes).parameters)
+OPTIONS = dict.fromkeys(name for loader in DATASETS.values() for name in inspect.signature(loader).parameters)
 """The options of all data sets, in order. Each but the seed is a key of `[data]` in a configuration."""

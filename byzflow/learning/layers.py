@@ -39,7 +39,7 @@ ARGUMENTS = {
 def describe_layers(module: nn.Module) -> str | None:
     """Return the layers as JSON; None unless the module is an `nn.Sequential` of known layers without hooks."""
     try:
-        return json.dumps(_describe(module))
+        return json.dumps(_describe_layer(module))
     except (ModelError, TypeError):
         return None
 
@@ -48,29 +48,29 @@ def build_layers(text: str) -> nn.Module:
     """Return the module of `describe_layers`, without memory for its arrays. Raises ModelError for other text."""
     try:
         with torch.device("meta"):
-            return _build(json.loads(text))
+            return _build_layer(json.loads(text))
     except (ValueError, TypeError, LookupError, AttributeError, RuntimeError, ArithmeticError) as error:
         raise ModelError(f"malformed layers: {one_line(error):.200}") from None
 
 
-def _describe(module: nn.Module) -> list[Any]:
+def _describe_layer(module: nn.Module) -> list[Any]:
     kind = type(module).__name__
     if type(module) is not getattr(nn, kind, None) or module._forward_hooks or module._forward_pre_hooks:
         raise ModelError(f"{kind} needs its code")
     if isinstance(module, nn.Sequential):  # named_children() would skip a layer that stands twice
-        return [kind, {name: _describe(layer) for name, layer in module._modules.items() if layer is not None}]
+        return [kind, {name: _describe_layer(layer) for name, layer in module._modules.items() if layer is not None}]
     if kind not in ARGUMENTS:
         raise ModelError(f"{kind} needs its code")
     names = ARGUMENTS[kind].split()
     return [kind, {name: module.bias is not None if name == "bias" else getattr(module, name) for name in names}]
 
 
-def _build(layer: list[Any]) -> nn.Module:
+def _build_layer(layer: list[Any]) -> nn.Module:
     kind, content = layer
     if kind == "Sequential":
         sequence = nn.Sequential()
         for name, child in content.items():
-            sequence.add_module(name, _build(child))
+            sequence.add_module(name, _build_layer(child))
         return sequence
     values = {name: content[name] for name in ARGUMENTS[kind].split()}
     module: nn.Module = getattr(nn, kind)(**{k: tuple(v) if isinstance(v, list) else v for k, v in values.items()})

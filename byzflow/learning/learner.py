@@ -11,19 +11,20 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from byzflow.common.numerics import is_finite
 from byzflow.errors import DataError, ModelError, SpecError
-from byzflow.learning.batches import batches_of
+from byzflow.learning.batches import make_batches
 from byzflow.learning.metrics import evaluate
-from byzflow.learning.model_vector import Buffers, ModelVector, is_finite
-from byzflow.learning.optimizer import OptimizerStep, running_mean
+from byzflow.learning.model_vector import Buffers, ModelVector
+from byzflow.learning.optimizer import OptimizerStep, update_running_mean
 from byzflow.learning.randomness import random_numbers, seed_of
 from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.learning.trainer_needs import check_trains_without_trainer
-from byzflow.learning.training import Loss, batch_loss, draws_random_numbers, is_lightning, make_optimizer
+from byzflow.learning.training import Loss, can_draw_random_numbers, compute_batch_loss, is_lightning, make_optimizer
 
 
 @dataclass(frozen=True, eq=False)
-class Trained:
+class TrainResult:
     """The result of local training: the (n,) update, the number of samples used, and metrics such as the mean loss."""
 
     update: Tensor
@@ -31,13 +32,13 @@ class Trained:
     metrics: dict[str, float]
 
 
-def _of_step(name: str) -> Any:
-    """Return an attribute of a learner that is a number of its `optimizer_step`."""
+def _make_step_property(name: str) -> Any:
+    """Return a property that reads and writes a field of the learner's `optimizer_step`."""
 
-    def change(learner: Learner, value: float) -> None:
+    def set_value(learner: Learner, value: float) -> None:
         learner.optimizer_step = replace(learner.optimizer_step, **{name: value})
 
-    return property(lambda learner: getattr(learner.optimizer_step, name), change)
+    return property(lambda learner: getattr(learner.optimizer_step, name), set_value)
 
 
 class Learner:
@@ -111,8 +112,8 @@ class Learner:
         if not bool(self.model.trainable.any()):
             raise ModelError(f"all parameters of {type(module).__name__} are frozen: there is nothing to learn")
         self.module, self.criterion, self.task, self.seed = module, loss, task, seed
-        self._learning_parameters = [each for each in module.parameters() if each.requires_grad]
-        self.batches = batches_of(data, batch_size, seed)
+        self._trained_parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        self.batches = make_batches(data, batch_size, seed)
         self.local_steps, self.make_optimizer, self.batch_attack = local_steps, optimizer, batch_attack
         self.mean: Tensor | None = None
         """(n,): the momentum of `half_step` and `mean_gradient`, or None before the first one."""
@@ -122,11 +123,11 @@ class Learner:
         self.last_loss = math.nan
         self.logged: dict[str, float] = {}
         foreign_loss = loss is not None and not str(getattr(loss, "__module__", "")).startswith("torch.nn.")
-        self._draws = foreign_loss or draws_random_numbers(module)
+        self._uses_rng = foreign_loss or can_draw_random_numbers(module)
         self._frozen = None if bool(self.model.trainable.all()) else ~self.model.trainable
         self.last_batch: Any = None
 
-    weight_decay, prox_mu = _of_step("weight_decay"), _of_step("prox_mu")
+    weight_decay, prox_mu = _make_step_property("weight_decay"), _make_step_property("prox_mu")
 
     def batch(self) -> Any:
         """Return the next batch of this node, after `batch_attack`."""
@@ -142,63 +143,62 @@ class Learner:
         It is zero for frozen parameters and buffers. It may hold NaN or Inf; then the module's buffers are restored.
         Afterwards `last_loss` and `logged` hold the loss and the logged metrics.
         """
-        given = self.last_batch = self.batch() if not batch else batch[0] if len(batch) == 1 else batch
-        parameters = self._learning_parameters
-        before = [(buffer, buffer.clone()) for buffer in self.module.buffers()]
+        inputs = self.last_batch = self.batch() if not batch else batch[0] if len(batch) == 1 else batch
+        parameters = self._trained_parameters
+        saved_buffers = [(buffer, buffer.clone()) for buffer in self.module.buffers()]
         self.module.train()
-        with self._own_random_numbers("step"), torch.enable_grad():
+        with self._seed_global_rngs("step"), torch.enable_grad():
             index = max(0, self.batches.position - 1)
-            loss, self.logged = batch_loss(self.module, self.criterion, given, index, self.task)
-            found = (
-                [None] * len(parameters) if loss is None else torch.autograd.grad(loss, parameters, allow_unused=True)
-            )
+            loss, self.logged = compute_batch_loss(self.module, self.criterion, inputs, index, self.task)
+            unused = [None] * len(parameters)
+            grads = unused if loss is None else torch.autograd.grad(loss, parameters, allow_unused=True)
         self.steps += 1
         self.last_loss = math.nan if loss is None else float(loss.detach())
-        gradient = self._flat(found)
-        if before and not (math.isfinite(self.last_loss) and is_finite(gradient)):
-            for buffer, old in before:
+        gradient = self._flatten_gradients(grads)
+        if saved_buffers and not (math.isfinite(self.last_loss) and is_finite(gradient)):
+            for buffer, old in saved_buffers:
                 buffer.data.copy_(old)
         return gradient
 
     def loss(self, *batch: Any, at: Tensor | None = None) -> float:
         """Return the loss of this batch in evaluation mode, for the model or for another vector `at` (n,)."""
-        given = self.batch() if not batch else batch[0] if len(batch) == 1 else batch
-        kept = None if at is None else self.model.get().clone()
+        inputs = self.batch() if not batch else batch[0] if len(batch) == 1 else batch
+        original = None if at is None else self.model.get().clone()
         training = self.module.training
         self.module.eval()
         try:
             if at is not None:
                 self.model.set(at)
-            with self._own_random_numbers("loss"), torch.no_grad():
-                loss, _ = batch_loss(self.module, self.criterion, given, 0, self.task)
+            with self._seed_global_rngs("loss"), torch.no_grad():
+                loss, _ = compute_batch_loss(self.module, self.criterion, inputs, 0, self.task)
                 return math.nan if loss is None else float(loss)
         finally:
             self.module.train(training)
-            if kept is not None:
-                self.model.set(kept)
+            if original is not None:
+                self.model.set(original)
 
     def mean_gradient(self, momentum: float) -> Tensor:
         """Return m (n,) after m <- momentum m + (1 - momentum) gradient of the next batch: worker momentum."""
         gradient = self.gradient()
-        if not self._usable(gradient):
+        if not self._accept_or_skip(gradient):
             return gradient
-        self.mean = running_mean(gradient, self.mean, momentum)
+        self.mean = update_running_mean(gradient, self.mean, momentum)
         return self.mean.clone()
 
     def half_step(self, *batch: Any) -> Tensor:
         """Return y = x - lr m (n,) after m <- momentum m + (1 - momentum) gradient. The model stays at x."""
         gradient = self.gradient(*batch)
         x = self.model.get()
-        if not self._usable(gradient):
+        if not self._accept_or_skip(gradient):
             return x.clone()
-        y, mean = self.optimizer_step.half(x, gradient, self.mean, self._frozen)
+        y, mean = self.optimizer_step.take_half_step(x, gradient, self.mean, self._frozen)
         if not is_finite(y):  # out of the dtype's range
             self.skipped += 1
             return x.clone()
         self.mean = mean
         return y
 
-    def train(self, steps: int | None = None) -> Trained:
+    def train(self, steps: int | None = None) -> TrainResult:
         """Train for `steps` batches, by default `local_steps`, and return the change of the model.
 
         The momentum of local steps starts at zero in each call. `metrics` holds the mean loss, the number of skipped
@@ -206,15 +206,15 @@ class Learner:
         """
         steps = self.local_steps or 1 if steps is None else steps
         start, skipped = self.model.get().clone(), self.skipped
-        optimizer, velocity = self._optimizer(), None
+        optimizer, velocity = self._make_local_optimizer(), None
         sums: dict[str, float] = {}
         samples = 0
         for _ in range(steps):
             batch = self.batch()
             gradient = self.gradient(batch)
-            if not self._usable(gradient):
+            if not self._accept_or_skip(gradient):
                 continue
-            samples += _size(batch)
+            samples += _count_samples(batch)
             for name, value in {"loss": self.last_loss, **self.logged}.items():
                 sums[name] = sums.get(name, 0.0) + value
             x = self.model.get()
@@ -222,15 +222,15 @@ class Learner:
                 x_new, velocity = self.optimizer_step(x, gradient, velocity, start, self._frozen)
                 self.model.set(x_new)
             else:
-                own = replace(self.optimizer_step, weight_decay=0.0)  # the optimiser has its own
-                self._torch_step(optimizer, own.pulled(x, gradient, start, self._frozen))
-        missed = self.skipped - skipped
+                rule = replace(self.optimizer_step, weight_decay=0.0)  # the optimiser has its own
+                self._step_torch_optimizer(optimizer, rule.regularize_gradient(x, gradient, start, self._frozen))
+        skipped_now = self.skipped - skipped
         if not is_finite(self.model.get()):
             self.model.set(start)
             self.skipped = skipped + steps
-            return Trained(torch.zeros_like(start), 0, {"skipped": float(steps)})
-        metrics = {name: value / (steps - missed) for name, value in sums.items()}
-        return Trained(self.model.get() - start, samples, {**metrics, "skipped": float(missed)})
+            return TrainResult(torch.zeros_like(start), 0, {"skipped": float(steps)})
+        metrics = {name: value / (steps - skipped_now) for name, value in sums.items()}
+        return TrainResult(self.model.get() - start, samples, {**metrics, "skipped": float(skipped_now)})
 
     def update(self, steps: int) -> Tensor:
         """Return the change (n,) that training for `steps` batches makes. The model itself does not change."""
@@ -258,14 +258,14 @@ class Learner:
 
     def evaluate(self, data: Any, *, brief: bool = False) -> dict[str, float]:
         """Return the metrics on (x, y), a `Split`'s test set, or a loader of pairs; see `metrics.measure`."""
-        with self._own_random_numbers("evaluate"):
+        with self._seed_global_rngs("evaluate"):
             return evaluate(self.module, data, self.criterion, self.task, brief=brief)
 
     def state(self) -> dict[str, Tensor | int]:
         """Return the whole state as a flat mapping of copies. A restarted node continues from it bit by bit."""
         state: dict[str, Tensor | int] = {"vector": self.model.get().clone()}
-        state |= {f"buffer/{name}": each for name, each in self.model.local_buffers().items()}
-        state |= {name: each.clone() for name in ("mean", "velocity") if (each := getattr(self, name)) is not None}
+        state |= {f"buffer/{name}": buffer for name, buffer in self.model.local_buffers().items()}
+        state |= {name: value.clone() for name in ("mean", "velocity") if (value := getattr(self, name)) is not None}
         state |= {"epoch": self.batches.epoch, "position": self.batches.position}
         return state | {"steps": self.steps, "skipped": self.skipped}
 
@@ -274,15 +274,14 @@ class Learner:
 
         After an error nothing has changed.
         """
-        own = self.state()
-        needed, allowed = own.keys() - {"mean", "velocity"}, own.keys() | {"mean", "velocity"}
-        if wrong := sorted((needed - state.keys()) | (state.keys() - allowed)):
-            raise ModelError(f"the state is of another model: missing or unknown {', '.join(wrong)}")
+        current = self.state()
+        needed, allowed = current.keys() - {"mean", "velocity"}, current.keys() | {"mean", "velocity"}
+        if mismatched := sorted((needed - state.keys()) | (state.keys() - allowed)):
+            raise ModelError(f"the state belongs to another model: missing or unknown {', '.join(mismatched)}")
         for name, value in state.items():
-            like = own.get(name, own["vector"])
-            fits = isinstance(value, int) if isinstance(like, int) else _alike(value, like)
-            if not fits:
-                raise ModelError(f"the state's {name} does not fit this learner's: it is {_shown(value)}")
+            expected = current.get(name, current["vector"])
+            if not (isinstance(value, int) if isinstance(expected, int) else _is_tensor_like(value, expected)):
+                raise ModelError(f"the state's {name} does not fit this learner's: it is {_describe_value(value)}")
         epoch, position = self.batches.epoch, self.batches.position
         try:
             self.batches.seek(int(state["epoch"]), int(state["position"]))
@@ -301,55 +300,55 @@ class Learner:
         )
         self.steps, self.skipped = int(state["steps"]), int(state["skipped"])
 
-    def _own_random_numbers(self, what: str) -> Any:
-        return random_numbers(seed_of(self.seed, what, self.steps)) if self._draws else nullcontext()
+    def _seed_global_rngs(self, purpose: str) -> Any:
+        return random_numbers(seed_of(self.seed, purpose, self.steps)) if self._uses_rng else nullcontext()
 
-    def _usable(self, gradient: Tensor) -> bool:
+    def _accept_or_skip(self, gradient: Tensor) -> bool:
         """Return whether loss and gradient are finite. If not, count a skipped step."""
         usable = math.isfinite(self.last_loss) and is_finite(gradient)
         self.skipped += not usable
         return usable
 
-    def _flat(self, found: Any) -> Tensor:
+    def _flatten_gradients(self, grads: Any) -> Tensor:
         """Return the gradients of all parameters as one vector (n,), with zeros where nothing is trained."""
-        like = self.model.get()
+        vector = self.model.get()
         parts = [
             torch.zeros_like(p).flatten() if g is None else g.to_dense().flatten()
-            for p, g in zip(self._learning_parameters, found, strict=True)
+            for p, g in zip(self._trained_parameters, grads, strict=True)
         ]
         if self._frozen is None:
             return torch.cat(parts)
-        whole = torch.zeros_like(like)
+        whole = torch.zeros_like(vector)
         whole[self.model.trainable] = torch.cat(parts)
         return whole
 
-    def _optimizer(self) -> torch.optim.Optimizer | None:
+    def _make_local_optimizer(self) -> torch.optim.Optimizer | None:
         if self.make_optimizer is not None:
-            return self.make_optimizer(self._learning_parameters)
+            return self.make_optimizer(self._trained_parameters)
         return make_optimizer(self.module) if is_lightning(self.module) else None
 
-    def _torch_step(self, optimizer: torch.optim.Optimizer, gradient: Tensor) -> None:
+    def _step_torch_optimizer(self, optimizer: torch.optim.Optimizer, gradient: Tensor) -> None:
         """Take a step with a torch optimiser. The parameters are views of the vector, so it changes, too."""
-        sizes = [each.numel() for each in self._learning_parameters]
+        sizes = [parameter.numel() for parameter in self._trained_parameters]
         parts = gradient[self.model.trainable].split_with_sizes(sizes)
-        for parameter, part in zip(self._learning_parameters, parts, strict=True):
+        for parameter, part in zip(self._trained_parameters, parts, strict=True):
             parameter.grad = part.view(parameter.shape)
         optimizer.step()
-        for parameter in self._learning_parameters:
+        for parameter in self._trained_parameters:
             parameter.grad = None
 
 
-def _size(batch: Any) -> int:
+def _count_samples(batch: Any) -> int:
     """Return the number of samples in a batch: the length of its first tensor, or 1 if there is none."""
     if isinstance(batch, Tensor):
         return len(batch) if batch.ndim else 1
     parts = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else ()
-    return next((_size(each) for each in parts), 1)
+    return next((_count_samples(part) for part in parts), 1)
 
 
-def _alike(value: Any, like: Tensor) -> bool:
-    return isinstance(value, Tensor) and (value.shape, value.dtype) == (like.shape, like.dtype)
+def _is_tensor_like(value: Any, expected: Tensor) -> bool:
+    return isinstance(value, Tensor) and (value.shape, value.dtype) == (expected.shape, expected.dtype)
 
 
-def _shown(value: Any) -> str:
+def _describe_value(value: Any) -> str:
     return f"{value.dtype} of {tuple(value.shape)}" if isinstance(value, Tensor) else f"{value!r:.40}"

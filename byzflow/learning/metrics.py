@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from byzflow.common.metric_names import RECALL
 from byzflow.learning.datasets import Split
 from byzflow.learning.task import CLASSIFICATION, Task
-from byzflow.learning.training import Loss, pair
+from byzflow.learning.training import Loss, unpack_batch
 
 BATCH_SIZE = 1024
 MAX_DETAILED_CLASSES = 100
@@ -39,7 +39,7 @@ def evaluate(
     training = module.training
     module.eval()
     try:
-        return measure(((module(x), y) for x, y in _batches(data)), task, loss, brief=brief)
+        return measure(((module(x), y) for x, y in _iterate_batches(data)), task, loss, brief=brief)
     finally:
         module.train(training)
 
@@ -61,25 +61,25 @@ def measure(
             count += len(y)
             has_labels = has_labels and not y.is_floating_point() and y.ndim == 1 and outputs.ndim == 2
             if task.regression:
-                targets.append(_array(y).ravel())
-                predictions.append(_array(outputs).ravel())
+                targets.append(_to_numpy(y).ravel())
+                predictions.append(_to_numpy(outputs).ravel())
             elif has_labels:
-                scores = _array(outputs)
+                scores = _to_numpy(outputs)
                 classes = scores.shape[1]
-                targets.append(_array(y.long()))
-                predictions.append(_predicted_labels(scores))
+                targets.append(_to_numpy(y.long()))
+                predictions.append(_predict_labels(scores))
                 if task.score == "auc" or not (brief or classes > MAX_DETAILED_CLASSES):
                     probabilities.append(_softmax(scores))
         if not count:
             return dict.fromkeys(metric_names(task)[:2], math.nan)
         if task.regression:
-            metrics = _regression_metrics(_join_batches(targets), _join_batches(predictions), task.scale)
+            metrics = _compute_regression_metrics(_join_batches(targets), _join_batches(predictions), task.scale)
         elif has_labels:
             labels, predicted = _join_batches(targets), _join_batches(predictions)
             by_class = _join_batches(probabilities) if probabilities else None
             metrics = {"accuracy": int(np.count_nonzero(predicted == labels)) / count}
             if labels.max() < classes:  # else a loss of the user's gives the outputs another meaning
-                metrics |= _metrics_by_class(labels, predicted, by_class, task, not brief)
+                metrics |= _compute_class_metrics(labels, predicted, by_class, task, not brief)
         else:
             metrics = {}
     return {**dict(islice(metrics.items(), 1)), "loss": total / count, **metrics}  # the loss stands second
@@ -94,7 +94,7 @@ def metric_names(task: Task) -> tuple[str, ...]:
     return ("accuracy", "loss", "balanced_accuracy", "auc", *(RECALL + task.class_name(label) for label in labels))
 
 
-def _metrics_by_class(
+def _compute_class_metrics(
     y: NDArray[Any], predicted: NDArray[Any], probabilities: NDArray[np.float32] | None, task: Task, with_recalls: bool
 ) -> dict[str, float]:
     """Return the balanced accuracy of labels (n,); with probabilities (classes, n), also AUC and recalls."""
@@ -110,13 +110,13 @@ def _metrics_by_class(
     if probabilities is None:
         return metrics
     if len(recalls) > 1:
-        metrics["auc"] = _roc_auc(y, probabilities, support)
+        metrics["auc"] = _compute_roc_auc(y, probabilities, support)
     if not with_recalls or len(probabilities) > MAX_DETAILED_CLASSES:
         return metrics
     return metrics | {RECALL + task.class_name(label): recall for label, recall in recalls.items()}
 
 
-def _regression_metrics(y: NDArray[Any], predicted: NDArray[Any], scale: float) -> dict[str, float]:
+def _compute_regression_metrics(y: NDArray[Any], predicted: NDArray[Any], scale: float) -> dict[str, float]:
     """Return the metrics of targets and predictions (n,). The errors are multiplied by `scale`."""
     errors = predicted.astype(np.float64) - y
     mse, mae = float(np.square(errors).mean()), float(np.abs(errors).mean())
@@ -124,7 +124,7 @@ def _regression_metrics(y: NDArray[Any], predicted: NDArray[Any], scale: float) 
     return {**r2, "rmse": scale * math.sqrt(mse), "mae": scale * mae}
 
 
-def _roc_auc(y: NDArray[Any], probabilities: NDArray[np.float32], support: list[int]) -> float:
+def _compute_roc_auc(y: NDArray[Any], probabilities: NDArray[np.float32], support: list[int]) -> float:
     """Return the area under the ROC curve of each class against the rest, as a mean over the classes with samples.
 
     Of two classes, the second one counts alone. The area is the Mann-Whitney statistic, in which ties count half.
@@ -145,7 +145,7 @@ def _roc_auc(y: NDArray[Any], probabilities: NDArray[np.float32], support: list[
     return fmean([(ranks - count * (count - 1) / 2) / (count * (n - count)) for ranks, count in pairs if count])
 
 
-def _predicted_labels(scores: NDArray[Any]) -> NDArray[Any]:
+def _predict_labels(scores: NDArray[Any]) -> NDArray[Any]:
     """Return the first class with the highest score, or NO_CLASS for a sample with NaN among its scores."""
     labels: NDArray[Any] = scores.argmax(1)
     return np.where(np.isnan(scores).any(1), NO_CLASS, labels) if np.isnan(scores).any() else labels
@@ -160,7 +160,7 @@ def _softmax(scores: NDArray[Any]) -> NDArray[np.float32]:
     return probabilities
 
 
-def _array(tensor: Tensor) -> NDArray[Any]:
+def _to_numpy(tensor: Tensor) -> NDArray[Any]:
     return (tensor.float() if tensor.dtype in (torch.bfloat16, torch.float16) else tensor).numpy(force=True)
 
 
@@ -168,7 +168,7 @@ def _join_batches(parts: list[NDArray[Any]]) -> NDArray[Any]:
     return parts[0] if len(parts) == 1 else np.concatenate(parts, -1)
 
 
-def _batches(data: Any) -> Iterator[tuple[Tensor, Tensor]]:
+def _iterate_batches(data: Any) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield pairs of at most BATCH_SIZE samples. A loader's batches stay as they are."""
     if isinstance(data, Split):
         data = (data.test_x, data.test_y)
@@ -176,4 +176,4 @@ def _batches(data: Any) -> Iterator[tuple[Tensor, Tensor]]:
         case (Tensor() as x, Tensor() as y):
             yield from ((x[i : i + BATCH_SIZE], y[i : i + BATCH_SIZE]) for i in range(0, len(y), BATCH_SIZE))
         case _:
-            yield from (pair(batch) for batch in data)
+            yield from (unpack_batch(batch) for batch in data)

@@ -11,7 +11,6 @@ from torch import Tensor, nn
 
 from byzflow.aggregation.state import write
 from byzflow.errors import FederationError, NotWritten
-from byzflow.federation.network.messages import NodeId
 
 SUFFIX = ".safetensors"
 
@@ -27,8 +26,8 @@ def check_path(path: str | Path) -> None:
 
 def has_place(path: Path) -> bool:
     """Return whether the folder of this path exists or can be made, and files may be written there."""
-    above = next((folder for folder in path.absolute().parents if folder.exists()), Path("/"))
-    return above.is_dir() and os.access(above, os.W_OK)
+    existing = next((folder for folder in path.absolute().parents if folder.exists()), Path("/"))
+    return existing.is_dir() and os.access(existing, os.W_OK)
 
 
 def arrays_of(module: nn.Module) -> dict[str, Tensor]:
@@ -36,13 +35,13 @@ def arrays_of(module: nn.Module) -> dict[str, Tensor]:
 
     A shared array appears under each of its names. Raises FederationError for a state that is no array.
     """
-    return {name: _array(name, each).clone() for name, each in module.state_dict().items()}
+    return {name: _to_cpu_tensor(name, value).clone() for name, value in module.state_dict().items()}
 
 
-def _array(name: str, each: Any) -> Tensor:
-    if not isinstance(each, Tensor):
-        raise FederationError(f"{name} of the model is a {type(each).__name__}: a model's file holds arrays alone")
-    return each.detach().cpu().contiguous()
+def _to_cpu_tensor(name: str, value: Any) -> Tensor:
+    if not isinstance(value, Tensor):
+        raise FederationError(f"{name} of the model is a {type(value).__name__}: a model's file holds arrays alone")
+    return value.detach().cpu().contiguous()
 
 
 def save_model(
@@ -55,8 +54,8 @@ def save_model(
         raise NotWritten(f"no model was written to {path}: {error}") from None
 
 
-def how_to_load(path: str | Path, node: NodeId | None = None, described: bool = False) -> str:
-    """Return a line that tells where the model is, and how PyTorch loads it. `node` has it, if each has its own."""
-    whose = "the model" if node is None else f"the model of node {node}"
-    use = " (`byzflow predict` applies it to new data)" if described else ""
-    return f"{whose} is in {path}{use}: module.load_state_dict(safetensors.torch.load_file({str(path)!r}))"
+def how_to_load(path: str | Path, node: str | int | None = None, described: bool = False) -> str:
+    """Return a line with the model's path and the code that loads it. Pass `node` if the nodes' models differ."""
+    subject = "the model" if node is None else f"the model of node {node}"
+    hint = " (`byzflow predict` applies it to new data)" if described else ""
+    return f"{subject} is in {path}{hint}: module.load_state_dict(safetensors.torch.load_file({str(path)!r}))"

@@ -9,10 +9,11 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.aggregation.state import digest
+from byzflow.common.numerics import is_finite as is_finite
 from byzflow.errors import ModelError, NonFiniteRows, SpecError
 
 Kind = Literal["parameter", "buffer", "integer"]
-ORDER: tuple[Kind, ...] = ("parameter", "buffer", "integer")
+KIND_ORDER: tuple[Kind, ...] = ("parameter", "buffer", "integer")
 
 
 class Array(NamedTuple):
@@ -25,28 +26,27 @@ class Array(NamedTuple):
 
     @property
     def numel(self) -> int:
-        """The number of its elements."""
         return torch.Size(self.shape).numel()
 
 
-def arrays_of(module: nn.Module) -> tuple[Array, ...]:
+def describe_arrays(module: nn.Module) -> tuple[Array, ...]:
     """Return all arrays of a model: parameters, floating buffers, and integer buffers, each in the model's order.
 
     A shared array appears once, under its first name. Raises ModelError for complex numbers, sparse arrays, integer
     parameters, and lazy parameters without a shape.
     """
-    found = [_array(name, each, "parameter") for name, each in module.named_parameters()]
-    found += [_array(name, each, "buffer") for name, each in module.named_buffers()]
-    return tuple(sorted(found, key=lambda array: ORDER.index(array.kind)))
+    arrays = [_describe_array(name, tensor, "parameter") for name, tensor in module.named_parameters()]
+    arrays += [_describe_array(name, tensor, "buffer") for name, tensor in module.named_buffers()]
+    return tuple(sorted(arrays, key=lambda array: KIND_ORDER.index(array.kind)))
 
 
-def _array(name: str, each: torch.Tensor, kind: Kind) -> Array:
-    if nn.parameter.is_lazy(each):
+def _describe_array(name: str, tensor: torch.Tensor, kind: Kind) -> Array:
+    if nn.parameter.is_lazy(tensor):
         raise ModelError(f"{kind} {name} is lazy and has no shape yet: run the model on one batch first")
-    if each.is_complex() or each.layout != torch.strided or (kind == "parameter" and not each.is_floating_point()):
-        raise ModelError(f"{kind} {name} is {each.dtype} in {each.layout}: only dense real arrays are handled")
-    floating = each.is_floating_point()
-    return Array(name, kind if floating else "integer", tuple(each.shape), each.dtype)
+    floating = tensor.is_floating_point()
+    if tensor.is_complex() or tensor.layout != torch.strided or (kind == "parameter" and not floating):
+        raise ModelError(f"{kind} {name} is {tensor.dtype} in {tensor.layout}: only dense real arrays are handled")
+    return Array(name, kind if floating else "integer", tuple(tensor.shape), tensor.dtype)
 
 
 Buffers = Literal["local", "mix"]
@@ -76,39 +76,38 @@ class ModelVector:
         if buffers not in ("local", "mix"):
             raise SpecError(f"buffers must be 'local' or 'mix', got {buffers!r}")
         if not isinstance(module, nn.Module):
-            kind = f"the class {module.__name__}: make one of it" if isinstance(module, type) else type(module).__name__
-            raise ModelError(f"a model must be an nn.Module, got {kind}")
+            kind = f"the class {module.__name__}" if isinstance(module, type) else type(module).__name__
+            raise ModelError(f"a model must be an instance of nn.Module, got {kind}")
         self.module, self.buffers = module, buffers
-        self.schema = arrays_of(module)
-        self._shared = ORDER[:2] if buffers == "mix" else ORDER[:1]
+        self.schema = describe_arrays(module)
+        self._shared_kinds = KIND_ORDER[:2] if buffers == "mix" else KIND_ORDER[:1]
         arrays = dict(module.named_parameters()) | dict(module.named_buffers())
-        mixed = [array for array in self.schema if array.kind in self._shared]
+        mixed = [array for array in self.schema if array.kind in self._shared_kinds]
         if not any(array.numel for array in self.schema if array.kind == "parameter"):
             raise ModelError(f"{type(module).__name__} has no parameters: there is nothing to learn")
-        for what, found in (
+        for aspect, values in (
             ("dtypes", {array.dtype for array in mixed}),
             ("devices", {arrays[array.name].device for array in mixed}),
         ):
-            if len(found) > 1:
-                names = ", ".join(sorted(map(str, found)))
-                raise ModelError(f"one vector needs one of {what}, the model has {names}: convert it with module.to()")
+            if len(values) > 1:
+                names = ", ".join(sorted(map(str, values)))
+                raise ModelError(f"a vector cannot mix {aspect}, the model has {names}: convert it with module.to()")
         self._flat = torch.cat([arrays[array.name].detach().flatten() for array in mixed])
-        self._places: list[_Place] = []
+        self._locations: list[_ViewLocation] = []
         for array, part in zip(mixed, self._flat.split_with_sizes([array.numel for array in mixed]), strict=True):
             arrays[array.name].data = part.view(array.shape)
             owner, _, key = array.name.rpartition(".")
-            self._places.append(_Place(array.name, module.get_submodule(owner), key, part.data_ptr()))
-        learns = [torch.full((array.numel,), arrays[array.name].requires_grad) for array in mixed]
-        self.trainable = torch.cat(learns).to(self._flat.device)
+            self._locations.append(_ViewLocation(array.name, module.get_submodule(owner), key, part.data_ptr()))
+        masks = [torch.full((array.numel,), arrays[array.name].requires_grad) for array in mixed]
+        self.trainable = torch.cat(masks).to(self._flat.device)
         """(n,) bool: the coordinates that training may change. Frozen parameters and buffers are False."""
 
     def __len__(self) -> int:
-        """Return n, the number of elements in the vector."""
         return self._flat.numel()
 
     def get(self) -> Tensor:
         """Return the model (n,) itself, not a copy. The next step changes it, so clone it to keep it."""
-        self._check()
+        self._check_views()
         return self._flat
 
     def set(self, vector: Tensor, *, finite: bool = False) -> None:
@@ -116,7 +115,7 @@ class ModelVector:
 
         Raises ModelError for another shape or for integers, and with `finite` NonFiniteRows for NaN or Inf.
         """
-        self._check()
+        self._check_views()
         if vector.shape != self._flat.shape or not vector.is_floating_point():
             raise ModelError(
                 f"this model needs a vector of {len(self)} floating numbers, got {vector.dtype} of shape "
@@ -132,9 +131,9 @@ class ModelVector:
 
         Buffers count only if they are part of the vector, because local ones may differ. With `whole` all arrays count.
         """
-        self._check()
+        self._check_views()
         arrays = dict(self.module.named_parameters()) | dict(self.module.named_buffers())
-        return digest({each.name: arrays[each.name] for each in self.schema if whole or each.kind in self._shared})
+        return digest({a.name: arrays[a.name] for a in self.schema if whole or a.kind in self._shared_kinds})
 
     def schema_hash(self) -> str:
         """Return the SHA-256 of names, kinds, shapes and dtypes. Two nodes compare it before they exchange vectors."""
@@ -142,32 +141,26 @@ class ModelVector:
 
     def local_buffers(self) -> dict[str, Tensor]:
         """Return copies, by name, of the buffers outside the vector, which a checkpoint also needs."""
-        mixed = {place.name for place in self._places}
-        return {name: each.detach().clone() for name, each in self.module.named_buffers() if name not in mixed}
+        mixed = {location.name for location in self._locations}
+        return {name: buffer.detach().clone() for name, buffer in self.module.named_buffers() if name not in mixed}
 
-    def _check(self) -> None:
+    def _check_views(self) -> None:
         """Check that the module's arrays are still in the vector. `module.to()` or an assignment replaces them."""
-        for place in self._places:
-            now = place.owner._parameters.get(place.key, place.owner._buffers.get(place.key))
-            if now is None or now.data_ptr() != place.address or now.dtype != self._flat.dtype:
+        for location in self._locations:
+            tensor = location.owner._parameters.get(location.key, location.owner._buffers.get(location.key))
+            if tensor is None or tensor.data_ptr() != location.address or tensor.dtype != self._flat.dtype:
                 raise ModelError(
-                    f"{place.name} is no longer part of the model's vector: change dtype or device, or replace "
+                    f"{location.name} is no longer part of the model's vector: change dtype or device, or replace "
                     "arrays, before the ModelVector is made"
                 )
 
 
-def is_finite(values: Tensor) -> bool:
-    """Return whether all numbers are finite."""
-    return bool(values.sum().isfinite()) or bool(values.isfinite().all())
-
-
 def check_finite(values: Tensor) -> None:
-    """Raise NonFiniteRows if a number of the vector is NaN or Inf."""
     if not is_finite(values):
         raise NonFiniteRows(f"{int((~values.isfinite()).sum())} of the vector's {len(values)} numbers are NaN or Inf")
 
 
-class _Place(NamedTuple):
+class _ViewLocation(NamedTuple):
     """The module and name of one array of the vector, and the address that its memory should have."""
 
     name: str

@@ -14,8 +14,7 @@ from byzflow.learning.randomness import random_numbers
 def make_model(name: str, shape: tuple[int, ...], classes: int, seed: int = 0) -> nn.Sequential:
     """Return a model from samples of this shape to (batch, classes) scores: "softmax", "mlp" or "cnn".
 
-    Its first weights depend on the seed alone. Raises SpecError for an unknown name, and ModelError for an unsuitable
-    shape.
+    The initial weights depend on the seed alone. Raises SpecError for an unknown name, and ModelError for a bad shape.
     """
     if name not in MODELS:
         raise SpecError(f"unknown model {name!r}; {did_you_mean(name, MODELS)}")

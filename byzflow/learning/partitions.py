@@ -17,7 +17,7 @@ Indices = NDArray[np.int64]
 OWN = "own"
 COLUMN = "column:"
 """Before the name of the column by which data of a file are divided."""
-LARGEST = 1e300  # alpha: sums of larger draws overflow, and beyond 1e15 all shares are equal
+MAX_ALPHA = 1e300  # sums of larger draws overflow, and beyond 1e15 all shares are equal
 
 
 def partition(name: str, labels: Tensor | Indices, nodes: int, *, seed: int = 0, **options: float) -> list[Indices]:
@@ -30,19 +30,19 @@ def partition(name: str, labels: Tensor | Indices, nodes: int, *, seed: int = 0,
     key = name.replace("-", "_").lower()
     if key not in PARTITIONS:
         raise SpecError(f"unknown partition {name!r}; {did_you_mean(name, PARTITIONS)}")
-    known = _options(PARTITIONS[key])
-    if unknown := sorted(options.keys() - known):
-        raise SpecError(f"partition {name}: unknown option {unknown[0]!r}; {did_you_mean(unknown[0], known)}")
-    plain = np.asarray(labels, dtype=np.int64)
+    accepted = _list_options(PARTITIONS[key])
+    if unknown := sorted(options.keys() - accepted):
+        raise SpecError(f"partition {name}: unknown option {unknown[0]!r}; {did_you_mean(unknown[0], accepted)}")
+    label_array = np.asarray(labels, dtype=np.int64)
     if key == OWN:  # also none: a server needs no samples
-        return own(plain, nodes, np.random.default_rng())
-    if not 1 <= nodes <= len(plain):
-        raise DataError(f"{len(plain)} samples cannot be dealt out to {nodes} nodes: each needs one at least")
-    parts = PARTITIONS[key](plain, nodes, np.random.default_rng([seed, 1]), **options)
+        return own(label_array, nodes, np.random.default_rng())
+    if not 1 <= nodes <= len(label_array):
+        raise DataError(f"{len(label_array)} samples cannot be divided among {nodes} nodes: each needs at least one")
+    parts = PARTITIONS[key](label_array, nodes, np.random.default_rng([seed, 1]), **options)
     if empty := [node for node, part in enumerate(parts) if not len(part)]:
         raise DataError(
             f"partition {name} leaves {len(empty)} of {nodes} nodes, node {empty[0]} first, without a sample of "
-            f"{len(plain)}: take fewer nodes or a milder skew"
+            f"{len(label_array)}: take fewer nodes or a milder skew"
         )
     return [np.sort(np.asarray(part, dtype=np.int64)) for part in parts]
 
@@ -53,9 +53,9 @@ def iid(labels: Indices, nodes: int, rng: np.random.Generator) -> list[Indices]:
 
 
 def gamma(labels: Indices, nodes: int, rng: np.random.Generator, *, gamma: float = 1.0) -> list[Indices]:
-    """Deal out a share `gamma` of the samples evenly, and the rest sorted by label.
+    """Distribute a share `gamma` of the samples evenly, and the rest sorted by label.
 
-    All nodes have equally many. At gamma = 1 they are alike; at 0 each knows one label or two.
+    All nodes have equally many. At gamma = 1 they are alike; at 0 a node has one label or two.
     Karimireddy et al., 2020, https://arxiv.org/abs/1910.06378
     """
     if not 0 <= gamma <= 1:
@@ -64,7 +64,7 @@ def gamma(labels: Indices, nodes: int, rng: np.random.Generator, *, gamma: float
     even = int(gamma * len(order)) // nodes * nodes
     rest = order[even:]
     rest = rest[np.argsort(labels[rest], kind="stable")]
-    return [np.concatenate(each) for each in zip(np.split(order[:even], nodes), np.split(rest, nodes), strict=True)]
+    return [np.concatenate(pair) for pair in zip(np.split(order[:even], nodes), np.split(rest, nodes), strict=True)]
 
 
 def label_skew(
@@ -82,10 +82,10 @@ def label_skew(
     if per_node is not None:
         if int(per_node) != per_node or not 1 <= per_node <= len(present):
             raise SpecError(f"label_skew: per_node must be an int, 1 to {len(present)} labels, got {per_node!r}")
-        return _few_labels(labels, nodes, rng, rng.permutation(present), int(per_node))
+        return _split_by_label_sets(labels, nodes, rng, rng.permutation(present), int(per_node))
     if share is None or not 0 < share <= 1:
         raise SpecError(f"label_skew: share must be > 0 and <= 1, got {share!r}")
-    return _one_label(labels, nodes, rng, present, share)
+    return _split_by_dominant_label(labels, nodes, rng, present, share)
 
 
 def dirichlet(labels: Indices, nodes: int, rng: np.random.Generator, *, alpha: float = 0.5) -> list[Indices]:
@@ -94,11 +94,11 @@ def dirichlet(labels: Indices, nodes: int, rng: np.random.Generator, *, alpha: f
     An empty node gets one sample from the largest node, because it could not train without data. Source: Hsu et al.,
     2019, https://arxiv.org/abs/1909.06335
     """
-    _positive("dirichlet", alpha)
+    _check_alpha("dirichlet", alpha)
     parts: list[list[int]] = [[] for _ in range(nodes)]
     for label in np.unique(labels):
         members = np.flatnonzero(labels == label)
-        cuts = np.cumsum(_shares(rng, nodes, alpha))[:-1] * len(members)
+        cuts = np.cumsum(_draw_shares(rng, nodes, alpha))[:-1] * len(members)
         for part, chunk in zip(parts, np.split(members, cuts.round().astype(int)), strict=True):
             part.extend(chunk.tolist())
     for part in parts:
@@ -109,25 +109,25 @@ def dirichlet(labels: Indices, nodes: int, rng: np.random.Generator, *, alpha: f
 
 def quantity_skew(labels: Indices, nodes: int, rng: np.random.Generator, *, alpha: float = 0.5) -> list[Indices]:
     """Mix labels as `iid` does, with sizes drawn from Dirichlet(alpha, ..., alpha), each at least 1."""
-    _positive("quantity_skew", alpha)
-    cuts = np.cumsum(_shares(rng, nodes, alpha))[:-1] * (len(labels) - nodes)
+    _check_alpha("quantity_skew", alpha)
+    cuts = np.cumsum(_draw_shares(rng, nodes, alpha))[:-1] * (len(labels) - nodes)
     return np.split(rng.permutation(len(labels)), cuts.round().astype(int) + np.arange(1, nodes))
 
 
 def by_groups(groups: Tensor, nodes: int) -> list[Indices]:
-    """Deal out whole groups of samples, such as those of one hospital, so that nodes have about equally many samples.
+    """Assign whole groups of samples, such as those of one hospital, so that nodes have about equally many samples.
 
     Raises DataError for fewer groups than nodes.
     """
-    known, counts = np.unique(groups.numpy(), return_counts=True)
-    if len(known) < nodes:
-        raise DataError(f"the data have {len(known)} parts, and {nodes} nodes learn: take at most as many nodes")
-    place, sizes = np.zeros(int(known.max()) + 1, np.int64), [(0, node) for node in range(nodes)]
-    for at in np.argsort(-counts, kind="stable"):  # the largest one goes to the node with the fewest samples
+    group_ids, counts = np.unique(groups.numpy(), return_counts=True)
+    if len(group_ids) < nodes:
+        raise DataError(f"the data have {len(group_ids)} parts, and {nodes} nodes learn: take at most as many nodes")
+    node_of_group, sizes = np.zeros(int(group_ids.max()) + 1, np.int64), [(0, node) for node in range(nodes)]
+    for index in np.argsort(-counts, kind="stable"):  # the largest one goes to the node with the fewest samples
         size, node = heappop(sizes)
-        place[known[at]] = node
-        heappush(sizes, (size + int(counts[at]), node))
-    owners = place[groups.numpy()]
+        node_of_group[group_ids[index]] = node
+        heappush(sizes, (size + int(counts[index]), node))
+    owners = node_of_group[groups.numpy()]
     return [np.flatnonzero(owners == node) for node in range(nodes)]
 
 
@@ -147,11 +147,11 @@ PARTITIONS: dict[str, Callable[..., list[Indices]]] = {
 """The ways to partition by name. Their keyword-only arguments are the options."""
 
 
-def _options(scheme: Callable[..., list[Indices]]) -> list[str]:
-    return [each.name for each in inspect.signature(scheme).parameters.values() if each.kind is each.KEYWORD_ONLY]
+def _list_options(scheme: Callable[..., list[Indices]]) -> list[str]:
+    return [name for name, arg in inspect.signature(scheme).parameters.items() if arg.kind is arg.KEYWORD_ONLY]
 
 
-OPTIONS = dict.fromkeys(name for scheme in PARTITIONS.values() for name in _options(scheme))
+OPTIONS = dict.fromkeys(name for scheme in PARTITIONS.values() for name in _list_options(scheme))
 """The options of all partitions, in order. Each is a key of `[data]` in a configuration."""
 
 
@@ -162,53 +162,57 @@ def hold_out(parts: Sequence[Indices], share: float, *, seed: int = 0) -> tuple[
     """
     if not 0 < share < 1:
         raise SpecError(f"the share held out must be between 0 and 1, got {share!r}")
-    kept, held = [], []
+    train, test = [], []
     for node, part in enumerate(parts):
         shuffled = np.random.default_rng([seed, 2, node]).permutation(part)
         count = min(max(round(share * len(part)), 1), len(part) - 1)
-        kept.append(np.sort(shuffled[count:]))
-        held.append(np.sort(shuffled[:count]))
-    return kept, held
+        train.append(np.sort(shuffled[count:]))
+        test.append(np.sort(shuffled[:count]))
+    return train, test
 
 
-def _one_label(labels: Indices, nodes: int, rng: np.random.Generator, present: Indices, share: float) -> list[Indices]:
-    members = {label: rng.permutation(np.flatnonzero(labels == label)) for label in present}
-    prefers = present[np.arange(nodes) % len(present)]
-    supply = min(len(members[label]) // int((prefers == label).sum()) for label in present if label in prefers)
+def _split_by_dominant_label(
+    labels: Indices, nodes: int, rng: np.random.Generator, classes: Indices, share: float
+) -> list[Indices]:
+    members = {label: rng.permutation(np.flatnonzero(labels == label)) for label in classes}
+    preferred = classes[np.arange(nodes) % len(classes)]
+    supply = min(len(members[label]) // int((preferred == label).sum()) for label in classes if label in preferred)
     size = min(len(labels) // nodes, int(supply / share))
-    own = round(size * share)
-    parts = [members[label][i // len(present) * own :][:own] for i, label in enumerate(prefers)]
+    quota = round(size * share)
+    parts = [members[label][i // len(classes) * quota :][:quota] for i, label in enumerate(preferred)]
     rest = rng.permutation(np.setdiff1d(np.arange(len(labels)), np.concatenate(parts)))
     owner = np.full(len(rest), -1)  # -1: no node
-    owner[: nodes * (size - own)] = np.arange(nodes * (size - own)) % nodes
-    theirs = np.append(prefers, -1)  # the label that the owner prefers; the last entry is for no node
-    for p in np.flatnonzero(theirs[owner] == labels[rest]):
+    owner[: nodes * (size - quota)] = np.arange(nodes * (size - quota)) % nodes
+    owner_label = np.append(preferred, -1)  # the label that the owner prefers; the last entry is for no node
+    for p in np.flatnonzero(owner_label[owner] == labels[rest]):
         label, node = labels[rest[p]], owner[p]
-        if theirs[node] == label:  # not swapped yet: the node already has its share of this label
-            others = np.flatnonzero((labels[rest] != label) & (theirs[owner] != label))
-            mutual = others[theirs[owner[others]] == labels[rest[others]]]
+        if owner_label[node] == label:  # not swapped yet: the node already has its share of this label
+            others = np.flatnonzero((labels[rest] != label) & (owner_label[owner] != label))
+            mutual = others[owner_label[owner[others]] == labels[rest[others]]]
             for q in (*mutual[:1], *others[:1])[:1]:
                 owner[p], owner[q] = owner[q], owner[p]
     return [np.concatenate([part, rest[owner == i]]) for i, part in enumerate(parts)]
 
 
-def _few_labels(labels: Indices, nodes: int, rng: np.random.Generator, order: Indices, per_node: int) -> list[Indices]:
-    sees = [{order[(i * per_node + k) % len(order)] for k in range(per_node)} for i in range(nodes)]
+def _split_by_label_sets(
+    labels: Indices, nodes: int, rng: np.random.Generator, order: Indices, per_node: int
+) -> list[Indices]:
+    label_sets = [{order[(i * per_node + k) % len(order)] for k in range(per_node)} for i in range(nodes)]
     parts: list[list[int]] = [[] for _ in range(nodes)]
     for label in order:
-        holders = [i for i in range(nodes) if label in sees[i]]
+        holders = [i for i in range(nodes) if label in label_sets[i]]
         chunks = np.array_split(rng.permutation(np.flatnonzero(labels == label)), max(1, len(holders)))
         for i, chunk in zip(holders, chunks, strict=False):
             parts[i].extend(chunk.tolist())
     return [np.array(part, dtype=np.int64) for part in parts]
 
 
-def _shares(rng: np.random.Generator, nodes: int, alpha: float) -> NDArray[np.float64]:
+def _draw_shares(rng: np.random.Generator, nodes: int, alpha: float) -> NDArray[np.float64]:
     """Return random shares (nodes,) that sum to 1. If numpy only draws zeros, one node gets everything."""
-    shares = rng.dirichlet(np.full(nodes, min(alpha, LARGEST)))
+    shares = rng.dirichlet(np.full(nodes, min(alpha, MAX_ALPHA)))
     return shares if np.isfinite(shares).all() else np.eye(nodes)[rng.integers(nodes)]
 
 
-def _positive(name: str, alpha: float) -> None:
+def _check_alpha(scheme_name: str, alpha: float) -> None:
     if not 0 < alpha < np.inf:
-        raise SpecError(f"{name}: alpha must be a finite number > 0, got {alpha!r}")
+        raise SpecError(f"{scheme_name}: alpha must be a finite number > 0, got {alpha!r}")

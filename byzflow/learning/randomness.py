@@ -12,7 +12,7 @@ import torch
 
 from byzflow.operators import seeded
 
-_BORROWED = RLock()  # other threads would draw from the same generators
+_GLOBAL_RNG_LOCK = RLock()  # other threads would draw from the same generators
 
 
 def seed_of(seed: int, name: str, count: int) -> int:
@@ -27,13 +27,13 @@ def random_numbers(seed: int) -> Iterator[None]:
     Only one thread at a time can be in such a block. Worker processes that a DataLoader starts in it get their seeds
     from these generators.
     """
-    with _BORROWED, torch.random.fork_rng():
-        kept = np.random.get_state(), random.getstate()
+    with _GLOBAL_RNG_LOCK, torch.random.fork_rng():
+        numpy_state, python_state = np.random.get_state(), random.getstate()
         torch.manual_seed(seed)
         np.random.seed(seed % 2**32)
         random.seed(seed)
         try:
             yield
         finally:
-            np.random.set_state(kept[0])
-            random.setstate(kept[1])
+            np.random.set_state(numpy_state)
+            random.setstate(python_state)

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 Kind = Literal["number", "word", "unused"]
+MAX_CLASSES = 1_000_000
 MAX_WORDS = 50
 """A column with more different words is not used, unless a description lists its words."""
 
@@ -35,8 +36,7 @@ class Words:
     words: tuple[str, ...]
 
     @classmethod
-    def of(cls, cells: Sequence[str]) -> Words:
-        """Return the column that has these words in its rows."""
+    def from_cells(cls, cells: Sequence[str]) -> Words:
         codes = {word: code for code, word in enumerate(dict.fromkeys(cells))}
         return cls(np.array([codes[word] for word in cells], np.int32), tuple(codes))
 
@@ -88,15 +88,15 @@ class ReadOptions:
     group: str = ""
     """The column by which the data are divided: `user` for LEAF, `folder` for images."""
     header: bool | None = None
-    """Whether the first row names the columns. Default: the reader finds out."""
+    """Whether the first row names the columns. Default: the reader detects it."""
     kinds: tuple[tuple[str, Kind], ...] = ()
-    """Columns whose kind is decided. The reader returns them as that kind, or raises DataError."""
+    """Columns with a fixed kind. The reader returns them as that kind, or raises DataError."""
     missing: tuple[tuple[str, tuple[str, ...]], ...] = ()
     """By column, further cells that are missing values, such as "unknown"."""
     missing_everywhere: tuple[str, ...] = ()
     """Further cells that are missing values in all columns."""
     decimal: str = ""
-    """The mark before a fraction in text, "." or ",". Default: the reader finds out."""
+    """The decimal mark in text, "." or ",". Default: the reader detects it."""
     image_shape: tuple[int, int, int] | None = None
     """The (channels, height, width) to which all images are converted. Default: the reader chooses."""
     labelled: bool = True

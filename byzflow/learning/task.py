@@ -45,9 +45,8 @@ class Task:
     score: str | None = None
 
     def __post_init__(self) -> None:
-        kind, scores = (
-            ("regression", REGRESSION_SCORES) if self.regression else ("classification", CLASSIFICATION_SCORES)
-        )
+        kind = "regression" if self.regression else "classification"
+        scores = REGRESSION_SCORES if self.regression else CLASSIFICATION_SCORES
         if self.score not in (None, *scores):
             raise SpecError(f"the score of a {kind} must be one of {', '.join(scores)}, got {self.score!r}")
         if self.regression and (self.class_names or self.class_weights is not None):
@@ -61,7 +60,6 @@ class Task:
 
     @property
     def score_name(self) -> str:
-        """The name of the metric that compares models."""
         return self.score or ("r2" if self.regression else "accuracy")
 
     @cached_property
@@ -95,7 +93,6 @@ class Task:
         return functional.cross_entropy(outputs, y, self.weight_tensor.to(outputs), reduction="none").mean()
 
     def unweighted_loss(self, outputs: Tensor, y: Tensor) -> Tensor:
-        """Return the mean loss of a batch in which all samples count alike."""
         if not self.regression:
             return functional.cross_entropy(outputs, y)
         if outputs.numel() != len(y) or y.numel() != len(y):

@@ -108,7 +108,7 @@ class TrainedModel:
         if isinstance(data, str | PathLike):
             return self.read(data)
         if (array := self.description.array) is None:
-            return _table_samples(data)
+            return _convert_table_to_samples(data)
         if array.images and not isinstance(data, np.ndarray | Tensor):
             images = [Path(image) if isinstance(image, str) else image for image in _as_list(data)]
             channels, height, width = array.shape
@@ -137,7 +137,7 @@ def load_model(path: str | PathLike[str], module: nn.Module | None = None) -> Tr
         description = Description.from_json(metadata[DESCRIPTION])
         description.check()
     if module is None and LAYERS not in metadata:
-        raise ModelError(f"{path} is of a model with code of its own: pass module=, or --model module:function")
+        raise ModelError(f"{path} holds a model with code of its own: pass module=, or --model module:function")
     try:
         loaded = build_layers(metadata[LAYERS]) if module is None else module
         loaded.load_state_dict(arrays, assign=module is None)
@@ -182,7 +182,7 @@ def _as_array(data: Any) -> NDArray[Any]:
     return array
 
 
-def _table_samples(data: Any) -> Samples:
+def _convert_table_to_samples(data: Any) -> Samples:
     """Return the samples of rows or columns. Rows without names have the columns "1", "2" and so on."""
     if hasattr(data, "to_pydict"):  # of pyarrow
         data = data.to_pydict()

@@ -1,4 +1,4 @@
-"""The needs of a LightningModule for a Trainer, read from its class. Lightning itself is not imported."""
+"""Find out from its class whether a LightningModule needs a Trainer. Lightning itself is not imported."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from byzflow.errors import ModelError
 
 log = getLogger("byzflow")
 
-WORK_WITHOUT_TRAINER = frozenset(
+TRAINER_FREE_MEMBERS = frozenset(
     {"training_step", "configure_optimizers", "log", "log_dict", "hparams", "hparams_initial", "device", "dtype"}
 )
 """Members of LightningModule that a `Learner` calls or provides, or that use no Trainer."""
 OTHER_STAGES = ("validation", "val_dataloader", "test", "predict")
-CHANGE_THE_STEP = frozenset(
+STEP_CHANGING_MEMBERS = frozenset(
     {
         *("on_before_batch_transfer", "on_after_batch_transfer", "backward"),
         *("optimizer_step", "configure_gradient_clipping", "automatic_optimization"),
@@ -39,13 +39,13 @@ def trainer_needs(module: nn.Module) -> list[str]:
     source of `training_step` tells that, with all methods that it calls. Code that cannot be followed is listed by the
     name of its method.
     """
-    base = _lightning_base(module)
+    base = _find_lightning_base(module)
     if base is None:
         return []
     needs = [] if getattr(module, "automatic_optimization", True) else ["automatic_optimization"]
-    needs += _overridden_hooks(module, base)
-    needs += [name for name, child in module.named_modules() if name and _lightning_base(child) is not None]
-    members, pending, visited = _members(base), ["training_step", "configure_optimizers"], set()
+    needs += _find_overridden_hooks(module, base)
+    needs += [name for name, child in module.named_modules() if name and _find_lightning_base(child) is not None]
+    members, pending, visited = _list_lightning_members(base), ["training_step", "configure_optimizers"], set()
     while pending:
         name = pending.pop()
         if name in visited:
@@ -53,13 +53,14 @@ def trainer_needs(module: nn.Module) -> list[str]:
         visited.add(name)
         member = inspect.getattr_static(module, name, None)
         member = member.fget if isinstance(member, property) else member
-        if name in members and name not in WORK_WITHOUT_TRAINER:
+        is_static = isinstance(member, staticmethod)
+        if name in members and name not in TRAINER_FREE_MEMBERS:
             needs.append(name)
         elif name in vars(module):
-            if callable(member) and _may_hold(member, module):
+            if callable(member) and _can_reach_module(member, module):
                 needs.append(name)
-        elif _is_own(type(module), base, name) and hasattr(member, "__get__") and not isinstance(member, staticmethod):
-            attributes, complete = _attributes_of_self(member)
+        elif _is_user_member(type(module), base, name) and hasattr(member, "__get__") and not is_static:
+            attributes, complete = _find_self_attributes(member)
             pending += attributes
             needs += [] if complete else [name]
         elif name == "__call__":
@@ -69,17 +70,17 @@ def trainer_needs(module: nn.Module) -> list[str]:
 
 def check_trains_without_trainer(module: nn.Module) -> None:
     """Raise ModelError if the module's steps need a Trainer, and log a warning for other hooks that will not run."""
-    base, name = _lightning_base(module), type(module).__name__
+    base, name = _find_lightning_base(module), type(module).__name__
     trainer = vars(module).get("_trainer")
     if base is None or (trainer is not None and trainer.state.status == "running"):
         return
     all_needs = trainer_needs(module)
-    if needs := [need for need in all_needs if need in CHANGE_THE_STEP]:
+    if needs := [need for need in all_needs if need in STEP_CHANGING_MEMBERS]:
         raise ModelError(
             f"{name} uses {', '.join(needs)}, which needs a Trainer, and this node has none: train it with "
             "GossipTraining or client_app of byzflow_lightning, or remove that use"
         )
-    if hooks := tuple(_overridden_hooks(module, base)):
+    if hooks := tuple(_find_overridden_hooks(module, base)):
         _warn_once(f"does not call {', '.join(hooks)} of {name}; GossipTraining does")
     if counters := [need for need in all_needs if need in COUNTERS]:
         _warn_once(f"keeps {' and '.join(counters)} of {name} at 0; if the loss depends on that, use GossipTraining")
@@ -90,40 +91,39 @@ def _warn_once(effect: str) -> None:
     log.warning("this node has no Trainer, and %s", effect)
 
 
-def _lightning_base(module: nn.Module) -> type | None:
-    for kind in type(module).__mro__:
-        if kind.__name__ == "LightningModule" and kind.__module__.startswith(("lightning.", "pytorch_lightning.")):
-            return kind
+def _find_lightning_base(module: nn.Module) -> type | None:
+    for cls in type(module).__mro__:
+        if cls.__name__ == "LightningModule" and cls.__module__.startswith(("lightning.", "pytorch_lightning.")):
+            return cls
     return None
 
 
 @lru_cache(maxsize=2)
-def _members(base: type) -> frozenset[str]:
+def _list_lightning_members(base: type) -> frozenset[str]:
     """Return the names that LightningModule adds to nn.Module, and those that reach any attribute."""
     return frozenset({*dir(base), "_trainer"} - set(dir(nn.Module))) | {"__dict__", "__getattr__", "__getattribute__"}
 
 
-def _is_own(kind: type, base: type, name: str) -> bool:
-    """Return whether a class of the user defines this member."""
-    return any(name in vars(owner) for owner in kind.__mro__ if owner not in base.__mro__)
+def _is_user_member(cls: type, base: type, name: str) -> bool:
+    return any(name in vars(owner) for owner in cls.__mro__ if owner not in base.__mro__)
 
 
-def _overridden_hooks(module: nn.Module, base: type) -> Iterator[str]:
-    for name in sorted(_members(base) - WORK_WITHOUT_TRAINER - {"train_dataloader"}):
+def _find_overridden_hooks(module: nn.Module, base: type) -> Iterator[str]:
+    for name in sorted(_list_lightning_members(base) - TRAINER_FREE_MEMBERS - {"train_dataloader"}):
         is_hook = not name.startswith("_") and callable(inspect.getattr_static(base, name, None))
-        is_overridden = name in vars(module) or _is_own(type(module), base, name)
+        is_overridden = name in vars(module) or _is_user_member(type(module), base, name)
         if is_hook and is_overridden and not any(stage in name for stage in OTHER_STAGES):
             yield name
 
 
-def _may_hold(function: Callable[..., Any], module: nn.Module) -> bool:
+def _can_reach_module(function: Callable[..., Any], module: nn.Module) -> bool:
     """Return whether a callable attribute may reach the module. Classes and torch's own functions cannot."""
-    home = str(getattr(function, "__module__", None) or "")
-    return not (isinstance(function, type) or home.startswith("torch.")) or getattr(function, "__self__", 0) is module
+    origin = str(getattr(function, "__module__", None) or "")
+    return not (isinstance(function, type) or origin.startswith("torch.")) or getattr(function, "__self__", 0) is module
 
 
 @lru_cache(maxsize=256)
-def _attributes_of_self(method: Any) -> tuple[tuple[str, ...], bool]:
+def _find_self_attributes(method: Any) -> tuple[tuple[str, ...], bool]:
     """Return the attributes of `self` that a method uses, and whether it uses `self` in no other way."""
     try:
         definition = ast.parse(textwrap.dedent(inspect.getsource(method))).body[0]
@@ -131,13 +131,13 @@ def _attributes_of_self(method: Any) -> tuple[tuple[str, ...], bool]:
         return (), False
     if not isinstance(definition, ast.FunctionDef) or not definition.args.args:
         return (), False
-    own, attributes, uses = definition.args.args[0].arg, [], 0
+    self_name, attributes, uses = definition.args.args[0].arg, [], 0
     for node in ast.walk(definition):
         match node:
-            case ast.Attribute(value=ast.Name(id=name), attr=attribute) if name == own:
+            case ast.Attribute(value=ast.Name(id=name), attr=attribute) if name == self_name:
                 attributes.append(attribute)
-            case ast.Call(func=ast.Name(id=name)) if name == own:
+            case ast.Call(func=ast.Name(id=name)) if name == self_name:
                 attributes.append("__call__")
-            case ast.Name(id=name) if name in (own, "super", "locals", "eval"):
+            case ast.Name(id=name) if name in (self_name, "super", "locals", "eval"):
                 uses += 1
     return tuple(attributes), uses == len(attributes) and not hasattr(method, "__wrapped__")

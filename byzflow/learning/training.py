@@ -30,7 +30,7 @@ def loss_of(output: Any) -> Tensor | None:
     return loss
 
 
-def batch_loss(
+def compute_batch_loss(
     module: nn.Module, loss: Loss | None, batch: Any, index: int, task: Task = CLASSIFICATION
 ) -> tuple[Tensor | None, dict[str, float]]:
     """Return the loss of one batch with its graph, and the metrics that the module logged.
@@ -40,17 +40,17 @@ def batch_loss(
     """
     if is_lightning(module) and loss is None:
         step: Callable[..., Any] = module.training_step  # type: ignore[assignment]
-        with _logged(module) as numbers:
-            given = (batch, index)[: len(inspect.signature(step).parameters)]  # by position, as Lightning does
-            return loss_of(step(*given)), numbers
-    x, y = pair(batch)
-    found = (loss or task.loss)(module(x), y)
-    if found.numel() != 1:
-        raise ModelError(f"the loss of a batch must be one number, got {tuple(found.shape)}: take the mean")
-    return found, {}
+        with _capture_logged_values(module) as logged:
+            args = (batch, index)[: len(inspect.signature(step).parameters)]  # by position, as Lightning does
+            return loss_of(step(*args)), logged
+    x, y = unpack_batch(batch)
+    value = (loss or task.loss)(module(x), y)
+    if value.numel() != 1:
+        raise ModelError(f"the loss of a batch must be one number, got {tuple(value.shape)}: take the mean")
+    return value, {}
 
 
-def pair(batch: Any) -> tuple[Tensor, Tensor]:
+def unpack_batch(batch: Any) -> tuple[Tensor, Tensor]:
     """Return the x and y of a batch. Raises ModelError if it is no pair of tensors."""
     match batch:
         case [Tensor() as x, Tensor() as y]:
@@ -60,47 +60,47 @@ def pair(batch: Any) -> tuple[Tensor, Tensor]:
 
 def make_optimizer(module: nn.Module) -> torch.optim.Optimizer:
     """Return the single optimiser of a LightningModule. Raises ModelError for several optimisers or a schedule."""
-    given: Any = module.configure_optimizers()  # type: ignore[operator]
-    match given:
-        case {"optimizer": made, **rest} if not any(rest.values()):
-            given = made
-        case [made] | [[made], []]:
-            given = made
-    if not isinstance(given, torch.optim.Optimizer):
+    configured: Any = module.configure_optimizers()  # type: ignore[operator]
+    match configured:
+        case {"optimizer": optimizer, **rest} if not any(rest.values()):
+            configured = optimizer
+        case [optimizer] | [[optimizer], []]:
+            configured = optimizer
+    if not isinstance(configured, torch.optim.Optimizer):
         raise ModelError(
             f"{type(module).__name__}.configure_optimizers must return one optimizer and no schedule here, got "
-            f"{type(given).__name__}: return the optimizer alone"
+            f"{type(configured).__name__}: return the optimizer alone"
         )
-    return given
+    return configured
 
 
-def draws_random_numbers(module: nn.Module) -> bool:
+def can_draw_random_numbers(module: nn.Module) -> bool:
     """Return whether a forward pass may draw random numbers. Modules that are not torch's own always may."""
     return any(
-        not type(each).__module__.startswith("torch.nn.")
-        or isinstance(each, nn.modules.dropout._DropoutNd | nn.RReLU | nn.FractionalMaxPool2d | nn.FractionalMaxPool3d)
-        or bool(getattr(each, "dropout", 0.0))
-        for each in module.modules()
+        not type(layer).__module__.startswith("torch.nn.")
+        or isinstance(layer, nn.modules.dropout._DropoutNd | nn.RReLU | nn.FractionalMaxPool2d | nn.FractionalMaxPool3d)
+        or bool(getattr(layer, "dropout", 0.0))
+        for layer in module.modules()
     )
 
 
 @contextmanager
-def _logged(module: nn.Module) -> Iterator[dict[str, float]]:
+def _capture_logged_values(module: nn.Module) -> Iterator[dict[str, float]]:
     """Collect the values that a LightningModule logs, which would fail without a Trainer."""
-    numbers: dict[str, float] = {}
+    logged: dict[str, float] = {}
 
     def log(name: str, value: Any, *args: Any, **kwargs: Any) -> None:
         if isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1):
-            numbers[name] = float(value.detach()) if isinstance(value, Tensor) else float(value)
+            logged[name] = float(value.detach()) if isinstance(value, Tensor) else float(value)
 
     def log_dict(values: Mapping[str, Any], *args: Any, **kwargs: Any) -> None:
         for name, value in values.items():
             log(name, value)
 
-    hidden: dict[str, Any] = {name: vars(module)[name] for name in ("log", "log_dict") if name in vars(module)}
+    shadowed: dict[str, Any] = {name: vars(module)[name] for name in ("log", "log_dict") if name in vars(module)}
     vars(module).update(log=log, log_dict=log_dict)
     try:
-        yield numbers
+        yield logged
     finally:
         del vars(module)["log"], vars(module)["log_dict"]
-        vars(module).update(hidden)
+        vars(module).update(shadowed)

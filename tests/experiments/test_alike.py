@@ -41,7 +41,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "sweep.toml"
 
 
-def test_the_aggregator_has_no_say(file: Path) -> None:
+def test_the_exchange_does_not_depend_on_the_aggregator(file: Path) -> None:
     assert exchanges(read(str(file))) == ["gradients", "updates"] * 3
     with_f = read(str(file), ["aggregation.f=1"])
     assert exchanges(with_f) == ["updates"] * 6
@@ -52,13 +52,13 @@ def test_the_aggregator_has_no_say(file: Path) -> None:
 def test_a_sweep_that_an_earlier_release_began_goes_on_as_it_was(file: Path) -> None:
     plan = read(str(file))
     mean = plan.runs[1]
-    assert mean.before is not None
-    assert mean.before.ids[-1] not in mean.ids
+    assert mean.legacy_run is not None
+    assert mean.legacy_run.ids[-1] not in mean.ids
     named = read(str(file), ["federation.exchange=updates"])
     assert named.runs[1].id == mean.id
     with Store(file.with_suffix(".db")) as store:
-        store.add([(mean.before.ids[-1], {}, Result([(1, "accuracy", 0.5)], 1.0))])
-    again = plan.as_stored({mean.before.ids[-1]})
+        store.add([(mean.legacy_run.ids[-1], {}, Result([(1, "accuracy", 0.5)], 1.0))])
+    again = plan.as_stored({mean.legacy_run.ids[-1]})
     assert exchanges(again)[:2] == ["gradients"] * 2
     told = CliRunner().invoke(group, ["sweep", str(file), "--on", "thread:"])
     assert told.exit_code == 0, told.output
@@ -74,7 +74,7 @@ def nodes() -> list[Any]:
     return [*(LearnerNode(deepcopy(module), (data.train_x, data.train_y)) for _ in range(3)), AttackNode("ipm")]
 
 
-def test_python_trains_alike() -> None:
+def test_a_federation_in_python_has_the_same_default_exchange() -> None:
     assert Federation(nodes(), "star", "mean").exchange == "updates"
     assert Federation(nodes()[:3], "star", "mean").exchange == "gradients"
 
@@ -92,7 +92,7 @@ def test_threads_that_train_leave_the_log_as_it_was() -> None:
     level, filters = trainer.log.level, list(warnings.filters)
     first, second = ExitStack(), ExitStack()
     for each in (first, second):
-        each.enter_context(trainer.QUIET)
+        each.enter_context(trainer._SUPPRESS_WARNINGS)
     first.close()
     assert trainer.log.level == logging.ERROR
     second.close()

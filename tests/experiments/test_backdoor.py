@@ -37,7 +37,7 @@ def test_the_trigger_is_in_the_corner_and_in_the_last_numbers() -> None:
     assert (x.tolist(), y.tolist()) == ([[1.0, 1.0]] * 3, [2, 2, 2])
 
 
-def test_it_is_sent_at_its_length() -> None:
+def test_the_backdoor_update_is_sent_at_its_length() -> None:
     own = torch.ones(1, 3)
     assert attack("backdoor(scale=4)", torch.zeros(5, 3), f=1, own=own)[0].tolist() == [4.0] * 3
     assert attack("backdoor", torch.zeros(5, 3), f=1, own=own)[0].tolist() == [1.0] * 3

@@ -13,8 +13,8 @@ from byzflow.config.resolved import Resolved
 from byzflow.config.typed_file import typed
 from byzflow.errors import SpecError
 from byzflow.experiments import fleet
-from byzflow.experiments.identity import content
-from byzflow.experiments.trainer import _alone
+from byzflow.experiments.identity import extract_settings
+from byzflow.experiments.trainer import _train_alone
 
 BASE = {
     "federation.rounds": 2, "nodes.count": 6, "nodes.byzantine": 1, "model.name": "softmax", "data.name": "synthetic",
@@ -54,17 +54,17 @@ def changed(key: str, base: Mapping[str, Any]) -> Config | None:
     for value in (OTHER[key],) if key in OTHER else ANY:
         try:
             config = configured({**base, key: value})
-            fleet.kind(config)
+            fleet.get_fleet_key(config)
             Resolved(config, "star").exchange  # noqa: B018 (it refuses keys without effect)
         except SpecError:
             continue
-        if content(config) != content(configured(base)):
+        if extract_settings(config) != extract_settings(configured(base)):
             return config
     return None
 
 
 def figures(config: Config) -> dict[Any, Any]:
-    metrics, _, error = _alone(config)
+    metrics, _, error = _train_alone(config)
     assert not error, error
     return {(round, name): value for round, name, value in metrics}
 
@@ -76,7 +76,7 @@ def test_every_way_to_train_knows_every_key(exchanged: Mapping[str, Any], monkey
     for key, *_ in key_table.table():
         learning, base = key.startswith("training."), BASE | exchanged | BESIDE.get(key, {})
         config = changed(key, base)
-        if config is None or not (learning or (fleet.kind(config) is not None and not exchanged)):
+        if config is None or not (learning or (fleet.get_fleet_key(config) is not None and not exchanged)):
             continue  # each of its nodes trains alone
         at_once = figures(config)
         with monkeypatch.context() as patch:
@@ -87,7 +87,7 @@ def test_every_way_to_train_knows_every_key(exchanged: Mapping[str, Any], monkey
             )
         same = {name: pytest.approx(value, rel=1e-3, abs=1e-5) for name, value in alone.items()}
         assert at_once == same, key
-        (found,) = (None,) if fleet.kind(config) is None else fleet.train([config])
+        (found,) = (None,) if fleet.get_fleet_key(config) is None else fleet.train_fleets([config])
         if found is not None:  # else it trains alone
             assert {(round, name): value for round, name, value in found} == same, key
             fleets.add(key)

@@ -11,7 +11,7 @@ from byzflow.config.config import Config
 from byzflow.config.typed_file import typed
 from byzflow.errors import ByzflowError
 from byzflow.experiments import fleet
-from byzflow.experiments.trainer import _alone
+from byzflow.experiments.trainer import _train_alone
 from byzflow.registry.plugins import installed
 
 STANDARD = {
@@ -42,13 +42,13 @@ def test_every_aggregator_has_the_accuracies_of_a_federation() -> None:
     for entry in installed().of_kind("aggregator"):
         config = configured(aggregation__aggregator=entry.operator.name)
         try:
-            fleet.FleetRun.of(config, {})
+            fleet.FleetRun.from_config(config, {})
         except ByzflowError:  # it needs what a star does not have
             continue
         configs.append(config)
     assert len(configs) > 25
-    for config, found in zip(configs, fleet.train(configs), strict=True):
-        metrics, _, error = _alone(config)
+    for config, found in zip(configs, fleet.train_fleets(configs), strict=True):
+        metrics, _, error = _train_alone(config)
         assert bool(error) == (found is None), config.aggregation.aggregator
         assert figures(found or ()) == figures(metrics), config.aggregation.aggregator
 
@@ -57,8 +57,8 @@ def test_updates_of_several_steps_have_the_accuracies_of_a_federation() -> None:
     more: dict[str, Any] = {"training__worker_momentum": 0.0, "training__lr": 0.05}
     server = {"training__server_momentum": 0.5, "training__server_lr": 0.7, "training__local_steps": 3}
     for config in (configured(**more), configured(**more, **server), configured(**more, nodes__byzantine=0)):
-        (found,) = fleet.train([config])
-        metrics, _, error = _alone(config)
+        (found,) = fleet.train_fleets([config])
+        metrics, _, error = _train_alone(config)
         assert not error
         assert figures(found or ()) == figures(metrics)
 
@@ -70,15 +70,15 @@ def test_a_run_has_the_same_figures_in_any_fleet() -> None:
         for attack in ("sign_flip", "opt_ipm(evaluations=20)", "gaussian")
         for seed in (0, 1)
     ]
-    assert len({(fleet.kind(config) or ())[1:] for config in configs}) == 1
-    whole = fleet.train(configs)
-    assert fleet.train(configs[3:4]) == whole[3:4]
-    assert fleet.train(configs[::-5]) == whole[::-5]
+    assert len({(fleet.get_fleet_key(config) or ())[1:] for config in configs}) == 1
+    whole = fleet.train_fleets(configs)
+    assert fleet.train_fleets(configs[3:4]) == whole[3:4]
+    assert fleet.train_fleets(configs[::-5]) == whole[::-5]
 
 
-def test_what_ends_as_nan_or_raises_leaves_the_fleet() -> None:
+def test_runs_that_diverge_or_raise_leave_the_fleet() -> None:
     wild, fine = configured(attack__name="ipm(tau=1e30)", aggregation__aggregator="mean"), configured()
-    assert fleet.train([wild, fine, wild]) == [None, *fleet.train([fine]), None]
+    assert fleet.train_fleets([wild, fine, wild]) == [None, *fleet.train_fleets([fine]), None]
 
 
 @pytest.mark.parametrize(
@@ -96,6 +96,6 @@ def test_what_ends_as_nan_or_raises_leaves_the_fleet() -> None:
         {"model__name": "cnn"},
     ],
 )
-def test_what_is_no_standard_run_trains_alone(changes: dict[str, Any]) -> None:
-    assert fleet.kind(configured()) is not None
-    assert fleet.kind(configured(**changes)) is None
+def test_unsupported_runs_train_alone(changes: dict[str, Any]) -> None:
+    assert fleet.get_fleet_key(configured()) is not None
+    assert fleet.get_fleet_key(configured(**changes)) is None

@@ -17,7 +17,7 @@ from byzflow.experiments import fleet, report
 from byzflow.experiments.identity import told
 from byzflow.experiments.plan import read
 from byzflow.experiments.store import Result, Store
-from byzflow.experiments.trainer import _alone
+from byzflow.experiments.trainer import _train_alone
 
 X = np.random.default_rng(0).normal(size=(900, 3)).astype(np.float32)
 Y = (X[:, 0] + np.random.default_rng(1).normal(size=900) > 2.2).astype(int)
@@ -60,9 +60,9 @@ def reported(path, *words):
 def test_fleets_store_the_same_as_single_runs_and_details_of_the_last_round_alone(tmp_path):
     (tmp_path / "sweep.toml").write_text(SWEEP)
     configs = [run.config for run in read(str(tmp_path / "sweep.toml")).runs]
-    assert fleet.kind(configs[0]) == fleet.kind(configs[1]) is not None
-    for config, together in zip(configs, fleet.train(configs), strict=True):
-        alone = {(round, name): value for round, name, value in _alone(config)[0]}
+    assert fleet.get_fleet_key(configs[0]) == fleet.get_fleet_key(configs[1]) is not None
+    for config, together in zip(configs, fleet.train_fleets(configs), strict=True):
+        alone = {(round, name): value for round, name, value in _train_alone(config)[0]}
         assert {(round, name): value for round, name, value in together} == pytest.approx(alone, abs=1e-4)
         assert [name for round, name in alone if round == 10] == ["accuracy", "loss", "balanced_accuracy"]
         assert (alone[20, "recall/1"] > 0.6) == (config.training.class_weights == "balanced")
@@ -73,7 +73,7 @@ def test_settings_are_chosen_by_the_score(tmp_path):
 
     def chosen(*overrides):
         plan = read(str(tmp_path / "sweep.toml"), overrides)
-        metrics = fleet.train([run.config for run in plan.runs])
+        metrics = fleet.train_fleets([run.config for run in plan.runs])
         made = report.tables(plan, {run.id: Result(each, 1.0) for run, each in zip(plan.runs, metrics, strict=True)})
         return [table.metric for table in made], made[0].cells["", ""].chosen["training.class_weights"]
 
@@ -144,9 +144,10 @@ def test_a_regression_on_a_table_reaches_pooled_scikit_learn_in_a_fleet_and_alon
     )
     configs = [run.config for run in read(str(tmp_path / "sweep.toml")).runs]
     assert [config.training.lr for config in configs] == [0.01, 0.01]
-    assert fleet.kind(configs[0]) == fleet.kind(configs[1]) is not None
+    assert fleet.get_fleet_key(configs[0]) == fleet.get_fleet_key(configs[1]) is not None
     together, alone = (
-        {name: value for _, name, value in values} for values in (fleet.train(configs)[1], _alone(configs[1])[0])
+        {name: value for _, name, value in values}
+        for values in (fleet.train_fleets(configs)[1], _train_alone(configs[1])[0])
     )
     assert together == pytest.approx(alone, rel=1e-3)
     split = held_out(configs[1])[0]

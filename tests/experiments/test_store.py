@@ -42,8 +42,8 @@ ONE, TWO = Result([(1, "accuracy", 0.5)], 1.0), Result([(1, "accuracy", 0.25), (
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "WAIT", 0.0)
-    monkeypatch.setattr(store, "TRY", 0.0)
+    monkeypatch.setattr(store, "RETRY_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(store, "BUSY_TIMEOUT_S", 0.0)
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ def locked(path: Path) -> Iterator[None]:
         yield
 
 
-def test_a_lock_is_told_with_the_next_step(file: Path) -> None:
+def test_a_lock_is_reported_with_the_next_step(file: Path) -> None:
     path = file.with_suffix(".db")
     Store(path).add([("a", {}, ONE)])
     with locked(path):
@@ -77,7 +77,7 @@ def test_a_lock_is_told_with_the_next_step(file: Path) -> None:
 
 
 def test_a_lock_that_ends_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "WAIT", 300.0)
+    monkeypatch.setattr(store, "RETRY_TIMEOUT_S", 300.0)
     path, told = tmp_path / "a.db", list[str]()
     Store(path).add([("a", {}, ONE)])
     other = sqlite3.connect(path)
@@ -101,10 +101,10 @@ def test_finished_runs_wait_beside_a_file_that_cannot_be_written(tmp_path: Path,
                 kept.add([("a", {"x": 2}, TWO), ("b", {}, ONE)])
                 kept.add([("c", {}, ONE)])
         else:  # SQLite says the same as on a full disk
-            most = kept._file.execute("PRAGMA page_count").fetchone()[0]
-            kept._file.execute(f"PRAGMA max_page_count = {most}")
+            most = kept._db.execute("PRAGMA page_count").fetchone()[0]
+            kept._db.execute(f"PRAGMA max_page_count = {most}")
             kept.add([(name, {"x": "x" * 10_000}, TWO if name == "a" else ONE) for name in "abc"])
-            kept._file.execute("PRAGMA max_page_count = 1000000")
+            kept._db.execute("PRAGMA max_page_count = 1000000")
         assert len(told) == 1
         assert told[0].endswith(f"finished runs go to {path}.waiting for now")
         assert kept.results() == {"a": TWO, "b": ONE, "c": ONE}
@@ -177,7 +177,7 @@ def test_a_newer_format_says_upgrade(file: Path) -> None:
 def test_a_result_that_comes_with_an_interrupt_is_stored(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The sweep is stopped in the moment in which the worker answers."""
     run, path = read(str(file)).runs[0], file.with_suffix(".db")
-    monkeypatch.setattr(trainer, "LAST", 60.0)
+    monkeypatch.setattr(trainer, "CANCEL_GRACE_S", 60.0)
 
     async def sweep() -> None:
         stopped = asyncio.current_task()

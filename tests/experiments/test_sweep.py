@@ -26,8 +26,8 @@ from byzflow.config.config import Config, Section, TrainingSection, checked
 from byzflow.config.typed_file import typed
 from byzflow.errors import SpecError
 from byzflow.experiments import report
-from byzflow.experiments.fleet import train
-from byzflow.experiments.identity import SAME_FIGURES, code_of, ids
+from byzflow.experiments.fleet import train_fleets
+from byzflow.experiments.identity import SAME_FIGURES, code_of, compute_run_ids
 from byzflow.experiments.plan import PRESETS, read
 from byzflow.experiments.store import Result, Store
 from byzflow.experiments.trainer import train_for_peer
@@ -36,7 +36,7 @@ from tests.preloaded import preloaded_python
 
 
 def identity(config: Config) -> str:
-    return ids(config)[0]
+    return compute_run_ids(config)[0]
 
 
 SMALL = """
@@ -270,7 +270,7 @@ def test_the_id_follows_the_files_beside_a_model(tmp_path: Path, monkeypatch: py
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("[sweep]\n'training.lr' = [1]", "each key stands in"),
+        ("[sweep]\n'training.lr' = [1]", "each key must be in"),
         ("[sweep.each]\n'training.rl' = [1]", "sweep training.rl: unknown key"),
         ("[sweep.each]\n'training.lr' = 1", "sweep.each.training.lr: must be a list"),
         ("[sweep.each]\n'training.lr' = [1, -1]", "with training.lr=-1: training.lr: must be > 0"),
@@ -281,7 +281,7 @@ def test_the_id_follows_the_files_beside_a_model(tmp_path: Path, monkeypatch: py
         ("[sweep.each]\n'aggregation.aggregator' = ['median', 'medain']", "aggregator=medain: .*did you mean median"),
     ],
 )
-def test_a_mistake_is_told_before_anything_runs(tmp_path: Path, text: str, told: str) -> None:
+def test_an_invalid_sweep_fails_before_any_run(tmp_path: Path, text: str, told: str) -> None:
     path = tmp_path / "wrong.toml"
     path.write_text(text)
     with pytest.raises(SpecError, match=told):
@@ -357,9 +357,9 @@ def test_the_id_follows_the_edges_of_a_file(tmp_path: Path) -> None:
 
 
 def test_an_interval_needs_three_seeds() -> None:
-    assert str(report.Mean.of([0.5, 0.7])) == "0.60"
-    assert str(report.Mean.of([0.5, 0.6, 0.7])) == "0.60 ± 0.25"
-    assert report.Mean.of([0.0, 1.0] * 6).margin == pytest.approx(0.332, abs=0.001)
+    assert str(report.Mean.from_values([0.5, 0.7])) == "0.60"
+    assert str(report.Mean.from_values([0.5, 0.6, 0.7])) == "0.60 ± 0.25"
+    assert report.Mean.from_values([0.0, 1.0] * 6).margin == pytest.approx(0.332, abs=0.001)
 
 
 def test_every_format_has_every_cell(file: Path) -> None:
@@ -487,7 +487,7 @@ def test_a_published_result_shows_in_its_short_form(name: str) -> None:
     settings = {**SHORT[name], "federation.seed": "[0, 1]", "metrics.every": "1000"}
     runs = read(f"{name}-digits", [f"{key}={value}" for key, value in settings.items()]).runs
     assert len(runs) == 4
-    found = [dict(map(itemgetter(1, 2), told or ()))["accuracy"] for told in train([run.config for run in runs])]
+    found = [dict(map(itemgetter(1, 2), told or ()))["accuracy"] for told in train_fleets([run.config for run in runs])]
     assert sum(found[2:]) / 2 > sum(found[:2]) / 2 + 0.15, found
 
 

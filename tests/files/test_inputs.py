@@ -51,7 +51,7 @@ def test_a_configuration_in_any_encoding_of_unicode(name: str) -> None:
     assert (found.federation.rounds, found.nodes.count, found.nodes.byzantine) == (3, 10, 3)
 
 
-def test_what_people_mean() -> None:
+def test_loosely_written_input_is_understood() -> None:
     assert read("exponent.yaml").training.lr == 0.001
     assert read("empty_section.yaml").data == Config().data
     assert schemas.graph(read("capital_star.toml")) == "star"
@@ -67,7 +67,7 @@ def test_what_people_mean() -> None:
         ("too_much_data.toml", "at most 1073741824 numbers"),
     ],
 )
-def test_what_cannot_be_meant_is_told(name: str, told: str) -> None:
+def test_invalid_input_raises_an_error(name: str, told: str) -> None:
     with pytest.raises(SpecError) as error:
         read(name)
     assert told in str(error.value)
@@ -116,8 +116,8 @@ def test_an_audit_has_all_its_rounds(name: str, tmp_path: Path) -> None:
 
 def test_latex_needs_no_package_for_foreign_letters() -> None:
     """Compiled once by pdfLaTeX and looked at. It stops at characters that it does not know."""
-    assert report._tex("Zürich – β ≥ 2") == r"Zürich – $\beta$ $\ge$ 2"
-    assert report._tex("a 中文") == r"a \ifdefined\Umathchardef 中文\else U+4E2D U+6587\fi{}"
+    assert report._escape_latex("Zürich – β ≥ 2") == r"Zürich – $\beta$ $\ge$ 2"
+    assert report._escape_latex("a 中文") == r"a \ifdefined\Umathchardef 中文\else U+4E2D U+6587\fi{}"
 
 
 def test_names_stay_text_in_tables() -> None:

@@ -58,14 +58,14 @@ def test_the_same_run_as_with_the_plain_file(arguments):
     assert metrics["loss"] == right_metrics["loss"]
 
 
-def test_thousands():
+def test_thousands_separators_are_read():
     split, _ = run("thousands.tsv")
     assert raw_values(split, "balance") == sorted(
         int(cell.replace(",", "")) for cell in written_values("thousands.tsv", "\t")
     )
 
 
-def test_below_the_limit():
+def test_cells_below_a_detection_limit_are_read():
     split, _ = run("below_the_limit.csv")
     assert split.shape == (2,)
     assert raw_values(split, "crp") == sorted(

@@ -43,7 +43,7 @@ def classes(folder: Path, text: str, label: str = "outcome") -> tuple[tuple[str,
         ("outcome", "Outcome"),
     ],
 )
-def test_a_slip_in_a_table_changes_no_class(old: str, new: str, tmp_path: Path) -> None:
+def test_a_typo_in_a_table_changes_no_class(old: str, new: str, tmp_path: Path) -> None:
     assert classes(tmp_path, PATIENTS.replace(old, new, 1)) == (("healthy", "ill"), 2)
 
 
@@ -55,12 +55,12 @@ def test_a_slip_in_a_table_changes_no_class(old: str, new: str, tmp_path: Path) 
         ("71.5", "about 71.5", "column weight has numbers, and 'about 71.5': correct this cell"),
     ],
 )
-def test_a_slip_that_may_mean_two_things_is_told(old: str, new: str, told: str, tmp_path: Path) -> None:
+def test_an_ambiguous_typo_is_reported(old: str, new: str, told: str, tmp_path: Path) -> None:
     with pytest.raises(DataError, match=told):
         classes(tmp_path, PATIENTS.replace(old, new, 1))
 
 
-def test_a_column_without_labels_is_told(tmp_path: Path) -> None:
+def test_an_empty_label_column_is_reported(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="the column outcome is empty"):
         classes(tmp_path, PATIENTS.replace("healthy", "").replace("ill", ""))
 
@@ -80,7 +80,7 @@ def test_letters_may_be_classes(tmp_path: Path) -> None:
         ("ring.json", json.dumps(nx.node_link_data(nx.relabel_nodes(nx.cycle_graph(4), lambda node: node + 1)))),
     ],
 )
-def test_the_same_ring(name: str, text: str, tmp_path: Path) -> None:
+def test_graph_file_variants_give_the_same_ring(name: str, text: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text(text)
     graph = topology(str(tmp_path / name))
     assert (graph.nodes, graph.edges, graph.weights) == ((1, 2, 3, 4), RING, None)
@@ -98,13 +98,13 @@ def test_the_same_ring(name: str, text: str, tmp_path: Path) -> None:
         ("huge.txt", "1000000000\n1 2\n2 3\n", "2 to 10000 nodes, got 1000000000"),
     ],
 )
-def test_numbers_that_are_no_nodes_are_told(name: str, text: str, told: str, tmp_path: Path) -> None:
+def test_invalid_node_numbers_are_reported(name: str, text: str, told: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text(text)
     with pytest.raises(ByzflowError, match=told):
         topology(str(tmp_path / name))
 
 
-def test_an_empty_cell_in_a_matrix_is_told(tmp_path: Path) -> None:
+def test_an_empty_cell_in_a_matrix_is_reported(tmp_path: Path) -> None:
     """Its first row became names, and two nodes were left."""
     (tmp_path / "matrix.csv").write_text(",1,0,1\n1,0,1,0\n0,1,0,1\n1,0,1,0\n")
     with pytest.raises(ByzflowError, match="line 1"):

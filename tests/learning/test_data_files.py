@@ -68,7 +68,7 @@ def test_a_table_as_spreadsheets_save_it(tmp_path: Path, text: str | bytes) -> N
     assert found.train_x[:, :2].mean(0).tolist() == pytest.approx([0, 0], abs=1e-6)
 
 
-def test_numbers_name_columns_and_those_of_rows_are_no_input(tmp_path: Path) -> None:
+def test_numeric_column_names_are_read_and_row_numbers_are_dropped(tmp_path: Path) -> None:
     """As pandas saves a frame without names, with its index."""
     plain = read(written(tmp_path, table(), "plain.csv"), label="kind")
     rows = [[str(place), *row] for place, row in enumerate(ROWS)]
@@ -83,7 +83,7 @@ def test_numbers_name_columns_and_those_of_rows_are_no_input(tmp_path: Path) -> 
     assert read(str(tmp_path / "sets"), label="kind").shape == (5,)
 
 
-def test_what_is_missing_is_told(tmp_path: Path) -> None:
+def test_missing_values_are_reported(tmp_path: Path) -> None:
     rows = [["?", *ROWS[0][1:]], ["", *ROWS[1][1:]], [*ROWS[2][:3], ""], *ROWS[3:]]
     rows = [[f"n{place}", *row] for place, row in enumerate(rows)]
     found = read(written(tmp_path, table(rows=rows, heads=["name", *HEADS])), label="kind")
@@ -140,7 +140,7 @@ def test_words_are_the_same_inputs_in_each_file_and_in_the_test_set(tmp_path: Pa
         read(str(tmp_path), label="label")
 
 
-def test_arrays_that_do_not_fit_and_infinite_values_are_told(tmp_path: Path) -> None:
+def test_mismatched_arrays_and_infinite_values_are_reported(tmp_path: Path) -> None:
     np.savez(tmp_path / "short.npz", x=NUMBERS, y=KINDS[:50])
     with pytest.raises(DataError, match="has 60 samples, and 50 labels"):
         read(str(tmp_path / "short.npz"))
@@ -169,7 +169,7 @@ def test_archives_of_numpy(tmp_path: Path) -> None:
     assert len(divided.groups.unique()) == 4
 
 
-def test_folders_of_images_and_their_places(tmp_path: Path) -> None:
+def test_image_folders_are_read_and_grouped_by_site(tmp_path: Path) -> None:
     for place, (pixels, kind) in enumerate(zip(PIXELS, KINDS, strict=True)):
         folder = tmp_path / "photos" / "AB"[place % 2] / str(kind)
         folder.mkdir(parents=True, exist_ok=True)
@@ -207,7 +207,7 @@ def test_leaf_keeps_its_users(tmp_path: Path) -> None:
     ],
     ids=["no label", "misspelt", "regression"],
 )
-def test_what_cannot_be_learnt_is_told(tmp_path: Path, text: str | bytes, label: str, told: str) -> None:
+def test_unusable_data_raise_an_error(tmp_path: Path, text: str | bytes, label: str, told: str) -> None:
     with pytest.raises(DataError, match=told):
         read(written(tmp_path, text), label=label)
 
@@ -231,7 +231,7 @@ def test_other_data_in_the_same_file_are_another_run(tmp_path: Path) -> None:
     )
     first = planned(sweep).runs[0].id
     written(tmp_path, table(rows=ROWS[1:]))
-    identity.data_content.cache_clear()
+    identity.hash_data.cache_clear()
     assert planned(sweep).runs[0].id != first
 
 

@@ -13,7 +13,7 @@ import torch
 
 from byzflow.errors import DataError, SpecError
 from byzflow.learning.datasets import load
-from byzflow.learning.image_files import CIFAR, MNIST, RECORD
+from byzflow.learning.image_files import CIFAR_BINARY_FILES, MNIST_FILES, RECORD_BYTES
 
 
 def idx(array: np.ndarray) -> bytes:  # type: ignore[type-arg]
@@ -25,7 +25,7 @@ def mnist_files(folder: Path, *, packed: bool = False, end: str = "-idx") -> dic
     folder.mkdir(parents=True)
     rng = np.random.default_rng(0)
     arrays = {}
-    for name, n in zip(MNIST, (7, 7, 3, 3), strict=True):
+    for name, n in zip(MNIST_FILES, (7, 7, 3, 3), strict=True):
         arrays[name] = (
             rng.integers(0, 256, (n, 28, 28), np.uint8) if "images" in name else rng.integers(0, 10, n, np.uint8)
         )
@@ -38,15 +38,15 @@ def cifar_files(folder: Path) -> list[np.ndarray]:  # type: ignore[type-arg]
     folder.mkdir(parents=True, exist_ok=True)
     rng = np.random.default_rng(0)
     parts = []
-    for name in CIFAR:
-        records = rng.integers(0, 256, (4, RECORD), np.uint8)
+    for name in CIFAR_BINARY_FILES:
+        records = rng.integers(0, 256, (4, RECORD_BYTES), np.uint8)
         records[:, 0] %= 10
         (folder / name).write_bytes(records.tobytes())
         parts.append(records)
     return parts
 
 
-def test_digits_are_the_package_s_and_depend_on_the_seed() -> None:
+def test_digits_equal_scikit_learn_and_depend_on_the_seed() -> None:
     split = load("digits", seed=3)
     assert split.train_x.shape == (1348, 64)
     assert split.test_x.shape == (449, 64)
@@ -75,8 +75,8 @@ def test_mnist_in_every_layout(tmp_path: Path, where: str, packed: bool, end: st
     assert split.train_x.shape == (7, 1, 28, 28)
     assert split.test_x.shape == (3, 1, 28, 28)
     assert split.train_x.dtype == torch.float32
-    np.testing.assert_array_equal(split.train_x[:, 0].numpy() * 255, arrays[MNIST[0]].astype(np.float32))
-    np.testing.assert_array_equal(split.test_y.numpy(), arrays[MNIST[3]])
+    np.testing.assert_array_equal(split.train_x[:, 0].numpy() * 255, arrays[MNIST_FILES[0]].astype(np.float32))
+    np.testing.assert_array_equal(split.test_y.numpy(), arrays[MNIST_FILES[3]])
 
 
 @pytest.mark.slow
@@ -95,7 +95,7 @@ def test_missing_mnist_names_files_and_folder(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"^mnist: no train-images-idx3-ubyte, .* in .*MNIST/raw: put [^\n]*$"):
         load("mnist", tmp_path)
     mnist_files(tmp_path / "MNIST/raw")
-    (tmp_path / "MNIST/raw" / MNIST[3]).unlink()
+    (tmp_path / "MNIST/raw" / MNIST_FILES[3]).unlink()
     with pytest.raises(DataError, match=r"mnist: no t10k-labels-idx1-ubyte \(or .gz\)"):
         load("mnist", tmp_path)
 
@@ -108,18 +108,18 @@ def test_missing_mnist_names_files_and_folder(tmp_path: Path) -> None:
         (b"\0\0\x0d\x03" + b"\0\0\0\x01" * 3 + b"x", "no IDX file of bytes"),
         (b"\0\0\x08\x03" + b"\xff" * 12, "1 to 268435456 are read"),  # would be 2^96 bytes
         (b"\0\0\x08\x03" + b"\0\0\0\0" * 3, "1 to 268435456 are read"),
-        (b"\0\0\x08\x03" + b"\0\0\0\x07\0\0\0\x1c\0\0\0\x1c" + b"x" * 10, "holds 10: is it whole"),
-        (b"\0\0\x08\x03" + b"\0\0\0\x01\0\0\0\x02\0\0\0\x02" + b"x" * 5, "holds more: is it whole"),
+        (b"\0\0\x08\x03" + b"\0\0\0\x07\0\0\0\x1c\0\0\0\x1c" + b"x" * 10, "got 10"),
+        (b"\0\0\x08\x03" + b"\0\0\0\x01\0\0\0\x02\0\0\0\x02" + b"x" * 5, "got more"),
         (b"\0\0\x08\x03" + b"\0\0\0\x07\0\0\0\x02\0\0\0\x02" + b"x" * 28, "28 x 28 pixels"),
-        (b"\0\0\x08\x03" + b"\0\0\0\x01\0\0\0\x1c\0\0\0\x1c" + b"x" * 784, "not as it should be"),  # 1 image, 7 labels
+        (b"\0\0\x08\x03" + b"\0\0\0\x01\0\0\0\x1c\0\0\0\x1c" + b"x" * 784, "is malformed"),  # 1 image, 7 labels
     ],
 )
 @pytest.mark.parametrize("packed", [False, True])
 def test_broken_mnist_is_refused_in_one_line(tmp_path: Path, content: bytes, message: str, packed: bool) -> None:
     folder = tmp_path / "MNIST/raw"
     mnist_files(folder)
-    (folder / MNIST[0]).unlink()
-    (folder / (MNIST[0] + ".gz" * packed)).write_bytes(gzip.compress(content, mtime=0) if packed else content)
+    (folder / MNIST_FILES[0]).unlink()
+    (folder / (MNIST_FILES[0] + ".gz" * packed)).write_bytes(gzip.compress(content, mtime=0) if packed else content)
     with pytest.raises(DataError, match=message) as caught:
         load("mnist", tmp_path)
     assert "\n" not in str(caught.value)
@@ -130,8 +130,8 @@ def test_broken_mnist_is_refused_in_one_line(tmp_path: Path, content: bytes, mes
 )
 def test_a_broken_gzip_file_is_refused(tmp_path: Path, content: bytes) -> None:
     mnist_files(tmp_path / "mnist", packed=True)
-    (tmp_path / "mnist" / (MNIST[0] + ".gz")).write_bytes(content)
-    with pytest.raises(DataError, match="does not read"):
+    (tmp_path / "mnist" / (MNIST_FILES[0] + ".gz")).write_bytes(content)
+    with pytest.raises(DataError, match="cannot be read"):
         load("mnist", tmp_path)
 
 
@@ -169,11 +169,11 @@ def test_cifar10_as_torchvision_saves_it(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(
-    ("content", "message"), [(b"x" * 100, "100 bytes"), (b"", "0 bytes"), (b"\x0b" * RECORD, "label 11")]
+    ("content", "message"), [(b"x" * 100, "100 bytes"), (b"", "0 bytes"), (b"\x0b" * RECORD_BYTES, "label 11")]
 )
 def test_broken_cifar10_is_refused(tmp_path: Path, content: bytes, message: str) -> None:
     cifar_files(tmp_path)
-    (tmp_path / CIFAR[2]).write_bytes(content)
+    (tmp_path / CIFAR_BINARY_FILES[2]).write_bytes(content)
     with pytest.raises(DataError, match=message):
         load("cifar10", tmp_path)
 
@@ -188,6 +188,6 @@ def test_broken_cifar10_is_refused(tmp_path: Path, content: bytes, message: str)
         ("digits", {"test_share": 1.0}, "test_share must be between 0 and 1"),
     ],
 )
-def test_mistakes_are_named(name: str, options: dict[str, int], message: str) -> None:
+def test_invalid_arguments_raise_clear_errors(name: str, options: dict[str, int], message: str) -> None:
     with pytest.raises(SpecError, match=message):
         load(name, **options)

@@ -65,7 +65,7 @@ def same(one: Learner, two: Learner) -> bool:
     return a.keys() == b.keys() and all(torch.equal(torch.as_tensor(a[k]), torch.as_tensor(b[k])) for k in a)
 
 
-def test_the_gradient_is_the_loss_s() -> None:
+def test_gradient_equals_autograd() -> None:
     learner = mlp()
     x, y = learner.batch()
     functional.cross_entropy(learner.module(x), y).backward()
@@ -87,7 +87,7 @@ def test_half_steps_are_those_of_the_definition() -> None:
         learner.apply(y)
 
 
-def test_everyone_learns_the_data() -> None:
+def test_every_kind_of_step_learns_the_data() -> None:
     gossip, star, local = mlp(lr=0.3), mlp(lr=0.3, momentum=0.5), mlp(lr=0.3)
     for _ in range(100):
         gossip.apply(gossip.half_step())
@@ -100,7 +100,7 @@ def test_everyone_learns_the_data() -> None:
     assert torch.equal(gossip.model.get(), local.model.get())  # without momentum all of this is one algorithm
 
 
-def test_local_training_tells_its_update_and_is_sgd() -> None:
+def test_local_training_returns_the_update_of_sgd() -> None:
     learner, reference = mlp(lr=0.1, momentum=0.9, weight_decay=0.01, local_steps=5), mlp()
     before = learner.model.get().clone()
     trained = learner.train()
@@ -287,7 +287,7 @@ def test_every_product_is_rounded_by_itself() -> None:
     step, tensors = OptimizerStep(0.1, 0.9), [torch.from_numpy(each) for each in (x, gradient, velocity)]
     for (new, kept), v in (
         (step(*tensors), velocity * momentum + gradient),
-        (step.half(*tensors), velocity * momentum + gradient * rest),
+        (step.take_half_step(*tensors), velocity * momentum + gradient * rest),
     ):
         assert kept is not None
         np.testing.assert_array_equal(kept.numpy(), v)
@@ -336,7 +336,7 @@ def test_optimisers_that_are_not_simple_are_refused() -> None:
             Learner(module, DATA).train(1)
 
 
-def test_a_poisoned_node_trains_on_what_its_attack_gives() -> None:
+def test_a_poisoned_node_trains_on_the_attacked_batch() -> None:
     before = DATA[1].clone()
     honest, poisoned = mlp(), mlp(batch_attack=lambda batch: (batch[0], 2 - batch[1]))
     (x, y), (x2, y2) = honest.batch(), poisoned.batch()
@@ -346,7 +346,7 @@ def test_a_poisoned_node_trains_on_what_its_attack_gives() -> None:
     assert torch.equal(DATA[1], before)
 
 
-def test_another_vector_s_loss_leaves_no_trace() -> None:
+def test_loss_at_another_vector_leaves_the_model_unchanged() -> None:
     learner = Learner(Dropping(), DATA, batch_size=16)
     x, y = learner.batch()
     before = learner.model.digest(whole=True)
@@ -390,7 +390,7 @@ def test_states_that_do_not_fit_change_nothing(change: dict[str, Any], message: 
 @pytest.mark.parametrize("kind", ["tensors", "loader"])
 def test_a_position_past_the_data_is_refused(kind: str) -> None:
     learner = Learner(Dropping(), loader(kind), batch_size=16)
-    with pytest.raises(DataError, match=r"batches, not 99: is it other data"):
+    with pytest.raises(DataError, match=r"batches, not 99"):
         learner.load_state({**learner.state(), "position": 99})
 
 
@@ -408,7 +408,7 @@ def test_a_position_past_the_data_is_refused(kind: str) -> None:
         ({"data": 5}, DataError, "two tensors"),
     ],
 )
-def test_mistakes_are_named(options: dict[str, Any], error: type[Exception], message: str) -> None:
+def test_invalid_arguments_raise_clear_errors(options: dict[str, Any], error: type[Exception], message: str) -> None:
     with pytest.raises(error, match=message):
         mlp(**options)
 

@@ -18,7 +18,7 @@ from byzflow.learning import make_model
 from byzflow.learning.learner import Learner
 from byzflow.learning.metrics import MAX_DETAILED_CLASSES, evaluate, measure, metric_names
 from byzflow.learning.task import Task, balanced_weights, weights_by_name
-from byzflow.learning.together import Layers
+from byzflow.learning.together import LinearLayers
 
 
 def scores_and_labels(classes, present, ties, n=1500):
@@ -142,7 +142,7 @@ def test_stacked_gradients_equal_autograd(task):
     y = x.sum(1) if task.regression else torch.arange(12) % 3
     learner = Learner(make_model("mlp", (4,), 1 if task.regression else 3), (x, y), task=task)
     weights = None if task.regression else task.weight_tensor[y][None, None]
-    gradients, losses = Layers(learner.module).gradients(
+    gradients, losses = LinearLayers(learner.module).compute_gradients(
         learner.model.get()[None], x[None, None], y[None, None], weights
     )
     assert torch.allclose(gradients[0, 0], learner.gradient(x, y), atol=1e-6)

@@ -95,8 +95,8 @@ def test_as_many_nodes_as_samples() -> None:
 @pytest.mark.parametrize(
     ("name", "nodes", "options", "error", "message"),
     [
-        ("iid", 0, {}, DataError, "2000 samples cannot be dealt out to 0 nodes"),
-        ("iid", 2001, {}, DataError, "2000 samples cannot be dealt out to 2001 nodes"),
+        ("iid", 0, {}, DataError, "2000 samples cannot be divided among 0 nodes"),
+        ("iid", 2001, {}, DataError, "2000 samples cannot be divided among 2001 nodes"),
         ("dirichelt", 3, {}, SpecError, "did you mean dirichlet"),
         ("dirichlet", 3, {"beta": 1.0}, SpecError, "unknown option 'beta'"),
         ("dirichlet", 3, {"alpha": 0.0}, SpecError, "alpha must be a finite number > 0, got 0.0"),
@@ -106,7 +106,7 @@ def test_as_many_nodes_as_samples() -> None:
         ("label_skew", 3, {"per_node": 11}, SpecError, "1 to 10 labels, got 11"),
     ],
 )
-def test_mistakes_are_named(
+def test_invalid_arguments_raise_clear_errors(
     name: str, nodes: int, options: dict[str, float], error: type[Exception], message: str
 ) -> None:
     with pytest.raises(error, match=message):

@@ -75,7 +75,7 @@ def with_column(values, separator="\t", name="x"):
     ],
     ids=lambda content: ascii(content[:24]),
 )
-def test_the_same_table(read, content):
+def test_all_file_variants_give_the_same_table(read, content):
     assert contents(read(content)) == CELLS
 
 
@@ -113,7 +113,7 @@ def test_numbers_in_their_usual_forms(read, separator, texts, numbers):
     assert cells(read(with_column(texts, separator)).columns["x"]) == pytest.approx(numbers, nan_ok=True)
 
 
-def test_another_column_or_the_user_tells_the_decimal_mark(read):
+def test_decimal_mark_comes_from_another_column_or_the_option(read):
     with pytest.raises(DataError, match=r"line 3: column x has '22,161'.*set data\.decimal"):
         read(with_column(["374", "22,161"]))
     assert "22,161 is read as a fraction" in read(with_column(["22,161"])).notes[0]
@@ -249,7 +249,7 @@ def test_names_of_columns(read, text, options, names, rows):
         (PLAIN, "t.xlsx", "cannot be read as a workbook"),
         (PLAIN, "t.xls", "save it as .xlsx"),
         ("", "t.tar.gz", "unpack it"),
-        ("", "t.npz", "no archive"),
+        ("", "t.npz", "not an archive"),
     ],
     ids=lambda value: str(value)[-20:],
 )

@@ -18,7 +18,7 @@ def normed() -> nn.Sequential:
     return nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.ReLU(), nn.Linear(4, 2))
 
 
-def test_the_module_computes_what_it_did_and_the_vector_is_it() -> None:
+def test_flattening_keeps_outputs_and_shares_memory() -> None:
     module = normed().eval()
     x = torch.randn(5, 3)
     before = module(x)
@@ -95,7 +95,7 @@ def test_numbers_that_are_not_finite_in_the_model_are_refused_on_demand(bad: flo
 
 
 @pytest.mark.parametrize("change", ["to", "half", "replace", "buffer"])
-def test_a_model_whose_arrays_are_no_longer_the_vector_says_so(change: str) -> None:
+def test_replaced_arrays_raise_an_error(change: str) -> None:
     module = normed()
     model = ModelVector(module, buffers="mix")
     if change == "to":
@@ -172,7 +172,7 @@ def test_models_by_name_depend_on_the_seed_alone(name: str) -> None:
         assert ModelVector(make_model(name, (1, 8, 8), 10, seed=5)).digest() != ModelVector(one).digest()
 
 
-def test_models_that_cannot_be() -> None:
+def test_invalid_model_names_and_shapes_are_refused() -> None:
     with pytest.raises(SpecError, match="did you mean softmax"):
         make_model("softmx", (3,), 2)
     with pytest.raises(ModelError, match="cnn needs images"):

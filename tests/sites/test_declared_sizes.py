@@ -46,12 +46,12 @@ def test_sizes_follow_their_nodes_when_some_are_missing_or_rejected() -> None:
     assert aggregator.aggregate(heard).value.tolist() == pytest.approx([0.75, 0.75])
 
 
-def test_the_protection_that_is_left_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_remaining_protection_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     federation(aggregation={"f": 1})
     assert "site 0 has 96 % of the weight: you trust it" in caplog.text
 
 
-def test_a_server_among_processes_honours_them() -> None:
+def test_a_server_process_uses_declared_sizes() -> None:
     plain = nodes(free_port(), honest=4, nodes={"sizes": SIZES}, aggregation={"aggregator": "arc | caf"})
     server, _ = asyncio.run(star(plain))
     assert server.history[-1].weights[0] > 0.9

@@ -39,7 +39,7 @@ def make_rows(seed: int, count: int = 30) -> list[Row]:
 def as_samples(rows: list[Row], names: Any = COLUMNS) -> Samples:
     def column(name: str) -> Numbers | Words:
         cells = [row[name] for row in rows]
-        return Words.of(cells) if isinstance(cells[0], str) else Numbers(np.array(cells))
+        return Words.from_cells(cells) if isinstance(cells[0], str) else Numbers(np.array(cells))
 
     return Samples(column("outcome"), "outcome", {name: column(name) for name in names})
 

@@ -148,7 +148,7 @@ def test_a_checkpoint_of_085cdee_on_a_misread_file_names_the_key_for_nodes(folde
         plan(config.load("run.toml", ["federation.checkpoint=saved", "federation.resume=true"]), "star")
 
 
-def test_people_change_the_description(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_edited_description_is_used(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
     rows = "".join(
         f"{row % 3 + 1},{(-9, 200, 220, 240)[row % 4]},{row * 7 % 11},{'ab'[row % 2]}\n" for row in range(40)
     )
@@ -185,7 +185,9 @@ def test_people_change_the_description(folder: Path, caplog: pytest.LogCaptureFi
     ],
     ids=["one class", "no spread", "one target", "exclude", "share", "description"],
 )
-def test_data_that_teach_nothing_are_an_error(folder: Path, table: str, settings: dict[str, Any], message: str) -> None:
+def test_data_without_usable_inputs_or_classes_are_an_error(
+    folder: Path, table: str, settings: dict[str, Any], message: str
+) -> None:
     (folder / "right.csv").write_text(table)
     assert message in byzflow("run", "run.toml", code=2, **settings).output
 

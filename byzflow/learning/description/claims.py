@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from statistics import median, median_low
 
 from byzflow.errors import DataError
-from byzflow.learning.description.inference import EMPTY, round_moments
+from byzflow.learning.description.inference import NO_VALUES_REASON, round_moments
 from byzflow.learning.description.schema import Array, Description, Input, Label, fold_name, fold_word, sort_words
 from byzflow.learning.samples import MAX_WORDS
 
@@ -39,7 +39,7 @@ def merge_claims(claims: Sequence[Description], f: int, trusted_classes: Sequenc
 
 
 def _merge_labels(labels: Sequence[Label], f: int, trusted_classes: Sequence[str]) -> Label:
-    name = _most_common(label.name for label in labels)
+    name = _pick_most_common(label.name for label in labels)
     moments = [(label.centre, label.scale) for label in labels if label.centre is not None and label.scale is not None]
     if 2 * len(moments) > len(labels):
         centre, scale = _merge_moments(moments, f)
@@ -51,19 +51,19 @@ def _merge_labels(labels: Sequence[Label], f: int, trusted_classes: Sequence[str
 def _merge_tables(claims: Sequence[Description], f: int) -> tuple[Input, ...]:
     by_name: dict[str, list[Input]] = {}
     for claim in claims:
-        for name, column in _by_folded_name(claim.columns).items():
+        for name, column in _index_by_folded_name(claim.columns).items():
             by_name.setdefault(name, []).append(column)
     return tuple(_merge_column(columns, f) for _, columns in sorted(by_name.items()) if len(columns) > f)
 
 
-def _by_folded_name(columns: Sequence[Input]) -> dict[str, Input]:
+def _index_by_folded_name(columns: Sequence[Input]) -> dict[str, Input]:
     """Return a site's columns, each name once. Names that differ only in letter case, such as t and T, keep it."""
     counts = Counter(fold_name(name) for name in {column.name for column in columns})
     return {column.name if counts[fold_name(column.name)] > 1 else fold_name(column.name): column for column in columns}
 
 
 def _merge_column(columns: Sequence[Input], f: int) -> Input:
-    name = _most_common(column.name for column in columns)
+    name = _pick_most_common(column.name for column in columns)
     moments = [
         (column.centre, column.scale)
         for column in columns
@@ -83,7 +83,7 @@ def _merge_column(columns: Sequence[Input], f: int) -> Input:
             return Input(name=name, kind="word", words=sort_words(merged), missing=missing)
         reason = f"at most f={f} sites have values in it"
     elif len(reasons) >= max(len(moments), len(words)):
-        reason = _most_common(reasons) if reasons else EMPTY
+        reason = _pick_most_common(reasons) if reasons else NO_VALUES_REASON
     else:
         reason = "some sites have numbers in it, and as many have words"
     return Input(name=name, kind="unused", reason=reason)
@@ -95,30 +95,30 @@ def _merge_moments(moments: Sequence[tuple[float, float]], f: int) -> tuple[floa
     Where too few sites have values, or a spread, to leave f out, the largest spread counts. A false claim can then
     make this input small, but never large.
     """
-    enough = len(moments) > 2 * f
+    can_trim = len(moments) > 2 * f
     means = [mean for mean, _ in moments]
-    centre = _trimmed_mean(means, f) if enough else median(means)
+    centre = _trimmed_mean(means, f) if can_trim else median(means)
     squares = [deviation**2 + (mean - centre) ** 2 for mean, deviation in moments]
-    variance = (_trimmed_mean(squares, f) if enough else 0.0) or max(squares)
+    variance = (_trimmed_mean(squares, f) if can_trim else 0.0) or max(squares)
     return round_moments(centre, math.sqrt(variance))
 
 
 def _trimmed_mean(values: Sequence[float], f: int) -> float:
-    kept = sorted(values)[f : len(values) - f]
-    return kept[0] if kept[0] == kept[-1] else math.fsum(kept) / len(kept)
+    middle = sorted(values)[f : len(values) - f]
+    return middle[0] if middle[0] == middle[-1] else math.fsum(middle) / len(middle)
 
 
 def _merge_words(
-    lists: Sequence[Sequence[str]], f: int, fold: Callable[[str], str], trusted: Sequence[str] = ()
+    words_by_site: Sequence[Sequence[str]], f: int, fold: Callable[[str], str], trusted: Sequence[str] = ()
 ) -> list[str]:
-    """Return the words that count, with the most widely known ones first."""
-    sites = [{fold(word): word for word in words} for words in lists]
+    """Return the accepted words, ordered by the number of sites that name them."""
+    sites = [{fold(word): word for word in words} for words in words_by_site]
     votes = Counter(key for site in sites for key in site)
-    own = {fold(word): word for word in trusted}
-    confirmed = {key for key, count in votes.items() if count > f} | own.keys()
+    trusted_words = {fold(word): word for word in trusted}
+    confirmed = {key for key, count in votes.items() if count > f} | trusted_words.keys()
     honest_length = sorted(map(len, sites), reverse=True)[f] if len(sites) > f else 0
     keys = confirmed.union(*(site for site in sites if len(site.keys() - confirmed) <= honest_length))
-    spellings = {key: _most_common(site[key] for site in (*sites, own) if key in site) for key in keys}
+    spellings = {key: _pick_most_common(site[key] for site in (*sites, trusted_words) if key in site) for key in keys}
     return [spellings[key] for key in sorted(keys, key=lambda key: (-votes[key], key))]
 
 
@@ -141,6 +141,6 @@ def _fold_class(word: str) -> str:
     return word if len(word) == 1 else fold_word(word)
 
 
-def _most_common(words: Iterable[str]) -> str:
+def _pick_most_common(words: Iterable[str]) -> str:
     counts = Counter(words)
     return max(sorted(counts), key=counts.__getitem__)

@@ -32,7 +32,7 @@ Rows = NDArray[np.int64] | slice
 
 @dataclass
 class Findings:
-    """The findings of the encoding in the columns of a table, by their names."""
+    """Statistics and problems that the encoding met in the columns of a table, by column name."""
 
     missing: dict[str, int] = field(default_factory=dict)
     """The number of cells without a value."""
@@ -77,7 +77,7 @@ def encode_labels(label: Label, labels: Column) -> tuple[NDArray[Any], NDArray[n
     if label.centre is not None and label.scale is not None:
         values = as_numbers(label.name, labels, label.missing)
         return ((values - label.centre) / label.scale).astype(np.float32), ~np.isnan(values), ()
-    codes, unknown = _look_up(as_words(labels, label.missing), label.classes)
+    codes, unknown = _look_up_codes(as_words(labels, label.missing), label.classes)
     return codes, codes >= 0, unknown
 
 
@@ -97,9 +97,8 @@ def as_numbers(name: str, column: Column, missing: Sequence[str] = ()) -> NDArra
         values = np.array([*numbers, math.nan])[column.codes]
     else:
         values = column.values.astype(np.float64)
-    values[~np.isfinite(values) | _is_listed(column.values if isinstance(column, Numbers) else values, missing)] = (
-        np.nan
-    )
+    listed = _is_listed(column.values if isinstance(column, Numbers) else values, missing)
+    values[~np.isfinite(values) | listed] = np.nan
     return np.asarray(values)
 
 
@@ -111,11 +110,11 @@ def as_words(column: Column, missing: Sequence[str] = ()) -> Words:
         codes = np.where(present, np.searchsorted(distinct, column.values), MISSING)
         return Words(codes, tuple(format_number(value) for value in distinct))
     skipped = {fold_word(word) for word in missing}
-    kept = np.array([fold_word(word) not in skipped for word in column.words], dtype=bool)
-    if kept.all():
+    retained = np.array([fold_word(word) not in skipped for word in column.words], dtype=bool)
+    if retained.all():
         return column
-    codes = np.append(np.where(kept, np.cumsum(kept) - 1, MISSING), MISSING)[column.codes]
-    return Words(codes, tuple(word for word, keep in zip(column.words, kept, strict=True) if keep))
+    codes = np.append(np.where(retained, np.cumsum(retained) - 1, MISSING), MISSING)[column.codes]
+    return Words(codes, tuple(word for word, keep in zip(column.words, retained, strict=True) if keep))
 
 
 def _is_listed(values: NDArray[Any], words: Sequence[str]) -> NDArray[np.bool_]:
@@ -133,9 +132,9 @@ def _parse_cell(name: str, word: str) -> float:
     return number.value
 
 
-def _look_up(column: Words, known: Sequence[str]) -> tuple[NDArray[np.int64], tuple[str, ...]]:
-    """Return the index of each cell in the known words, and the words that are not among them."""
-    exact = {word: index for index, word in enumerate(known)}
+def _look_up_codes(column: Words, vocabulary: Sequence[str]) -> tuple[NDArray[np.int64], tuple[str, ...]]:
+    """Return the index of each cell in the vocabulary, and the words that the vocabulary lacks."""
+    exact = {word: index for index, word in enumerate(vocabulary)}
     folded = {fold_word(word): index for word, index in exact.items()}
     by_value = {parse_number(word): index for word, index in exact.items()}  # "07" where a reader found 7
     by_value = {value: index for value, index in by_value.items() if not math.isnan(value)}
@@ -163,7 +162,7 @@ def _encode_numbers(spec: Input, column: Column, rows: NDArray[Any], out: NDArra
 
 
 def _encode_words(spec: Input, column: Column, rows: NDArray[Any], out: NDArray[Any], findings: Findings) -> None:
-    codes, unknown = _look_up(as_words(column, spec.missing), spec.words)
+    codes, unknown = _look_up_codes(as_words(column, spec.missing), spec.words)
     codes = codes[rows]
     shares = np.array(spec.shares or (0.0,) * len(spec.words))
     deviations = np.sqrt(shares * (1 - shares))

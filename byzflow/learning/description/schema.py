@@ -96,7 +96,6 @@ class Description(_Part, frozen=True):
 
     @property
     def outputs(self) -> int:
-        """The number of outputs of a model."""
         return len(self.label.classes) or 1
 
     def to_json(self) -> bytes:
@@ -185,10 +184,9 @@ def sort_words(words: Iterable[str]) -> tuple[str, ...]:
     return tuple(ordered)
 
 
-def join_words(words: Iterable[str], most: int = 5) -> str:
-    """Return the first words of a list, for a message."""
+def join_words(words: Iterable[str], limit: int = 5) -> str:
     names = [*words]
-    return ", ".join(f"{name:.40}" for name in names[:most]) + ", ..." * (len(names) > most)
+    return ", ".join(f"{name:.40}" for name in names[:limit]) + ", ..." * (len(names) > limit)
 
 
 def _check_label(label: Label) -> None:
@@ -216,6 +214,6 @@ def _check_input(column: Input) -> None:
             raise DataError(f"the column {column.name} needs one share for each word, or no shares")
 
 
-def _check_unique(what: str, names: Iterable[str]) -> None:
+def _check_unique(location: str, names: Iterable[str]) -> None:
     if repeated := [name for name, count in Counter(names).items() if count > 1]:
-        raise DataError(f"{repeated[0]!r} stands twice in {what}: remove one")
+        raise DataError(f"{repeated[0]!r} appears twice in {location}: remove one")

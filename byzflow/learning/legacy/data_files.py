@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -16,38 +16,19 @@ from numpy.typing import NDArray
 
 from byzflow.common import text_files
 from byzflow.errors import DataError, SpecError, one_line
-from byzflow.learning.datasets import MOST_CLASSES, Split
+from byzflow.learning.datasets import Split
+from byzflow.learning.legacy import image_folders, tables
+from byzflow.learning.legacy.samples import Head, Samples
+from byzflow.learning.samples import MAX_CLASSES
 
-LONGEST = 2**31  # bytes of one file
-TABLES = (".csv", ".tsv", ".txt", ".parquet", ".arrow")
+MAX_FILE_BYTES = 2**31  # bytes of one file
+ENDINGS = (".csv", ".tsv", ".txt", ".parquet", ".arrow")
 TRAIN, TEST = ("train", "training"), ("test", "val", "valid", "validation")
 """Names of folders, files and arrays with the two sets. The first one of TEST that is there counts."""
-Head = tuple[str, str | None]
-"""The column of an input, and its word if the column has words."""
-
-
-@dataclass(frozen=True, eq=False)
-class Samples:
-    """The samples of a file, before they are numbers for a model.
-
-    Columns and images become inputs: numbers (n, features), or bytes of pixels (n, channels, height, width).
-    """
-
-    x: NDArray[Any]
-    y: NDArray[Any]
-    """One label for each sample, a word or a number."""
-    groups: NDArray[Any] | None = None
-    """For each sample, the value by which the data are divided."""
-    told: tuple[str, ...] = ()
-    """Notes about data that were changed or are not used."""
-    heads: tuple[Head, ...] = ()
-    """The origin of each input of a table."""
-    numbering: frozenset[str] = frozenset()
-    """The columns that only number the rows."""
 
 
 def read(name: str, *, label: str = "", column: str = "", seed: int = 0, test_share: float = 0.25) -> Split:
-    """Return the data of a file or folder. A seeded share of the samples tests, unless the file has a test set.
+    """Return the data of a file or folder. A seeded share of the samples is held out, unless the file has a test set.
 
     `label` is the column of a table with the classes, and `column` the one by which the data are divided: `user` for
     LEAF, `folder` for images. Numbers are scaled to mean 0 and deviation 1, pixels to 0 to 1.
@@ -56,34 +37,32 @@ def read(name: str, *, label: str = "", column: str = "", seed: int = 0, test_sh
     """
     path = Path(name)
     stamp = path.stat()
-    return _read(path, (stamp.st_mtime_ns, stamp.st_size), label, column, seed, test_share)
+    return _read_cached(path, (stamp.st_mtime_ns, stamp.st_size), label, column, seed, test_share)
 
 
 @lru_cache(maxsize=2)
-def _read(path: Path, stamp: tuple[int, int], label: str, column: str, seed: int, test_share: float) -> Split:
-    """Return the data, of which each run of a sweep needs the same."""
+def _read_cached(path: Path, stamp: tuple[int, int], label: str, column: str, seed: int, test_share: float) -> Split:
+    """Return the data of a file. The cache serves the runs of a sweep, and `stamp` invalidates it."""
     try:
-        train, test = _sets(path, label, column)
-        for each in (train, test or train):
-            for what, values in (("samples", each.x), (f"values of {column}", each.groups)):
-                if values is not None and len(values) != len(each.y):
-                    raise DataError(f"{path} has {len(values)} {what}, and {len(each.y)} labels")
+        train, test = _read_sets(path, label, column)
+        for part in (train, test or train):
+            for subject, values in (("samples", part.x), (f"values of {column}", part.groups)):
+                if values is not None and len(values) != len(part.y):
+                    raise DataError(f"{path} has {len(values)} {subject}, and {len(part.y)} labels")
         if test is None:
-            train, test = _held_out(train, seed, test_share)
-        return _split(path, train, test)
+            train, test = _split_train_test(train, seed, test_share)
+        return _encode_sets(path, train, test)
     except SpecError as error:
         raise DataError(str(error)) from None
 
 
-def _sets(path: Path, label: str, column: str) -> tuple[Samples, Samples | None]:
+def _read_sets(path: Path, label: str, column: str) -> tuple[Samples, Samples | None]:
     """Return the samples of a file, and its own test set if it has one."""
-    from byzflow.learning.legacy import image_folders, tables
-
     if path.is_dir():
-        found = {each.name.lower(): each for each in sorted(path.iterdir()) if each.is_dir()}
-        folders = [next((found[name] for name in names if name in found), None) for names in (TRAIN, TEST)]
+        children = {child.name.lower(): child for child in sorted(path.iterdir()) if child.is_dir()}
+        folders = [next((children[name] for name in names if name in children), None) for names in (TRAIN, TEST)]
         if folders[0] is not None and folders[1] is not None:
-            return _sets(folders[0], label, column)[0], _sets(folders[1], label, column)[0]
+            return _read_sets(folders[0], label, column)[0], _read_sets(folders[1], label, column)[0]
         for ending in (".arrow", ".parquet"):
             if files := sorted(path.glob(f"*{ending}")):
                 sets: dict[str, list[Path]] = {}
@@ -91,94 +70,93 @@ def _sets(path: Path, label: str, column: str) -> tuple[Samples, Samples | None]
                     sets.setdefault(re.split(r"[-_.]", file.name.lower())[0], []).append(file)
                 first, last = (next((sets[name] for name in names if name in sets), []) for names in (TRAIN, TEST))
                 if first and last:
-                    return tables.read(first, label, column), tables.read(last, label, column)
-                return tables.read(files, label, column), None
+                    return tables.read_samples(first, label, column), tables.read_samples(last, label, column)
+                return tables.read_samples(files, label, column), None
         if files := sorted(path.glob("*.json")):
-            return _leaf(files, column), None
-        return image_folders.read(path, column), None
+            return _read_leaf(files, column), None
+        return image_folders.read_images(path, column), None
     ending = path.suffix.lower()
-    if ending in TABLES:
-        return tables.read([path], label, column), None
+    if ending in ENDINGS:
+        return tables.read_samples([path], label, column), None
     if ending == ".json":
-        return _leaf([path], column), None
+        return _read_leaf([path], column), None
     if ending == ".npz":
-        return _archive(path, column)
-    raise DataError(f"{path}: data are read from {', '.join(TABLES)}, .npz, .json of LEAF, and folders of images")
+        return _read_archive(path, column)
+    raise DataError(f"{path}: data are read from {', '.join(ENDINGS)}, .npz, .json of LEAF, and folders of images")
 
 
-def _held_out(found: Samples, seed: int, share: float) -> tuple[Samples, Samples]:
-    """Divide samples into those to learn from and those to test on."""
-    order = np.random.default_rng([seed, 0]).permutation(len(found.y))
+def _split_train_test(samples: Samples, seed: int, share: float) -> tuple[Samples, Samples]:
+    order = np.random.default_rng([seed, 0]).permutation(len(samples.y))
+    groups = samples.groups
     cut = round(len(order) * share)
     if not 0 < cut < len(order):
         raise DataError(f"{len(order)} samples are too few to test on a share of {share:g} of them")
-    parts = [
-        replace(found, x=found.x[kept], y=found.y[kept], groups=None if found.groups is None else found.groups[kept])
-        for kept in (order[cut:], order[:cut])
-    ]
-    return parts[0], parts[1]
+    train, test = (
+        replace(samples, x=samples.x[rows], y=samples.y[rows], groups=None if groups is None else groups[rows])
+        for rows in (order[cut:], order[:cut])
+    )
+    return train, test
 
 
-def _split(path: Path, train: Samples, test: Samples) -> Split:
+def _encode_sets(path: Path, train: Samples, test: Samples) -> Split:
     """Return the samples as tensors: pixels from 0 to 1, other numbers with mean 0 and deviation 1."""
     if train.numbering:  # of a test set in another order, the same column may look like a useful one
-        train = _as_in([head for head in train.heads if head[0] not in train.numbering], train, path)
+        train = _select_inputs([head for head in train.heads if head[0] not in train.numbering], train, path)
     if train.heads != test.heads:
-        test = _as_in(train.heads, test, path)
+        test = _select_inputs(train.heads, test, path)
     if train.x.shape[1:] != test.x.shape[1:]:
         raise DataError(f"{path}: samples to learn from are {train.x.shape[1:]}, and to test on {test.x.shape[1:]}")
     names, numbers = np.unique(np.concatenate([train.y, test.y]), return_inverse=True)
-    if len(names) > min(MOST_CLASSES, len(numbers) // 2):
+    if len(names) > min(MAX_CLASSES, len(numbers) // 2):
         raise DataError(f"{path}: {len(numbers)} samples have {len(names)} different labels: classes are needed")
-    told = [*train.told]
+    notes = [*train.notes]
     if train.x.dtype == np.uint8:
-        x = [np.divide(each.x, np.float32(255), dtype=np.float32) for each in (train, test)]
-        told.append("pixels of 0 to 255 are scaled to 0 to 1")
+        x = [np.divide(part.x, np.float32(255), dtype=np.float32) for part in (train, test)]
+        notes.append("pixels of 0 to 255 are scaled to 0 to 1")
     elif train.x.ndim == 2:
-        known = [np.where(np.isfinite(each.x), each.x, np.nan) for each in (train, test)]
-        mean, spread = np.nanmean(known[0], 0), np.nanstd(known[0], 0)
+        finite = [np.where(np.isfinite(part.x), part.x, np.nan) for part in (train, test)]
+        mean, spread = np.nanmean(finite[0], 0), np.nanstd(finite[0], 0)
         spread[spread == 0] = 1
-        x = [np.nan_to_num((each - mean) / spread).astype(np.float32) for each in known]
-        missing = sum(int(np.isnan(each).sum()) for each in known)
-        told += ["columns are scaled to mean 0 and deviation 1"]
-        told += [f"{missing:,} missing values are means"] if missing else []
+        x = [np.nan_to_num((part - mean) / spread).astype(np.float32) for part in finite]
+        missing = sum(int(np.isnan(part).sum()) for part in finite)
+        notes += ["columns are scaled to mean 0 and deviation 1"]
+        notes += [f"{missing:,} missing values are means"] if missing else []
     else:
-        x = [each.x.astype(np.float32) for each in (train, test)]
-        if not all(np.isfinite(each).all() for each in x):
+        x = [part.x.astype(np.float32) for part in (train, test)]
+        if not all(np.isfinite(part).all() for part in x):
             raise DataError(f"{path} has missing or infinite values: fill them, or drop their samples")
     groups = None if train.groups is None else torch.from_numpy(np.unique(train.groups, return_inverse=True)[1])
     shown = ", ".join(map(str, names[:5])) + ", ..." * (len(names) > 5)
     size = " x ".join(map(str, train.x.shape[1:]))
-    told.insert(0, f"{path.name}: {len(numbers):,} samples of {size} numbers, {len(names)} classes: {shown}")
+    notes.insert(0, f"{path.name}: {len(numbers):,} samples of {size} numbers, {len(names)} classes: {shown}")
     y = torch.from_numpy(numbers.astype(np.int64))
     return Split(
         torch.from_numpy(x[0]), y[: len(train.y)], torch.from_numpy(x[1]), y[len(train.y) :], len(names),
-        names=tuple(map(str, names)), groups=groups, told="; ".join(told),
+        names=tuple(map(str, names)), groups=groups, told="; ".join(notes),
     )  # fmt: skip
 
 
-def _as_in(heads: Sequence[Head], samples: Samples, path: Path) -> Samples:
+def _select_inputs(heads: Sequence[Head], samples: Samples, path: Path) -> Samples:
     """Return samples with these inputs, in this order. A word that does not occur in them is an input of zeros.
 
     Raises DataError if they lack a column of numbers.
     """
-    place = {head: at for at, head in enumerate(samples.heads)}
-    if lacks := next((name for name, word in heads if word is None and (name, word) not in place), None):
-        raise DataError(f"{path}: the samples to test on have no numbers in column {lacks!r}")
+    positions = {head: index for index, head in enumerate(samples.heads)}
+    if missing := next((name for name, word in heads if word is None and (name, word) not in positions), None):
+        raise DataError(f"{path}: the samples to test on have no numbers in column {missing!r}")
     zeros = np.zeros(len(samples.y))
-    columns = [samples.x[:, place[head]] if head in place else zeros for head in heads]
+    columns = [samples.x[:, positions[head]] if head in positions else zeros for head in heads]
     return replace(samples, x=np.stack(columns, axis=1), heads=tuple(heads))
 
 
-class _Users(msgspec.Struct):
+class _LeafFile(msgspec.Struct):
     """A file of LEAF: the samples of each user."""
 
     users: list[str]
     user_data: dict[str, dict[str, list[Any]]]
 
 
-def _leaf(files: Iterable[Path], column: str) -> Samples:
-    """Return the data of LEAF's files, which are divided by user."""
+def _read_leaf(files: Iterable[Path], column: str) -> Samples:
     if column not in ("", "user"):
         raise DataError(f"LEAF's data are divided by user: set data.partition to column:user, not column:{column}")
     x: list[Any] = []
@@ -186,11 +164,11 @@ def _leaf(files: Iterable[Path], column: str) -> Samples:
     groups: list[str] = []
     for file in files:
         try:
-            found = msgspec.json.decode(text_files.data(file, LONGEST), type=_Users)
-            for user in found.users:
-                x += found.user_data[user]["x"]
-                y += found.user_data[user]["y"]
-                groups += [user] * len(found.user_data[user]["y"])
+            content = msgspec.json.decode(text_files.data(file, MAX_FILE_BYTES), type=_LeafFile)
+            for user in content.users:
+                x += content.user_data[user]["x"]
+                y += content.user_data[user]["y"]
+                groups += [user] * len(content.user_data[user]["y"])
         except (msgspec.MsgspecError, KeyError) as error:
             raise DataError(f"{file} is no data of LEAF, with users and user_data: {one_line(error)}") from None
     try:
@@ -200,7 +178,7 @@ def _leaf(files: Iterable[Path], column: str) -> Samples:
     return Samples(inputs, np.array(y), np.array(groups) if column else None)
 
 
-def _archive(path: Path, column: str) -> tuple[Samples, Samples | None]:
+def _read_archive(path: Path, column: str) -> tuple[Samples, Samples | None]:
     """Return the arrays of an .npz file: images or x, and labels or y, perhaps of a training and a test set."""
     try:
         with np.load(path, allow_pickle=False) as file:
@@ -217,20 +195,20 @@ def _archive(path: Path, column: str) -> tuple[Samples, Samples | None]:
         kind = "y" if {"y", "label", "labels", "target", "targets"} & set(words) else "x"
         if name != column.lower():
             sets.setdefault(part, {}).setdefault(kind, array)
-    found = {part: each for part, each in sets.items() if len(each) == 2}
-    first = next((part for part in (*TRAIN, "") if part in found), None)
+    complete = {part: roles for part, roles in sets.items() if len(roles) == 2}
+    first = next((part for part in (*TRAIN, "") if part in complete), None)
     if first is None:
         raise DataError(
             f"{path} needs the arrays x and y, or x_train, y_train, x_test and y_test; it has {', '.join(arrays)}"
         )
-    last = next((part for part in TEST if part in found), None)
-    train = _pictures(found[first], groups)
-    return train, None if last is None else _pictures(found[last], None)
+    last = next((part for part in TEST if part in complete), None)
+    train = _to_samples(complete[first], groups)
+    return train, None if last is None else _to_samples(complete[last], None)
 
 
-def _pictures(given: Mapping[str, NDArray[Any]], groups: NDArray[Any] | None) -> Samples:
+def _to_samples(arrays: Mapping[str, NDArray[Any]], groups: NDArray[Any] | None) -> Samples:
     """Return arrays as samples. Bytes are pixels, whose colours come first."""
-    x, y = given["x"], given["y"]
+    x, y = arrays["x"], arrays["y"]
     if x.dtype == np.uint8 and x.ndim == 3:
         x = x[:, None]
     elif x.dtype == np.uint8 and x.ndim == 4 and x.shape[-1] in (1, 3, 4):

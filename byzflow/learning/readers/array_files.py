@@ -14,13 +14,13 @@ from numpy.typing import NDArray
 
 from byzflow.common import text_files
 from byzflow.errors import DataError, one_line
-from byzflow.learning.readers.file_sets import TEST, TRAIN, set_of
+from byzflow.learning.readers.file_sets import TEST, TRAIN, parse_set_name
 from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words
 
 MAX_JSON_BYTES = 2**31
 
 
-class _Users(msgspec.Struct):
+class _LeafFile(msgspec.Struct):
     """A file of LEAF: the samples of each user."""
 
     users: list[str]
@@ -28,27 +28,24 @@ class _Users(msgspec.Struct):
 
 
 def read_leaf(paths: Iterable[Path], options: ReadOptions) -> Samples:
-    """Return the data of LEAF's files, which are divided by user."""
     if options.group not in ("", "user"):
-        raise DataError(
-            f"LEAF's data are divided by user: set data.partition to column:user, not column:{options.group}"
-        )
+        raise DataError(f"LEAF's data are divided by user: set data.partition to column:user, got {options.group!r}")
     x: list[Any] = []
     y: list[Any] = []
     groups: list[str] = []
     for path in paths:
         try:
-            content = msgspec.json.decode(text_files.data(path, MAX_JSON_BYTES), type=_Users)
+            content = msgspec.json.decode(text_files.data(path, MAX_JSON_BYTES), type=_LeafFile)
             for user in content.users:
                 x += content.user_data[user]["x"]
                 y += content.user_data[user]["y"]
                 groups += [user] * len(content.user_data[user]["y"])
         except (msgspec.MsgspecError, KeyError, RecursionError) as error:
-            raise DataError(f"{path} is no data of LEAF, with users and user_data: {one_line(error)}") from None
+            raise DataError(f"{path} is not a LEAF file with users and user_data: {one_line(error)}") from None
     try:
         inputs, labels = np.array(x, dtype=np.float32), np.array(y)
     except (ValueError, TypeError):
-        raise DataError("LEAF's texts are no numbers: turn them into numbers in a function of your own") from None
+        raise DataError("LEAF's samples are not numeric: turn them into numbers in a function of your own") from None
     return _to_samples(path, inputs, labels, np.array(groups) if options.group else None, options)
 
 
@@ -58,7 +55,7 @@ def read_archive(path: Path, options: ReadOptions) -> tuple[Samples, Samples | N
         with path.open("rb") as file, np.load(file, allow_pickle=False) as archive:
             arrays: Mapping[str, NDArray[Any]] = {name.lower(): archive[name] for name in archive.files}
     except (OSError, ValueError, TypeError, EOFError, zipfile.BadZipFile, zlib.error) as error:
-        raise DataError(f"{path} is no archive of plain NumPy arrays: {one_line(error)}") from None
+        raise DataError(f"{path} is not an archive of plain NumPy arrays: {one_line(error)}") from None
     group = options.group.lower()
     if group and options.labelled and group not in arrays:
         raise DataError(f"{path} has no array {options.group!r}: it has {', '.join(arrays)}")
@@ -66,7 +63,7 @@ def read_archive(path: Path, options: ReadOptions) -> tuple[Samples, Samples | N
     for name, array in arrays.items():
         role = "y" if {"y", "label", "labels", "target", "targets"} & set(name.replace("-", "_").split("_")) else "x"
         if name != group:
-            sets.setdefault(set_of(name)[0], {}).setdefault(role, array)
+            sets.setdefault(parse_set_name(name)[0], {}).setdefault(role, array)
     sets = {name: roles for name, roles in sets.items() if "x" in roles and ("y" in roles or not options.labelled)}
     train = sets.get(TRAIN) or sets.get("")
     test = next((sets[name] for name in TEST if name in sets), None)
@@ -94,12 +91,12 @@ def _to_samples(
         y = y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
         if y.ndim != 1:
             raise DataError(f"{path}: labels need one value for each sample, got the shape {y.shape}: take argmax")
-        for what, values in (("samples", x), (f"values of {options.group}", groups)):
+        for subject, values in (("samples", x), (f"values of {options.group}", groups)):
             if values is not None and values.shape[:1] != y.shape:
-                raise DataError(f"{path} has {len(np.atleast_1d(values))} {what}, and {len(y)} labels")
+                raise DataError(f"{path} has {len(np.atleast_1d(values))} {subject}, and {len(y)} labels")
     labels = None if y is None else _to_column(y)
     return Samples(labels=labels, array=x, images=x.dtype == np.uint8 and x.ndim == 4, groups=groups)
 
 
 def _to_column(labels: NDArray[Any]) -> Column:
-    return Numbers(labels) if labels.dtype.kind in "iuf" else Words.of(labels.astype(str).tolist())
+    return Numbers(labels) if labels.dtype.kind in "iuf" else Words.from_cells(labels.astype(str).tolist())

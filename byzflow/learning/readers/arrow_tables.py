@@ -1,4 +1,4 @@
-"""Parquet and Arrow files as named columns. They say the type of each column themselves."""
+"""Read Parquet and Arrow files as named columns, with the types that the files declare."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from byzflow.learning.readers.image_folders import decode_with_notes
 from byzflow.learning.readers.text_columns import (
     FLOAT64_CELLS,
     NumberBuilder,
-    fits_float32,
+    can_fit_float32,
     merge_words,
-    missing_numbers,
+    parse_missing_numbers,
 )
 from byzflow.learning.readers.text_rows import check_not_pointer
 from byzflow.learning.samples import MAX_WORDS, Column, Numbers, ReadOptions, Words
@@ -38,24 +38,24 @@ def read_arrow_tables(paths: Sequence[Path], options: ReadOptions) -> Table:
     path = paths[0] if len(paths) == 1 else paths[0].parent
     try:
         with ExitStack() as stack:
-            schemas, readers = zip(*(_open(file, stack) for file in paths), strict=True)
+            schemas, readers = zip(*(_open_table(file, stack) for file in paths), strict=True)
             names = [rename_duplicates([normalize(name) for name in schema.names]) for schema in schemas]
             check_same_names(paths, names)
             layout, columns, images, rows = Layout(path, names[0], options), dict[str, Any](), None, 0
             notes: Sequence[str] = ()
-            places = [{name: place for place, name in enumerate(file_names)} for file_names in names]
+            positions = [{name: position for position, name in enumerate(file_names)} for file_names in names]
             index, class_labels = _read_metadata(schemas[0])
             for name in layout.used:
-                parts = [pa.table([read(place[name])], ["cells"]) for read, place in zip(readers, places, strict=True)]
+                parts = [pa.table([read(at[name])], ["cells"]) for read, at in zip(readers, positions, strict=True)]
                 column = pa.concat_tables(parts, promote_options="permissive").column(0)
                 rows = len(column)
                 if pa.types.is_struct(column.type) and column.type.get_field_index("bytes") >= 0 and images is None:
                     images, notes = _decode_images(column, layout, name)
                     columns[name] = "it holds images"
-                elif name in index and name not in (layout.label, layout.group) and layout.kind(name) is None:
+                elif name in index and name not in (layout.label, layout.group) and layout.get_kind(name) is None:
                     columns[name] = "it is the index of the table"
                 else:
-                    columns[name] = _convert(column, layout, name, name in class_labels)
+                    columns[name] = _convert_column(column, layout, name, name in class_labels)
                 del parts, column
                 pa.default_memory_pool().release_unused()
     except MemoryError:
@@ -65,7 +65,7 @@ def read_arrow_tables(paths: Sequence[Path], options: ReadOptions) -> Table:
     return Table(layout, columns, rows, Counter(), list(notes), images)
 
 
-def _open(path: Path, stack: ExitStack) -> tuple[Any, Callable[[int], Any]]:
+def _open_table(path: Path, stack: ExitStack) -> tuple[Any, Callable[[int], Any]]:
     """Return the schema of a file, and a function that reads the column at an index."""
     import pyarrow as pa
     from pyarrow import parquet
@@ -75,7 +75,7 @@ def _open(path: Path, stack: ExitStack) -> tuple[Any, Callable[[int], Any]]:
     if path.suffix.lower() in PARQUET_ENDINGS:
         source = stack.enter_context(parquet.ParquetFile(path, pre_buffer=False))
         schema = source.schema_arrow
-        return schema, lambda place: source.read([schema.field(place).name], use_threads=False).column(0)
+        return schema, lambda index: source.read([schema.field(index).name], use_threads=False).column(0)
     mapped = stack.enter_context(pa.memory_map(str(path)))
     try:
         table = pa.ipc.open_stream(mapped).read_all()
@@ -96,63 +96,60 @@ def _read_metadata(schema: Any) -> tuple[set[str], set[str]]:
 
 
 def _decode_images(column: Any, layout: Layout, name: str) -> tuple[Any, Any]:
-    """Return the images in a column of Hugging Face, and notes."""
     files = [cell and cell["bytes"] for cell in column.to_pylist()]
     if None in files:
         raise DataError(f"{layout.path}: row {files.index(None) + 1} has no image in column {name}: embed or drop it")
     return decode_with_notes(files, layout.options.image_shape, str(layout.path))
 
 
-def _convert(column: Any, layout: Layout, name: str, class_label: bool) -> Column | str:
+def _convert_column(column: Any, layout: Layout, name: str, class_label: bool) -> Column | str:
     """Return a column as numbers or words, or the reason why it is neither."""
     import pyarrow as pa
 
-    types, kind, classes = pa.types, layout.kind(name), name in (layout.label, layout.group)
-    if classes and types.is_dictionary(column.type):
+    types, kind, holds_classes = pa.types, layout.get_kind(name), name in (layout.label, layout.group)
+    if holds_classes and types.is_dictionary(column.type):
         column = column.cast(column.type.value_type)
     dtype = column.type
     if column.null_count == len(column) and not (types.is_string(dtype) or types.is_large_string(dtype)):
         return Numbers(np.full(len(column), np.nan, np.float32))
-    if classes and types.is_boolean(dtype):
+    if holds_classes and types.is_boolean(dtype):
         return Words(column.cast(pa.int8()).fill_null(-1).to_numpy(), ("False", "True"))
     if any(test(dtype) for test in (types.is_boolean, types.is_integer, types.is_floating, types.is_decimal)):
         values = np.array(column.cast(pa.float64(), safe=False).to_numpy())
-        codes = list(missing_numbers(layout.missing(name)))
+        codes = list(parse_missing_numbers(layout.get_missing(name)))
         if types.is_float32(dtype):
             codes = [float(np.float32(code)) for code in codes]
-        values[np.isin(values, codes + [-1] * (class_label and classes))] = np.nan  # the hub's -1 is "no label"
-        narrow = len(values) * len(layout.names) > FLOAT64_CELLS and fits_float32(values)
+        values[np.isin(values, codes + [-1] * (class_label and holds_classes))] = np.nan  # the hub's -1 is "no label"
+        narrow = len(values) * len(layout.names) > FLOAT64_CELLS and can_fit_float32(values)
         return Numbers(values.astype(np.float32) if narrow else values)
-    if types.is_temporal(dtype) and (classes or kind == "word"):
+    if types.is_temporal(dtype) and (holds_classes or kind == "word"):
         column = column.cast(pa.string())
     elif str(dtype) == "string_view":
         column = column.cast(pa.large_string())
     if any(test(column.type) for test in (types.is_string, types.is_large_string, types.is_dictionary)):
-        return _convert_words(column, layout, name, classes)
+        return _convert_words(column, layout, name, holds_classes)
     reason = "it holds dates or times" if types.is_temporal(dtype) else f"it has the type {str(dtype)[:40]}"
     if kind is not None:
         raise DataError(f"{layout.path}: column {name} must hold a {kind} in each row, but {reason}: leave it out")
     return reason
 
 
-def _convert_words(column: Any, layout: Layout, name: str, classes: bool) -> Column | str:
+def _convert_words(column: Any, layout: Layout, name: str, holds_classes: bool) -> Column | str:
     import pyarrow as pa
 
-    kind = layout.kind(name)
+    kind = layout.get_kind(name)
     encoded = column if pa.types.is_dictionary(column.type) else column.dictionary_encode()
     encoded = encoded.unify_dictionaries().combine_chunks()
-    if kind is None and not classes and len(encoded.dictionary) > 20 * MAX_WORDS:
+    if kind is None and not holds_classes and len(encoded.dictionary) > 20 * MAX_WORDS:
         return f"it has more than {MAX_WORDS} different words"
     cells = [normalize(cell) for cell in encoded.dictionary.to_pylist()]
     codes = encoded.indices.cast(pa.int32()).fill_null(-1).to_numpy()
     if kind == "number":
-        builder = NumberBuilder(layout.missing(name), thousands="," if layout.options.decimal != "," else ".")
+        builder = NumberBuilder(layout.get_missing(name), thousands="," if layout.options.decimal != "," else ".")
         builder.add([*cells, ""], range(len(cells) + 1))
-        if strays := builder.stray_cells():
-            raise DataError(
-                f"{layout.path}: column {name} must hold numbers, got {strays[0].cell!r}: correct this cell"
-            )
+        if strays := builder.list_stray_cells():
+            raise DataError(f"{layout.path}: column {name} must hold numbers, got {strays[0].cell!r}: correct the cell")
         return Numbers(builder.values[codes])
-    missing = {cell for cell in cells if not cell or cell.casefold() in layout.missing(name)}
-    words = merge_words(Words(codes, tuple(cells)), missing, ignore_case=not classes)
-    return words if classes else as_input(words, kind)
+    missing = {cell for cell in cells if not cell or cell.casefold() in layout.get_missing(name)}
+    words = merge_words(Words(codes, tuple(cells)), missing, ignore_case=not holds_classes)
+    return words if holds_classes else as_input(words, kind)

@@ -54,7 +54,6 @@ def normalize(word: object) -> str:
 
 
 def is_date(cell: str) -> bool:
-    """Return whether a cell holds a date or a time of day."""
     return len(cell) <= MAX_NUMBER_CHARS and _DATE.fullmatch(cell) is not None
 
 
@@ -70,15 +69,15 @@ def parse_number(cell: str) -> Number | None:
         return None
     digits, decimal, ambiguous = match["digits"], "", ""
     if not digits.isdigit():
-        place = max(digits.rfind("."), digits.rfind(","))
-        whole, mark, fraction = digits[:place], digits[place], digits[place + 1 :]
+        mark_index = max(digits.rfind("."), digits.rfind(","))
+        whole, mark, fraction = digits[:mark_index], digits[mark_index], digits[mark_index + 1 :]
         if grouped := _GROUPED.fullmatch(digits):
             separator = grouped[1]
             if separator in ".," and digits.count(separator) == 1:
                 digits, ambiguous = digits.replace(",", "."), separator
             else:
                 digits, decimal = digits.replace(separator, ""), {".": ",", ",": "."}.get(separator, "")
-        elif place < 0 or (fraction and not fraction.isdigit()):
+        elif mark_index < 0 or (fraction and not fraction.isdigit()):
             return None
         elif not whole or whole.isdigit():
             digits, decimal = f"{whole}.{fraction}", mark

@@ -39,30 +39,29 @@ class Layout:
         everywhere = self._everywhere = frozenset(normalize(cell).casefold() for cell in options.missing_everywhere)
         for name, cells in options.missing:
             self._missing[name.casefold()] = everywhere | {normalize(cell).casefold() for cell in cells}
-        self.label = self._find(options.label or next((name for name in names if name.lower() in LABEL_NAMES), ""))
-        self.group = self._find(options.group)
+        label = options.label or next((name for name in names if name.lower() in LABEL_NAMES), "")
+        self.label = self._find_column(label)
+        self.group = self._find_column(options.group)
         if options.labelled and self.label is None:
-            raise MissingLabels(self._unknown("data.label", options.label))
+            raise MissingLabels(self._format_unknown_column("data.label", options.label))
         if options.labelled and options.group and self.group is None:
-            raise DataError(self._unknown("data.partition", options.group))
-        self.used = [name for name in names if self.kind(name) != "unused" or name in (self.label, self.group)]
+            raise DataError(self._format_unknown_column("data.partition", options.group))
+        self.used = [name for name in names if self.get_kind(name) != "unused" or name in (self.label, self.group)]
 
-    def kind(self, name: str) -> Kind | None:
-        """Return the kind of a column, if it is decided."""
+    def get_kind(self, name: str) -> Kind | None:
         return self._kinds.get(name) or self._kinds.get(name.casefold())
 
-    def missing(self, name: str) -> frozenset[str]:
+    def get_missing(self, name: str) -> frozenset[str]:
         """Return the further cells that are missing values in a column, in lower case."""
         return self._missing.get(name.casefold(), self._everywhere)
 
-    def _find(self, name: str) -> str | None:
-        name = _one_line(normalize(name))
-        matches = (
-            [name] if name in self.names else [other for other in self.names if other.casefold() == name.casefold()]
-        )
+    def _find_column(self, name: str) -> str | None:
+        name = _join_lines(normalize(name))
+        similar = [other for other in self.names if other.casefold() == name.casefold()]
+        matches = [name] if name in self.names else similar
         return matches[0] if name and len(matches) == 1 else None
 
-    def _unknown(self, key: str, name: str) -> str:
+    def _format_unknown_column(self, key: str, name: str) -> str:
         shown = ", ".join(other[:40] for other in self.names[:12]) + ", ..." * (len(self.names) > 12)
         if not name:
             return f"{self.path}: which column has the classes? Set {key} to one of {shown}"
@@ -92,8 +91,8 @@ def rename_duplicates(names: Sequence[str]) -> list[str]:
     """Return distinct names as pandas gives them: a, a.1, a.2, and "Unnamed: 3" for none."""
     distinct: dict[str, None] = {}
     repeats = Counter[str]()
-    for place, name in enumerate(names):
-        unique = name = _one_line(name) or f"Unnamed: {place}"
+    for index, name in enumerate(names):
+        unique = name = _join_lines(name) or f"Unnamed: {index}"
         while unique in distinct:
             repeats[name] += 1
             unique = f"{name}.{repeats[name]}"
@@ -101,13 +100,12 @@ def rename_duplicates(names: Sequence[str]) -> list[str]:
     return list(distinct)
 
 
-def _one_line(name: str) -> str:
+def _join_lines(name: str) -> str:
     """Return a name without the line breaks that fit it into a cell of Excel."""
     return " ".join(part.strip() for part in name.splitlines())
 
 
 def check_same_names(paths: Sequence[Path], names: Sequence[Sequence[str]]) -> None:
-    """Raise DataError unless all files have the same columns, in any order."""
     for path, others in zip(paths, names, strict=True):
         if differing := sorted(set(others) ^ set(names[0])):
             raise DataError(
@@ -135,24 +133,24 @@ def as_input(column: Words, kind: Kind | None) -> Column | str:
 
 
 def to_samples(table: Table, files: int) -> Samples:
-    """Return the samples of a table that was read from so many files. Raises DataError if it has no input."""
+    """Return the samples of a table. `files` is the number of its files. Raises DataError if it has no input."""
     layout, notes = table.layout, table.notes
     path, columns, images = layout.path, dict(table.columns), table.images
-    labels = None if layout.label is None else _checked_classes(layout, layout.label, columns[layout.label])
-    groups = None if layout.group is None else _checked_classes(layout, layout.group, columns[layout.group])
+    labels = None if layout.label is None else _validate_classes(layout, layout.label, columns[layout.label])
+    groups = None if layout.group is None else _validate_classes(layout, layout.group, columns[layout.group])
     for name in (layout.label, layout.group):
         columns.pop(name or "", None)
-    unused = {name: "the settings leave it out" for name in layout.names if layout.kind(name) == "unused"}
+    unused = {name: "the settings leave it out" for name in layout.names if layout.get_kind(name) == "unused"}
     unused = {name: reason for name, reason in unused.items() if name not in (layout.label, layout.group)}
     unused |= {name: column for name, column in columns.items() if isinstance(column, str)}
     inputs = {name: column for name, column in columns.items() if not isinstance(column, str)}
-    for name in [name for name in inputs if name.startswith("Unnamed: ") and layout.kind(name) is None]:
+    for name in [name for name in inputs if name.startswith("Unnamed: ") and layout.get_kind(name) is None]:
         if isinstance(column := inputs[name], Numbers) and np.isnan(column.values).all():
             del inputs[name]  # rows that end with a separator
     ids = {
         name: reason
         for name, column in inputs.items()
-        if layout.kind(name) is None and (reason := _identifies_rows(name, column, files))
+        if layout.get_kind(name) is None and (reason := _explain_if_identifier(name, column, files))
     }
     if len(ids) < len(inputs) or unused:  # else there is nothing else to learn from
         unused |= ids
@@ -161,9 +159,7 @@ def to_samples(table: Table, files: int) -> Samples:
         labelled = labels.codes >= 0 if isinstance(labels, Words) else ~np.isnan(labels.values)
         if dropped := table.unlabelled.total() + table.rows - int(labelled.sum()):
             if not labelled.any():
-                raise MissingLabels(
-                    f"{path}: the column {layout.label} is empty: data.label names the one with the classes"
-                )
+                raise MissingLabels(f"{path}: the column {layout.label} is empty: set data.label to the class column")
             cells = ", ".join(map(repr, sorted(table.unlabelled.keys() - {""})))
             notes.append(f"{dropped:,} rows without a label are not used" + f" ({cells})" * bool(cells))
         if not labelled.all():
@@ -204,10 +200,10 @@ def _as_array(column: Column) -> NDArray[Any]:
     """Return the value of each row. Numbers that are whole become integers."""
     if isinstance(column, Words):
         return np.take(np.array([*column.words, "None"], object), column.codes)
-    return column.values.astype(np.int64) if _are_whole(column.values) else column.values
+    return column.values.astype(np.int64) if _is_whole(column.values) else column.values
 
 
-def _checked_classes(layout: Layout, name: str, column: Column | str) -> Column:
+def _validate_classes(layout: Layout, name: str, column: Column | str) -> Column:
     """Return a column of labels or groups. Raises DataError for words that differ only in case or in a full stop."""
     if isinstance(column, str):
         raise DataError(f"{layout.path}: column {name} cannot hold classes, as {column}: choose another column")
@@ -226,11 +222,11 @@ def _checked_classes(layout: Layout, name: str, column: Column | str) -> Column:
     return column
 
 
-def _are_whole(values: NDArray[Any]) -> bool:
+def _is_whole(values: NDArray[Any]) -> bool:
     return bool(np.isfinite(values).all() and (values == np.floor(values)).all())
 
 
-def _identifies_rows(name: str, column: Column, files: int) -> str:
+def _explain_if_identifier(name: str, column: Column, files: int) -> str:
     """Return why a column is an index or an id, or "". In data that are sorted by class, it would tell the class."""
     if INDEX_NAME.fullmatch(name):
         return "it only numbers the rows"
@@ -238,10 +234,10 @@ def _identifies_rows(name: str, column: Column, files: int) -> str:
         return ""
     head = column.values[:100]
     head, named = head[head == head], ID_NAME.search(name) is not None
-    if not len(head) or not _are_whole(head) or not (named or files > 1 or len(np.unique(head)) == len(head)):
+    if not len(head) or not _is_whole(head) or not (named or files > 1 or len(np.unique(head)) == len(head)):
         return ""
     values = column.values[column.values == column.values].astype(np.float64)
-    if not _are_whole(values):
+    if not _is_whole(values):
         return ""
     steps, rows = np.diff(values), len(values)
     if rows == len(column) and np.count_nonzero(steps != 1) < min(files, rows / 2):

@@ -12,7 +12,7 @@ from byzflow.learning.readers import image_folders
 from byzflow.learning.readers.array_files import read_archive, read_leaf
 from byzflow.learning.readers.arrow_tables import ARROW_ENDINGS, PARQUET_ENDINGS, read_arrow_tables
 from byzflow.learning.readers.columns import MissingLabels, select_rows, to_samples
-from byzflow.learning.readers.file_sets import TEST, TRAIN, list_files, set_of, split_sets
+from byzflow.learning.readers.file_sets import TEST, TRAIN, list_files, parse_set_name, split_sets
 from byzflow.learning.readers.text_rows import COMPRESSED_ENDINGS, EXCEL_ENDINGS, TEXT_ENDINGS
 from byzflow.learning.readers.text_tables import read_text_tables
 from byzflow.learning.samples import Kind, Numbers, ReadOptions, Samples
@@ -40,24 +40,25 @@ def read_samples(path: Path, options: ReadOptions) -> tuple[Samples, Samples | N
             return _read_folder(path, options)
         if path.suffix.lower() == ".npz":
             train, test = read_archive(path, options)
-            return train, _labelled_part(test, train) if test is not None and options.labelled else test
-        return _read_files(path.parent, {Path(path.name): Path(path.name)}, _format_of_file(path), options), None
+            return train, _drop_unlabelled(test, train) if test is not None and options.labelled else test
+        return _read_files(path.parent, {Path(path.name): Path(path.name)}, _require_format(path), options), None
     except (DataError, SpecError) as error:
         raise DataError(plain_line(str(error))) from None  # it may quote a file
     except MemoryError:
         raise DataError(f"{path} does not fit into memory: take fewer samples or columns, or allow more") from None
 
 
-def _format(path: Path) -> str:
+def _detect_format(path: Path) -> str:
     if path.suffix.lower() in COMPRESSED_ENDINGS:
         return "text" if path.with_suffix("").suffix.lower() in TEXT_ENDINGS else ""
     return FORMATS.get(path.suffix.lower(), "")
 
 
-def _format_of_file(path: Path) -> str:
+def _require_format(path: Path) -> str:
     """Return the format of a file that the user has named. Raises DataError if it has none."""
     ending = path.suffix.lower()
-    if kind := _format(path) or ("text" if ending in COMPRESSED_ENDINGS and not path.with_suffix("").suffix else ""):
+    is_bare_archive = ending in COMPRESSED_ENDINGS and not path.with_suffix("").suffix
+    if kind := _detect_format(path) or ("text" if is_bare_archive else ""):
         return kind
     if ending in SPREADSHEET_ENDINGS:
         raise DataError(f'{path}: {ending} cannot be read: save it as .xlsx, or as "CSV UTF-8"')
@@ -70,8 +71,8 @@ def _format_of_file(path: Path) -> str:
 
 
 def _read_folder(root: Path, options: ReadOptions) -> tuple[Samples, Samples | None]:
-    everything = list_files(root)
-    kind, files = _choose_files(root, everything, options)
+    all_files = list_files(root)
+    kind, files = _choose_files(root, all_files, options)
     sets = split_sets(files, by_file_name=kind != "image") if options.labelled else {}
     train = _read_files(root, sets.get(TRAIN) or {file: file for file in files}, kind, options)
     notes, test, used = [], None, set(sets.get(TRAIN) or files)
@@ -79,24 +80,22 @@ def _read_folder(root: Path, options: ReadOptions) -> tuple[Samples, Samples | N
         if (test := _read_test_set(root, sets[name], kind, options, train)) is not None:
             used |= sets[name].keys()
             break
-        notes.append(f"{_common_name(list(sets[name]))} has no labels, so it is not the test set")
+        notes.append(f"{_find_set_name(list(sets[name]))} has no labels, so it is not the test set")
         used |= sets[name].keys()
     if skipped := [file for file in files if file not in used]:
         notes.append(f"not used: {', '.join(list(dict.fromkeys(file.parts[0] for file in skipped))[:5])}")
-    if kind == "image" and (
-        others := Counter(_ending(file) for file in everything if _ending(file) in OTHER_IMAGE_ENDINGS)
-    ):
+    if kind == "image":
+        others = Counter(suffix for suffix in map(_get_suffix, all_files) if suffix in OTHER_IMAGE_ENDINGS)
         notes += [f"{count:,} {ending} files are not used: convert them to PNG" for ending, count in others.items()]
     return replace(train, notes=(*train.notes, *notes)), test
 
 
-def _ending(path: Path) -> str:
+def _get_suffix(path: Path) -> str:
     return Path(path.name.lower().removesuffix(".gz")).suffix
 
 
-def _common_name(files: Sequence[Path]) -> str:
-    """Return the first folder or file in the path that names a set."""
-    return next(part for part in files[0].parts if set_of(part)[0])
+def _find_set_name(files: Sequence[Path]) -> str:
+    return next(part for part in files[0].parts if parse_set_name(part)[0])
 
 
 def _choose_files(root: Path, files: Sequence[Path], options: ReadOptions) -> tuple[str, list[Path]]:
@@ -104,19 +103,20 @@ def _choose_files(root: Path, files: Sequence[Path], options: ReadOptions) -> tu
     formats: dict[str, list[Path]] = {kind: [] for kind in FORMATS.values()}
     for file in files:
         cache = file.name.startswith("cache-") and file.suffix == ".arrow"  # of Hugging Face's `map`
-        remark = file.suffix.lower() == ".txt" and not any(set_of(part)[0] for part in file.parts)
-        if _format(file) and not cache and not remark:
-            formats[_format(file)].append(file)
+        remark = file.suffix.lower() == ".txt" and not any(parse_set_name(part)[0] for part in file.parts)
+        if _detect_format(file) and not cache and not remark:
+            formats[_detect_format(file)].append(file)
     if formats["text"] or formats["excel"]:  # plots and metadata lie beside tables
         if options.labelled and len({file.parent for file in formats["image"]}) < 2:
             formats["image"] = []
-        if any(set_of(file.name)[0] for file in formats["text"] + formats["excel"]) or options.label:
+        if any(parse_set_name(file.name)[0] for file in formats["text"] + formats["excel"]) or options.label:
             formats["leaf"] = []
-    for kind, chosen in formats.items():
-        top = [file for file in chosen if len(file.parts) == 1]
-        if chosen:
-            return kind, top if top and kind != "image" and not split_sets(chosen, by_file_name=False) else chosen
-    if ending := next((_ending(file) for file in files if _ending(file) in OTHER_IMAGE_ENDINGS), ""):
+    for kind, candidates in formats.items():
+        top = [file for file in candidates if len(file.parts) == 1]
+        if candidates:
+            use_top = top and kind != "image" and not split_sets(candidates, by_file_name=False)
+            return kind, top if use_top else candidates
+    if ending := next((_get_suffix(file) for file in files if _get_suffix(file) in OTHER_IMAGE_ENDINGS), ""):
         raise DataError(f"{root}: {ending} images cannot be read: convert them to PNG or JPEG")
     raise DataError(f"{root} holds no images, table or data of LEAF: set data.name to a file or another folder")
 
@@ -143,18 +143,18 @@ def _read_test_set(
         channels, height, width = train.array.shape[1:]
         options = replace(options, image_shape=(channels, height, width))
     try:
-        return _labelled_part(_read_files(root, files, kind, options), train)
+        return _drop_unlabelled(_read_files(root, files, kind, options), train)
     except MissingLabels:
         return None
 
 
-def _labelled_part(test: Samples, train: Samples) -> Samples | None:
+def _drop_unlabelled(test: Samples, train: Samples) -> Samples | None:
     """Return a test set without the label -1, which hides the class if the training set has no such label."""
     if not isinstance(test.labels, Numbers) or not isinstance(train.labels, Numbers) or not len(test):
         return test if len(test) else None
-    known = train.labels.values
+    train_labels = train.labels.values
     rows = test.labels.values != -1
-    if rows.all() or (known < 0).any() or (known != known.round()).any():
+    if rows.all() or (train_labels < 0).any() or (train_labels != train_labels.round()).any():
         return test
     if not rows.any():
         return None

@@ -1,4 +1,4 @@
-"""The files below a folder, and which of them their names assign to the training set and to the test set."""
+"""List the files below a folder, and assign them to the training and the test set by their names."""
 
 from __future__ import annotations
 
@@ -23,22 +23,21 @@ HIDDEN = re.compile(r"\..*|~\$.*|__MACOSX|__pycache__|@eaDir|\$RECYCLE\.BIN|Thum
 def list_files(root: Path) -> list[Path]:
     """Return the files below a folder in order, relative to it, and without hidden ones. It follows links."""
 
-    def refuse(error: OSError) -> None:
+    def raise_data_error(error: OSError) -> None:
         raise DataError(f"{error.filename} cannot be read: {error.strerror}")
 
     files: list[Path] = []
-    for folder, folders, names in os.walk(root, onerror=refuse, followlinks=True):
+    for folder, folders, names in os.walk(root, onerror=raise_data_error, followlinks=True):
         relative = Path(folder).relative_to(root)
-        above = {(root / parent).resolve() for parent in (relative, *relative.parents)}
-        folders[:] = [
-            name for name in folders if not HIDDEN.fullmatch(name) and Path(folder, name).resolve() not in above
-        ]
+        ancestors = {(root / parent).resolve() for parent in (relative, *relative.parents)}
+        visible = [name for name in folders if not HIDDEN.fullmatch(name)]
+        folders[:] = [name for name in visible if Path(folder, name).resolve() not in ancestors]
         files += [relative / name for name in names if not HIDDEN.fullmatch(name)]
     return sorted(files)
 
 
-def set_of(name: str) -> tuple[str, tuple[str, ...]]:
-    """Return the set that a name such as "seg_train" or "TestSet" tells, or "", and its other words."""
+def parse_set_name(name: str) -> tuple[str, tuple[str, ...]]:
+    """Return the set to which a name such as "seg_train" or "TestSet" refers, or "", and the name's other words."""
     words = re.findall(r"[^\W\d_]+|\d+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
     stems = [re.sub(r"(?<=.)(set|data)$", "", word) for word in words]
     sets = {SET_NAMES[stem] for stem in stems if stem in SET_NAMES}
@@ -53,10 +52,10 @@ def split_sets(files: Sequence[Path], by_file_name: bool) -> dict[str, dict[Path
     classes.
     """
     for level in range(max(len(file.parts) for file in files) - 1):
-        folders = {name: set_of(name) for name in {file.parts[level] for file in files if len(file.parts) > level + 1}}
-        for words in sorted(
-            {words for name, words in folders.values() if name == TRAIN}, key=lambda words: (len(words), words)
-        ):
+        names = {file.parts[level] for file in files if len(file.parts) > level + 1}
+        folders = {name: parse_set_name(name) for name in names}
+        candidates = {words for name, words in folders.values() if name == TRAIN}
+        for words in sorted(candidates, key=lambda words: (len(words), words)):
             sets: dict[str, dict[Path, Path]] = {}
             for file in files:
                 name, others = folders[file.parts[level]] if len(file.parts) > level + 1 else ("", ())
@@ -66,6 +65,6 @@ def split_sets(files: Sequence[Path], by_file_name: bool) -> dict[str, dict[Path
                 return sets
     sets = {}
     for file in files if by_file_name else ():
-        if name := set_of(file.name)[0]:
+        if name := parse_set_name(file.name)[0]:
             sets.setdefault(name, {})[file] = file
     return sets if TRAIN in sets and len(sets) > 1 else {}

@@ -20,7 +20,7 @@ from byzflow.learning.readers.columns import MissingLabels
 from byzflow.learning.samples import ReadOptions, Samples, Words
 
 ENDINGS = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".webp", ".avif", ".tif", ".tiff", ".ppm", ".pgm", ".pbm", ".gif")
-SIDE = 32  # pixels, for images of different sizes and for large ones
+RESIZED_SIDE = 32  # pixels, for images of different sizes and for large ones
 MAX_PIXELS = 2**20  # of an image that keeps its size
 MAX_VALUES = 2**31  # of all images together
 EXIF_ORIENTATION = 0x0112
@@ -41,7 +41,7 @@ def read_images(root: Path, files: Mapping[Path, Path], options: ReadOptions) ->
         raise DataError(f"{root}: images are divided by column:folder, which needs a folder of classes for each node")
     pixels, notes = decode_with_notes([root / file for file in files], options.image_shape, str(root))
     return Samples(
-        labels=Words.of([normalize(path.parent.name) for path in files.values()]) if stray is None else None,
+        labels=Words.from_cells([normalize(path.parent.name) for path in files.values()]) if stray is None else None,
         array=pixels,
         images=True,
         groups=np.array([path.parts[0] for path in files.values()]) if grouped else None,
@@ -63,24 +63,22 @@ def decode_with_notes(images: Sequence[Any], shape: Shape | None, source: str) -
     """Return the pixels as `decode_images` does, and notes on changes. Errors name `source`."""
     sizes, grey, several_frames = Counter[tuple[int, int]](), True, 0
     dtypes: dict[str, str] = {}
-    for place, file in enumerate(images):
-        with _open_image(file, source, place) as image:
-            sizes[image.size[::-1] if _orientation(image) in (5, 6, 7, 8) else image.size] += 1
-            dtypes.setdefault(dtype := _dtype(image), _name(file, source, place))
+    for index, file in enumerate(images):
+        with _open_image(file, source, index) as image:
+            sizes[image.size[::-1] if _read_orientation(image) in (5, 6, 7, 8) else image.size] += 1
+            dtypes.setdefault(dtype := _get_pixel_dtype(image), _name_image(file, source, index))
             grey = grey and (image.mode in ("L", "1") or dtype != "uint8")
             several_frames += image.format != "MPO" and getattr(image, "is_animated", False)
     if "uint8" in dtypes and len(dtypes) > 1:
         deep = next(name for dtype, name in dtypes.items() if dtype != "uint8")
-        raise DataError(
-            f"{dtypes['uint8']} has 8 bits for a pixel, and {deep} has more: save all images with one depth"
-        )
+        raise DataError(f"{dtypes['uint8']} has 8 bits for a pixel, and {deep} has more: save all with one depth")
     notes = [f"of {several_frames:,} images with several frames, only the first is used"] * bool(several_frames)
     if shape is None:
-        width, height = next(iter(sizes), (SIDE, SIDE))
+        width, height = next(iter(sizes), (RESIZED_SIDE, RESIZED_SIDE))
         if len(sizes) > 1 or width * height > MAX_PIXELS:
-            which = f"{len(sizes)} sizes" if len(sizes) > 1 else f"{width} x {height}"
-            notes.append(f"images of {which} are resized to {SIDE} x {SIDE}")
-            width = height = SIDE
+            original = f"{len(sizes)} sizes" if len(sizes) > 1 else f"{width} x {height}"
+            notes.append(f"images of {original} are resized to {RESIZED_SIDE} x {RESIZED_SIDE}")
+            width = height = RESIZED_SIDE
         shape = (1 if grey else 3, height, width)
     if shape[0] not in (1, 3):
         raise DataError(f"{source}: images have 1 or 3 channels, and {shape[0]} are needed: use an .npz file")
@@ -90,23 +88,23 @@ def decode_with_notes(images: Sequence[Any], shape: Shape | None, source: str) -
             f"{MAX_VALUES:,}: resize them"
         )
     pixels = np.empty((len(images), *shape), np.result_type(np.uint8, *dtypes))
-    for place, file in enumerate(images):
-        with _open_image(file, source, place) as image:
+    for index, file in enumerate(images):
+        with _open_image(file, source, index) as image:
             if image is not file and prod(image.size) > MAX_PIXELS:
                 image.draft(None, (2 * max(shape[1:]),) * 2)  # JPEG decodes a smaller image much faster
-            values = _pixels(image, shape)
+            values = _convert_to_pixels(image, shape)
             if not np.isfinite(values).all():
-                raise DataError(f"{_name(file, source, place)} has pixels that are NaN or infinite: fill them")
-            pixels[place] = values.round() if pixels.dtype == np.uint16 else values
+                raise DataError(f"{_name_image(file, source, index)} has pixels that are NaN or infinite: fill them")
+            pixels[index] = values.round() if pixels.dtype == np.uint16 else values
     return pixels, tuple(notes)
 
 
-def _name(file: Any, source: str, place: int) -> str:
-    return str(file) if isinstance(file, Path | str) else f"{source}: image {place + 1}"
+def _name_image(file: Any, source: str, index: int) -> str:
+    return str(file) if isinstance(file, Path | str) else f"{source}: image {index + 1}"
 
 
 @contextmanager
-def _open_image(file: Any, source: str, place: int) -> Iterator[Any]:
+def _open_image(file: Any, source: str, index: int) -> Iterator[Any]:
     """Open an image, and turn the errors of the block into DataError."""
     try:
         from PIL import Image
@@ -126,28 +124,28 @@ def _open_image(file: Any, source: str, place: int) -> Iterator[Any]:
     except (DataError, MemoryError):
         raise
     except Exception as error:  # a broken file raises almost any
-        name = _name(file, source, place)
-        raise DataError(f"{name} is no image that can be read ({one_line(error)}): replace or delete it") from None
+        name = _name_image(file, source, index)
+        raise DataError(f"{name} is not a readable image ({one_line(error)}): replace or delete it") from None
 
 
-def _orientation(image: Any) -> int:
+def _read_orientation(image: Any) -> int:
     """Return how EXIF turns an image, from 1 for not at all to 8."""
     if "exif" not in image.info:  # PNG would be decoded to look for it, and Pillow turns TIFF itself
         return 1
     return int(image.getexif().get(EXIF_ORIENTATION, 1))
 
 
-def _dtype(image: Any) -> str:
+def _get_pixel_dtype(image: Any) -> str:
     return "uint16" if image.mode.startswith("I;16") else "float32" if image.mode in ("I", "F") else "uint8"
 
 
-def _pixels(image: Any, shape: Shape) -> NDArray[Any]:
+def _convert_to_pixels(image: Any, shape: Shape) -> NDArray[Any]:
     """Return an upright image as an array of this shape, or with one channel."""
     from PIL import Image, ImageOps
 
-    if _orientation(image) != 1:
+    if _read_orientation(image) != 1:
         image = ImageOps.exif_transpose(image)
-    if _dtype(image) != "uint8":  # `convert` would cut all values at 255
+    if _get_pixel_dtype(image) != "uint8":  # `convert` would cut all values at 255
         image = Image.fromarray(np.asarray(image).astype(np.float32))
     else:
         if image.mode in ("RGBA", "LA", "PA") or "transparency" in image.info:

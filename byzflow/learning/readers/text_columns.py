@@ -24,14 +24,14 @@ AMBIGUOUS = {mark: re.compile(rf"\n[-+]?[1-9]\d?\d?[{mark}]\d\d\d(?![\deE])") fo
 
 @dataclass(slots=True)
 class Occurrence:
-    """The first cell of some form, its place, and the number of such cells."""
+    """The first cell of some form, its line, and the number of such cells."""
 
     cell: str
     line: int
     count: int = 0
 
 
-def fits_float32(values: NDArray[Any]) -> bool:
+def can_fit_float32(values: NDArray[Any]) -> bool:
     """Return whether float32 keeps whole numbers exact, and others to a 100,000th of their range."""
     largest, smallest = float(np.fmax.reduce(values, initial=-np.inf)), float(np.fmin.reduce(values, initial=np.inf))
     size = max(largest, -smallest)
@@ -41,18 +41,18 @@ def fits_float32(values: NDArray[Any]) -> bool:
 
 
 @lru_cache(maxsize=64)
-def _missing_as_nan(missing: frozenset[str]) -> dict[str, str]:
+def _map_missing_to_nan(missing: frozenset[str]) -> dict[str, str]:
     return dict.fromkeys([*MISSING, *(cell for cell in missing if "." not in cell and "," not in cell)], "nan")
 
 
 @lru_cache(maxsize=64)
-def missing_numbers(missing: frozenset[str]) -> tuple[float, ...]:
+def parse_missing_numbers(missing: frozenset[str]) -> tuple[float, ...]:
     """Return the numbers among cells that are missing values: -999 also stands for -999.0."""
     return tuple(number.value for number in map(parse_number, missing) if number and not (number.unit or number.limit))
 
 
 class NumberBuilder:
-    """Reads cells as numbers, and counts the forms that it meets. Cells that are no numbers become NaN.
+    """Reads cells as numbers, and counts the forms that it meets. Non-numeric cells become NaN.
 
     `thousands` holds the marks that separate thousands in a cell such as 22,161. `missing` is in lower case.
     Room for `rows` is taken at once, as many arrays that grow side by side leave gaps in memory. With `narrow`, the
@@ -86,14 +86,13 @@ class NumberBuilder:
         """Cells that are no plain numbers, by ("word", the word), ("unit", the unit), ("limit", "") or ("bool", "")."""
 
     def add(self, cells: Sequence[str], lines: Sequence[int]) -> None:
-        """Append the cells of these lines."""
         values = self._parse_plain(cells, lines)
         if values is None:
-            values = self._parse_each(cells, lines)
-        for code in missing_numbers(self.missing):
+            values = self._parse_distinct(cells, lines)
+        for code in parse_missing_numbers(self.missing):
             values[values == code] = nan
         end, dtype = self._size + len(values), self._values.dtype
-        if dtype == np.float32 and not fits_float32(values):
+        if dtype == np.float32 and not can_fit_float32(values):
             dtype = values.dtype
         if end > len(self._values) or dtype != self._values.dtype:
             larger = np.empty(2 * end if end > len(self._values) else len(self._values), dtype)
@@ -117,9 +116,8 @@ class NumberBuilder:
         if len(texts) != len(cells) or (mark == "," and "." in text):
             return None
         try:
-            values = np.fromiter(
-                map(float, map(_missing_as_nan(self.missing).get, texts, texts)), np.float64, len(cells)
-            )
+            numerals = map(_map_missing_to_nan(self.missing).get, texts, texts)
+            values = np.fromiter(map(float, numerals), np.float64, len(cells))
         except ValueError:
             return None
         count = int(np.count_nonzero(values == values))
@@ -134,7 +132,7 @@ class NumberBuilder:
                 self.ambiguous.setdefault(mark, Occurrence(ambiguous[0][1:], line)).count += len(ambiguous)
         return values
 
-    def _parse_each(self, cells: Sequence[str], lines: Sequence[int]) -> NDArray[Any]:
+    def _parse_distinct(self, cells: Sequence[str], lines: Sequence[int]) -> NDArray[Any]:
         distinct: dict[str, Occurrence] = {}
         for cell, line in zip(cells, lines, strict=True):
             if cell not in distinct:
@@ -176,7 +174,7 @@ class NumberBuilder:
             return round(number.value * 1000, 6)
         return number.value
 
-    def stray_cells(self) -> list[Occurrence]:
+    def list_stray_cells(self) -> list[Occurrence]:
         """Return the forms that keep the column from being one of numbers: words, and units that only some have."""
         units = {unit: cell for (kind, unit), cell in self.forms.items() if kind == "unit"}
         strays = [cell for (kind, _), cell in self.forms.items() if kind == "word"]
@@ -197,24 +195,22 @@ class WordBuilder:
         self.spellings: dict[str, int] = {}
 
     @property
-    def overflowed(self) -> bool:
+    def has_overflowed(self) -> bool:
         """Whether it gave up. `spellings` then holds some of the cells."""
         return len(self.spellings) > self.limit
 
     def add(self, cells: Sequence[str]) -> None:
-        """Append cells."""
-        for cell in () if self.overflowed else dict.fromkeys(cells):
+        for cell in () if self.has_overflowed else dict.fromkeys(cells):
             self.spellings.setdefault(cell, len(self.spellings))
-            if self.overflowed:
+            if self.has_overflowed:
                 self._codes = array("b")
                 break
-        if not self.overflowed:
+        if not self.has_overflowed:
             if len(self.spellings) >= 1 << (8 * self._codes.itemsize - 1):
                 self._codes = array("h" if len(self.spellings) < 1 << 15 else "i", self._codes)
             self._codes.extend(map(self.spellings.__getitem__, cells))
 
-    def column(self) -> Words:
-        """Return the cells as they are spelt."""
+    def build_column(self) -> Words:
         return Words(np.frombuffer(self._codes, self._codes.typecode), tuple(self.spellings))
 
 

@@ -56,12 +56,12 @@ class TextTable:
         self.excel = path.suffix.lower() in EXCEL_ENDINGS
         self.separator = ""
         if not self.excel:
-            with _read_errors(path):
+            with _translate_read_errors(path):
                 self._encoding = self._detect_encoding()
-                with closing(self._lines()) as lines:
-                    self.separator = _detect_separator(list(_sample(lines, len)))
-        with closing(self._rows()) as rows:
-            sample = list(_sample(rows, lambda row: sum(map(len, row[1]))))
+                with closing(self._read_lines()) as lines:
+                    self.separator = _detect_separator(list(_take_sample(lines, len)))
+        with closing(self._read_rows()) as rows:
+            sample = list(_take_sample(rows, lambda row: sum(map(len, row[1]))))
         if not sample:
             raise DataError(f"{path} is empty: it needs a row with the names of its columns")
         self._chunk_rows = max(MIN_CHUNK_ROWS, CHUNK_CHARS // max(sum(map(len, row)) + len(row) for _, row in sample))
@@ -76,15 +76,15 @@ class TextTable:
         """Return about the number of lines, quickly; 0 for a workbook."""
         if self.excel:
             return 0
-        with _read_errors(self.path), _open_bytes(self.path) as file:
+        with _translate_read_errors(self.path), _open_bytes(self.path) as file:
             blocks = iter(lambda: file.read(1 << 18), b"")
             return 1 + sum(block.count(b"\n") or block.count(b"\r") for block in blocks)
 
-    def chunks(self) -> Iterator[list[Row]]:
+    def read_chunks(self) -> Iterator[list[Row]]:
         """Yield the rows of data, some at a time. Raises DataError for a row with another number of cells."""
         width, chunk, footer = len(self.names), list[Row](), list[Row]()
-        named_width = max((place + 1 for place, name in enumerate(self.names) if name), default=width)
-        with closing(self._rows()) as rows:
+        named_width = max((index + 1 for index, name in enumerate(self.names) if name), default=width)
+        with closing(self._read_rows()) as rows:
             for line, row in rows:
                 if line < self._first_line or row == self._header:  # files that were joined repeat their names
                     continue
@@ -93,7 +93,7 @@ class TextTable:
                         continue
                     if len(row) >= named_width and not "".join(row[width:]).strip():
                         row = (row + [""] * width)[:width]
-                    elif len(footer) < MAX_FOOTER_ROWS and len(row) < width and _is_text(row):
+                    elif len(footer) < MAX_FOOTER_ROWS and len(row) < width and _is_remark(row):
                         footer.append((line, row))
                         continue
                 if footer or len(row) != width:
@@ -111,14 +111,15 @@ class TextTable:
         if chunk:
             yield chunk
 
-    def _rows(self) -> Generator[Row, None, None]:
+    def _read_rows(self) -> Generator[Row, None, None]:
         """Yield the rows that are not empty."""
-        with _read_errors(self.path), closing(self._sheet_rows() if self.excel else self._csv_rows()) as rows:
+        read = self._read_sheet_rows if self.excel else self._read_csv_rows
+        with _translate_read_errors(self.path), closing(read()) as rows:
             yield from (row for row in rows if row[1] and (row[1][0].strip() or "".join(row[1]).strip()))
 
-    def _csv_rows(self) -> Generator[Row, None, None]:
-        with closing(self._lines()) as lines:
-            reader, line = _split(chain(lines, [_END]), self.separator), 1
+    def _read_csv_rows(self) -> Generator[Row, None, None]:
+        with closing(self._read_lines()) as lines:
+            reader, line = _make_csv_reader(chain(lines, [_END]), self.separator), 1
             for row in reader:
                 if row and row[-1].endswith(_END):
                     if row != [_END]:
@@ -128,7 +129,7 @@ class TextTable:
                     yield line, row
                 line = reader.line_num + 1
 
-    def _lines(self) -> Generator[str, None, None]:
+    def _read_lines(self) -> Generator[str, None, None]:
         with _open_bytes(self.path) as file, io.TextIOWrapper(file, self._encoding) as text:
             while line := text.readline(MAX_LINE_CHARS):
                 if len(line) == MAX_LINE_CHARS:
@@ -150,7 +151,7 @@ class TextTable:
             while block:
                 if b"\0" in block:
                     line += block.count(b"\n", 0, block.index(0))
-                    raise DataError(f"{self.path}, line {line}: a zero byte is no text: {SAVE_AS_UTF8}")
+                    raise DataError(f"{self.path}, line {line}: invalid zero byte in text: {SAVE_AS_UTF8}")
                 try:
                     ascii_only &= decoder.decode(block).isascii()
                 except UnicodeDecodeError as error:
@@ -160,7 +161,7 @@ class TextTable:
                     if not ascii_only or sum(map(len, runs)) > 1.5 * len(runs):
                         raise DataError(f"{self.path}, line {line}: is not UTF-8: {SAVE_AS_UTF8}") from None
                     word = re.findall(rb"\w{0,20}[\x80-\xff]+\w{0,20}", block)[:1] or [b""]
-                    mac = b"\r" in block and b"\n" not in block  # so ends Excel's "CSV (Macintosh)" its lines
+                    mac = b"\r" in block and b"\n" not in block  # the line ends of Excel's "CSV (Macintosh)"
                     encoding, name = ("mac-roman", "Mac Roman") if mac else ("cp1252", "Windows-1252")
                     self.notes[f"read as {name}, as in {word[0].decode(encoding)!r}"] = None
                     return encoding
@@ -168,17 +169,15 @@ class TextTable:
                 block = file.read(1 << 18)
         return "utf-8"
 
-    def _sheet_rows(self) -> Generator[Row, None, None]:
+    def _read_sheet_rows(self) -> Generator[Row, None, None]:
         """Yield the rows of one visible sheet: the first that has a known name, or else several columns."""
         try:
             import openpyxl  # type: ignore[import-untyped, unused-ignore]
         except ImportError:
-            raise DataError(
-                f'{self.path} needs openpyxl: pip install openpyxl, or save it in Excel as "CSV UTF-8"'
-            ) from None
+            raise DataError(f'{self.path} needs openpyxl: pip install openpyxl, or save it as "CSV UTF-8"') from None
 
-        def rank(sheet: Any) -> tuple[bool, int]:
-            rows = [row for _, row in islice(_cells_of_sheet(sheet), SAMPLE_ROWS)]
+        def rank_sheet(sheet: Any) -> tuple[bool, int]:
+            rows = [row for _, row in islice(_read_sheet_cells(sheet), SAMPLE_ROWS)]
             names = {normalize(cell).casefold() for row in rows[:MIN_SAMPLE_ROWS] for cell in row if cell}
             return not names.isdisjoint(self._known_names), min(2, max(map(len, rows), default=0))
 
@@ -187,10 +186,10 @@ class TextTable:
                 with warnings.catch_warnings(action="ignore"):  # about styles and extensions
                     book = openpyxl.load_workbook(file, read_only=True, data_only=True)
                 sheets = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
-                sheet = max(sheets, key=rank)
+                sheet = max(sheets, key=rank_sheet)
                 if len(sheets) > 1:
                     self.notes[f"of {len(sheets)} sheets, only {sheet.title!r} is read"] = None
-                yield from _cells_of_sheet(sheet)
+                yield from _read_sheet_cells(sheet)
         except MemoryError:
             raise
         except Exception as error:  # a broken workbook raises almost any
@@ -205,7 +204,7 @@ def check_not_pointer(path: Path, start: bytes) -> None:
         raise DataError(f"{path} is only a pointer to a file of Git LFS: run `git lfs pull`")
 
 
-def _cells_of_sheet(sheet: Any) -> Iterator[Row]:
+def _read_sheet_cells(sheet: Any) -> Iterator[Row]:
     """Yield the rows of a sheet as text, each as wide as the widest one so far."""
     sheet.reset_dimensions()  # some programs write a wrong size
     rows, width = enumerate(sheet.iter_rows(values_only=True), 1), 0
@@ -223,8 +222,7 @@ def _cells_of_sheet(sheet: Any) -> Iterator[Row]:
 
 
 @contextmanager
-def _read_errors(path: Path) -> Iterator[None]:
-    """Turn the errors of reading, unpacking and decoding a file into DataError."""
+def _translate_read_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except UnicodeError:
@@ -235,7 +233,7 @@ def _read_errors(path: Path) -> Iterator[None]:
 
 @contextmanager
 def _open_bytes(path: Path) -> Iterator[IO[bytes]]:
-    """Open a file. Its first bytes tell whether it is compressed."""
+    """Open a file, and decompress it if its first bytes show that it is compressed."""
     with ExitStack() as stack:
         file: Any = stack.enter_context(path.open("rb"))
         start = file.peek(10)
@@ -253,7 +251,7 @@ def _open_bytes(path: Path) -> Iterator[IO[bytes]]:
         yield file
 
 
-def _split(lines: Iterable[str], separator: str) -> Any:
+def _make_csv_reader(lines: Iterable[str], separator: str) -> Any:
     """Return a CSV reader. The separator " " stands for any run of spaces and tabs."""
     csv.field_size_limit(max(csv.field_size_limit(), MAX_LINE_CHARS))
     if separator == " ":
@@ -261,12 +259,11 @@ def _split(lines: Iterable[str], separator: str) -> Any:
     return csv.reader(lines, delimiter=separator, skipinitialspace=True)
 
 
-def _sample(items: Iterable[Any], size_of: Any) -> Iterator[Any]:
-    """Yield the first lines or rows."""
+def _take_sample(items: Iterable[Any], get_size: Any) -> Iterator[Any]:
     size = 0
     for count, item in enumerate(islice(items, SAMPLE_ROWS), 1):
         yield item
-        size += size_of(item)
+        size += get_size(item)
         if size > SAMPLE_CHARS and count >= MIN_SAMPLE_ROWS:
             return
 
@@ -275,45 +272,45 @@ def _detect_separator(lines: Sequence[str]) -> str:
     """Return the separator that gives the most rows of one width."""
     if lines and (declared := re.match(r'"?sep=(.)', lines[0])):
         return declared[1]
-    counts = {mark: _usual_width(list(_split(lines, mark)))[1] for mark in SEPARATORS}
+    counts = {mark: _find_usual_width(list(_make_csv_reader(lines, mark)))[1] for mark in SEPARATORS}
     separator, filled = max(counts, key=counts.__getitem__), sum(bool(line.strip()) for line in lines)
-    if counts[separator] < filled / 2 and _usual_width(list(_split(lines, " ")))[1] > 0.8 * filled:
+    if counts[separator] < filled / 2 and _find_usual_width(list(_make_csv_reader(lines, " ")))[1] > 0.8 * filled:
         return " "
     return separator
 
 
-def _usual_width(rows: Sequence[Sequence[str]]) -> tuple[int, int]:
+def _find_usual_width(rows: Sequence[Sequence[str]]) -> tuple[int, int]:
     """Return the most frequent width above 1, and the number of rows that have it."""
     widths = Counter(len(row) for row in rows if len(row) > 1)
     return max(widths.items(), key=lambda item: item[::-1], default=(1, 0))
 
 
-def _is_value(cell: str) -> bool:
+def _is_number_or_date(cell: str) -> bool:
     """Return whether a cell holds a number or a date, as a name of a column rarely does."""
     number = parse_number(cell := normalize(cell))
     return (number is not None and not number.unit.isalpha()) or is_date(cell)
 
 
-def _is_text(row: Sequence[str]) -> bool:
+def _is_remark(row: Sequence[str]) -> bool:
     """Return whether a row looks like a remark, and not like data that were cut."""
-    return not _is_value(row[0]) and (len(row) == 1 or not any(map(_is_value, row[2:])))
+    return not _is_number_or_date(row[0]) and (len(row) == 1 or not any(map(_is_number_or_date, row[2:])))
 
 
 def _find_header(
     rows: Sequence[list[str]], header: bool | None, known_names: Collection[str]
 ) -> tuple[int, list[str], bool]:
     """Return the index of the table's first row, its cells unless they are data, and whether they are names."""
-    width, _ = _usual_width(rows)
-    used = sum(any(row[place] for row in rows if len(row) == width) for place in range(width))
-    full = (place for place, row in enumerate(rows) if len(row) == width and used < 2 * sum(map(bool, row)))
+    width, _ = _find_usual_width(rows)
+    used = sum(any(row[index] for row in rows if len(row) == width) for index in range(width))
+    full = (index for index, row in enumerate(rows) if len(row) == width and used < 2 * sum(map(bool, row)))
     first = next(full, 0)
     if first + 1 < len(rows) and rows[first][0].startswith("#") and rows[first + 1][0].startswith("#"):
-        first = next((place for place in range(first, len(rows)) if not rows[place][0].startswith("#")), first)
+        first = next((index for index in range(first, len(rows)) if not rows[index][0].startswith("#")), first)
     cells, body = rows[first], [row for row in rows[first + 1 :] if len(row) == len(rows[first])]
     if header is False:
         return first, [], False
-    named = _holds_names(cells, body, known_names)
-    if not named and first and len(above := rows[first - 1]) > 1 and _holds_names(above, [], known_names):
+    named = _is_header(cells, body, known_names)
+    if not named and first and len(above := rows[first - 1]) > 1 and _is_header(above, [], known_names):
         if len(above) == width - 1:  # R has no name for its row names; other programs end rows with a separator
             return first - 1, ["", *above] if any(row[-1] for row in [cells, *body]) else [*above, ""], True
         if all(above):  # the names have a separator too many, or the rows lack cells
@@ -322,26 +319,26 @@ def _find_header(
             return first - 1, above, True
     if named or header:
         return first, cells, True
-    numbered = width > 3 and cells == [str(place) for place in range(width)]  # as pandas saves an array
+    numbered = width > 3 and cells == [str(index) for index in range(width)]  # as pandas saves an array
     return first, cells if numbered and not all(cell.isdigit() for row in body for cell in row) else [], False
 
 
-def _holds_names(row: Sequence[str], body: Sequence[Sequence[str]], known_names: Collection[str]) -> bool:
+def _is_header(row: Sequence[str], body: Sequence[Sequence[str]], known_names: Collection[str]) -> bool:
     """Return whether a row names the columns, some of which may have numbers for names."""
     cells = [normalize(cell) for cell in row]
-    values = [cell for cell in cells if _is_value(cell)]
+    values = [cell for cell in cells if _is_number_or_date(cell)]
     no_words = MISSING | set(values)
-    words = [(place, cell) for place, cell in enumerate(cells) if cell not in no_words]
+    words = [(index, cell) for index, cell in enumerate(cells) if cell not in no_words]
     repeated = 0
-    for place, word in words:
-        below = {line[place].strip() for line in body if line != row} - MISSING
+    for index, word in words:
+        below = {line[index].strip() for line in body if line != row} - MISSING
         repeated += word in below
-        if word not in below and (word.casefold() in known_names or (below and all(map(_is_value, below)))):
+        if word not in below and (word.casefold() in known_names or (below and all(map(_is_number_or_date, below)))):
             return True
     if not values:
         return 2 * repeated < len(words)
-    years = [place for place, cell in enumerate(cells) if _YEAR.fullmatch(cell)]
+    years = [index for index, cell in enumerate(cells) if _YEAR.fullmatch(cell)]
     if body and len(years) == len(values) and not any(_YEAR.match(line[at]) for line in body for at in years):
         return len(words) > repeated
-    counts = any(values == [str(place) for place in range(start, start + len(values))] for start in (0, 1))
+    counts = any(values == [str(index) for index in range(start, start + len(values))] for start in (0, 1))
     return counts and len(values) > 2 and len(words) > repeated

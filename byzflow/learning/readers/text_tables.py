@@ -23,7 +23,6 @@ NEVER_LABELS = MISSING - {"-", "None", "NA"}
 
 
 def read_text_tables(paths: Sequence[Path], options: ReadOptions) -> Table:
-    """Return the columns of files that have the same ones. Raises DataError."""
     return _TextReader(paths, options).read()
 
 
@@ -31,8 +30,8 @@ class _TextReader:
     """Reads all columns once, as numbers and as words. It reads a column again if its late cells change the kind."""
 
     def __init__(self, paths: Sequence[Path], options: ReadOptions) -> None:
-        known = {*LABEL_NAMES, options.label, options.group, *(name for name, _ in options.kinds)}
-        self.files = [TextTable(path, options.header, {name.casefold() for name in known}) for path in paths]
+        expected_names = {*LABEL_NAMES, options.label, options.group, *(name for name, _ in options.kinds)}
+        self.files = [TextTable(path, options.header, {name.casefold() for name in expected_names}) for path in paths]
         self.names = [rename_duplicates(file.names) for file in self.files]
         check_same_names(paths, self.names)
         self.path = paths[0] if len(paths) == 1 else paths[0].parent
@@ -44,66 +43,65 @@ class _TextReader:
         self.words: dict[str, WordBuilder] = {}
 
     def read(self) -> Table:
-        """Return the table."""
         layout, rows = self.layout, sum(file.count_lines() for file in self.files)
         narrow = rows * len(layout.names) > FLOAT64_CELLS
         for name in layout.used:
-            if layout.kind(name) != "word" or name == layout.label:
-                self.numbers[name] = NumberBuilder(layout.missing(name), "", rows, narrow and name != layout.label)
-            if layout.kind(name) == "word" or name in (layout.label, layout.group):
+            if layout.get_kind(name) != "word" or name == layout.label:
+                self.numbers[name] = NumberBuilder(layout.get_missing(name), "", rows, narrow and name != layout.label)
+            if layout.get_kind(name) == "word" or name in (layout.label, layout.group):
                 self.words[name] = WordBuilder(MAX_SPELLINGS if name == layout.label else NO_LIMIT)
-        self._scan(self.numbers, self.words, first=True)
-        numeric = {name for name in self.numbers if self._holds_numbers(name)}
+        self._feed_builders(self.numbers, self.words, is_first=True)
+        numeric = {name for name in self.numbers if self._is_numeric(name)}
         decimals = {mark for name in numeric for mark in self.numbers[name].decimals}
         numbers = {
-            name: NumberBuilder(layout.missing(name), marks, rows, narrow)
+            name: NumberBuilder(layout.get_missing(name), marks, rows, narrow)
             for name in layout.used
-            if name in numeric and (marks := self._thousands_marks(name, decimals))
+            if name in numeric and (marks := self._detect_thousands_marks(name, decimals))
         }
-        words = {
-            name: WordBuilder(MAX_SPELLINGS) for name in layout.used if name not in numeric and name not in self.words
-        }
-        if layout.label in self.words and layout.label not in numeric and self.words[layout.label].overflowed:
+        unread = [name for name in layout.used if name not in numeric and name not in self.words]
+        words = {name: WordBuilder(MAX_SPELLINGS) for name in unread}
+        if layout.label in self.words and layout.label not in numeric and self.words[layout.label].has_overflowed:
             words[layout.label] = WordBuilder(NO_LIMIT)
         if numbers or words:
-            self._scan(numbers, words, first=False)
+            self._feed_builders(numbers, words, is_first=False)
             self.numbers |= numbers
             self.words |= words
-        columns = {name: self._column(name, name in numeric) for name in layout.used}
+        columns = {name: self._build_column(name, name in numeric) for name in layout.used}
         notes = [note for file in self.files for note in file.notes]
-        return Table(layout, columns, self.rows, self.unlabelled, [*dict.fromkeys(notes), *self._cell_notes()])
+        return Table(layout, columns, self.rows, self.unlabelled, [*dict.fromkeys(notes), *self._format_guess_notes()])
 
-    def _cell_notes(self) -> Iterator[str]:
+    def _format_guess_notes(self) -> Iterator[str]:
         for examples in self.guesses.values():
             name, example = next(iter(examples.items()))
             yield f"in column {name}" + f" and {len(examples) - 1:,} more" * (len(examples) > 1) + f", {example}"
 
-    def _scan(self, numbers: dict[str, NumberBuilder], words: dict[str, WordBuilder], first: bool) -> None:
+    def _feed_builders(self, numbers: dict[str, NumberBuilder], words: dict[str, WordBuilder], is_first: bool) -> None:
         """Feed the builders. In the first scan, a column whose first rows hold words gets a builder of words."""
         label = self.layout.label if self.options.labelled else None
-        no_labels = NEVER_LABELS | self.layout.missing(label or "")
+        no_labels = NEVER_LABELS | self.layout.get_missing(label or "")
         self.rows, self.unlabelled = 0, Counter()
         for file, names in zip(self.files, self.names, strict=True):
-            for chunk in file.chunks():
+            for chunk in file.read_chunks():
                 if label is not None:  # such a row may be a sum or a remark, and must not decide any kind
-                    place = names.index(label)
+                    index = names.index(label)
                     absent = {
                         cell
-                        for cell in {row[place] for _, row in chunk}
-                        if cell.strip() in no_labels or cell.strip().casefold() in self.layout.missing(label)
+                        for cell in {row[index] for _, row in chunk}
+                        if cell.strip() in no_labels or cell.strip().casefold() in self.layout.get_missing(label)
                     }
                     if absent:
-                        self.unlabelled.update(row[place].strip() for _, row in chunk if row[place] in absent)
-                        chunk[:] = [(line, row) for line, row in chunk if row[place] not in absent]
+                        self.unlabelled.update(row[index].strip() for _, row in chunk if row[index] in absent)
+                        chunk[:] = [(line, row) for line, row in chunk if row[index] not in absent]
                 if not chunk:
                     continue
                 lines, rows = zip(*chunk, strict=True)
                 for name, cells in zip(names, zip(*rows, strict=True), strict=True):
                     if (builder := numbers.get(name)) is not None:
                         builder.add(cells, lines)
-                        if first and not self.rows and builder.forms:
+                        if is_first and not self.rows and builder.forms:
                             words.setdefault(name, WordBuilder(MAX_SPELLINGS))
-                        if builder.words > MAX_SPELLINGS and not builder.count and self.layout.kind(name) != "number":
+                        only_words = builder.words > MAX_SPELLINGS and not builder.count
+                        if only_words and self.layout.get_kind(name) != "number":
                             del numbers[name]
                     if name in words:
                         words[name].add(cells)
@@ -111,12 +109,12 @@ class _TextReader:
                 del rows
                 chunk.clear()  # before the next one is read
 
-    def _holds_numbers(self, name: str) -> bool:
+    def _is_numeric(self, name: str) -> bool:
         """Return whether a column is one of numbers. Raises DataError for numbers with a few words among them."""
-        builder, kind = self.numbers[name], self.layout.kind(name)
+        builder, kind = self.numbers[name], self.layout.get_kind(name)
         if not builder.forms:
             return True
-        strays, values = builder.stray_cells(), builder.values[:10_000]
+        strays, values = builder.list_stray_cells(), builder.values[:10_000]
         distinct = len(np.unique(values[values == values]))
         if not strays:
             forms = {form for form, unit in builder.forms if form != "unit" or unit not in f"%{CURRENCIES}"}
@@ -125,19 +123,18 @@ class _TextReader:
             return distinct > (10 if "unit" in forms or name == self.layout.label else 4)  # else they name ranges
         share = 1 - max(builder.words, sum(stray.count for stray in strays)) / (builder.count + builder.words)
         codes = share <= 0 or len(strays) > MAX_WORDS // 2 or name in (self.layout.label, self.layout.group)
-        if kind == "number" or (
-            not codes and ((distinct >= 5 and share >= 0.8) or (distinct > 10 and len(strays) <= 5))
-        ):
+        mostly_numbers = (distinct >= 5 and share >= 0.8) or (distinct > 10 and len(strays) <= 5)
+        if kind == "number" or (mostly_numbers and not codes):
             stray = min(strays, key=lambda stray: (stray.count, stray.line))
-            what = "has numbers, and" if builder.count else "must hold numbers, got"
+            problem = "has numbers, and" if builder.count else "must hold numbers, got"
             raise DataError(
-                f"{self.path}, line {stray.line}: column {name} {what} {stray.cell!r}: correct this cell, add it to "
+                f"{self.path}, line {stray.line}: column {name} {problem} {stray.cell!r}: correct this cell, add it to "
                 "data.missing, or add the column to data.exclude"
             )
         return False
 
-    def _thousands_marks(self, name: str, file_decimals: set[str]) -> str:
-        """Return the marks that separate thousands in cells such as 22,161. Raises DataError if nothing tells it."""
+    def _detect_thousands_marks(self, name: str, file_decimals: set[str]) -> str:
+        """Return the marks that separate thousands in cells such as 22,161. Raises DataError if they are ambiguous."""
         builder, file, marks = self.numbers[name], self.files[0], ""
         for mark, example in builder.ambiguous.items():
             usual = "," if file.separator == ";" else "."
@@ -167,20 +164,21 @@ class _TextReader:
                 self.guesses.setdefault(mark, {})[name] = f"{example.cell} is read as {example.cell.replace(mark, '')}"
         return marks
 
-    def _column(self, name: str, numeric: bool) -> Column | str:
+    def _build_column(self, name: str, numeric: bool) -> Column | str:
         """Return a column, or the reason why it is not used."""
-        numbers, words, missing = self.numbers.pop(name, None), self.words.pop(name, None), self.layout.missing(name)
-        if name in (self.layout.label, self.layout.group) and words is not None and not words.overflowed:
-            spelt = words.column()
+        numbers, words = self.numbers.pop(name, None), self.words.pop(name, None)
+        missing = self.layout.get_missing(name)
+        if name in (self.layout.label, self.layout.group) and words is not None and not words.has_overflowed:
+            spelt = words.build_column()
             cells = {normalize(cell) for cell in spelt.words}
             absent = {cell for cell in cells if cell in NEVER_LABELS or cell.casefold() in missing}
             if not numeric or (numbers is not None and not numbers.count):
-                return merge_words(spelt, absent | _missing_classes(cells - absent), ignore_case=False)
+                return merge_words(spelt, absent | _find_missing_markers(cells - absent), ignore_case=False)
             absent |= {cell for cell in cells if cell.casefold() in MISSING_NUMBERS}
             if {cell.casefold() for cell in cells - absent} <= BOOLEANS.keys():
                 titled = Words(spelt.codes, tuple(c if c in absent else c.title() for c in map(normalize, spelt.words)))
                 return merge_words(titled, absent, ignore_case=False)
-            if self.layout.kind(name) != "number" and _are_codes(cells - absent):
+            if self.layout.get_kind(name) != "number" and _is_code_set(cells - absent):
                 return merge_words(spelt, absent, ignore_case=False)
         if numeric:
             assert numbers is not None
@@ -188,14 +186,14 @@ class _TextReader:
                 self.guesses.setdefault("limit", {})[name] = f"a cell such as {limit.cell!r} counts as its limit"
             return Numbers(numbers.values)
         assert words is not None
-        if words.overflowed:
+        if words.has_overflowed:
             dates = sum(is_date(cell.strip()) for cell in words.spellings) > MAX_SPELLINGS / 2
             return "it holds dates or times" if dates else f"it has more than {MAX_WORDS} different words"
         absent = {cell for cell in map(normalize, words.spellings) if cell in MISSING or cell.casefold() in missing}
-        return as_input(merge_words(words.column(), absent, ignore_case=True), self.layout.kind(name))
+        return as_input(merge_words(words.build_column(), absent, ignore_case=True), self.layout.get_kind(name))
 
 
-def _missing_classes(classes: set[str]) -> set[str]:
+def _find_missing_markers(classes: set[str]) -> set[str]:
     """Return the labels that mean "missing" here. "-" is a class beside "+", and NA among codes such as EU."""
     others = classes - {"-", "NA"}
     missing = set()
@@ -206,7 +204,7 @@ def _missing_classes(classes: set[str]) -> set[str]:
     return missing
 
 
-def _are_codes(cells: set[str]) -> bool:
+def _is_code_set(cells: set[str]) -> bool:
     """Return whether labels are codes such as 007, or would be one number, as 2.1 and 2.10 would. 1.0 is 1."""
     if len(set(map(len, cells))) == 1 and any(re.fullmatch(r"0\d+", cell) for cell in cells):
         return True
