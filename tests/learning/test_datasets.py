@@ -103,11 +103,11 @@ def test_missing_mnist_names_files_and_folder(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"", "no IDX file"),
-        (b"\0\0\x08\x03\0\0", "no IDX file"),
-        (b"\0\0\x0d\x03" + b"\0\0\0\x01" * 3 + b"x", "no IDX file of bytes"),
-        (b"\0\0\x08\x03" + b"\xff" * 12, "1 to 268435456 are read"),  # would be 2^96 bytes
-        (b"\0\0\x08\x03" + b"\0\0\0\0" * 3, "1 to 268435456 are read"),
+        (b"", "not an IDX file"),
+        (b"\0\0\x08\x03\0\0", "not an IDX file"),
+        (b"\0\0\x0d\x03" + b"\0\0\0\x01" * 3 + b"x", "not an IDX file of bytes"),
+        (b"\0\0\x08\x03" + b"\xff" * 12, "expected 1 to 268435456"),  # would be 2^96 bytes
+        (b"\0\0\x08\x03" + b"\0\0\0\0" * 3, "expected 1 to 268435456"),
         (b"\0\0\x08\x03" + b"\0\0\0\x07\0\0\0\x1c\0\0\0\x1c" + b"x" * 10, "got 10"),
         (b"\0\0\x08\x03" + b"\0\0\0\x01\0\0\0\x02\0\0\0\x02" + b"x" * 5, "got more"),
         (b"\0\0\x08\x03" + b"\0\0\0\x07\0\0\0\x02\0\0\0\x02" + b"x" * 28, "28 x 28 pixels"),
