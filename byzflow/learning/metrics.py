@@ -32,7 +32,7 @@ NO_CLASS = np.iinfo(np.int64).min
 def evaluate(
     module: nn.Module, data: Any, loss: Loss | None = None, task: Task = CLASSIFICATION, *, brief: bool = False
 ) -> dict[str, float]:
-    """Return the metrics of a model on a `Split`'s test set, a pair (x, y), or a loader of pairs; see `measure`.
+    """Return the metrics of a model on a `Split`'s test set, a pair (x, y), or a loader; see `measure`.
 
     The module is not changed. `loss` replaces that of the task.
     """
