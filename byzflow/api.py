@@ -1,4 +1,4 @@
-"""The two calls that most users need."""
+"""The two calls that most users need: `aggregate` and `attack`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def aggregate(
     nonfinite : for updates with NaN or Inf, "reject" removes them, "raise" is an error, "keep" uses them. If too few
         are left for f, "reject" lowers f and warns. "vote" keeps f, and adds as many zero updates as f needs. It also
         takes None for a missing update. Use it for updates and gradients, not for whole models.
-    buffer_names : shell patterns, or positions in a list, of floating-point arrays that are no weights. Each of their
+    buffer_names : shell patterns, or positions in a list, of floating-point arrays that are not weights. Each of their
         elements is a median. Default: the statistics of BatchNorm, found by name or by their order in a list.
     extras : arrays that some aggregators take, such as `center`.
 
@@ -62,31 +62,37 @@ def aggregate(
     if not is_record(updates):
         if buffer_names is not None:
             raise SpecError("buffer_names needs updates that are lists or mappings of arrays")
-        return _call(operator, updates, nonfinite, missing, extras)
+        return _apply_operator(operator, updates, nonfinite, missing, extras)
     robust = operator.made_for is not None or operator.bounds(3, 1, None).breakdown != 0
     records = Records(updates, buffer_names if robust or buffer_names is not None else ())
     weights = _aggregate_weights(operator, records, nonfinite, missing, extras)
     median = parse("median", f=min(operator.declared, (len(updates) + len(missing) - 1) // 2))
-    return records.restore(weights, lambda arrays: _call(median, arrays, nonfinite, missing, {}))
+    return records.restore(weights, lambda arrays: _apply_operator(median, arrays, nonfinite, missing, {}))
 
 
 def _aggregate_weights(
     operator: Operator, records: Records, nonfinite: Policy, missing: list[int], extras: Mapping[str, Any]
 ) -> Any:
-    """Return the result for the weights of the records. The search for constants is saved where no row holds Inf."""
+    """Aggregate the weights of the records. Constants are only searched for if a row holds NaN or Inf."""
 
-    def run(policy: Policy) -> Any:
+    def aggregate_with(policy: Policy) -> Any:
         vectors = {name: records.weights_of(extras[name]) for name in operator.vectors if name in extras}
-        return _call(operator, records.weights, policy, missing, {**extras, **vectors}) if records.weight_names else {}
+        return (
+            _apply_operator(operator, records.weights, policy, missing, {**extras, **vectors})
+            if records.weight_names
+            else {}
+        )
 
     if nonfinite in ("reject", "raise"):
         with suppress(NonFiniteRows):
-            return run("raise")
+            return aggregate_with("raise")
     records.find_constants()
-    return run(nonfinite)
+    return aggregate_with(nonfinite)
 
 
-def _call(operator: Operator, rows: Any, nonfinite: Policy, missing: list[int], extras: Mapping[str, Any]) -> Any:
+def _apply_operator(
+    operator: Operator, rows: Any, nonfinite: Policy, missing: list[int], extras: Mapping[str, Any]
+) -> Any:
     """Return the result of the operator. `missing` are the positions of rows that were None, and are not in `rows`."""
     if nonfinite != "vote":
         return operator(rows, nonfinite=nonfinite, **extras)

@@ -41,5 +41,5 @@ def ratio(n: int, f: int) -> float:
 
 def dimension_factor(n: int, f: int, d: int | None) -> float:
     """Return min(2 sqrt(n - f), sqrt(d)), a factor in the lambda of coordinate-wise rules."""
-    wide = 2 * math.sqrt(n - f)
-    return wide if d is None else min(wide, math.sqrt(d))
+    any_dimension = 2 * math.sqrt(n - f)
+    return any_dimension if d is None else min(any_dimension, math.sqrt(d))

@@ -1,44 +1,7 @@
-"""All errors that byzflow raises on purpose.
+"""All errors and warnings that byzflow raises on purpose, and their form for another machine or a terminal.
 
-    ByzflowError
-    ├── SpecError(ValueError)            a setting or a spec that is wrong: syntax, parameter, range
-    │   └── UnknownOperator              no plugin registered that name
-    ├── ArgumentError(TypeError)         an argument of the wrong type, or one that is given twice
-    ├── RowsError(ValueError)            rows that cannot be aggregated: kind, shape, dtype, device, empty
-    │   └── NonFiniteRows                NaN or Inf where the policy is "raise", or in every row
-    ├── NotEnoughSenders(ValueError)     n is below the operator's bound for its f
-    ├── ExtraError(TypeError)            an extra argument that is missing, unknown or of the wrong size
-    ├── DataError(ValueError)            data that is missing, unreadable, or impossible to divide
-    ├── ModelError(ValueError)           a model, or a vector or state for it, that does not fit
-    ├── LimitExceeded(RuntimeError)      an exact search larger than its limit
-    ├── PluginError(RuntimeError)        a schema without a function, or with a name that is taken
-    │   └── ContractError(TypeError)     an operator whose class or result breaks the contract for plugins
-    ├── GraphError(ValueError)           a graph that cannot run: names, inputs, outputs
-    ├── ActorError(RuntimeError)         a worker, an object, a channel, keys or certificates that cannot be used
-    │   ├── WorkerDied                   a worker ended before it answered
-    │   │   └── WorkerGone               the worker had ended before the call, so the call did not run
-    │   ├── WireError                    bytes, or a value, that may not cross to another machine
-    │   ├── LinkClosed                   a connection ended
-    │   └── RemoteError                  an error on another machine whose type is unknown here
-    ├── MessageTimeout(TimeoutError)     a message did not come in time
-    ├── MailboxFull(RuntimeError)        more messages than a mailbox may keep
-    └── FederationError(RuntimeError)    a federation that cannot run, or cannot go on
-        ├── TooFewClients                too few clients for an aggregator; a NotEnoughSenders, too
-        ├── NotANeighbour(ValueError)    a message to a node that is no neighbour in the graph
-        ├── CutShort                     a run that ended early, and goes on when it is started again
-        │   └── QuorumLost               too few nodes answered in time
-        ├── CheckpointError              a checkpoint that cannot be written, or is missing or damaged
-        │   ├── NewerFormat              a file of any kind in a format that only later versions of byzflow read
-        │   └── NotWritten               a checkpoint that the disk does not take; the training can go on
-        ├── InvalidRun                   an attack or a node failed, or a round took no step
-        └── Stopped                      the run was stopped while a node waited
-
-    WeakAttack(UserWarning)              a warning: the attack has no effect with these n and f
-    LoweredF(UserWarning)                a warning: so many rows hold NaN or Inf that a plain call lowered f
-    NoPrivacy(UserWarning)               a warning: noise that looks like differential privacy, and is none
-    BrokenPlugin(UserWarning)            a warning: a plugin, or a part of it, cannot be used
-
-Each message is one line: the fault, the bound, the value, and the next step.
+Each error is a `ByzflowError`, and most are a built-in type as well, such as ValueError. Each message is one line: the
+fault, the bound, the value, and the next step.
 """
 
 from __future__ import annotations
@@ -48,6 +11,7 @@ import copy
 import sys
 import warnings
 from collections.abc import Iterable
+from contextlib import suppress
 from difflib import get_close_matches
 from typing import Any
 
@@ -59,7 +23,7 @@ class ByzflowError(Exception):
 
 
 class SpecError(ByzflowError, ValueError):
-    """Raised for a setting, or a spec such as "nnm | median", that cannot be read or does not fit."""
+    """Raised for an invalid setting or spec, such as "nnm | median": its syntax, a parameter or a range."""
 
 
 class UnknownOperator(SpecError):
@@ -77,11 +41,11 @@ class ArgumentError(ByzflowError, TypeError):
 
 
 class RowsError(ByzflowError, ValueError):
-    """Raised for rows that cannot be aggregated together."""
+    """Raised for rows that cannot be aggregated together: kind, shape, dtype, device, or no rows at all."""
 
 
 class NonFiniteRows(RowsError):
-    """Raised for NaN or Inf in rows that must be finite. `rows` are the indices of these rows."""
+    """Raised for NaN or Inf with nonfinite="raise", or in all rows. `rows` are the indices of these rows."""
 
     def __init__(self, message: str, rows: tuple[int, ...] = ()) -> None:
         super().__init__(message)
@@ -116,7 +80,7 @@ class LimitExceeded(ByzflowError, RuntimeError):
 
 
 class PluginError(ByzflowError, RuntimeError):
-    """Raised for a schema that is no function, or uses a name that another one has."""
+    """Raised for a schema that is not a function, or whose name another schema has."""
 
 
 class ContractError(PluginError, TypeError):
@@ -124,7 +88,7 @@ class ContractError(PluginError, TypeError):
 
 
 class GraphError(ByzflowError, ValueError):
-    """Raised for a graph that cannot run, or not with these inputs."""
+    """Raised for a graph with invalid names, inputs or outputs."""
 
 
 class ActorError(ByzflowError, RuntimeError):
@@ -175,7 +139,7 @@ class TooFewClients(FederationError, NotEnoughSenders):
 
 
 class NotANeighbour(FederationError, ValueError):
-    """Raised for a message to a node that is no neighbour in the graph."""
+    """Raised for a message to a node that is not a neighbour in the graph."""
 
 
 class CutShort(FederationError):
@@ -199,7 +163,7 @@ class NewerFormat(CheckpointError):
 
 
 class NotWritten(CheckpointError):
-    """Raised for a checkpoint that the disk does not take, for example because it is full. The training can go on."""
+    """Raised when a checkpoint cannot be written, for example on a full disk. The training can go on."""
 
 
 class Stopped(FederationError):
@@ -230,21 +194,21 @@ def warn_caller(warning: Warning) -> None:
     warnings.warn(warning, stacklevel=level)
 
 
-def did_you_mean(name: str, known: Iterable[str], otherwise: str = "") -> str:
-    """Return 'did you mean ...?' with the nearest known names, or else `otherwise` or the whole list."""
-    names = sorted(known)
-    near = get_close_matches(name, names, n=3, cutoff=0.6)
-    if near:
-        return f"did you mean {' or '.join(near)}?"
-    return otherwise or f"known: {', '.join(names) or 'none'}"
+def did_you_mean(name: str, candidates: Iterable[str], fallback: str = "") -> str:
+    """Return 'did you mean ...?' with the nearest candidates, or else `fallback` or the whole list."""
+    names = sorted(candidates)
+    matches = get_close_matches(name, names, n=3, cutoff=0.6)
+    if matches:
+        return f"did you mean {' or '.join(matches)}?"
+    return fallback or f"known: {', '.join(names) or 'none'}"
 
 
 def told(error: BaseException) -> list[str]:
     """Return the type and the shortened message of an error, as plain data for another machine."""
     try:
         message = str(error)
-    except Exception as fault:  # __str__ of another library's error may fail
-        message = f"an error whose message cannot be had ({type(fault).__name__})"
+    except Exception as str_error:  # __str__ of another library's error may fail
+        message = f"an error with an unreadable message ({type(str_error).__name__})"
     return [type(error).__name__, message[:MESSAGE]]
 
 
@@ -254,8 +218,8 @@ def portable(error: Exception) -> Exception | list[str]:
     In a group, each error that cannot be copied becomes a RemoteError.
     """
     if isinstance(error, ExceptionGroup):
-        parts = [portable(each) for each in error.exceptions]
-        return error.derive([restored(each) if isinstance(each, list) else each for each in parts])
+        parts = [portable(member) for member in error.exceptions]
+        return error.derive([restored(part) if isinstance(part, list) else part for part in parts])
     try:
         copy.copy(error)
     except Exception:
@@ -268,26 +232,27 @@ def restored(data: Any) -> Exception:
     match data:
         case [str(name), str(message)]:
             name, message = legible(name, 100), legible(message, MESSAGE)
-            known = globals().get(name) or getattr(builtins, name, None)
-            wrong = (Warning, StopIteration)  # the second cannot be raised in a coroutine
-            if isinstance(known, type) and issubclass(known, Exception) and not issubclass(known, wrong):
-                try:
-                    error = known(message)
-                except TypeError:  # the type takes other arguments
-                    return RemoteError(f"{name}: {message}")
-                return error
+            error_type = globals().get(name) or getattr(builtins, name, None)
+            excluded = (Warning, StopIteration)  # the second cannot be raised in a coroutine
+            if (
+                isinstance(error_type, type)
+                and issubclass(error_type, Exception)
+                and not issubclass(error_type, excluded)
+            ):
+                with suppress(TypeError):  # the type takes other arguments
+                    return error_type(message)
             return RemoteError(f"{name}: {message}")
-    return RemoteError("an error that cannot be read")
+    return RemoteError("malformed error report")
 
 
-def legible(text: str, most: int) -> str:
+def legible(text: str, max_chars: int) -> str:
     """Return a text from another machine for a terminal: shortened, and without control characters."""
-    return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in text[:most])
+    return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in text[:max_chars])
 
 
-def plain_line(text: str, most: int = MESSAGE) -> str:
+def plain_line(text: str, max_chars: int = MESSAGE) -> str:
     """Return a text from another machine or an unknown file as one line for a terminal or a log."""
-    return " ".join(legible(text, most).split())
+    return " ".join(legible(text, max_chars).split())
 
 
 def one_line(error: BaseException) -> str:

@@ -28,7 +28,7 @@ from byzflow.rows import AnyRows, Rows
 
 Floats = NDArray[np.float64]
 Places = NDArray[np.intp]
-ONE_THREAD = 1 << 12  # elements of a matrix up to which numpy multiplies on one thread
+MAX_SERIAL_ELEMENTS = 1 << 12  # of a matrix that numpy multiplies on one thread
 
 
 @dataclass(frozen=True, eq=False)
@@ -57,8 +57,8 @@ class Gram:
         """Return the indices of the extra vectors with this name. Raises ExtraError if the call had none."""
         if name not in self.vectors:
             raise ExtraError(f"the rule needs {name!r}: pass {name}=...")
-        before = list(self.vectors).index(name)
-        start = self.n + sum(list(self.vectors.values())[:before])
+        position = list(self.vectors).index(name)
+        start = self.n + sum(list(self.vectors.values())[:position])
         return range(start, start + self.vectors[name])
 
     def point(self, name: str) -> int:
@@ -79,13 +79,13 @@ class Gram:
         """
         (*stack, m, k), points = mixing.shape, self.inner.shape[-1]
         full = np.zeros((*stack, m + points - self.n, points))
-        lines = full[..., :m, :]
-        lines[..., :k] = mixing.numpy()
-        lines[..., -1] = 1 - lines.sum(-1)
+        row_weights = full[..., :m, :]
+        row_weights[..., :k] = mixing.numpy()
+        row_weights[..., -1] = 1 - row_weights.sum(-1)
         full.reshape(*stack, -1)[..., m * points + self.n :: points + 1] = 1  # the other points stay
         inner = product(product(full, self.inner.numpy()), full.swapaxes(-1, -2))
         inner = (inner + inner.swapaxes(-1, -2)) / 2
-        first = first_equal(lines)  # equal rows tie to the last bit
+        first = first_equal(row_weights)  # equal rows tie to the last bit
         if first.ndim == 1:
             inner[:m] = inner.take(first, 0)
             inner[:, :m] = inner.take(first, 1)
@@ -109,7 +109,7 @@ class Gram:
 
     def new_distances(self, own: float = 0) -> Floats:
         """Return the squared distances in a new array, which the caller may change, with `own` on the diagonal."""
-        self._whole()
+        self._require_inner_products()
         inner = self.inner.numpy()[..., : self.n, : self.n]
         squares = inner.diagonal(0, -2, -1)
         distances: Floats = squares[..., :, None] + squares[..., None, :]
@@ -124,7 +124,7 @@ class Gram:
     def squared_distances_from(self, row: int) -> Tensor:
         """Return the squared distances of the rows to one of them, (..., n). It works with `measures = "own"`."""
         to_row = self.inner.numpy()[..., row, : self.n]
-        lengths = self._lengths(self.squares + self.squares[..., row, None] - 2 * to_row)
+        lengths = self._clamp_squares(self.squares + self.squares[..., row, None] - 2 * to_row)
         lengths.numpy()[..., row] = 0
         return lengths
 
@@ -135,22 +135,22 @@ class Gram:
         """
         w = (weights if weights.shape[-1] == self.inner.shape[-1] else self.affine(weights)).numpy()
         to_point = times(self.inner.numpy(), w)
-        return self._lengths(self.squares - 2 * to_point[..., : self.n] + dot(w, to_point))
+        return self._clamp_squares(self.squares - 2 * to_point[..., : self.n] + dot(w, to_point))
 
     @cached_property
     def squared_norms(self) -> Tensor:
         """The squared norms of the rows, (..., n)."""
         to_origin = self.inner.numpy()[..., self.origin]
-        return self._lengths(self.squares - 2 * to_origin[..., : self.n] + to_origin[..., self.origin :])
+        return self._clamp_squares(self.squares - 2 * to_origin[..., : self.n] + to_origin[..., self.origin :])
 
-    def _lengths(self, squares: Floats) -> Tensor:
-        lengths = torch.from_numpy(np.maximum(squares, 0))
+    def _clamp_squares(self, squared_distances: Floats) -> Tensor:
+        lengths = torch.from_numpy(np.maximum(squared_distances, 0))
         return lengths if self.infinite is None else lengths.masked_fill_(self.infinite, torch.inf)
 
     @cached_property
     def products(self) -> Tensor:
         """The inner products of the rows and the extra vectors, (..., p - 1, p - 1), relative to the origin."""
-        self._whole()
+        self._require_inner_products()
         if self.infinite is not None and bool(self.infinite.any()):
             raise NonFiniteRows("inner products of rows that hold NaN or Inf: use nonfinite='reject'")
         o = self.origin
@@ -184,9 +184,9 @@ class Gram:
             raise RowsError("the rule looks at coordinates of the rows, and only their inner products are known here")
         return self.source
 
-    def _whole(self) -> None:
+    def _require_inner_products(self) -> None:
         if self.norms_only:
-            raise ContractError("the rule declares measures = 'norms', but asks for more: declare 'distances'")
+            raise ContractError("the rule declares measures = 'norms', but uses distances: declare 'distances'")
 
     def unit(self, index: int) -> Tensor:
         """Return the weights that select one row or extra vector, (p - 1,)."""
@@ -213,7 +213,7 @@ def smallest(values: Tensor, k: int) -> Tensor:
 
 
 def lowest(values: Floats, k: int) -> Places:
-    """Return the same as `smallest`, for arrays."""
+    """Return the indices of the k smallest values of the last axis, as `smallest` does for tensors."""
     return values.argsort(kind="stable")[..., :k]
 
 
@@ -233,9 +233,9 @@ def nearest(distances: Tensor, k: int) -> Tensor:
     return torch.from_numpy(below | (ties & (ties.cumsum(-1, dtype=np.int32) <= k - below.sum(-1, keepdims=True))))
 
 
-def times(square: Floats, vector: Floats) -> Floats:
+def times(matrix: Floats, vector: Floats) -> Floats:
     """Return the product of a matrix, (..., n, n), and a vector, (..., n)."""
-    return product(square, vector) if vector.ndim == 1 else product(square, vector[..., None])[..., 0]
+    return product(matrix, vector) if vector.ndim == 1 else product(matrix, vector[..., None])[..., 0]
 
 
 def product(a: Floats, b: Floats) -> Floats:
@@ -243,17 +243,17 @@ def product(a: Floats, b: Floats) -> Floats:
 
     NumPy's own threads wait for each other. On a busy machine, a product of 100 x 100 can thus take 50 ms.
     """
-    if a.shape[-1] * a.shape[-2] <= ONE_THREAD:
+    if a.shape[-1] * a.shape[-2] <= MAX_SERIAL_ELEMENTS:
         return a @ b  # starts sooner
     return on_one_thread(torch.matmul, torch.from_numpy(a), torch.from_numpy(b)).numpy()
 
 
-def eigenpairs(square: Floats) -> tuple[Floats, Floats]:
+def eigenpairs(matrix: Floats) -> tuple[Floats, Floats]:
     """Return the eigenvalues of a symmetric matrix, (..., n), in ascending order, and the eigenvectors as columns.
 
     It runs on one thread, see `product`.
     """
-    values, vectors = on_one_thread(torch.linalg.eigh, torch.from_numpy(square))
+    values, vectors = on_one_thread(torch.linalg.eigh, torch.from_numpy(matrix))
     return values.numpy(), vectors.numpy()
 
 
@@ -267,12 +267,12 @@ def take(values: NDArray[Any], order: NDArray[np.intp]) -> Any:
     return values[order] if values.ndim == 1 else np.take_along_axis(values, order, -1)
 
 
-def first_equal(lines: Floats) -> NDArray[np.intp]:
+def first_equal(matrix: Floats) -> NDArray[np.intp]:
     """Return for each row of (..., m, n) the index of the first equal row: (..., m)."""
-    if lines.ndim == 2:
-        seen: dict[bytes, int] = {}
-        return np.array([seen.setdefault(line.tobytes(), i) for i, line in enumerate(lines + 0.0)])  # -0.0 + 0.0 is 0.0
-    marks = (lines * np.cos(np.arange(lines.shape[-1]))).sum(-1)  # equal lines have equal ones
-    first = (marks[..., :, None] == marks[..., None, :]).argmax(-1)
-    same = (np.take_along_axis(lines, first[..., None], -2) == lines).all(-1)
-    return np.where(same, first, np.arange(lines.shape[-2]))
+    if matrix.ndim == 2:
+        first_index: dict[bytes, int] = {}
+        return np.array([first_index.setdefault(row.tobytes(), i) for i, row in enumerate(matrix + 0.0)])  # no -0.0
+    hashes = (matrix * np.cos(np.arange(matrix.shape[-1]))).sum(-1)  # equal rows have equal hashes
+    first = (hashes[..., :, None] == hashes[..., None, :]).argmax(-1)
+    is_equal = (np.take_along_axis(matrix, first[..., None], -2) == matrix).all(-1)
+    return np.where(is_equal, first, np.arange(matrix.shape[-2]))

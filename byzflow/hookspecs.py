@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any
 import pluggy
 
 if TYPE_CHECKING:
-    from byzflow.actors.backend import Backend
     from byzflow.operators import Attack, Operator, PreAggregator
 
 hookspec = pluggy.HookspecMarker("byzflow")
@@ -36,8 +35,7 @@ class Schema:
 
     def __call__(self, config: Any, log: Any = None) -> Any:
         """Call `make`. `log` is a logger for functions that take one."""
-        takes = inspect.signature(self.make).parameters
-        if len(takes) < 2:
+        if len(inspect.signature(self.make).parameters) < 2:
             return self.make(config)
         return self.make(config, logging.getLogger("byzflow") if log is None else log)
 
@@ -61,8 +59,8 @@ def byzflow_attacks() -> list[type[Attack]]:
 
 
 @hookspec
-def byzflow_backends() -> list[type[Backend]]:
-    """Return backend classes. Each serves worker URLs that begin with its `scheme`."""
+def byzflow_backends() -> list[type[Any]]:
+    """Return subclasses of `byzflow.actors.Backend`. Each serves worker URLs that begin with its `scheme`."""
     return []
 
 

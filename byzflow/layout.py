@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 CPU = torch.device("cpu")
-SMALL = 1 << 12  # bytes up to which torch's own memory is as good
-HUGE = 1 << 21  # bytes of a huge page
-HEAD = 256  # bytes more than an answer needs: once freed, the memory also holds a .npy file of it
+MIN_BLOCK_BYTES = 1 << 12  # below this, torch's own allocation is as fast
+HUGE_PAGE_BYTES = 1 << 21
+NPY_HEADER_BYTES = 256  # added to a result, so that its memory can later hold a .npy file of it
 
 Flat = list[Tensor]
 """One result during the computation: a flat tensor for each leaf."""
@@ -75,8 +75,8 @@ class Layout:
         ends = torch.tensor([leaf.numel for leaf in self.leaves]).cumsum(0)
         leaf = torch.searchsorted(ends, coordinates.cpu(), right=True)
         for k in sorted(set(leaf.tolist())):
-            here = (leaf == k).nonzero().flatten().to(self.device)
-            yield k, here, coordinates.to(self.device)[here] - (int(ends[k]) - self.leaves[k].numel)
+            indices = (leaf == k).nonzero().flatten().to(self.device)
+            yield k, indices, coordinates.to(self.device)[indices] - (int(ends[k]) - self.leaves[k].numel)
 
     def only(self, span: Span) -> Layout:
         """Return the layout of these coordinates alone, as a vector without a name."""
@@ -88,16 +88,14 @@ class Layout:
         """Return sums over all shards from sums over this one. A bool is True if it is True on any shard."""
         if self.total is None:
             return [*sums]
-        flat = self.total(torch.cat([each.double().flatten() for each in sums]))  # one message for all sums
-        parts = flat.split_with_sizes([each.numel() for each in sums])
-        return [
-            (part > 0 if each.dtype == torch.bool else part).view(each.shape)
-            for each, part in zip(sums, parts, strict=True)
-        ]
+        flat = self.total(torch.cat([local.double().flatten() for local in sums]))  # one message for all sums
+        flat_parts = flat.split_with_sizes([local.numel() for local in sums])
+        parts = [part > 0 if local.dtype == torch.bool else part for local, part in zip(sums, flat_parts, strict=True)]
+        return [part.view(local.shape) for local, part in zip(sums, parts, strict=True)]
 
     def empty(self, count: int) -> list[Flat]:
         """Return uninitialised memory for `count` results."""
-        blocks = [_room(count, leaf, self.device) for leaf in self.leaves]
+        blocks = [_allocate_leaf(count, leaf, self.device) for leaf in self.leaves]
         return [[block[i] for block in blocks] for i in range(count)]
 
     def restore(self, answer: Flat) -> Any:
@@ -107,7 +105,7 @@ class Layout:
             for flat, leaf in zip(answer, self.leaves, strict=True)
         ]
         if self.arrays:
-            shaped = [each.numpy() for each in shaped]
+            shaped = [tensor.numpy() for tensor in shaped]
         if self.listed:
             return shaped
         if self.leaves[0].name is None:
@@ -119,18 +117,18 @@ class Layout:
         if not self.stacked:
             return [self.restore(answer) for answer in answers]
         leaf = self.leaves[0]
-        whole = _adjoining([answer[0] for answer in answers]) if answers else None
-        if whole is not None:
-            out = whole.view(len(answers), *leaf.shape)
-            return out.numpy() if self.arrays else out
-        out = torch.empty((len(answers), *leaf.shape), dtype=leaf.dtype, device=self.device)
-        for row, answer in zip(out, answers, strict=True):
-            row.copy_(answer[0].view(leaf.shape))
+        stacked = _view_as_stacked([answer[0] for answer in answers]) if answers else None
+        if stacked is not None:
+            out = stacked.view(len(answers), *leaf.shape)
+        else:
+            out = torch.empty((len(answers), *leaf.shape), dtype=leaf.dtype, device=self.device)
+            for row, answer in zip(out, answers, strict=True):
+                row.copy_(answer[0].view(leaf.shape))
         return out.numpy() if self.arrays else out
 
 
-def _adjoining(rows: Sequence[Tensor]) -> Tensor | None:
-    """Return flat tensors that lie side by side in one block as one (m, numel) tensor, without a copy; else None."""
+def _view_as_stacked(rows: Sequence[Tensor]) -> Tensor | None:
+    """Return flat tensors that are adjacent in one block as one (m, numel) tensor, without a copy; else None."""
     first = rows[0]
     step, begin = first.numel(), first.storage_offset()
     storage = first.untyped_storage().data_ptr()
@@ -140,14 +138,15 @@ def _adjoining(rows: Sequence[Tensor]) -> Tensor | None:
     return first.as_strided((len(rows), step), (max(1, step), 1))
 
 
-def _room(count: int, leaf: Leaf, device: torch.device) -> Tensor | list[Tensor]:
+def _allocate_leaf(count: int, leaf: Leaf, device: torch.device) -> Tensor | list[Tensor]:
     """Return `count` uninitialised flat tensors, in one block if they are large: on huge pages, which are faster."""
     size = count * leaf.numel * leaf.dtype.itemsize
-    if size < SMALL:
+    if size < MIN_BLOCK_BYTES:
         return [torch.empty(leaf.numel, dtype=leaf.dtype, device=device) for _ in range(count)]
     if device != CPU:
         return torch.empty(count, leaf.numel, dtype=leaf.dtype, device=device)
     # numpy asks for huge pages from 4 MiB on, torch does not; they must be whole and aligned
-    room = np.empty(max(size + HUGE, 2 * HUGE) if size >= HUGE else size + HEAD, dtype=np.uint8)
-    block = room[-room.ctypes.data % HUGE if size >= HUGE else 0 :][:size]
+    is_huge = size >= HUGE_PAGE_BYTES
+    memory = np.empty(size + HUGE_PAGE_BYTES if is_huge else size + NPY_HEADER_BYTES, dtype=np.uint8)
+    block = memory[-memory.ctypes.data % HUGE_PAGE_BYTES if is_huge else 0 :][:size]
     return torch.from_numpy(block).view(leaf.dtype).view(count, leaf.numel)

@@ -26,6 +26,7 @@ import numpy as np
 import torch
 
 from byzflow.aggregation.participation import Neutral, aggregate_round
+from byzflow.api import aggregate
 from byzflow.common import formats
 from byzflow.engine.kernels import CHOICE, ORDER, as_recorded, family
 from byzflow.errors import ByzflowError, NewerFormat, one_line
@@ -36,7 +37,7 @@ INPUTS = "inputs"
 
 
 class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One round of one node. Arrays are given by their digests, and the operator as `byzflow.registry.spec.stored` writes it."""
+    """One round of one node. Arrays are given by their digests, and the operator by its spec for files."""
 
     node: str
     round: int
@@ -45,9 +46,7 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     output: str
     extras: dict[str, str | int] = {}  # further arguments: a centre's digest, the round's number
     missing: int = 0  # participants that sent no usable vector
-    neutral: Neutral | None = (
-        None  # the vote of missing participants, see byzflow.aggregation.participation; None for a plain call
-    )
+    neutral: Neutral | None = None  # how missing participants vote, as in `aggregate_round`; None for a plain call
     f: int = 0  # for an operator without an f of its own
     kernels: str = ""  # the family that ran; another one may round differently
     format: int = 0  # 0 in the first formats, which have no number
@@ -67,31 +66,31 @@ class Fault:
 def as_bytes(value: Any) -> bytes:
     """Return the bytes of an array, a tensor, or a mapping of names to these, as they are digested and kept."""
     leaves = value if isinstance(value, Mapping) else {None: value}
-    heads: list[tuple[str | None, str, list[int]]] = []
+    headers: list[tuple[str | None, str, list[int]]] = []
     bodies: list[bytes] = []
     for name, leaf in leaves.items():
         tensor = torch.as_tensor(leaf).detach().cpu().contiguous()
-        heads.append((name, str(tensor.dtype).removeprefix("torch."), list(tensor.shape)))
+        headers.append((name, str(tensor.dtype).removeprefix("torch."), list(tensor.shape)))
         bodies.append(tensor.reshape(-1).view(torch.uint8).numpy().tobytes())
-    return msgspec.json.encode(heads) + b"\n" + b"".join(bodies)
+    return msgspec.json.encode(headers) + b"\n" + b"".join(bodies)
 
 
 def from_bytes(data: bytes) -> Any:
     """Return the tensor, or dict of tensors, from the bytes of `as_bytes`. Raises ByzflowError."""
-    head, _, body = data.partition(b"\n")
+    header, _, body = data.partition(b"\n")
     leaves: dict[str | None, torch.Tensor] = {}
-    at = 0
+    offset = 0
     try:
-        for name, dtype, shape in msgspec.json.decode(head, type=list[tuple[str | None, str, list[int]]]):
-            kind = getattr(torch, dtype)
-            size = math.prod(shape) * torch.empty(0, dtype=kind).element_size()
-            raw = np.frombuffer(bytearray(body[at : at + size]), np.uint8)
-            flat = torch.from_numpy(raw).view(kind) if size else torch.empty(0, dtype=kind)
-            leaves[name], at = flat.reshape(shape), at + size
+        for name, dtype, shape in msgspec.json.decode(header, type=list[tuple[str | None, str, list[int]]]):
+            torch_dtype = getattr(torch, dtype)
+            size = math.prod(shape) * torch.empty(0, dtype=torch_dtype).element_size()
+            raw = np.frombuffer(bytearray(body[offset : offset + size]), np.uint8)
+            flat = torch.from_numpy(raw).view(torch_dtype) if size else torch.empty(0, dtype=torch_dtype)
+            leaves[name], offset = flat.reshape(shape), offset + size
     except (msgspec.MsgspecError, AttributeError, TypeError, RuntimeError, ValueError) as error:
-        raise ByzflowError(f"a stored array does not read: {error}") from None
-    if at != len(body):
-        raise ByzflowError(f"a stored array has {len(body)} bytes where its head says {at}")
+        raise ByzflowError(f"malformed stored array: {error}") from None
+    if offset != len(body):
+        raise ByzflowError(f"malformed stored array: its header declares {offset} bytes, got {len(body)}")
     return leaves[None] if list(leaves) == [None] else leaves
 
 
@@ -145,16 +144,18 @@ class Ledger:
     ) -> Entry:
         """Record that `operator` computed `output` from the rows of `inputs`, in the order of their senders' ids.
 
-        `missing`, `neutral`, `f` and `sizes` are the arguments of `byzflow.aggregation.participation.aggregate_round`, if it made
-        the output.
+        `missing`, `neutral`, `f` and `sizes` are the arguments of `aggregate_round`, if that computed the output.
         """
         entry = Entry(
             self.node,
             round,
-            _spec(operator),
-            {sender: self._noted(inputs[sender]) for sender in sorted(inputs)},
+            _format_operator(operator),
+            {sender: self._store_array(inputs[sender]) for sender in sorted(inputs)},
             digest(output),
-            {name: value if isinstance(value, int) else self._noted(value) for name, value in (extras or {}).items()},
+            {
+                name: value if isinstance(value, int) else self._store_array(value)
+                for name, value in (extras or {}).items()
+            },
             missing,
             neutral,
             f,
@@ -171,13 +172,13 @@ class Ledger:
     def rewind(self, round: int) -> None:
         """Drop the entries of this round and of all later ones, because they will run again."""
         self._out.seek(0)
-        kept = 0
+        valid_bytes = 0
         for line in self._out:
             with suppress(msgspec.MsgspecError):  # an unreadable line stays, so that `check` finds it
                 if msgspec.json.decode(line, type=Entry).round >= round:
                     break
-            kept += len(line)
-        self._out.truncate(kept)
+            valid_bytes += len(line)
+        self._out.truncate(valid_bytes)
         os.fsync(self._out.fileno())
 
     def close(self) -> None:
@@ -190,17 +191,17 @@ class Ledger:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self.close()
 
-    def _noted(self, value: Any) -> str:
+    def _store_array(self, value: Any) -> str:
         data = as_bytes(value)
-        mark = hashlib.sha256(data).hexdigest()
-        if self.folder is not None and not (self.folder / mark).exists():
-            new = self.folder / f".{self.node.encode().hex()[:64]}.new"  # replaces the file of a killed process
-            with new.open("wb") as handle:
+        sha256 = hashlib.sha256(data).hexdigest()
+        if self.folder is not None and not (self.folder / sha256).exists():
+            temporary = self.folder / f".{self.node.encode().hex()[:64]}.new"  # replaces the file of a killed process
+            with temporary.open("wb") as handle:
                 handle.write(data)
                 handle.flush()
                 os.fsync(handle.fileno())
-            new.replace(self.folder / mark)
-        return mark
+            temporary.replace(self.folder / sha256)
+        return sha256
 
 
 def entries(file: str | Path) -> Iterator[Entry | Fault]:
@@ -216,7 +217,7 @@ def entries(file: str | Path) -> Iterator[Entry | Fault]:
             yield entry
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             formats.check_line(file, line, formats.LEDGER)
-            yield Fault(Path(file).stem, None, f"line {number} of {Path(file).name} does not read")
+            yield Fault(Path(file).stem, None, f"line {number} of {Path(file).name} is malformed")
 
 
 def check(ledger: str | Path, inputs: str | Path) -> list[Fault]:
@@ -234,7 +235,7 @@ def check(ledger: str | Path, inputs: str | Path) -> list[Fault]:
             continue
         rounds.append(entry.round)
         with as_recorded(entry.order):
-            reason = _differs(entry, Path(inputs))
+            reason = _describe_mismatch(entry, Path(inputs))
         if reason:
             faults.append(Fault(node, entry.round, reason))
     counts = sorted(Counter(rounds).items())
@@ -242,57 +243,55 @@ def check(ledger: str | Path, inputs: str | Path) -> list[Fault]:
     faults += [Fault(node, b, f"recorded after round {a}") for a, b in pairwise(rounds) if b < a]
     for a, b in pairwise(round for round, _ in counts):
         if b > a + 1:
-            lacks = f"round {a + 1}" if b == a + 2 else f"rounds {a + 1} to {b - 1}"
-            faults.append(Fault(node, a + 1, f"no entry for {lacks}: the node took no part, or they were removed"))
+            gap = f"round {a + 1}" if b == a + 2 else f"rounds {a + 1} to {b - 1}"
+            faults.append(Fault(node, a + 1, f"no entry for {gap}: the node took no part, or they were removed"))
     return faults
 
 
-def _differs(entry: Entry, folder: Path) -> str:
+def _describe_mismatch(entry: Entry, folder: Path) -> str:
     """Return why an entry's output is not the result of its operator and inputs, or "" if it is."""
-    from byzflow.api import aggregate
-
     if list(entry.inputs) != sorted(entry.inputs):
         return "the senders are not in order"
     try:
         operator = parse_stored(entry.operator)
-        rows = [_kept(folder, mark, f"the input of {sender!r}") for sender, mark in entry.inputs.items()]
+        rows = [_load_array(folder, sha256, f"the input of {sender!r}") for sender, sha256 in entry.inputs.items()]
         extras: dict[str, Any] = {
-            name: value if isinstance(value, int) else _kept(folder, value, f"the extra {name!r}")
+            name: value if isinstance(value, int) else _load_array(folder, value, f"the extra {name!r}")
             for name, value in entry.extras.items()
         }
         if entry.neutral is None:
-            again = digest(aggregate(operator, rows, **extras))
+            actual = digest(aggregate(operator, rows, **extras))
         else:
             sizes = None if entry.sizes is msgspec.UNSET else entry.sizes
             options: dict[str, Any] = {"f": entry.f, "neutral": entry.neutral, "extras": extras, "sizes": sizes}
             result = aggregate_round(parse_rule(operator), rows, entry.missing, audit=False, **options)
-            again = digest(result.value)
+            actual = digest(result.value)
     except ByzflowError as error:
         return str(error)
     except Exception as error:  # from a plugin, or for extras that do not exist
         return one_line(error)
-    if again == entry.output:
+    if actual == entry.output:
         return ""
-    told = f"{entry.operator} of the inputs is {again[:12]}, not {entry.output[:12]}"
+    message = f"{entry.operator} of the inputs is {actual[:12]}, not {entry.output[:12]}"
     if entry.kernels in ("", family()):
-        return told
-    return f"{told}; the bits may differ, as {entry.kernels} kernels made it: check with {CHOICE}={entry.kernels}"
+        return message
+    return f"{message}; the bits may differ, as {entry.kernels} kernels made it: check with {CHOICE}={entry.kernels}"
 
 
-def _spec(operator: Any) -> str:
+def _format_operator(operator: Any) -> str:
     """Return the text of an operator for a ledger."""
-    with suppress(ByzflowError):  # `check` tells what is wrong with a text that cannot be read
+    with suppress(ByzflowError):  # `check` reports an invalid spec
         operator = parse(operator)
     return stored(operator) if isinstance(operator, Operator) else str(operator)
 
 
-def _kept(folder: Path, mark: str, what: str) -> Any:
-    if len(mark) != 64 or not set(mark) <= set("0123456789abcdef"):  # the digest becomes the name of a file
-        raise ByzflowError(f"{what} has no SHA-256 for a digest: {mark[:80]!r}")
+def _load_array(folder: Path, sha256: str, description: str) -> Any:
+    if len(sha256) != 64 or not set(sha256) <= set("0123456789abcdef"):  # the digest becomes the name of a file
+        raise ByzflowError(f"{description} has an invalid digest: expected a SHA-256, got {sha256[:80]!r}")
     try:
-        data = (folder / mark).read_bytes()
+        data = (folder / sha256).read_bytes()
     except OSError:
-        raise ByzflowError(f"{what} is lost: {mark[:12]} is not in {folder}") from None
-    if hashlib.sha256(data).hexdigest() != mark:
-        raise ByzflowError(f"{what} was changed: {mark[:12]} has other bytes in {folder}")
+        raise ByzflowError(f"{description} is missing: {sha256[:12]} is not in {folder}") from None
+    if hashlib.sha256(data).hexdigest() != sha256:
+        raise ByzflowError(f"{description} was changed: {sha256[:12]} has other bytes in {folder}")
     return from_bytes(data)

@@ -10,7 +10,7 @@
 
 The author of a plugin writes the one method of one kind. Its keyword-only arguments are extras of the call, such as
 `round`. `vectors` names extras of d coordinates, such as `center`, which become points of the Gram. `per_row` and
-`row_numbers` name extras that speak of single rows. An operator has no state between two calls: `remember` returns the
+`row_numbers` name extras that refer to single rows. An operator has no state between two calls: `remember` returns the
 extras of the next one.
 """
 
@@ -80,7 +80,7 @@ class Operator:
     needs_server_update: ClassVar[bool] = False
     """Whether it needs the server's own update as the vector `server`. A run without one is then refused."""
     per_row: ClassVar[tuple[str, ...]] = ()
-    """The names of extras that have one number or one bool for each row. Rows that are left out take theirs along."""
+    """The names of extras that have one number or one bool for each row. A rejected row's entry is removed."""
     row_numbers: ClassVar[tuple[str, ...]] = ()
     """The names of extras that list rows by their numbers from 0. If rows are left out, the others get new numbers."""
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
@@ -131,8 +131,8 @@ class Operator:
         """Return the operator with f - count in place of f, or with 0 if that is negative."""
         if not self.declared:
             return self
-        smaller: dict[str, Any] = {"f": max(0, self.declared - count)}
-        return replace(self, **smaller)
+        changes: dict[str, Any] = {"f": max(0, self.declared - count)}
+        return replace(self, **changes)
 
     def without(self, rejected: tuple[int, ...], n: int) -> Self:
         """Return the operator for the rows that are left of n after these were rejected, with the same f."""
@@ -148,9 +148,9 @@ class Operator:
         ------
         NotEnoughSenders : if no such f is valid.
         """
-        left = self.without(rejected, n)
-        for gone in range(len(rejected) + 1):
-            smaller = left.shrunk(gone)
+        remaining = self.without(rejected, n)
+        for reduction in range(len(rejected) + 1):
+            smaller = remaining.shrunk(reduction)
             try:
                 smaller.check(n - len(rejected))
                 return smaller
@@ -161,8 +161,8 @@ class Operator:
 
     def starting_from(self, row: int) -> Self:
         """Return the operator that starts from this row. An operator that starts from no row stays as it is."""
-        changed: dict[str, Any] = {"reference_index": row}
-        return replace(self, **changed) if self.starts_from_own else self
+        changes: dict[str, Any] = {"reference_index": row}
+        return replace(self, **changes) if self.starts_from_own else self
 
     @property
     def vector_names(self) -> frozenset[str]:
@@ -225,7 +225,7 @@ class Operator:
         With audit=False there are no weights and distances, and with None there is only the value.
         """
         rows = rows if isinstance(rows, AnyRows) else Rows.of(rows)
-        return _engine()(self, rows, nonfinite, extras, audit)
+        return _import_engine()(self, rows, nonfinite, extras, audit)
 
     def plan(self, n: int, d: int) -> Plan:
         """Return the passes over n rows of d float32 coordinates, with their expected time on this machine."""
@@ -352,9 +352,9 @@ class Attack(Operator):
     """
 
     poisons: ClassVar[bool] = False
-    """Whether it changes the training data of its nodes, by `poisoned`. `aim` then tells what it wants."""
-    f: int = faults("Byzantine rows to produce", le=MOST_ROWS)
-    knowledge: Knowledge = param("whose rows it is made from", "omniscient", kw_only=True)
+    """Whether it changes the training data of its nodes, by `poisoned`. `aim` then returns its targets."""
+    f: int = faults("Number of Byzantine updates to produce.", le=MOST_ROWS)
+    knowledge: Knowledge = param("The updates that the attackers see.", "omniscient", kw_only=True)
 
     def poisoned(self, x: Tensor, y: Tensor, most: float) -> tuple[Tensor, Tensor]:
         """Return changed samples (n, ...) and labels (n,) for training. `most` is the largest value of all data."""
@@ -366,7 +366,7 @@ class Attack(Operator):
 
     @property
     def made_for(self) -> int | None:
-        """None: its f are rows that it makes."""
+        """None, because the f of an attack counts the rows that it produces."""
         return None
 
     @property
@@ -424,15 +424,17 @@ class Attack(Operator):
             return super().run(own, nonfinite=nonfinite, audit=audit, **extras)
         if own.n != self.f:
             raise ExtraError(f"{self} needs one own row for each of f = {self.f} attackers, got {own.n}")
-        known = replace(self, knowledge="colluders")
-        runs = [known.run(rows, nonfinite=nonfinite, audit=audit, own=own.take([i]), **extras) for i in range(self.f)]
+        colluding = replace(self, knowledge="colluders")
+        runs = [
+            colluding.run(rows, nonfinite=nonfinite, audit=audit, own=own.take([i]), **extras) for i in range(self.f)
+        ]
         value = gathered(own, [run.value[i] for i, run in enumerate(runs)])
         return replace(runs[0], value=value, operator=str(self), n=own.n, weights=None)
 
 
-def _of_stages(name: str, join: Callable[[Iterable[Any]], Any]) -> Any:
+def _join_stage_attribute(attribute: str, join: Callable[[Iterable[Any]], Any]) -> Any:
     """Return a property of a chain that joins those of its stages."""
-    return property(lambda self: join(getattr(stage, name) for stage in self.stages))
+    return property(lambda self: join(getattr(stage, attribute) for stage in self.stages))
 
 
 @dataclass(frozen=True)
@@ -446,7 +448,9 @@ class Chain(Operator):
         """Check that all stages but the last are pre-aggregators."""
         for stage in self.stages[:-1]:
             if not isinstance(stage, PreAggregator):
-                raise SpecError(f"{stage.name} must be the last stage of {self}: only pre-aggregators give rows on")
+                raise SpecError(
+                    f"{stage.name} must be last in {self}: only a pre-aggregator can be followed by a stage"
+                )
         if any(isinstance(stage, Attack) for stage in self.stages[1:]) or not self.stages:
             raise SpecError(f"an attack cannot follow another stage: {self}")
 
@@ -461,16 +465,16 @@ class Chain(Operator):
         last = self.stages[-1].kind
         return last if len(self.stages) == 1 or last == "span" else f"span, then {last}"
 
-    vectors = _of_stages("vectors", lambda names: tuple(dict.fromkeys(chain.from_iterable(names))))
-    memories = _of_stages("memories", lambda names: frozenset().union(*names))
-    needs_server_update = _of_stages("needs_server_update", any)
-    per_row = _of_stages("per_row", join_declarations)
-    row_numbers = _of_stages("row_numbers", join_declarations)
-    accepts = _of_stages("accepts", lambda names: frozenset().union(*names))
-    shift_invariant = _of_stages("shift_invariant", all)
-    permutation_equivariant = _of_stages("permutation_equivariant", all)
-    mixes_first = _of_stages("mixes_first", any)
-    starts_from_own = _of_stages("starts_from_own", any)
+    vectors = _join_stage_attribute("vectors", lambda names: tuple(dict.fromkeys(chain.from_iterable(names))))
+    memories = _join_stage_attribute("memories", lambda names: frozenset().union(*names))
+    needs_server_update = _join_stage_attribute("needs_server_update", any)
+    per_row = _join_stage_attribute("per_row", join_declarations)
+    row_numbers = _join_stage_attribute("row_numbers", join_declarations)
+    accepts = _join_stage_attribute("accepts", lambda names: frozenset().union(*names))
+    shift_invariant = _join_stage_attribute("shift_invariant", all)
+    permutation_equivariant = _join_stage_attribute("permutation_equivariant", all)
+    mixes_first = _join_stage_attribute("mixes_first", any)
+    starts_from_own = _join_stage_attribute("starts_from_own", any)
 
     @property
     def made_for(self) -> int | None:
@@ -481,7 +485,7 @@ class Chain(Operator):
     def min_senders(self) -> int:
         """The smallest n for which all stages are valid."""
         n = 1
-        while (error := self._shortage(n)) is not None:
+        while (error := self._find_shortage(n)) is not None:
             n += error.needed - error.given
             if n > 1_000_000:
                 raise SpecError(f"{self} is valid for no n below a million")
@@ -489,11 +493,11 @@ class Chain(Operator):
 
     def check(self, n: int) -> None:
         """Raise NotEnoughSenders or SpecError if a stage is not valid for the rows that reach it."""
-        error = self._shortage(n)
+        error = self._find_shortage(n)
         if error is not None:
             raise NotEnoughSenders(str(self), self.min_senders, n, f": {error}" if error.given != n else "")
 
-    def _shortage(self, n: int) -> NotEnoughSenders | None:
+    def _find_shortage(self, n: int) -> NotEnoughSenders | None:
         for stage in self.stages:
             try:
                 stage.check(n)
@@ -534,28 +538,28 @@ class Chain(Operator):
 
 
 @cache
-def _engine() -> Callable[..., Aggregation]:
+def _import_engine() -> Callable[..., Aggregation]:
     """Return `execute`, whose module imports this one. An import statement in every call would take its time."""
     from byzflow.engine.execute import execute
 
     return execute
 
 
-def keywords(cls: type[Operator], method: str, needed: bool = False) -> frozenset[str]:
+def keywords(cls: type[Operator], method: str, required_only: bool = False) -> frozenset[str]:
     """Return the names of a method's keyword-only arguments, which are extras of a call.
 
-    With `needed`, only those without a default.
+    With `required_only`, only those without a default.
     """
-    return _keywords(getattr(cls, method, None), needed)
+    return _read_keywords(getattr(cls, method, None), required_only)
 
 
-@cache  # reading signatures is slow, and every call asks
-def _keywords(function: Any, needed: bool) -> frozenset[str]:
+@cache  # reading signatures is slow, and every call needs them
+def _read_keywords(function: Any, required_only: bool) -> frozenset[str]:
     arguments = inspect.signature(function).parameters.values() if function is not None else ()
     return frozenset(
         argument.name
         for argument in arguments
-        if argument.kind is argument.KEYWORD_ONLY and not (needed and argument.default is not argument.empty)
+        if argument.kind is argument.KEYWORD_ONLY and not (required_only and argument.default is not argument.empty)
     )
 
 
@@ -563,13 +567,13 @@ def _keywords(function: Any, needed: bool) -> frozenset[str]:
 def extras_of(cls: type[Operator]) -> frozenset[str]:
     """Return the names of the extras that an operator class takes: vectors and keyword-only arguments."""
     names = frozenset().union(*(keywords(cls, method) for method in METHODS))
-    own = frozenset({"own"}) if issubclass(cls, Attack) else frozenset()
-    return frozenset(cls.vectors) | cls.memories | names | own
+    attack_extras = frozenset({"own"}) if issubclass(cls, Attack) else frozenset()
+    return frozenset(cls.vectors) | cls.memories | names | attack_extras
 
 
-def gathered(like: Rows, answers: Sequence[Any]) -> Any:
-    """Return the rows of several results as one result, with the type of `like`."""
-    return like.layout.restore_all([list(source) for source in Rows.of(list(answers)).sources])
+def gathered(template: Rows, results: Sequence[Any]) -> Any:
+    """Return the rows of several results as one result, with the type of `template`."""
+    return template.layout.restore_all([list(source) for source in Rows.of(list(results)).sources])
 
 
 def seeded(seed: int, name: str, round: int) -> torch.Generator:

@@ -23,7 +23,7 @@ def param(help: str, default: Any = MISSING, *, kw_only: bool = False, **bounds:
     """Declare a parameter by a line of help and its range: `ge`, `gt`, `le` or `lt`."""
     unknown = bounds.keys() - COMPARISONS.keys()
     if unknown:
-        raise ContractError(f"param() knows the bounds {', '.join(COMPARISONS)}, not {', '.join(sorted(unknown))}")
+        raise ContractError(f"param() expected the bounds {', '.join(COMPARISONS)}, got {', '.join(sorted(unknown))}")
     return field(default=default, kw_only=kw_only, metadata={"help": help, "bounds": bounds})
 
 
@@ -44,13 +44,13 @@ class Parameter:
     help: str
 
     def check(self, operator: str, value: Any) -> Any:
-        """Return the value. An int becomes a float if the parameter is one. Raises SpecError if it does not fit."""
-        for arm in arms(self.type):
-            fits, fitted = _fits(value, arm)
-            if fits:
-                if isinstance(fitted, int | float) and not isinstance(fitted, bool):
-                    self._check_range(operator, fitted)
-                return fitted
+        """Return the value. An int becomes a float if the parameter is one. Raises SpecError if it is invalid."""
+        for member in arms(self.type):
+            is_valid, converted = _convert_value(value, member)
+            if is_valid:
+                if isinstance(converted, int | float) and not isinstance(converted, bool):
+                    self._check_range(operator, converted)
+                return converted
         raise SpecError(f"{operator}: {self.name} must be {self.describe()}, got {value!r}")
 
     def _check_range(self, operator: str, value: float) -> None:
@@ -61,12 +61,12 @@ class Parameter:
         """Return the valid values in words, such as 'an int >= 0' or '"mean" or "own"'."""
         words = {int: "an int", float: "a finite number", bool: "true or false", str: "a word", NoneType: "none"}
         parts = []
-        for arm in arms(self.type):
-            if get_origin(arm) is Literal:
-                parts += [show(choice) for choice in get_args(arm)]
+        for member in arms(self.type):
+            if get_origin(member) is Literal:
+                parts += [show(choice) for choice in get_args(member)]
             else:
-                parts.append(words.get(arm, "an operator"))
-            if arm in (int, float):
+                parts.append(words.get(member, "an operator"))
+            if member in (int, float):
                 parts[-1] += " and".join(f" {COMPARISONS[k][0]} {v:.15g}" for k, v in self.bounds.items())
         return " or ".join(parts)
 
@@ -76,19 +76,20 @@ def arms(annotation: Any) -> tuple[Any, ...]:
     return get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
 
 
-def _fits(value: Any, arm: Any) -> tuple[bool, Any]:
-    if get_origin(arm) is Literal:
-        return value in get_args(arm), value
-    if arm in (int, float):  # numpy's numbers are valid, bool is not
-        ok = isinstance(value, Integral if arm is int else Real) and not isinstance(value, bool)
-        return ok, arm(value) if ok else value
-    return isinstance(value, arm), value
+def _convert_value(value: Any, member_type: Any) -> tuple[bool, Any]:
+    """Return whether the value has this type, and the value as Python's own int or float if it is a number."""
+    if get_origin(member_type) is Literal:
+        return value in get_args(member_type), value
+    if member_type in (int, float):  # numpy's numbers are valid, bool is not
+        is_valid = isinstance(value, Integral if member_type is int else Real) and not isinstance(value, bool)
+        return is_valid, member_type(value) if is_valid else value
+    return isinstance(value, member_type), value
 
 
-def _checked(cls: type, name: str, annotation: Any) -> Any:
+def _check_annotation(cls: type, name: str, annotation: Any) -> Any:
     """Return the type of a parameter. Raises ContractError for one that no spec can hold."""
-    for arm in arms(annotation):
-        if get_origin(arm) not in (None, Literal):
+    for member_type in arms(annotation):
+        if get_origin(member_type) not in (None, Literal):
             raise ContractError(
                 f"{cls.__name__}.{name}: a parameter is an int, float, bool, str, Literal, an operator, or one of "
                 "these or None; a list about single updates is an argument of the call, which `row_numbers` or "
@@ -97,24 +98,24 @@ def _checked(cls: type, name: str, annotation: Any) -> Any:
     return annotation
 
 
-_DECLARED: dict[Any, tuple[Parameter, ...]] = {}  # reading type hints is slow, and operators are made often
+_PARAMETERS_BY_CLASS: dict[Any, tuple[Parameter, ...]] = {}  # reading type hints is slow, and operators are made often
 
 
 def parameters(cls: type) -> tuple[Parameter, ...]:
     """Return the parameters of an operator class, in the order of its fields."""
-    if cls not in _DECLARED:
+    if cls not in _PARAMETERS_BY_CLASS:
         hints = get_type_hints(cls)
-        _DECLARED[cls] = tuple(
+        _PARAMETERS_BY_CLASS[cls] = tuple(
             Parameter(
                 f.name,
-                _checked(cls, f.name, hints[f.name]),
+                _check_annotation(cls, f.name, hints[f.name]),
                 f.default,
                 f.metadata.get("bounds", {}),
                 f.metadata.get("help", ""),
             )
             for f in fields(cls)
         )
-    return _DECLARED[cls]
+    return _PARAMETERS_BY_CLASS[cls]
 
 
 ALWAYS = "always"
@@ -128,11 +129,11 @@ def first_defaults() -> Mapping[str, Mapping[str, Mapping[str, Any]]]:
     Files and ids leave out a setting that has its first default, because today's default may change.
     """
     text = Path(__file__).with_name("first_defaults.json").read_text(encoding="utf-8")
-    found: dict[str, dict[str, dict[str, Any]]] = json.loads(text)
-    return found
+    defaults: dict[str, dict[str, dict[str, Any]]] = json.loads(text)
+    return defaults
 
 
-BARE = re.compile(r"[^\s|(),='\"]+")
+BARE_WORD = re.compile(r"[^\s|(),='\"]+")
 
 
 def show(value: Any) -> str:
@@ -140,5 +141,5 @@ def show(value: Any) -> str:
     if value is None or isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, str):
-        return value if BARE.fullmatch(value) else f'"{value}"'
+        return value if BARE_WORD.fullmatch(value) else f'"{value}"'
     return repr(value) if isinstance(value, int | float) else str(value)

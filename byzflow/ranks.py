@@ -15,48 +15,48 @@ import torch
 from torch import Tensor
 
 WEIGHT_EPS = 1e-12  # a smaller share of the total weight is a rounding error
-FEW = 64  # rows up to which a network ranks columns faster than a sort
+MAX_NETWORK_ROWS = 64  # up to here, a network ranks columns faster than a sort
 Lines = np.ndarray[tuple[int, int], np.dtype[Any]]
 Values = np.ndarray[tuple[int], np.dtype[np.float64]]
 
 
 @lru_cache(maxsize=256)
 def network(
-    n: int, low: int, high: int, run: int = 1, total: bool = False
+    n: int, low: int, high: int, run_length: int = 1, unordered: bool = False
 ) -> np.ndarray[tuple[int, int], np.dtype[np.uint16]]:
     """Return (comparators, 3): Batcher's sorting network for n values, reduced to ranks low to high - 1.
 
-    Runs of `run` values, a power of two, are sorted already. With `total`, these ranks may come in any order, which is
-    enough for their sum. Each line holds the row of the lower value, the row of the higher one, and the needed outputs:
-    1 the lower, 2 the higher, 3 both. A line with 4 merges two sorted halves of `run` values at once. It holds the
-    first two of their rows, which are evenly spaced.
+    Runs of `run_length` values, a power of two, are sorted already. With `unordered`, these ranks may come in any
+    order, which is enough for their sum. Each line holds the row of the lower value, the row of the higher one, and the
+    needed outputs: 1 the lower, 2 the higher, 3 both. A line with 4 merges two sorted halves of a run at once. It holds
+    the first two of their rows, which are evenly spaced.
     """
-    pairs: list[tuple[int, int, tuple[int, int] | None]] = []  # with the merge of `run` values that each is a part of
-    p = run
+    pairs: list[tuple[int, int, tuple[int, int] | None]] = []  # each with the merge that it is a part of
+    p = run_length
     while p < n:
-        k, apart = p, 2 * p // run
+        k, stride = p, 2 * p // run_length
         while k >= 1:
             for j in range(k % p, n - k, 2 * k):
                 for a in range(j, min(j + k, n - k)):
                     if a // (2 * p) == (a + k) // (2 * p):
-                        first = a - a % (2 * p) + a % apart
-                        whole = k >= apart and first + (run - 1) * apart < n
-                        pairs.append((a, a + k, (first, first + apart) if whole else None))
+                        first = a - a % (2 * p) + a % stride
+                        is_complete = k >= stride and first + (run_length - 1) * stride < n
+                        pairs.append((a, a + k, (first, first + stride) if is_complete else None))
             k //= 2
         p *= 2
     needed = [low <= i < high for i in range(n)]
-    free = [total and each for each in needed]  # whose place among the ranks does not matter
-    kept, pruned = [], set()
+    any_order = [unordered and is_needed for is_needed in needed]  # whose place among the ranks does not matter
+    comparators, pruned = [], set()
     for a, b, merge in reversed(pairs):
         outputs = needed[a] + 2 * needed[b]
-        if not outputs or (free[a] and free[b]):
+        if not outputs or (any_order[a] and any_order[b]):
             pruned.add(merge)
             continue
-        kept.append((a, b, outputs, merge))
+        comparators.append((a, b, outputs, merge))
         needed[a] = needed[b] = True
-        free[a] = free[b] = False
+        any_order[a] = any_order[b] = False
     lines, merged = [], set()
-    for a, b, outputs, merge in reversed(kept):
+    for a, b, outputs, merge in reversed(comparators):
         if merge is None or merge in pruned:
             lines.append((a, b, outputs))
         elif merge not in merged:
@@ -68,7 +68,7 @@ def network(
 def ranked(x: Tensor, low: int = 0, high: int | None = None) -> Tensor:
     """Return (high - low, b): the values of ranks low to high - 1 of each column. NaN counts as +inf."""
     high = len(x) if high is None else high
-    if len(x) > FEW or x.requires_grad:  # sort gives the derivative to a single row when values are equal
+    if len(x) > MAX_NETWORK_ROWS or x.requires_grad:  # sort gives the derivative to a single row when values are equal
         return torch.sort(x, dim=0).values[low:high]
     rows = list(x.nan_to_num(torch.inf, torch.inf, -torch.inf))
     for a, b, needed in network(len(x), low, high).tolist():
@@ -104,7 +104,7 @@ class RankMean:
 
         Equal values get equal shares.
         """
-        return _shares(x, _sorted(x), self.low, self.high) / (self.high - self.low)
+        return _count_row_shares(x, _sort_columns(x), self.low, self.high) / (self.high - self.low)
 
 
 @dataclass(frozen=True)
@@ -120,7 +120,7 @@ class ClampedMean(RankMean):
 
     def shares(self, x: Lines) -> Values:
         """Return the derivative by each row. The end values also count for the values that they replace."""
-        return _shares(x, _sorted(x), self.low, self.high, self.low, len(x) - self.high) / len(x)
+        return _count_row_shares(x, _sort_columns(x), self.low, self.high, self.low, len(x) - self.high) / len(x)
 
 
 @dataclass(frozen=True)
@@ -144,10 +144,10 @@ class NearestMean(RankMean):
 
     def shares(self, x: Lines) -> Values:
         """Return the derivative by each row, as `RankMean.shares` does. The ranks differ from column to column."""
-        column = _sorted(x)
+        column = _sort_columns(x)
         pivot = column[self.low : self.high].mean(0, dtype=np.float64)
         first = (pivot - column[: len(x) - self.count] > column[self.count :] - pivot).sum(0)
-        return _shares(x, column, first, first + self.count) / self.count
+        return _count_row_shares(x, column, first, first + self.count) / self.count
 
 
 @dataclass(frozen=True)
@@ -168,40 +168,40 @@ class Deviated(RankMean):
 
     def shares(self, x: Lines) -> Values:
         """Return the derivative by each row. The deviation contributes nothing where all values are equal."""
-        off = x - x.mean(0, dtype=np.float64)
-        length = np.sqrt(np.square(off).sum(0) * (len(x) - self.count))
-        deviation: Values = off @ np.divide(1, length, out=np.zeros_like(length), where=length > 0)
+        centered = x - x.mean(0, dtype=np.float64)
+        length = np.sqrt(np.square(centered).sum(0) * (len(x) - self.count))
+        deviation: Values = centered @ np.divide(1, length, out=np.zeros_like(length), where=length > 0)
         return x.shape[1] / len(x) + self.factor * deviation
 
 
-def _sorted(x: Lines) -> Lines:
+def _sort_columns(x: Lines) -> Lines:
     """Return x, (n, b), with sorted columns. The transposed copy makes numpy's sort several times faster."""
     columns = x.T.copy()
     columns.sort()
     return columns.T
 
 
-def _shares(x: Lines, column: Lines, low: Any, high: Any, below: int = 0, above: int = 0) -> Values:
+def _count_row_shares(x: Lines, ordered: Lines, low: Any, high: Any, below: int = 0, above: int = 0) -> Values:
     """Return how often each row of x, (n, b), counts in a mean of ranks low to high - 1: (n,).
 
-    The value at rank low counts `below` times more, the one at rank high - 1 `above` times more. `column` is x with
-    sorted columns. `low` and `high` may differ between columns, (b,). Equal values share alike.
+    The value at rank low counts `below` times more, the one at rank high - 1 `above` times more. `ordered` is x with
+    sorted columns. `low` and `high` may differ between columns, (b,). Equal values get equal shares.
     """
     if isinstance(low, int):
-        least, most, count = column[low].copy(), column[high - 1].copy(), (high - low) * x.shape[1]
+        lowest, highest, count = ordered[low].copy(), ordered[high - 1].copy(), (high - low) * x.shape[1]
     else:
-        every = np.arange(x.shape[1])
-        least, most, count = column[low, every], column[high - 1, every], (high - low).sum()
-    inside = x >= least
-    inside &= x <= most
-    taken: Values = np.add.reduce(inside, 1, np.float64)
-    if not below and not above and taken.sum() == count:
-        return taken  # no value at an end is equal to one beyond it
-    inside, at_least, at_most = (x > least) & (x < most), x == least, x == most
-    upto_least = np.minimum(high, (x <= least).sum(0)) - low  # number of these ranks that hold the least value
-    from_most = np.where(least < most, high - (x < most).sum(0), 0)
-    ends = at_least @ ((upto_least + below) / at_least.sum(0)) + at_most @ ((from_most + above) / at_most.sum(0))
-    shares: Values = inside.sum(1) + ends
+        columns = np.arange(x.shape[1])
+        lowest, highest, count = ordered[low, columns], ordered[high - 1, columns], (high - low).sum()
+    inside = x >= lowest
+    inside &= x <= highest
+    counts: Values = np.add.reduce(inside, 1, np.float64)
+    if not below and not above and counts.sum() == count:
+        return counts  # no value at an end is equal to one beyond it
+    inside, at_lowest, at_highest = (x > lowest) & (x < highest), x == lowest, x == highest
+    lowest_ranks = np.minimum(high, (x <= lowest).sum(0)) - low  # number of these ranks that hold the lowest value
+    highest_ranks = np.where(lowest < highest, high - (x < highest).sum(0), 0)
+    ends = at_lowest @ ((lowest_ranks + below) / at_lowest.sum(0))
+    shares: Values = inside.sum(1) + (ends + at_highest @ ((highest_ranks + above) / at_highest.sum(0)))
     return shares
 
 
@@ -217,10 +217,10 @@ def middle(x: Tensor) -> Tensor:
 
 def weighted_middle(x: Tensor, weights: Tensor) -> Tensor:
     """Return the median of each column for weights (n,), or the mean of two medians: (b,) float64."""
-    column, upto, _ = _by_weight(x, weights)
-    half = upto[-1:] / 2
-    lower = (upto < half * (1 - WEIGHT_EPS)).sum(0, keepdim=True)
-    upper = (upto <= half * (1 + WEIGHT_EPS)).sum(0, keepdim=True).clamp(max=len(x) - 1)
+    column, cumulative, _ = _sort_with_weights(x, weights)
+    half = cumulative[-1:] / 2
+    lower = (cumulative < half * (1 - WEIGHT_EPS)).sum(0, keepdim=True)
+    upper = (cumulative <= half * (1 + WEIGHT_EPS)).sum(0, keepdim=True).clamp(max=len(x) - 1)
     return torch.cat([column.gather(0, lower), column.gather(0, upper)]).mean(0)
 
 
@@ -229,15 +229,15 @@ def weighted_rank_mean(x: Tensor, weights: Tensor, trimmed: float) -> Tensor:
 
     A value that is cut in part counts with the rest of its weight.
     """
-    column, upto, each = _by_weight(x, weights)
+    column, cumulative, own_weight = _sort_with_weights(x, weights)
     total = float(weights.sum())
-    left = upto.clamp(max=total - trimmed) - (upto - each).clamp(min=trimmed)
-    left = torch.where(left > WEIGHT_EPS * total, left, 0.0)
-    return (torch.where(left > 0, column, 0.0) * left).sum(0) / left.sum(0)
+    remaining = cumulative.clamp(max=total - trimmed) - (cumulative - own_weight).clamp(min=trimmed)
+    remaining = torch.where(remaining > WEIGHT_EPS * total, remaining, 0.0)
+    return (torch.where(remaining > 0, column, 0.0) * remaining).sum(0) / remaining.sum(0)
 
 
-def _by_weight(x: Tensor, weights: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+def _sort_with_weights(x: Tensor, weights: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     """Return the sorted columns, the cumulative weight of each value, and its own weight: (n, b) each."""
     column, order = torch.sort(x.to(torch.float64), dim=0, stable=True)
-    each = weights.to(x.device)[order]
-    return column, each.cumsum(0), each
+    sorted_weights = weights.to(x.device)[order]
+    return column, sorted_weights.cumsum(0), sorted_weights

@@ -28,7 +28,7 @@ from byzflow.layout import Layout, Leaf, Span
 FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 TILE_ELEMENTS = 1 << 17  # in float64: about the size of a second-level cache
 Lines = NDArray[np.float64]
-SATURATE = 1e140  # larger float64 coordinates count as this in combinations, so that no square overflows
+MAX_MAGNITUDE = 1e140  # larger float64 coordinates are clamped in combinations, so that no square overflows
 
 
 class _Arranged:
@@ -48,7 +48,7 @@ class _Arranged:
     def vectors(self, name: str, values: Sequence[Any]) -> Rows:
         """Return more vectors of the same layout, such as the momentum of each row."""
         try:
-            sources = tuple(_flat(i, value, self.layout, strict=False) for i, value in enumerate(values))
+            sources = tuple(_flatten_row(i, value, self.layout, strict=False) for i, value in enumerate(values))
         except RowsError as error:
             raise RowsError(f"{name} does not fit the rows: {error}") from None
         return Rows(sources, self.layout)
@@ -75,20 +75,20 @@ class Rows(_Arranged):
         if len(rows) == 0:
             raise RowsError("no rows: the list is empty")
         if stacked:
-            whole = _tensor(0, None, rows)
-            leaf = Leaf(None, tuple(whole.shape[1:]), whole.dtype, whole[0].numel())
-            layout = Layout((leaf,), whole.device, isinstance(rows, np.ndarray))
-            return cls(tuple((row.reshape(-1),) for row in whole), layout)
+            tensor = _to_tensor(0, None, rows)
+            leaf = Leaf(None, tuple(tensor.shape[1:]), tensor.dtype, tensor[0].numel())
+            layout = Layout((leaf,), tensor.device, isinstance(rows, np.ndarray))
+            return cls(tuple((row.reshape(-1),) for row in tensor), layout)
         first = rows[0]
         if not (type(first) is Tensor and first.ndim == 1 and first.dtype in FLOATS and first.layout == torch.strided):
-            layout = _layout(first)
-            return cls(tuple([_flat(i, row, layout) for i, row in enumerate(rows)]), layout)
+            layout = _infer_layout(first)
+            return cls(tuple([_flatten_row(i, row, layout) for i, row in enumerate(rows)]), layout)
         form = (first.shape, first.dtype, first.device, first.layout)
-        layout = _layout_of_vectors(*form[:3])  # the most frequent case, without the checks of _flat
+        layout = _make_vector_layout(*form[:3])  # the most frequent case, without the checks of _flatten_row
         sources = [
             (row,)
             if type(row) is Tensor and (row.shape, row.dtype, row.device, row.layout) == form and not row.requires_grad
-            else _flat(i, row, layout)
+            else _flatten_row(i, row, layout)
             for i, row in enumerate(rows)
         ]
         return cls(tuple(sources), layout)
@@ -121,18 +121,20 @@ class Rows(_Arranged):
         k, a, b = span
         if not self.sources:
             return torch.empty((0, b - a), dtype=self.layout.dtype, device=self.layout.device)
-        whole = b - a == self.layout.leaves[k].numel
-        tile = torch.stack([source[k] if whole else source[k][a:b] for source in self.sources])
+        is_whole = b - a == self.layout.leaves[k].numel
+        tile = torch.stack([source[k] if is_whole else source[k][a:b] for source in self.sources])
         return tile if tile.dtype == self.layout.dtype else tile.to(self.layout.dtype)
 
     def pick(self, coordinates: Tensor) -> Tensor:
         """Return some coordinates of every row, numbered through the leaves: (n, k) in the layout's dtype."""
         if len(self.layout.leaves) == 1:
-            inside = coordinates.to(self.layout.device)
-            return torch.stack([source[0].index_select(0, inside) for source in self.sources]).to(self.layout.dtype)
+            positions = coordinates.to(self.layout.device)
+            return torch.stack([source[0].index_select(0, positions) for source in self.sources]).to(self.layout.dtype)
         out = torch.empty((self.n, coordinates.numel()), dtype=self.layout.dtype, device=self.layout.device)
-        for k, here, inside in self.layout.places(coordinates):
-            out[:, here] = torch.stack([source[k].index_select(0, inside) for source in self.sources]).to(out.dtype)
+        for k, indices, positions in self.layout.places(coordinates):
+            out[:, indices] = torch.stack([source[k].index_select(0, positions) for source in self.sources]).to(
+                out.dtype
+            )
         return out
 
     def cut(self, span: Span) -> Rows:
@@ -147,17 +149,17 @@ class Mixed(_Arranged):
     def __init__(self, parts: Sequence[AnyRows], weights: Tensor | Lines) -> None:
         """`weights` is (m, total number of rows in `parts`) float64, on the CPU."""
         self.layout = parts[0].layout
-        parts, lines = _where_they_lie(parts, np.asarray(weights))
+        parts, lines = _expand_shifted_rows(parts, np.asarray(weights))
         self.n, points = lines.shape
         live = np.nonzero(lines if self.n == 1 else lines.any(0))[-1]
         if len(live) < points:
             lines, used, start = lines.take(live, 1), live.tolist(), 0
-            some = []
+            used_parts = []
             for part in parts:
-                mine = [i - start for i in used if start <= i < start + part.n]
-                some += [part.take(mine)] if mine else []
+                indices = [i - start for i in used if start <= i < start + part.n]
+                used_parts += [part.take(indices)] if indices else []
                 start += part.n
-            parts = some
+            parts = used_parts
         self.parts, self.lines = parts, lines
 
     @cached_property
@@ -189,13 +191,13 @@ class Mixed(_Arranged):
 
     def take(self, indices: Sequence[int]) -> Mixed:
         """Return the rows at these indices."""
-        return self._like(self.layout, self.parts, self.lines[list(indices)])
+        return self._copy_with(self.layout, self.parts, self.lines[list(indices)])
 
     def cut(self, span: Span) -> Mixed:
         """Return rows that hold only these coordinates."""
-        return self._like(self.layout.only(span), [part.cut(span) for part in self.parts], self.lines)
+        return self._copy_with(self.layout.only(span), [part.cut(span) for part in self.parts], self.lines)
 
-    def _like(self, layout: Layout, parts: Sequence[AnyRows], lines: Lines) -> Mixed:
+    def _copy_with(self, layout: Layout, parts: Sequence[AnyRows], lines: Lines) -> Mixed:
         other = object.__new__(Mixed)
         other.layout, other.n, other.parts, other.lines = layout, len(lines), parts, lines
         return other
@@ -241,19 +243,19 @@ class Shifted(_Arranged):
         return Shifted(self.rows.cut(span), self.origin.cut(span))
 
 
-def _where_they_lie(parts: Sequence[AnyRows], lines: Lines) -> tuple[Sequence[AnyRows], Lines]:
+def _expand_shifted_rows(parts: Sequence[AnyRows], weights: Lines) -> tuple[Sequence[AnyRows], Lines]:
     """Return the same combinations, with each shifted row written as its row minus the origin."""
     if Shifted not in [type(part) for part in parts]:
-        return parts, lines
-    lie: list[AnyRows] = []
+        return parts, weights
+    expanded: list[AnyRows] = []
     columns: list[Lines] = []
     start = 0
     for part in parts:
-        own = lines[:, start : start + part.n]
+        part_weights = weights[:, start : start + part.n]
         start += part.n
-        lie += [part.rows, part.origin] if isinstance(part, Shifted) else [part]
-        columns += [own, -own.sum(1, keepdims=True)] if isinstance(part, Shifted) else [own]
-    return lie, np.concatenate(columns, axis=1)
+        expanded += [part.rows, part.origin] if isinstance(part, Shifted) else [part]
+        columns += [part_weights, -part_weights.sum(1, keepdims=True)] if isinstance(part, Shifted) else [part_weights]
+    return expanded, np.concatenate(columns, axis=1)
 
 
 def combined(weights: Tensor, tile: Tensor) -> Tensor:
@@ -284,8 +286,8 @@ class Streamed(_Arranged):
     def tile(self, span: Span) -> Tensor:
         """Return these coordinates of every row: (n, stop - start) in the layout's dtype."""
         tile = torch.as_tensor(self._read(span.start, span.stop))
-        wanted = (max(self._indices, default=-1) + 1, span.stop - span.start)
-        if tile.ndim != 2 or tile.shape[0] < wanted[0] or tile.shape[1] != wanted[1] or tile.dtype not in FLOATS:
+        shape = (max(self._indices, default=-1) + 1, span.stop - span.start)
+        if tile.ndim != 2 or tile.shape[0] < shape[0] or tile.shape[1] != shape[1] or tile.dtype not in FLOATS:
             raise RowsError(f"read({span.start}, {span.stop}) gave {tile.dtype} of shape {tuple(tile.shape)}")
         return tile[self._indices].to(self.layout.dtype)
 
@@ -294,10 +296,10 @@ class Streamed(_Arranged):
         out = torch.empty((self.n, coordinates.numel()), dtype=self.layout.dtype)
         tiles = coordinates // max(64, TILE_ELEMENTS // max(1, self.width))
         for tile in torch.unique(tiles):
-            here = (tiles == tile).nonzero().flatten()
-            wanted = coordinates[here]
-            first = int(wanted.min())
-            out[:, here] = self.tile(Span(0, first, int(wanted.max()) + 1))[:, wanted - first]
+            indices = (tiles == tile).nonzero().flatten()
+            positions = coordinates[indices]
+            first = int(positions.min())
+            out[:, indices] = self.tile(Span(0, first, int(positions.max()) + 1))[:, positions - first]
         return out
 
     def take(self, indices: Sequence[int]) -> Streamed:
@@ -345,10 +347,10 @@ AnyRows = Rows | Mixed | Shifted | Streamed | Ranked
 
 def saturated(tile: Tensor) -> Tensor:
     """Return a tile in float64, limited so that products of its coordinates are finite."""
-    return tile.clamp_(-SATURATE, SATURATE) if tile.dtype == torch.float64 else tile.double()
+    return tile.clamp_(-MAX_MAGNITUDE, MAX_MAGNITUDE) if tile.dtype == torch.float64 else tile.double()
 
 
-class _Shared:
+class _WritableView:
     """Read-only memory in the form that torch accepts, without a copy. byzflow never writes to a row."""
 
     __slots__ = ("base",)
@@ -366,82 +368,81 @@ def shared(values: np.ndarray[Any, Any]) -> Tensor:
     """Return an array as a tensor, in the same memory if torch can read it."""
     if not values.dtype.isnative or any(stride < 0 for stride in values.strides):
         values = values.astype(values.dtype.newbyteorder("="))
-    return torch.from_numpy(values if values.flags.writeable else np.asarray(_Shared(values)))
+    return torch.from_numpy(values if values.flags.writeable else np.asarray(_WritableView(values)))
 
 
 @lru_cache(maxsize=64)
-def _layout_of_vectors(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Layout:
+def _make_vector_layout(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Layout:
     return Layout((Leaf(None, tuple(shape), dtype, shape[0]),), device, stacked=False)
 
 
-def _layout(row: Any) -> Layout:
-    """Return the layout of a row that has no stack around it. Raises RowsError for one that cannot be aggregated."""
-    found = _leaves(0, row)
-    if not found:
+def _infer_layout(row: Any) -> Layout:
+    """Return the layout of a single row. Raises RowsError for one that cannot be aggregated."""
+    arrays_of_row = _flatten_leaves(0, row)
+    if not arrays_of_row:
         raise RowsError("row 0 is empty: it has nothing to aggregate")
-    leaves = tuple(Leaf(name, shape, value.dtype, value.numel()) for name, shape, value in found)
-    _, first = _named(row)[0]
+    leaves = tuple(Leaf(name, shape, value.dtype, value.numel()) for name, shape, value in arrays_of_row)
+    _, first = _list_named_arrays(row)[0]
     arrays, listed = isinstance(first, np.ndarray | np.generic), isinstance(row, list | tuple)
-    return Layout(leaves, found[0][2].device, arrays, stacked=False, listed=listed)
+    return Layout(leaves, arrays_of_row[0][2].device, arrays, stacked=False, listed=listed)
 
 
-def _tensor(i: int, name: str | None, value: Any) -> Tensor:
-    where = f"row {i}" if name is None else f"row {i}, key {name!r}"
+def _to_tensor(index: int, name: str | None, value: Any) -> Tensor:
+    label = f"row {index}" if name is None else f"row {index}, key {name!r}"
     if isinstance(value, np.ndarray | np.generic):
         if value.dtype.kind != "f" or value.dtype.itemsize not in (2, 4, 8):
-            raise RowsError(f"{where} is {value.dtype}: only floating-point rows can be aggregated, convert it")
+            raise RowsError(f"{label} is {value.dtype}: only floating-point rows can be aggregated, convert it")
         return shared(np.asarray(value))
     if not isinstance(value, Tensor):
-        raise RowsError(f"{where} is {type(value).__name__}: a row is a tensor, an array, or a list or mapping of them")
+        raise RowsError(f"{label} is {type(value).__name__}: a row is a tensor, an array, or a list or mapping of them")
     if value.layout != torch.strided:
-        raise RowsError(f"{where} is {value.layout}: only dense rows can be aggregated, call to_dense() first")
+        raise RowsError(f"{label} is {value.layout}: only dense rows can be aggregated, call to_dense() first")
     if value.dtype not in FLOATS:
         hint = ", call .float()" if name is None else "; byzflow.aggregate also takes models with integers"
-        raise RowsError(f"{where} is {value.dtype}: only floating-point rows can be aggregated{hint}")
+        raise RowsError(f"{label} is {value.dtype}: only floating-point rows can be aggregated{hint}")
     return value.detach()
 
 
-def _named(row: Any) -> list[tuple[str | None, Any]]:
-    """Return the arrays of a row with their names: their places in a list, None for a single array."""
+def _list_named_arrays(row: Any) -> list[tuple[str | None, Any]]:
+    """Return the arrays of a row with their names: their positions in a list, None for a single array."""
     if isinstance(row, list | tuple):
         return [(str(place), value) for place, value in enumerate(row)]
     return list(row.items()) if isinstance(row, Mapping) else [(None, row)]
 
 
-def _leaves(i: int, row: Any) -> list[tuple[str | None, tuple[int, ...], Tensor]]:
+def _flatten_leaves(index: int, row: Any) -> list[tuple[str | None, tuple[int, ...], Tensor]]:
     """Return the name, the shape and the flat values of each array.
 
     An array is flattened before it becomes a tensor, because a view of a tensor takes twice the memory of a tensor.
     """
     leaves = []
-    for name, value in _named(row):
-        flat = _tensor(i, name, value.reshape(-1) if isinstance(value, np.ndarray) else value)
+    for name, value in _list_named_arrays(row):
+        flat = _to_tensor(index, name, value.reshape(-1) if isinstance(value, np.ndarray) else value)
         leaves.append((name, tuple(np.shape(value)), flat if flat.ndim == 1 else flat.reshape(-1)))
     return leaves
 
 
-def _flat(i: int, row: Any, layout: Layout, strict: bool = True) -> tuple[Tensor, ...]:
+def _flatten_row(index: int, row: Any, layout: Layout, strict: bool = True) -> tuple[Tensor, ...]:
     """Return the leaves of a row as flat tensors, matched by key. If not strict, shape and dtype may differ."""
-    named = {name: (shape, value) for name, shape, value in _leaves(i, row)}
+    by_name = {name: (shape, value) for name, shape, value in _flatten_leaves(index, row)}
     names = [leaf.name for leaf in layout.leaves]
-    if set(named) != set(names):
-        if None in named or None in names:
-            raise RowsError(f"row {i} is not of the same kind as row 0: one is a single array, the other is not")
-        missing = sorted(str(k) for k in set(names) - set(named))
-        extra = sorted(str(k) for k in set(named) - set(names))
-        subject = f"row {i} has other keys than row 0" if strict else "it has other keys"
+    if set(by_name) != set(names):
+        if None in by_name or None in names:
+            raise RowsError(f"row {index} is not of the same kind as row 0: one is a single array, the other is not")
+        missing = sorted(str(k) for k in set(names) - set(by_name))
+        extra = sorted(str(k) for k in set(by_name) - set(names))
+        subject = f"row {index} has other keys than row 0" if strict else "it has other keys"
         raise RowsError(f"{subject}: missing {missing}, extra {extra}")
     flat = []
     for leaf in layout.leaves:
-        shape, value = named[leaf.name]
-        where = f"row {i}" if leaf.name is None else f"row {i}, key {leaf.name!r}"
+        shape, value = by_name[leaf.name]
+        label = f"row {index}" if leaf.name is None else f"row {index}, key {leaf.name!r}"
         if value.numel() != leaf.numel or (strict and shape != leaf.shape):
-            raise RowsError(
-                f"{where} has shape {shape}, {'row 0 has' if strict else 'a row has'} {leaf.shape}: all need one shape"
-            )
+            expected = f"{'row 0 has' if strict else 'a row has'} {leaf.shape}"
+            raise RowsError(f"{label} has shape {shape}, {expected}: all need one shape")
         if strict and value.dtype != leaf.dtype:
-            raise RowsError(f"{where} is {value.dtype}, row 0 is {leaf.dtype}: convert them to one dtype")
+            raise RowsError(f"{label} is {value.dtype}, row 0 is {leaf.dtype}: convert them to one dtype")
         if value.device != layout.device:
-            raise RowsError(f"{where} is on {value.device}, row 0 is on {layout.device}: move them to one device")
+            raise RowsError(f"{label} is on {value.device}, row 0 is on {layout.device}: move them to one device")
         flat.append(value)
     return tuple(flat)

@@ -30,7 +30,7 @@ from byzflow.registry.spec import parse
 from byzflow.rows import Rows
 
 DTYPES = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
-D = 37
+DIMENSION = 37
 
 
 def check_operator(operator: Operator | str, f: int | None = None) -> None:
@@ -40,10 +40,12 @@ def check_operator(operator: Operator | str, f: int | None = None) -> None:
         check(operator)
 
 
-def sample_rows(operator: Operator, d: int = D, dtype: torch.dtype = torch.float64, more: int = 4) -> Tensor:
-    """Return rows around 1, (n, d), with n = `min_senders` + `more`."""
+def sample_rows(
+    operator: Operator, d: int = DIMENSION, dtype: torch.dtype = torch.float64, extra_rows: int = 4
+) -> Tensor:
+    """Return rows around 1, (n, d), with n = `min_senders` + `extra_rows`."""
     generator = torch.Generator().manual_seed(7)
-    n = operator.min_senders + more
+    n = operator.min_senders + extra_rows
     return (1 + torch.randn(n, d, generator=generator, dtype=torch.float64) / 4).to(dtype)
 
 
@@ -54,18 +56,17 @@ def sample_extras(operator: Operator, rows: Tensor) -> dict[str, Any]:
         extras[name] = rows.double().mean(0) * (1 + k / 8)
     if "against" in operator.accepts:
         extras["against"] = "mean"
-    if _looks_elsewhere(operator):
+    if _uses_only_own_rows(operator):
         extras["own"] = rows[:1].expand(operator.out_rows(1), -1) * 2
     return extras | sample_entries(operator, rows)
 
 
 def sample_entries(operator: Operator, rows: Any) -> dict[str, Any]:
-    """Return values for the extras that speak of rows and have no default: equal entries, and empty lists."""
-    needed = [keywords(type(stage), method, needed=True) for stage in operator.parts for method in METHODS]
-    wanted, about = operator.accepts & {"losses", "fiedler"}.union(*needed), about_rows(operator)
-    return {
-        name: [] if isinstance(about[name], Numbers) else sample_losses(rows) for name in sorted(wanted & about.keys())
-    }
+    """Return values for the per-row extras that have no default: equal entries, and empty lists."""
+    required = [keywords(type(stage), method, required_only=True) for stage in operator.parts for method in METHODS]
+    kinds = about_rows(operator)
+    names = sorted(operator.accepts & {"losses", "fiedler"}.union(*required) & kinds.keys())
+    return {name: [] if isinstance(kinds[name], Numbers) else sample_losses(rows) for name in names}
 
 
 def sample_losses(rows: Any) -> list[float]:
@@ -73,25 +74,25 @@ def sample_losses(rows: Any) -> list[float]:
     return [1.0] * len(rows)
 
 
-def call(operator: Operator, rows: Any, like: Tensor, **options: Any) -> Any:
-    """Call the operator with sample extras that fit `like`."""
-    return operator(rows, **{**sample_extras(operator, like), **sample_entries(operator, rows), **options})
+def call(operator: Operator, rows: Any, template: Tensor, **options: Any) -> Any:
+    """Call the operator with sample extras that fit `template`."""
+    return operator(rows, **{**sample_extras(operator, template), **sample_entries(operator, rows), **options})
 
 
-def _has_a_name_and_a_spec(operator: Operator) -> None:
+def _check_docstring_and_spec(operator: Operator) -> None:
     assert operator.__doc__, f"{operator}: the class needs a docstring; its first sentence is printed in tables"
     stages = getattr(operator, "stages", (operator,))
-    again = parse(str(operator), registry=installed().including(type(stage) for stage in stages))
-    assert again == operator, f"the spec {operator} reads back as {again}"
+    parsed = parse(str(operator), registry=installed().including(type(stage) for stage in stages))
+    assert parsed == operator, f"the spec {operator} reads back as {parsed}"
 
 
-def _keeps_shape_dtype_and_input(operator: Operator) -> None:
+def _check_shape_dtype_and_input(operator: Operator) -> None:
     for dtype in DTYPES:
         rows = sample_rows(operator, dtype=dtype)
         before = rows.clone()
         value = call(operator, rows, rows)
         assert torch.equal(rows, before), f"{operator} modified its input"
-        shape = (operator.out_rows(len(rows)), D) if _gives_rows(operator) else (D,)
+        shape = (operator.out_rows(len(rows)), DIMENSION) if _returns_rows(operator) else (DIMENSION,)
         assert value.shape == shape, f"{operator} gave shape {tuple(value.shape)} for {tuple(rows.shape)}, not {shape}"
         assert value.dtype == dtype, f"{operator} gave {value.dtype} for {dtype} rows"
         finite = isinstance(operator, Attack) or torch.isfinite(value).all()
@@ -100,51 +101,51 @@ def _keeps_shape_dtype_and_input(operator: Operator) -> None:
         assert value.numel() == 0 or value.data_ptr() != rows.data_ptr(), f"{operator} returned its input's memory"
 
 
-def _serves_every_kind_of_row(operator: Operator) -> None:
+def _check_row_types(operator: Operator) -> None:
     rows = sample_rows(operator)
     expected = call(operator, rows, rows)
 
-    def flat(value: Any) -> Tensor:
+    def flatten_result(value: Any) -> Tensor:
         if isinstance(value, dict):
             return torch.cat([torch.as_tensor(value[k]).flatten() for k in ("a", "b")])
         if isinstance(value, list):
-            return torch.stack([flat(one) for one in value]) if value else torch.empty(0, D)
+            return torch.stack([flatten_result(row) for row in value]) if value else torch.empty(0, DIMENSION)
         return torch.as_tensor(value)
 
-    def named(row: Any) -> dict[str, Any]:
+    def to_mapping(row: Any) -> dict[str, Any]:
         return {"a": row[:12].reshape(3, 4), "b": row[12:]}
 
-    def renamed(value: Any) -> Any:
+    def convert_extra(value: Any) -> Any:
         if not isinstance(value, Tensor):
             return value
-        return named(value) if value.ndim == 1 else [named(row) for row in value]
+        return to_mapping(value) if value.ndim == 1 else [to_mapping(row) for row in value]
 
     extras = sample_extras(operator, rows)
     kinds: dict[str, tuple[Any, dict[str, Any]]] = {
         "a list of tensors": (list(rows), extras),
         "a numpy array": (rows.numpy(), extras),
         "a list of arrays": (list(rows.numpy()), extras),
-        "a list of mappings": ([named(row) for row in rows], {k: renamed(v) for k, v in extras.items()}),
+        "a list of mappings": ([to_mapping(row) for row in rows], {k: convert_extra(v) for k, v in extras.items()}),
     }
-    for kind, (given, given_extras) in kinds.items():
-        got = flat(operator(given, **given_extras))
-        _near(got, expected, f"{operator} on {kind} differs from the same rows as one tensor")
+    for kind, (inputs, input_extras) in kinds.items():
+        actual = flatten_result(operator(inputs, **input_extras))
+        _assert_close(actual, expected, f"{operator} on {kind} differs from the same rows as one tensor")
 
 
-def _rejects_rows_that_are_not_finite(operator: Operator) -> None:
-    if _looks_elsewhere(operator):
+def _check_nonfinite_rows(operator: Operator) -> None:
+    if _uses_only_own_rows(operator):
         return
     rows = sample_rows(operator)
-    for where in (0, len(rows) - 1):
+    for index in (0, len(rows) - 1):
         for value in (torch.nan, torch.inf, -torch.inf):
             bad = rows.clone()
-            bad[where, 5] = value
+            bad[index, 5] = value
             result = operator.explain(bad, **sample_extras(operator, rows))
-            assert result.rejected == (where,), f"{operator}: row {where} holds {value}, rejected was {result.rejected}"
+            assert result.rejected == (index,), f"{operator}: row {index} holds {value}, rejected was {result.rejected}"
             if operator.permutation_equivariant:
-                left = torch.cat([rows[:where], rows[where + 1 :]])
-                expected = call(operator.for_rows_left((where,), len(rows)), left, rows)
-                _near(result.value, expected, f"{operator} with row {where} of {value} differs from without it")
+                others = torch.cat([rows[:index], rows[index + 1 :]])
+                expected = call(operator.for_rows_left((index,), len(rows)), others, rows)
+                _assert_close(result.value, expected, f"{operator} with row {index} of {value} differs from without it")
     try:
         call(operator, torch.full_like(rows, torch.nan), rows)
     except RowsError:
@@ -152,20 +153,20 @@ def _rejects_rows_that_are_not_finite(operator: Operator) -> None:
     raise AssertionError(f"{operator} gave a result for rows that all hold NaN")
 
 
-def _survives_huge_finite_rows(operator: Operator) -> None:
+def _check_huge_rows(operator: Operator) -> None:
     rows = sample_rows(operator, dtype=torch.float32)
-    for where in (0, len(rows) - 1):
+    for index in (0, len(rows) - 1):
         for huge in (1e30, -1e30, 1e18):
             bad = rows.clone()
-            bad[where] = huge
+            bad[index] = huge
             value = call(operator, bad, rows)
-            wanted = torch.isfinite(call(operator, rows, rows))
-            assert torch.isfinite(value[wanted]).all(), f"{operator} is not finite with a row of {huge} at {where}"
+            finite = torch.isfinite(call(operator, rows, rows))
+            assert torch.isfinite(value[finite]).all(), f"{operator} is not finite with a row of {huge} at {index}"
 
 
-def _checks_its_bound(operator: Operator) -> None:
+def _check_min_senders(operator: Operator) -> None:
     n = operator.min_senders
-    rows = sample_rows(operator, more=0)
+    rows = sample_rows(operator, extra_rows=0)
     call(operator, rows, rows)
     if n > 1:
         try:
@@ -176,99 +177,102 @@ def _checks_its_bound(operator: Operator) -> None:
             raise AssertionError(f"{operator} accepted {n - 1} rows, its min_senders is {n}")
 
 
-def _takes_one_coordinate_and_equal_rows(operator: Operator) -> None:
+def _check_degenerate_rows(operator: Operator) -> None:
     rows = sample_rows(operator, d=1)
-    assert torch.isfinite(call(operator, rows, rows)).all() or not _gives_finite(operator), f"{operator} fails at d = 1"
-    equal = rows[:1].expand(len(rows), 1)
-    assert torch.isfinite(call(operator, equal, equal)).all() or not _gives_finite(operator), (
-        f"{operator} fails on equal rows"
-    )
+    for case, inputs in (("at d = 1", rows), ("on equal rows", rows[:1].expand(len(rows), 1))):
+        is_finite = torch.isfinite(call(operator, inputs, inputs)).all()
+        assert is_finite or not _has_finite_result(operator), f"{operator} fails {case}"
 
 
-def _keeps_its_flags(operator: Operator) -> None:
+def _check_invariance_flags(operator: Operator) -> None:
     rows = sample_rows(operator)
     value = call(operator, rows, rows)
     if operator.permutation_equivariant:
         order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(3))
-        got = operator(rows[order], **sample_extras(operator, rows))
+        actual = operator(rows[order], **sample_extras(operator, rows))
         expected = value[order] if isinstance(operator, PreAggregator) and len(value) == len(rows) else value
-        _near(got, expected, f"{operator} is flagged permutation_equivariant, but the order of the rows matters")
+        _assert_close(
+            actual, expected, f"{operator} is flagged permutation_equivariant, but the order of the rows matters"
+        )
     if operator.shift_invariant and not operator.vectors:
         shifted = call(operator, rows + 3, rows + 3) - 3
-        _near(shifted, value, f"{operator} is flagged shift_invariant, but a shift changes it")
+        _assert_close(shifted, value, f"{operator} is flagged shift_invariant, but a shift changes it")
 
 
-def _moves_arguments_with_their_rows(operator: Operator) -> None:
-    """Reverse the rows. Arguments that speak of single rows are reversed with them, and others must not care."""
-    about = declared(operator)
-    if unknown := about.keys() - operator.accepts:
+def _check_per_row_extras(operator: Operator) -> None:
+    """Reverse the rows. Per-row arguments are reversed with them, and others must not depend on the order."""
+    kinds = declared(operator)
+    if unknown := kinds.keys() - operator.accepts:
         raise AssertionError(f"{operator} declares {min(unknown)!r}, and none of its methods takes this argument")
     if not operator.permutation_equivariant or isinstance(operator, Attack):
         return
     rows = sample_rows(operator)
-    n, lost = len(rows), torch.full_like(rows[:1], torch.nan)
+    n, nan_row = len(rows), torch.full_like(rows[:1], torch.nan)
     first, scores = [row == 0 for row in range(n)], [float(row) for row in range(1, n + 1)]
     for name in sorted(operator.accepts - operator.vector_names - COMMON.keys()):
         cases: list[tuple[list[Any], list[Any], list[Any]]] = [(value, value, value) for value in (first, scores, [0])]
-        if name in about:
+        if name in kinds:
             cases = [(value, value[::-1], [value[-1], *value]) for value in (first, scores)]
-            if isinstance(about[name], Numbers):
+            if isinstance(kinds[name], Numbers):
                 cases = [([0], [n - 1], [1])]
-        for value, reversed_, behind in cases:
+        for value, reversed_, padded in cases:
             try:
                 expected = call(operator, rows, rows, **{name: value})
-                got = call(operator, rows.flip(0), rows, **{name: reversed_})
-                after = call(operator, torch.cat([lost, rows]), rows, **{name: behind}) if name in about else expected
+                actual = call(operator, rows.flip(0), rows, **{name: reversed_})
+                after = (
+                    call(operator, torch.cat([nan_row, rows]), rows, **{name: padded}) if name in kinds else expected
+                )
             except Exception:  # the argument holds something else
                 continue
-            if isinstance(operator, PreAggregator) and len(got) == n:
-                got = got.flip(0)
-            told = f"{operator} takes {name}={value[:3]}..., and another order of the rows changes the result: "
-            if name in about:
-                home = "row_numbers" if isinstance(about[name], Numbers) else "per_row"
-                _near(got, expected, f"{told}the argument does not hold what {home} promises")
-                _near(after, expected, f"{operator} with {name} and a row of NaN differs from without that row")
+            if isinstance(operator, PreAggregator) and len(actual) == n:
+                actual = actual.flip(0)
+            prefix = f"{operator} takes {name}={value[:3]}..., and another order of the rows changes the result: "
+            if name in kinds:
+                attribute = "row_numbers" if isinstance(kinds[name], Numbers) else "per_row"
+                _assert_close(actual, expected, f"{prefix}the argument does not hold what {attribute} promises")
+                _assert_close(after, expected, f"{operator} with {name} and a row of NaN differs from without that row")
             else:
-                _near(got, expected, f"{told}declare it in per_row, or in row_numbers if it lists rows")
+                _assert_close(actual, expected, f"{prefix}declare it in per_row, or in row_numbers if it lists rows")
 
 
-def _is_the_same_in_two_threads(operator: Operator) -> None:
-    several = [sample_rows(operator, more=k) for k in (2, 3, 4, 5)] * 3
-    alone = [call(operator, rows, rows) for rows in several]
+def _check_thread_safety(operator: Operator) -> None:
+    inputs = [sample_rows(operator, extra_rows=k) for k in (2, 3, 4, 5)] * 3
+    alone = [call(operator, rows, rows) for rows in inputs]
     with ThreadPoolExecutor(4) as pool:
-        together = list(pool.map(lambda rows: call(operator, rows, rows), several))
+        together = list(pool.map(lambda rows: call(operator, rows, rows), inputs))
     for a, b in zip(alone, together, strict=True):
         assert torch.equal(a, b) or bool(torch.isnan(a).any()), f"{operator} gives other results in several threads"
 
 
-def _can_be_called_again(operator: Operator) -> None:
+def _check_state_round_trip(operator: Operator) -> None:
     rows = sample_rows(operator)
     extras = sample_extras(operator, rows)
     state = operator.explain(rows, **extras).state
     try:
         operator.explain(rows, **{**extras, **state})
     except Exception as error:
-        names = ", ".join(state)
         raise AssertionError(
-            f"{operator} fails in the second call, with what it remembers ({names}): {error}"
+            f"{operator} fails in the second call, with its state ({', '.join(state)}): {error}"
         ) from error
 
 
-def _gives_each_problem_of_a_stack_its_weights(operator: Operator) -> None:
+def _check_stacked_weights(operator: Operator) -> None:
     if not isinstance(operator, Mixing) or not vars(type(operator)).get("stackable", False):
-        return  # it is asked for one problem at a time
+        return  # it gets one problem at a time
     rows = sample_rows(operator)
     far = torch.cat([rows[:-1], rows[-1:] * 1e12])
     problems = [rows, rows * 1e3, rows.flip(0), rows.round(), rows[:1].expand(len(rows), -1), far, rows.cos()]
-    inner = torch.stack([gram_pass(Rows.of(each), [])[0] for each in problems])  # they need different numbers of steps
+    inner = torch.stack(
+        [gram_pass(Rows.of(problem), [])[0] for problem in problems]
+    )  # they need different numbers of steps
     last = torch.arange(len(rows)).eq(len(rows) - 1).expand(len(problems), -1)
     entries = {name: last for name in operator.per_row if name in keywords(type(operator), "weights")}
     for infinite, extras in ((None, {}), (last, {}), (None, entries)):
         together = operator.weights(Gram(inner, len(rows), infinite=infinite), **extras)
         for k, weights in enumerate(together):
-            mine = {name: each[k] for name, each in extras.items()}
+            own_extras = {name: value[k] for name, value in extras.items()}
             far_rows = None if infinite is None else infinite[k]
-            alone = operator.weights(Gram(inner[k], len(rows), infinite=far_rows), **mine)
+            alone = operator.weights(Gram(inner[k], len(rows), infinite=far_rows), **own_extras)
             assert weights.shape == alone.shape, f"{operator} is stackable, but its weights have shape {together.shape}"
             gap = float((weights - alone).abs().max())
             assert gap <= 1e-12, (
@@ -279,37 +283,36 @@ def _gives_each_problem_of_a_stack_its_weights(operator: Operator) -> None:
 
 
 CHECKS: tuple[Callable[[Operator], None], ...] = (
-    _has_a_name_and_a_spec,
-    _keeps_shape_dtype_and_input,
-    _serves_every_kind_of_row,
-    _checks_its_bound,
-    _takes_one_coordinate_and_equal_rows,
-    _rejects_rows_that_are_not_finite,
-    _survives_huge_finite_rows,
-    _keeps_its_flags,
-    _moves_arguments_with_their_rows,
-    _is_the_same_in_two_threads,
-    _can_be_called_again,
-    _gives_each_problem_of_a_stack_its_weights,
+    _check_docstring_and_spec,
+    _check_shape_dtype_and_input,
+    _check_row_types,
+    _check_min_senders,
+    _check_degenerate_rows,
+    _check_nonfinite_rows,
+    _check_huge_rows,
+    _check_invariance_flags,
+    _check_per_row_extras,
+    _check_thread_safety,
+    _check_state_round_trip,
+    _check_stacked_weights,
 )
 
 
-def _gives_rows(operator: Operator) -> bool:
+def _returns_rows(operator: Operator) -> bool:
     last = getattr(operator, "stages", (operator,))[-1]
     return isinstance(last, PreAggregator | Attack)
 
 
-def _looks_elsewhere(operator: Operator) -> bool:
-    """Return whether the operator is an attack that only uses the attackers' own rows."""
+def _uses_only_own_rows(operator: Operator) -> bool:
     return isinstance(operator, Attack) and operator.knowledge != "omniscient" and operator.f > 0
 
 
-def _gives_finite(operator: Operator) -> bool:
+def _has_finite_result(operator: Operator) -> bool:
     rows = sample_rows(operator)
     return bool(torch.isfinite(call(operator, rows, rows)).all())
 
 
-def _near(got: Any, expected: Any, message: str) -> None:
-    a, b = np.asarray(torch.as_tensor(got).double()), np.asarray(torch.as_tensor(expected).double())
+def _assert_close(actual: Any, expected: Any, message: str) -> None:
+    a, b = np.asarray(torch.as_tensor(actual).double()), np.asarray(torch.as_tensor(expected).double())
     assert a.shape == b.shape, f"{message}: shape {a.shape} against {b.shape}"
     assert np.allclose(a, b, rtol=1e-7, atol=1e-7, equal_nan=True), f"{message}, by up to {np.nanmax(abs(a - b)):.3g}"

@@ -3,7 +3,7 @@
 The aggregator first runs without them, and its result is the centre. Each site's share of all data has two parts:
 
 - The share of the smallest site goes to the centre. So equal sizes change nothing.
-- The excess goes to the site's own update, as far as that lies within a radius of the centre. An update at k times the
+- The excess goes to the site's own update, if that is within a radius of the centre. An update at k times the
   radius keeps 1/k^2 of it, and the centre gets the rest. The excess of a missing site votes for no change.
 
 The radius is the largest distance that more than f sites reach, or sites with half of all data. So while the malicious
@@ -42,7 +42,7 @@ def check_sizes(sizes: Mapping[Any, float], operator: Operator, f: int) -> None:
         raise SpecError("the declared sizes are empty: give one number for each site")
     for site, size in sizes.items():
         if not isinstance(size, Real) or isinstance(size, bool) or not 0 < size < math.inf:
-            raise SpecError(f"the declared size of site {_name(site)} must be a finite number > 0, got {size!r}")
+            raise SpecError(f"the declared size of site {_format_site(site)} must be a finite number > 0, got {size!r}")
     for stage in operator.parts:
         keeps_scale = stage.shift_invariant or stage.name == "arc"
         last_gives_rows = stage is operator.parts[-1] and isinstance(stage, PreAggregator)
@@ -63,32 +63,34 @@ def describe_protection(sizes: Mapping[Any, float], f: int, sampled: int | None 
     if not f:
         return "sites count by their declared sizes, and f=0: you trust all of them"
     sites = sorted(sizes, key=sizes.__getitem__, reverse=True)
-    shares = _shares([sizes[site] for site in sites])
+    shares = _normalize_sizes([sizes[site] for site in sites])
     n = len(sites)
     sample = n if sampled is None else max(1, min(sampled, n))
 
-    def share_of(start: int, count: int) -> float:
+    def compute_share(start: int, count: int) -> float:
         """Return the share of `count` sites from place `start` on, in a round with the smallest other sites."""
         group = range(start, min(n, start + min(count, sample)))
         others = np.delete(shares, group)[n - sample :]
         return float(shares[group].sum() / (shares[group].sum() + others.sum()))
 
     when = "" if sample == n else f"in the worst sample of {sample} sites, "
-    trusted = next((place for place in range(n) if share_of(place, 1) < HALF), n)
+    trusted = next((place for place in range(n) if compute_share(place, 1) < HALF), n)
     parts = []
     if trusted:
-        also = f", and also {_names(sites[1:trusted])}" if trusted > 1 else ""
-        parts.append(f"site {_name(sites[0])} has {_percent(share_of(0, 1))} of the weight: you trust it{also}")
-    if trusted < n and (share := share_of(trusted, f)) >= HALF:
-        group = sites[trusted : trusted + next(k for k in range(1, f + 1) if share_of(trusted, k) >= HALF)]
-        parts.append(
-            f"sites {_names(group)} have {_percent(share_of(trusted, len(group)))} of the weight: you trust that the "
-            "malicious sites have less than half"
-        )
+        also = f", and also {_format_sites(sites[1:trusted])}" if trusted > 1 else ""
+        percent = _format_percent(compute_share(0, 1))
+        parts.append(f"site {_format_site(sites[0])} has {percent} of the weight: you trust it{also}")
+    if trusted < n and (share := compute_share(trusted, f)) >= HALF:
+        group = sites[trusted : trusted + next(k for k in range(1, f + 1) if compute_share(trusted, k) >= HALF)]
+        percent = _format_percent(compute_share(trusted, len(group)))
+        trust = "you trust that the malicious sites have less than half"
+        parts.append(f"sites {_format_sites(group)} have {percent} of the weight: {trust}")
     elif 0 < trusted < n:
-        parts.append(f"any f={f} of the others have at most {_percent(share)}")
+        parts.append(f"any f={f} of the others have at most {_format_percent(share)}")
     elif not trusted:
-        parts.append(f"any f={f} of the sites have at most {_percent(share)} of the weight: you trust no single site")
+        parts.append(
+            f"any f={f} of the sites have at most {_format_percent(share)} of the weight: you trust no single site"
+        )
     return when + "; ".join(parts)
 
 
@@ -100,7 +102,7 @@ def weigh_by_size(
     `rows` are the m finite updates, with their m `sizes`. The rows of `result` begin with them, and may go on with
     votes. `absent_sizes` are those of the round's other sites. With f = 0 these do not count, as in FedAvg.
     """
-    shares = _shares([*sizes, *absent_sizes] if f else sizes)
+    shares = _normalize_sizes([*sizes, *absent_sizes] if f else sizes)
     excess = shares - shares.min()
     if not excess.any():
         return result
@@ -133,27 +135,27 @@ class _TowardsLargerSites(Mixing):
         farthest_first = np.argsort(-squares, kind="stable")
         place = min(self.f, int(np.searchsorted(np.cumsum(shares[farthest_first]), HALF)))
         limit = squares[farthest_first[place]] if place < gram.n else 0.0
-        kept = excess * np.divide(limit, squares, out=np.ones(gram.n), where=squares > limit)
-        return torch.from_numpy(np.append(kept, total - kept.sum()))
+        site_weights = excess * np.divide(limit, squares, out=np.ones(gram.n), where=squares > limit)
+        return torch.from_numpy(np.append(site_weights, total - site_weights.sum()))
 
 
-def _shares(sizes: Sequence[float]) -> Floats:
+def _normalize_sizes(sizes: Sequence[float]) -> Floats:
     scaled: Floats = np.asarray(sizes, dtype=np.float64) / float(max(sizes))  # the sum cannot overflow
     return scaled / float(scaled.sum())
 
 
-def _percent(share: float) -> str:
+def _format_percent(share: float) -> str:
     if 0.99 < share < 1:
         return "over 99 %"
     return f"{100 * share:.0f} %" if share >= 0.1 else f"{100 * share:.2g} %"
 
 
-def _name(site: Hashable) -> str:
+def _format_site(site: Hashable) -> str:
     return plain_line(str(site), 60)
 
 
-def _names(sites: Sequence[Hashable]) -> str:
-    names = [_name(site) for site in sites[:MAX_NAMED_SITES]]
+def _format_sites(sites: Sequence[Hashable]) -> str:
+    names = [_format_site(site) for site in sites[:MAX_NAMED_SITES]]
     if len(sites) > len(names):
         names.append(f"{len(sites) - len(names)} more")
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))

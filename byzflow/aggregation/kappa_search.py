@@ -1,4 +1,4 @@
-"""Searches by hill climbing for rows on which an aggregator does badly: a lower bound on its kappa."""
+"""A search by hill climbing for rows on which an aggregator does badly: a lower bound on its kappa."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from byzflow.errors import SpecError
 from byzflow.operators import Operator
 from byzflow.registry.spec import parse
 
-SUBSETS = 20_000  # honest sets that are tried
+MAX_HONEST_SETS = 20_000
 
 
 @dataclass(frozen=True, eq=False)
@@ -39,14 +39,14 @@ def kappa_search(
     """
     operator = parse(spec, f=f)
     operator.check(n)
-    if comb(n, f) > SUBSETS:
-        raise SpecError(f"kappa_search looks at every set of n - f rows: {comb(n, f):,} are more than {SUBSETS:,}")
-    honest = torch.tensor(list(islice(combinations(range(n), n - f), SUBSETS)))
+    if comb(n, f) > MAX_HONEST_SETS:
+        raise SpecError(f"kappa_search tries every set of n - f rows: at most {MAX_HONEST_SETS:,}, got {comb(n, f):,}")
+    honest = torch.tensor(list(islice(combinations(range(n), n - f), MAX_HONEST_SETS)))
     generator = torch.Generator().manual_seed(seed)
     best = Found(-1.0, torch.zeros(n, d), (), 0)
-    for start in range(restarts):
-        rows = _start(n, f, d, start, generator)
-        value, where = worst(operator, rows, honest)
+    for restart in range(restarts):
+        rows = _draw_start_rows(n, f, d, restart, generator)
+        value, set_index = _find_worst_ratio(operator, rows, honest)
         step = 1.0
         for _ in range(evaluations // restarts):
             moved = torch.rand(n, 1, generator=generator) < 2 / n
@@ -54,31 +54,31 @@ def kappa_search(
             if torch.rand(1, generator=generator) < 0.2:  # aggregators are often worst at ties, so let two rows meet
                 i, j = torch.randint(n, (2,), generator=generator)
                 trial[i] = trial[j]
-            trial_value, trial_where = worst(operator, trial, honest)
+            trial_value, trial_index = _find_worst_ratio(operator, trial, honest)
             if trial_value > value:
-                rows, value, where, step = trial, trial_value, trial_where, step * 1.3
+                rows, value, set_index, step = trial, trial_value, trial_index, step * 1.3
             else:
                 step = max(step * 0.97, 1e-4)
         if value > best.kappa:
-            best = Found(value, rows, tuple(honest[where].tolist()), evaluations)
+            best = Found(value, rows, tuple(honest[set_index].tolist()), evaluations)
     return best
 
 
-def _start(n: int, f: int, d: int, start: int, generator: torch.Generator) -> Tensor:
+def _draw_start_rows(n: int, f: int, d: int, restart: int, generator: torch.Generator) -> Tensor:
     rows = torch.randn(n, d, generator=generator, dtype=torch.float64)
-    if start % 3 == 1:  # two clusters at some distance, the smaller one of f rows
+    if restart % 3 == 1:  # two clusters at some distance, the smaller one of f rows
         rows *= 0.1
-        rows[:f] += 2.0 ** (start - 1)
-    if start % 3 == 2:  # honest rows far from the origin, the others on its other side, a little nearer
+        rows[:f] += 2.0 ** (restart - 1)
+    if restart % 3 == 2:  # honest rows far from the origin, the others on its other side, a little nearer
         rows += 100
         rows[:f] *= -0.9
     return rows
 
 
-def worst(operator: Operator, rows: Tensor, honest: Tensor) -> tuple[float, int]:
+def _find_worst_ratio(operator: Operator, rows: Tensor, honest_sets: Tensor) -> tuple[float, int]:
     """Return the largest ratio over the honest sets (count, n - f), and the index of that set."""
     value = operator(rows)
-    sets = rows[honest]
+    sets = rows[honest_sets]
     means = sets.mean(1)
     variances = (sets - means[:, None]).square().sum(2).mean(1)
     errors = (value - means).square().sum(1)

@@ -1,4 +1,4 @@
-"""The arrays of a model that are no weights, found by name or by form: statistics of normalisation, and tied names.
+"""The arrays of a model that are not weights, found by name or by form: statistics of normalisation, and tied names.
 
 Statistics such as BatchNorm's running means depend on the scale of a client's data. They are part of no distance. A
 tied array has several names, and training may return only one of them.
@@ -82,21 +82,24 @@ def _is_variance(vectors: Sequence[Any]) -> bool:
 
 
 def tied(
-    names: Iterable[str], others: Iterable[str], form: Callable[[str], Hashable], read: Callable[[str], NDArray[Any]]
+    names: Iterable[str],
+    others: Iterable[str],
+    get_form: Callable[[str], Hashable],
+    read_array: Callable[[str], NDArray[Any]],
 ) -> dict[str, str]:
     """Return name -> other name, for the names whose array equals the array of one of the others.
 
-    `form` returns the shape and dtype of an array, and `read` the array itself. Arrays of one repeated number prove
-    nothing, because many new arrays are zeros or ones.
+    `get_form` returns the shape and dtype of an array, and `read_array` the array itself. Arrays of one repeated number
+    prove nothing, because many new arrays are zeros or ones.
     """
-    alike: dict[Hashable, list[str]] = {}
+    by_form: dict[Hashable, list[str]] = {}
     for other in others:
-        alike.setdefault(form(other), []).append(other)
-    found = {}
+        by_form.setdefault(get_form(other), []).append(other)
+    ties = {}
     for name in names:
-        if near := alike.get(form(name)):
-            array = read(name)
+        if candidates := by_form.get(get_form(name)):
+            array = read_array(name)
             if array.size and not (array == array.flat[0]).all():
-                equal = [other for other in near if np.array_equal(array, read(other))]
-                found.update(dict.fromkeys([name], equal[0]) if equal else {})
-    return found
+                equal = [other for other in candidates if np.array_equal(array, read_array(other))]
+                ties.update(dict.fromkeys([name], equal[0]) if equal else {})
+    return ties

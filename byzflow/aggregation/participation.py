@@ -59,34 +59,34 @@ def aggregator_for(
     if f is not None and (not isinstance(f, Integral) or isinstance(f, bool) or f < 0):
         order = "; the aggregator is the first argument" if isinstance(f, str) and not f.isdecimal() else ""
         raise SpecError(f"f must be an int >= 0, got {f!r}{order}")
-    usual = DEFAULT_IN_GOSSIP if own else DEFAULT
+    default = DEFAULT_IN_GOSSIP if own else DEFAULT
     if aggregator is None:
         if f is None:
-            heard = "neighbours of one node" if own else "participants of one round"
+            group = "neighbours of one node" if own else "participants of one round"
             raise SpecError(
-                f"give f, or an aggregator: f is the most {heard} that could be malicious or broken; if unsure, a "
+                f"give f, or an aggregator: f is the most {group} that could be malicious or broken; if unsure, a "
                 "fifth, rounded up; f=0 is the plain mean"
             )
-        aggregator = usual if f else "mean"
-    operator = _filled(parse_rule(aggregator, f, preset=preset), f)
+        aggregator = default if f else "mean"
+    operator = _fill_f(parse_rule(aggregator, f, preset=preset), f)
     if f and operator.made_for is None and operator.bounds(2 * f + 1, f, None).breakdown == 0:
-        raise SpecError(f"{operator} withstands no Byzantine participant, so f={f} has no effect: take {usual!r}")
+        raise SpecError(f"{operator} withstands no Byzantine participant, so f={f} has no effect: take {default!r}")
     if f is not None and operator.made_for not in (None, f):
         raise SpecError(f"the aggregator {str(operator)!r} has f={operator.made_for}, and f={f} is given: drop one")
     if operator.starts_from_own and not own:
-        raise SpecError(f"{operator} starts from a participant's own vector, and a server has none: take {usual!r}")
+        raise SpecError(f"{operator} starts from a participant's own vector, and a server has none: take {default!r}")
     return operator.starting_from(0) if own else operator
 
 
-def _filled(operator: Operator, f: int | None) -> Operator:
+def _fill_f(operator: Operator, f: int | None) -> Operator:
     """Return the operator with f filled in where an operator object does not set it."""
     if isinstance(operator, Chain):
-        return replace(operator, stages=tuple(_filled(stage, f) for stage in operator.stages))
-    has_f = any(each.name == "f" for each in fields(operator))
+        return replace(operator, stages=tuple(_fill_f(stage, f) for stage in operator.stages))
+    has_f = any(field.name == "f" for field in fields(operator))
     if f is None or operator.made_for is not None or not has_f:
         return operator
-    changed: dict[str, Any] = {"f": f}
-    return replace(operator, **changed)
+    changes: dict[str, Any] = {"f": f}
+    return replace(operator, **changes)
 
 
 def participants_needed(operator: Operator, f: int) -> int:
@@ -123,8 +123,8 @@ def aggregate_round(
         for gossip, where the first row is the node's own. With "none" nobody votes.
     extras : further arguments of the operator. `sample_weights` are claims: the largest are cut until any f
         participants together weigh less than half.
-    sizes : the sizes that the server's owner declares, see `byzflow.aggregation.declared_sizes`: one for each row, and then one for
-        each missing participant. They need `neutral="zero"`, and exclude `sample_weights`.
+    sizes : the sizes that the server's owner declares, see `byzflow.aggregation.declared_sizes`: one for each row, and
+        then one for each missing participant. They need `neutral="zero"`, and exclude `sample_weights`.
 
     Rows with NaN or Inf count as missing. Raises RowsError if no row is left, or if the node's own row is not finite;
     then the model has to stay as it is. Raises NotEnoughSenders if the operator is not valid for the number of expected
@@ -135,46 +135,46 @@ def aggregate_round(
             raise RowsError(NOTHING_USABLE)
         rows = Rows.of(rows)
     f = (operator.declared if operator.made_for is not None else f) or 0
-    given = dict(extras or {})
+    extras = dict(extras or {})
     if sizes is not None:
-        _check_round_sizes(sizes, operator, f, rows.n + missing, neutral, given)
-    left = [row for row in range(rows.n) if row not in absent]
+        _check_round_sizes(sizes, operator, f, rows.n + missing, neutral, extras)
+    usable = [row for row in range(rows.n) if row not in absent]
     if neutral == "own":
         operator = operator.starting_from(0)
     elif operator.starts_from_own:
         raise RowsError(f"{operator} starts from the participant's own vector, and there is none")
-    while left:
-        gone = rows.n - len(left)
-        votes = 0 if neutral == "none" else votes_for_no_change(operator, f, len(left), missing + gone)
-        some, places = _with_votes(rows.take(left) if gone else rows, votes, neutral), None
+    while usable:
+        removed = rows.n - len(usable)
+        votes = 0 if neutral == "none" else votes_for_no_change(operator, f, len(usable), missing + removed)
+        inputs, places = _append_votes(rows.take(usable) if removed else rows, votes, neutral), None
         try:
-            request = ask_for_declaration(operator, given, left, rows.n)
+            request = ask_for_declaration(operator, extras, usable, rows.n)
             if not request or neutral == "none":
                 if request:
                     warnings.warn(request, stacklevel=2)
-                fitted = with_votes(operator, given, left, rows.n, votes, own=neutral == "own")
+                fitted = with_votes(operator, extras, usable, rows.n, votes, own=neutral == "own")
             else:  # a participant could shift the numbers, so each row keeps its place
                 warnings.warn(f"{request}. Until then, these rows vote for no change", stacklevel=2)
-                places = [*left, *sorted(set(range(rows.n)) - set(left))]
-                some = _with_votes(rows.take(left), gone, neutral).take(sorted(range(rows.n), key=places.__getitem__))
-                fitted = with_votes(operator, given, range(rows.n), rows.n)
+                places = [*usable, *sorted(set(range(rows.n)) - set(usable))]
+                order = sorted(range(rows.n), key=places.__getitem__)
+                inputs = _append_votes(rows.take(usable), removed, neutral).take(order)
+                fitted = with_votes(operator, extras, range(rows.n), rows.n)
             if "sample_weights" in fitted:
                 fitted["sample_weights"] = torch.from_numpy(believed(fitted["sample_weights"], f))
-            result = operator.run(some, nonfinite="raise", audit=audit, **fitted)
+            result = operator.run(inputs, nonfinite="raise", audit=audit, **fitted)
         except NonFiniteRows as error:
-            bad = {row for i, row in enumerate(left) if (i if places is None else row) in error.rows}
+            bad = {row for i, row in enumerate(usable) if (i if places is None else row) in error.rows}
             if not bad or (neutral == "own" and 0 in error.rows):  # without a bad row, a vote for no change is bad
                 raise
-            left = [row for row in left if row not in bad]
+            usable = [row for row in usable if row not in bad]
             continue
         if places is not None:
-            result = _reordered(result, places)
+            result = _reorder_result(result, places)
         if sizes is not None:
-            others = sorted({*range(len(sizes))} - {*left})
-            result = weigh_by_size(
-                result, rows.take(left), [sizes[row] for row in left], [sizes[row] for row in others], f, audit
-            )
-        return _of_all(operator, result, left, rows.n, neutral, given)
+            usable_sizes = [sizes[row] for row in usable]
+            other_sizes = [size for row, size in enumerate(sizes) if row not in usable]
+            result = weigh_by_size(result, rows.take(usable), usable_sizes, other_sizes, f, audit)
+        return _expand_result(operator, result, usable, rows.n, neutral, extras)
     raise RowsError(NOTHING_USABLE)
 
 
@@ -182,9 +182,7 @@ def _check_round_sizes(
     sizes: Sequence[float], operator: Operator, f: int, expected: int, neutral: Neutral, extras: Mapping[str, Any]
 ) -> None:
     if len(sizes) != expected:
-        raise SpecError(
-            f"sizes needs one number for each row and each missing participant: {expected}, got {len(sizes)}"
-        )
+        raise SpecError(f"sizes needs one number for each row and missing participant: {expected}, got {len(sizes)}")
     if neutral != "zero":
         raise SpecError(f"declared sizes need a server that aggregates updates or gradients, got neutral={neutral!r}")
     if extras.get("sample_weights") is not None:
@@ -192,14 +190,14 @@ def _check_round_sizes(
     check_sizes(dict(enumerate(sizes)), operator, f)
 
 
-def _reordered(result: Aggregation, places: Sequence[int]) -> Aggregation:
+def _reorder_result(result: Aggregation, order: Sequence[int]) -> Aggregation:
     """Return a result for the same rows in another order."""
-    state = {k: PerRow(v[i] for i in places) if isinstance(v, PerRow) else v for k, v in result.state.items()}
-    weights, distances = (None if each is None else each[list(places)] for each in (result.weights, result.distances))
+    state = {k: PerRow(v[i] for i in order) if isinstance(v, PerRow) else v for k, v in result.state.items()}
+    weights, distances = (None if x is None else x[list(order)] for x in (result.weights, result.distances))
     return replace(result, weights=weights, distances=distances, state=state)
 
 
-def _with_votes(rows: AnyRows, votes: int, neutral: Neutral) -> AnyRows:
+def _append_votes(rows: AnyRows, votes: int, neutral: Neutral) -> AnyRows:
     """Return the rows, followed by `votes` rows that stand for no change."""
     if not votes:
         return rows
@@ -208,41 +206,35 @@ def _with_votes(rows: AnyRows, votes: int, neutral: Neutral) -> AnyRows:
     if not isinstance(rows, Rows):
         raise RowsError(f"{type(rows).__name__} rows cannot stand beside votes for no change")
     first = rows.sources[0]
-    return Rows(
-        (*rows.sources, *votes * (first if neutral == "own" else tuple(map(torch.zeros_like, first)),)), rows.layout
-    )
+    vote = first if neutral == "own" else tuple(map(torch.zeros_like, first))
+    return Rows((*rows.sources, *votes * (vote,)), rows.layout)
 
 
-def _of_all(
-    operator: Operator,
-    result: Aggregation,
-    left: Sequence[int],
-    n: int,
-    neutral: Neutral,
-    given: Mapping[str, Any],
+def _expand_result(
+    operator: Operator, result: Aggregation, usable: Sequence[int], n: int, neutral: Neutral, extras: Mapping[str, Any]
 ) -> Aggregation:
     """Return the result for all rows that arrived, without the votes."""
-    votes = result.n - len(left)
-    state = {k: PerRow(v[: len(left)]) if isinstance(v, PerRow) else v for k, v in result.state.items()}
+    votes = result.n - len(usable)
+    state = {k: PerRow(v[: len(usable)]) if isinstance(v, PerRow) else v for k, v in result.state.items()}
 
-    def over_all(values: Tensor | None, missing: float) -> Tensor | None:
+    def expand_to_all_rows(values: Tensor | None, fill_value: float) -> Tensor | None:
         if values is None:
             return None
-        full = torch.full((n,), missing, dtype=torch.float64)
-        full[list(left)] = values[: len(left)]
+        full = torch.full((n,), fill_value, dtype=torch.float64)
+        full[list(usable)] = values[: len(usable)]
         return full
 
-    weights = over_all(result.weights, 0.0)
+    weights = expand_to_all_rows(result.weights, 0.0)
     if weights is not None and neutral == "own" and result.weights is not None:
-        weights[0] += result.weights[len(left) :].sum()
+        weights[0] += result.weights[len(usable) :].sum()
     return replace(
         result,
-        n=len(left),
+        n=len(usable),
         votes=votes,
         weights=weights,
-        distances=over_all(result.distances, math.inf),
-        rejected=tuple(sorted(set(range(n)) - set(left))),
-        state=spread(operator, state, left, n, given),
+        distances=expand_to_all_rows(result.distances, math.inf),
+        rejected=tuple(sorted(set(range(n)) - set(usable))),
+        state=spread(operator, state, usable, n, extras),
     )
 
 
@@ -287,11 +279,11 @@ def f_of_sample(n: int, byzantine: int, sample: int, draws: int, risk: float = R
     return max(0, sample - (n - byzantine))
 
 
-def smallest_sample(operator_for: Any, n: int, byzantine: int, draws: int, risk: float = RISK) -> int | None:
-    """Return the smallest sample of n participants for which `operator_for(f)` is valid, or None."""
+def smallest_sample(make_operator: Any, n: int, byzantine: int, draws: int, risk: float = RISK) -> int | None:
+    """Return the smallest sample of n participants for which `make_operator(f)` is valid, or None."""
     for sample in range(1, n + 1):
         f = f_of_sample(n, byzantine, sample, draws, risk)
-        if participants_needed(operator_for(f), f) <= sample and 2 * f < sample:
+        if participants_needed(make_operator(f), f) <= sample and 2 * f < sample:
             return sample
     return None
 
@@ -313,12 +305,12 @@ class Repeats:
     """Decides when to report a lasting condition again: in its 1st, 2nd, 4th, 8th ... round."""
 
     def __init__(self) -> None:
-        self._seen: Counter[Hashable] = Counter()
+        self._counts: Counter[Hashable] = Counter()
 
     def due(self, condition: Hashable) -> bool:
         """Count one more round of the condition, and return whether to report it."""
-        self._seen[condition] += 1
-        return self._seen[condition].bit_count() == 1
+        self._counts[condition] += 1
+        return self._counts[condition].bit_count() == 1
 
 
 class Disagreement:
@@ -330,18 +322,18 @@ class Disagreement:
     def __init__(self) -> None:
         self._ratios: list[float] = []
 
-    def warning(self, aggregation: Aggregation, f: int, length: float) -> str:
-        """Return the warning after this round, or "". `length` is the norm of the result."""
+    def warning(self, aggregation: Aggregation, f: int, result_norm: float) -> str:
+        """Return the warning after this round, or ""."""
         if not f or aggregation.distances is None or len(self._ratios) >= 3:
             return ""
-        away = aggregation.distances[aggregation.distances.isfinite()]
-        if not length and not bool(away.any()):
+        distances = aggregation.distances[aggregation.distances.isfinite()]
+        if not result_norm and not bool(distances.any()):
             self._ratios = [0.0] * 3
             return (
                 "no participant changed the model: the step size is 0, or the steps are too small for the precision of "
                 "its numbers"
             )
-        self._ratios.append(float(away.square().median()) / length**2 if length else math.inf)
+        self._ratios.append(float(distances.square().median()) / result_norm**2 if result_norm else math.inf)
         if len(self._ratios) < 3 or f * (2 + sorted(self._ratios)[1]) / aggregation.n <= DISAGREEMENT:
             return ""
         return (

@@ -27,7 +27,7 @@ from byzflow.errors import ByzflowError, CheckpointError, NewerFormat, NotWritte
 
 State = Mapping[str, Any]
 FORMAT = f"byzflow checkpoint {formats.CHECKPOINT}"
-DEEPEST = 32  # mappings within mappings
+MAX_DEPTH = 32  # mappings within mappings
 TENSOR, ARRAY, NODES = "$tensor", "$array", "$nodes"
 SEPARATOR = "\x1f"  # between the parts of a tensor's name, in the first format of an aggregator's state
 
@@ -49,27 +49,27 @@ def by_node(
 ) -> dict[str, Any]:
     """Return the state after a call whose rows came from these nodes. Other nodes keep theirs.
 
-    With `members`, the state also keeps nodes that have left, but at most as many as there are members. The nodes heard
-    last stay, so that a node cannot clear its record by a short absence.
+    With `members`, the state also keeps nodes that have left, but at most as many as there are members. The most recent
+    ones stay, so that a node cannot clear its record by a short absence.
     """
     return {
-        name: _remembered(before.get(name, {}), dict(zip(nodes, value, strict=True)), members)
+        name: _merge_node_entries(before.get(name, {}), dict(zip(nodes, value, strict=True)), members)
         if isinstance(value, PerRow)
         else value
         for name, value in state.items()
     }
 
 
-def _remembered(
-    before: Mapping[Hashable, Any], now: Mapping[Hashable, Any], members: Collection[Hashable] | None
+def _merge_node_entries(
+    before: Mapping[Hashable, Any], latest: Mapping[Hashable, Any], members: Collection[Hashable] | None
 ) -> ByNode:
     """Return the entries by node, with the latest ones at the end."""
-    found = ByNode({node: entry for node, entry in before.items() if node not in now} | dict(now))
+    entries = ByNode({node: entry for node, entry in before.items() if node not in latest} | dict(latest))
     if members is not None:
-        gone = [node for node in found if node not in members]
-        for node in gone[: max(0, len(gone) - len(members))]:
-            del found[node]
-    return found
+        departed = [node for node in entries if node not in members]
+        for node in departed[: max(0, len(departed) - len(members))]:
+            del entries[node]
+    return entries
 
 
 def save(path: str | Path, state: State) -> None:
@@ -84,7 +84,7 @@ def save(path: str | Path, state: State) -> None:
     """
     path = Path(path)
     tensors: dict[str, Tensor] = {}
-    tree = json.dumps(_packed(state, tensors, (), set()))
+    tree = json.dumps(_encode_tree(state, tensors, (), set()))
     try:
         write(path, tensors, {"format": FORMAT, "tree": tree, "sha256": digest(tensors, tree)}, keep=True)
     except Exception as error:
@@ -94,7 +94,7 @@ def save(path: str | Path, state: State) -> None:
 def fingerprint(state: State) -> str:
     """Return a digest of a state, by which two states can be compared."""
     tensors: dict[str, Tensor] = {}
-    tree = json.dumps(_packed(state, tensors, (), set()))
+    tree = json.dumps(_encode_tree(state, tensors, (), set()))
     return digest(tensors, tree)
 
 
@@ -102,23 +102,23 @@ def write(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], keep: bo
     """Write a safetensors file as a whole or not at all. With `keep`, the file before it stays, see `previous`."""
     from safetensors.torch import save_file
 
-    new = path.with_name(f".{path.name}.new")  # a fixed name: it overwrites the file of a killed process
+    temporary = path.with_name(f".{path.name}.new")  # a fixed name: it overwrites the file of a killed process
     path.parent.mkdir(parents=True, exist_ok=True)
     try:
-        new.unlink(missing_ok=True)
-        new.touch()
-        mode = new.stat().st_mode  # as the umask has it; safetensors makes files that only their owner reads
-        save_file(tensors, new, meta)
+        temporary.unlink(missing_ok=True)
+        temporary.touch()
+        mode = temporary.stat().st_mode  # as the umask has it; safetensors makes files that only their owner reads
+        save_file(tensors, temporary, meta)
         if not keep:  # checkpoints stay private
-            new.chmod(mode)
-        with new.open("rb+") as handle:  # Windows syncs only what may be written
+            temporary.chmod(mode)
+        with temporary.open("rb+") as handle:  # Windows syncs only what may be written
             os.fsync(handle.fileno())
-        before = _second_name(path) if keep else None
-        new.replace(path)
-        if before is not None:
-            before.replace(previous(path))
+        backup = _link_backup(path) if keep else None
+        temporary.replace(path)
+        if backup is not None:
+            backup.replace(previous(path))
     finally:
-        new.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
     sync_folder(path.parent)
 
 
@@ -133,18 +133,18 @@ def load(path: str | Path) -> dict[str, Any]:
         return read(path)
     except NewerFormat:
         raise
-    except CheckpointError as fault:
+    except CheckpointError as error:
         try:
             state = read(previous(path))
-        except CheckpointError as second:
-            more = f": {second}" if previous(path).exists() else ""
-            raise CheckpointError(f"{fault}; nor is there one before it{more}") from None
-        warnings.warn(f"{fault}; going on from the one before it, {previous(path).name}", stacklevel=2)
+        except CheckpointError as second_error:
+            detail = f": {second_error}" if previous(path).exists() else ""
+            raise CheckpointError(f"{error}; nor is there one before it{detail}") from None
+        warnings.warn(f"{error}; going on from the one before it, {previous(path).name}", stacklevel=2)
         return state
 
 
 def read(path: Path) -> dict[str, Any]:
-    """Return the mapping of exactly this file. Raises CheckpointError if it is missing, damaged or no checkpoint."""
+    """Return the mapping of exactly this file. Raises CheckpointError if it is missing, damaged or of another kind."""
     from safetensors import SafetensorError, safe_open
 
     try:
@@ -152,32 +152,32 @@ def read(path: Path) -> dict[str, Any]:
             meta = file.metadata() or {}
             tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
     except (OSError, SafetensorError) as error:
-        raise CheckpointError(f"{path} is no checkpoint: {error}") from None
+        raise CheckpointError(f"{path} is not a checkpoint: {error}") from None
     if not meta and any(SEPARATOR in name for name in tensors):
         with understood(path):
-            return _of_names(tensors)
+            return _decode_first_format(tensors)
     kind, _, number = str(meta.get("format")).rpartition(" ")
     if kind != FORMAT.rpartition(" ")[0] or not number.isdecimal() or "tree" not in meta:
-        raise CheckpointError(f"{path} is no checkpoint of byzflow: its format is {meta.get('format')!r}")
+        raise CheckpointError(f"{path} is not a checkpoint of byzflow: its format is {meta.get('format')!r}")
     formats.check(path, int(number), formats.CHECKPOINT)
     if digest(tensors, meta["tree"]) != meta.get("sha256"):
-        raise CheckpointError(f"{path} was changed or is torn: its digest is not the one that it was written with")
+        raise CheckpointError(f"{path} was changed or is incomplete: its digest does not match its content")
     with understood(path):
-        state = _unpacked(json.loads(meta["tree"]), tensors)
+        state = _decode_tree(json.loads(meta["tree"]), tensors)
         if not isinstance(state, dict):
-            raise TypeError(f"a {type(state).__name__} where a mapping should be")
+            raise TypeError(f"expected a mapping, got {type(state).__name__}")
         return state
 
 
 @contextmanager
-def understood(what: object) -> Iterator[None]:
-    """Raise CheckpointError if values in a file are wrong. Its digest proves nothing: anybody can compute one."""
+def understood(source: object) -> Iterator[None]:
+    """Raise CheckpointError for invalid values in a file. Its digest proves nothing: anybody can compute one."""
     try:
         yield
     except ByzflowError:
         raise
     except (ValueError, TypeError, LookupError, AttributeError, RuntimeError) as error:  # also RecursionError
-        raise CheckpointError(f"{what} is no checkpoint of byzflow: {one_line(error)}") from None
+        raise CheckpointError(f"{source} is not a checkpoint of byzflow: {one_line(error)}") from None
 
 
 def exists(path: str | Path) -> bool:
@@ -190,20 +190,19 @@ def previous(path: Path) -> Path:
     return path.with_name(f"{path.name}.previous")
 
 
-def _packed(value: Any, tensors: dict[str, Tensor], where: tuple[str, ...], above: set[int]) -> Any:
+def _encode_tree(value: Any, tensors: dict[str, Tensor], keys: tuple[str, ...], ancestors: set[int]) -> Any:
     """Return a value as JSON data, and move its tensors to `tensors`."""
     match value:
         case Mapping():
-            if id(value) in above or len(where) > DEEPEST:
-                raise CheckpointError(f"{'/'.join(where[:4])}...: mappings within mappings, at most {DEEPEST} deep")
-            inner = above | {id(value)}
+            if id(value) in ancestors or len(keys) > MAX_DEPTH:
+                raise CheckpointError(f"{'/'.join(keys[:4])}...: mappings within mappings, at most {MAX_DEPTH} deep")
+            inner = ancestors | {id(value)}
             if isinstance(value, ByNode):
-                return {
-                    NODES: [[key, _packed(each, tensors, (*where, str(key)), inner)] for key, each in value.items()]
-                }
-            if wrong := [key for key in value if not isinstance(key, str) or key in (TENSOR, ARRAY, NODES)]:
-                raise CheckpointError(f"{'/'.join(where) or 'the state'}: a key must be a str, got {wrong[0]!r}")
-            return {key: _packed(each, tensors, (*where, key), inner) for key, each in value.items()}
+                nodes = [[key, _encode_tree(child, tensors, (*keys, str(key)), inner)] for key, child in value.items()]
+                return {NODES: nodes}
+            if invalid := [key for key in value if not isinstance(key, str) or key in (TENSOR, ARRAY, NODES)]:
+                raise CheckpointError(f"{'/'.join(keys) or 'the state'}: a key must be a str, got {invalid[0]!r}")
+            return {key: _encode_tree(child, tensors, (*keys, key), inner) for key, child in value.items()}
         case None | bool() | int() | float() | str():
             return value
         case np.generic():
@@ -214,43 +213,43 @@ def _packed(value: Any, tensors: dict[str, Tensor], where: tuple[str, ...], abov
             try:
                 tensors[name] = torch.as_tensor(value).detach().cpu().clone(memory_format=torch.contiguous_format)
             except TypeError as error:
-                raise CheckpointError(f"{'/'.join(where)}: {error}") from None
+                raise CheckpointError(f"{'/'.join(keys)}: {error}") from None
             return {kind: name}
     raise CheckpointError(
-        f"{'/'.join(where)}: a checkpoint holds tensors, arrays, numbers, strings and mappings of them, "
+        f"{'/'.join(keys)}: a checkpoint holds tensors, arrays, numbers, strings and mappings of them, "
         f"got {type(value).__name__}"
     )
 
 
-def _unpacked(value: Any, tensors: Mapping[str, Tensor]) -> Any:
+def _decode_tree(value: Any, tensors: Mapping[str, Tensor]) -> Any:
     match value:
         case {"$tensor": str(name)}:
             return tensors[name]
         case {"$array": str(name)}:
             return tensors[name].numpy()
         case {"$nodes": [*entries]}:
-            return ByNode({node: _unpacked(each, tensors) for node, each in entries})
+            return ByNode({node: _decode_tree(child, tensors) for node, child in entries})
         case dict():
-            return {key: _unpacked(each, tensors) for key, each in value.items()}
+            return {key: _decode_tree(child, tensors) for key, child in value.items()}
     return value
 
 
-def _of_names(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+def _decode_first_format(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
     """Return the state in the first format, in which the name of a tensor says where it belongs."""
     state: dict[str, Any] = {}
     for key, tensor in tensors.items():
         name, node, kind, leaf = key.split(SEPARATOR)
         value = tensor.numpy() if kind == ARRAY[1:] else tensor if kind == TENSOR[1:] else tensor.item()
-        home: dict[Any, Any] = state.setdefault(name, ByNode()) if node else state
-        place: int | str = int(node) if node else name
+        parent: dict[Any, Any] = state.setdefault(name, ByNode()) if node else state
+        slot: int | str = int(node) if node else name
         if leaf:
-            home.setdefault(place, {})[leaf] = value
+            parent.setdefault(slot, {})[leaf] = value
         else:
-            home[place] = value
+            parent[slot] = value
     return state
 
 
-def _second_name(path: Path) -> Path | None:
+def _link_backup(path: Path) -> Path | None:
     """Give the existing file a second name, so that it survives when it is replaced. Return None without a file."""
     name = path.with_name(f".{path.name}.before")
     name.unlink(missing_ok=True)
@@ -263,11 +262,11 @@ def _second_name(path: Path) -> Path | None:
     return name
 
 
-def digest(arrays: Mapping[str, Tensor], about: str = "") -> str:
+def digest(arrays: Mapping[str, Tensor], text: str = "") -> str:
     """Return the SHA-256 of a text and of the name, dtype, shape and bytes of every array, as 64 hex digits."""
-    total = hashlib.sha256(about.encode())
+    total = hashlib.sha256(text.encode())
     for name in sorted(arrays):
-        each = arrays[name].detach().cpu()
-        total.update(f"{name}\0{each.dtype}\0{tuple(each.shape)}\0".encode())
-        total.update(each.contiguous().flatten().view(torch.uint8).numpy().data)
+        array = arrays[name].detach().cpu()
+        total.update(f"{name}\0{array.dtype}\0{tuple(array.shape)}\0".encode())
+        total.update(array.contiguous().flatten().view(torch.uint8).numpy().data)
     return total.hexdigest()

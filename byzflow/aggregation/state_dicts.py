@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from byzflow.aggregation.model_arrays import find_statistics, is_floating
+from byzflow.common.numerics import select_lower_median
 from byzflow.errors import RowsError, SpecError
 
 Leaf = Tensor | np.ndarray[Any, Any]
@@ -43,7 +44,7 @@ class Records:
 
     def __init__(self, rows: Sequence[Any], buffer_names: Sequence[str | int] | None = None) -> None:
         self._template = rows[0]
-        self._rows = [_arrays(i, row) for i, row in enumerate(rows)]
+        self._rows = [_read_arrays(i, row) for i, row in enumerate(rows)]
         first = self._rows[0]
         if not first:
             raise RowsError("row 0 is empty: it has nothing to aggregate")
@@ -51,7 +52,7 @@ class Records:
             if row.keys() != first.keys():
                 missing, extra = (sorted(map(str, a.keys() - b.keys()))[:3] for a, b in ((first, row), (row, first)))
                 raise RowsError(f"row {i} has other keys than row 0: missing {missing}, extra {extra}")
-        statistics = find_statistics(*self._rows) if buffer_names is None else _matching(first, buffer_names)
+        statistics = find_statistics(*self._rows) if buffer_names is None else _match_patterns(first, buffer_names)
         self._statistics = [name for name in statistics if is_floating(first[name])]
         self._constants: Arrays = {}
 
@@ -67,12 +68,12 @@ class Records:
         names = self.weight_names
         return [{name: row[name] for name in names} for row in self._rows]
 
-    def weights_of(self, vector: Any) -> Any:
+    def select_weights(self, vector: Any) -> Any:
         """Return one more record, such as a centre, without its buffers. Anything else stays as it is."""
         if not isinstance(vector, Mapping | list | tuple):
             return vector
         buffers = self._rows[0].keys() - set(self.weight_names)
-        return {name: array for name, array in _arrays(0, vector).items() if name not in buffers}
+        return {name: array for name, array in _read_arrays(0, vector).items() if name not in buffers}
 
     def find_constants(self) -> None:
         """Set aside the arrays with Inf that more than half of the rows have in common."""
@@ -80,8 +81,8 @@ class Records:
             arrays: list[Any] = [row[name] for row in self._rows]
             infinite = [array for array in arrays if (abs(array) == np.inf).any()]
             if 2 * len(infinite) > len(arrays):
-                common = _most_common(infinite)
-                if 2 * sum(_equal(common, array) for array in infinite) > len(arrays):
+                common = _find_majority_array(infinite)
+                if 2 * sum(_are_equal(common, array) for array in infinite) > len(arrays):
                     self._constants[name] = common.detach().clone() if isinstance(common, Tensor) else common.copy()
 
     def restore(self, weights: Any, median: Callable[[list[Leaf]], Leaf]) -> Any:
@@ -89,15 +90,15 @@ class Records:
         buffers = dict(self._constants)
         for name, array in self._rows[0].items():
             if not is_floating(array):
-                buffers[name] = _lower_median([row[name] for row in self._rows], name)
+                buffers[name] = _aggregate_integers([row[name] for row in self._rows], name)
         for name in self._statistics:
             buffers[name] = median([row[name] for row in self._rows])
         if isinstance(weights, list):  # of a pre-aggregator
-            return [_like(self._template, row | buffers) for row in weights]
-        return _like(self._template, weights | buffers)
+            return [_restore_containers(self._template, row | buffers) for row in weights]
+        return _restore_containers(self._template, weights | buffers)
 
 
-def _matching(arrays: Arrays, patterns: Sequence[str | int]) -> list[Any]:
+def _match_patterns(arrays: Arrays, patterns: Sequence[str | int]) -> list[Any]:
     names = []
     for pattern in [patterns] if isinstance(patterns, str | int) else patterns:
         matches = [name for name in arrays if fnmatchcase(str(name), str(pattern))]
@@ -108,28 +109,30 @@ def _matching(arrays: Arrays, patterns: Sequence[str | int]) -> list[Any]:
     return names
 
 
-def _equal(a: Any, b: Any) -> bool:
+def _are_equal(a: Any, b: Any) -> bool:
     return type(a) is type(b) and a.shape == b.shape and bool((a == b).all())
 
 
-def _most_common(arrays: Sequence[Leaf]) -> Leaf:
+def _find_majority_array(arrays: Sequence[Leaf]) -> Leaf:
     """Return the array that more than half are equal to, if there is one (Boyer and Moore's majority vote)."""
     candidate, lead = arrays[0], 0
     for array in arrays:
         candidate = candidate if lead else array
-        lead += 1 if _equal(candidate, array) else -1
+        lead += 1 if _are_equal(candidate, array) else -1
         lead = max(lead, 0)  # an array with NaN is not equal to itself
     return candidate
 
 
-def _arrays(i: int, row: Any) -> Arrays:
+def _read_arrays(index: int, row: Any) -> Arrays:
     if not isinstance(row, Mapping | list | tuple):
-        raise RowsError(f"row {i} is not of the same kind as row 0: it is {type(row).__name__}, not a mapping or list")
+        raise RowsError(
+            f"row {index} is not of the same kind as row 0: it is {type(row).__name__}, not a mapping or list"
+        )
     items = row.items() if isinstance(row, Mapping) else ((str(position), array) for position, array in enumerate(row))
-    return {name: _leaf(i, name, value) for name, value in items}
+    return {name: _to_array(index, name, value) for name, value in items}
 
 
-def _leaf(i: int, name: Any, value: Any) -> Leaf:
+def _to_array(index: int, name: Any, value: Any) -> Leaf:
     """Return a tensor or array as it is, and a number, a list of numbers or a Flower array as a numpy array."""
     if isinstance(value, Tensor | np.ndarray):
         return value
@@ -137,38 +140,35 @@ def _leaf(i: int, name: Any, value: Any) -> Leaf:
         return np.asarray(value)
     if callable(numpy := getattr(value, "numpy", None)):
         return np.asarray(numpy())
-    if isinstance(value, NUMBERS) or (isinstance(value, list) and all(isinstance(each, NUMBERS) for each in value)):
+    if isinstance(value, NUMBERS) or (isinstance(value, list) and all(isinstance(number, NUMBERS) for number in value)):
         return np.asarray(value, np.float64)
-    raise RowsError(f"row {i}, key {name!r} is {type(value).__name__}: a row holds arrays or numbers")
+    raise RowsError(f"row {index}, key {name!r} is {type(value).__name__}: a row holds arrays or numbers")
 
 
-def _lower_median(values: Sequence[Leaf], name: Any) -> Leaf:
+def _aggregate_integers(values: Sequence[Leaf], name: Any) -> Leaf:
     """Return the lower median of each element, which is a value of some row."""
     if len({tuple(value.shape) for value in values}) > 1:
         raise RowsError(f"key {name!r} has several shapes: {sorted({tuple(value.shape) for value in values})[:3]}")
     if any(map(is_floating, values)):
         raise RowsError(f"key {name!r} holds integers in some rows and floats in others: convert them to one dtype")
-    middle = (len(values) - 1) // 2
     first = values[0]
     if isinstance(first, Tensor):
-        stacked = torch.stack([torch.as_tensor(value) for value in values])
-        return stacked.long().sort(0).values[middle].to(first.dtype)
-    found: Leaf = np.sort(np.stack([np.asarray(value) for value in values]), axis=0)[middle].astype(first.dtype)
-    return found
+        return select_lower_median(torch.stack([torch.as_tensor(value) for value in values]).long()).to(first.dtype)
+    return select_lower_median(np.stack([np.asarray(value) for value in values])).astype(first.dtype)
 
 
-def _like(first: Any, answer: Mapping[Any, Leaf]) -> Any:
-    """Return the result in the containers and value types of the first row."""
+def _restore_containers(template: Any, arrays: Mapping[Any, Leaf]) -> Any:
+    """Return the arrays in the containers and value types of the template."""
 
-    def value(name: Any, was: Any) -> Any:
-        new = answer[name]
-        if isinstance(was, Tensor | np.ndarray):
+    def restore_value(name: Any, old: Any) -> Any:
+        new = arrays[name]
+        if isinstance(old, Tensor | np.ndarray):
             return new
         array = np.asarray(new)
-        return array.tolist() if isinstance(was, list | float | int) else type(was)(array)
+        return array.tolist() if isinstance(old, list | float | int) else type(old)(array)
 
-    if isinstance(first, Mapping):
-        whole = {name: value(name, was) for name, was in first.items()}
-        plain = all(isinstance(was, Tensor | np.ndarray) and is_floating(was) for was in first.values())
-        return whole if plain or isinstance(first, dict) else type(first)(whole)  # type: ignore[call-arg]
-    return type(first)(value(str(i), was) for i, was in enumerate(first))
+    if isinstance(template, Mapping):
+        restored = {name: restore_value(name, old) for name, old in template.items()}
+        plain = all(isinstance(old, Tensor | np.ndarray) and is_floating(old) for old in template.values())
+        return restored if plain or isinstance(template, dict) else type(template)(restored)  # type: ignore[call-arg]
+    return type(template)(restore_value(str(i), old) for i, old in enumerate(template))

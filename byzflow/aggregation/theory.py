@@ -11,14 +11,13 @@ those of the next stages.
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from byzflow.bounds import Bounds, ratio
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, SpecError
-
-if TYPE_CHECKING:
-    from byzflow.operators import Operator
+from byzflow.operators import Attack, Operator
+from byzflow.registry.spec import parse
 
 
 @dataclass(frozen=True)
@@ -48,9 +47,6 @@ def theory(aggregator: str | Operator, n: int, f: int, d: int | None = None) -> 
     >>> byzflow.theory("krum(neighbors=n-f-1)", n=20, f=4).kappa_upper
     8.0
     """
-    from byzflow.operators import Attack
-    from byzflow.registry.spec import parse
-
     if n < 1 or not 0 <= f < n:
         raise SpecError(f"theory needs n >= 1 and 0 <= f < n, got n={n}, f={f}")
     operator = parse(aggregator, f=f, kind="aggregator")

@@ -22,17 +22,18 @@ LIGHTNING = 2
 """The state of ranks and workers in a checkpoint of Lightning."""
 
 
-def check(what: object, found: int, newest: int) -> None:
+def check(source: object, version: int, max_version: int) -> None:
     """Raise NewerFormat if a file, or a line of one, has a newer format than this version of byzflow reads."""
-    if found > newest:
-        raise NewerFormat(f"{what} has format {found}, and this byzflow reads formats up to {newest}: upgrade byzflow")
+    if version > max_version:
+        limit = f"this byzflow reads formats up to {max_version}"
+        raise NewerFormat(f"{source} has format {version}, and {limit}: upgrade byzflow")
 
 
 class _Numbered(msgspec.Struct):
     format: int = 0  # the first formats have no number
 
 
-def check_line(what: object, line: bytes | str, newest: int) -> None:
+def check_line(source: object, line: bytes | str, max_version: int) -> None:
     """Raise NewerFormat for a line of JSON with a newer format. Accept lines without a number, and other text."""
     with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        check(what, msgspec.json.decode(line, type=_Numbered).format, newest)
+        check(source, msgspec.json.decode(line, type=_Numbered).format, max_version)

@@ -9,17 +9,19 @@ from typing import Any
 from byzflow.common.deprecation import find_successor
 
 
-def exports(package: str, homes: Mapping[str, str]) -> tuple[list[str], Callable[[str], Any], Callable[[], list[str]]]:
+def exports(
+    package: str, modules: Mapping[str, str]
+) -> tuple[list[str], Callable[[str], Any], Callable[[], list[str]]]:
     """Return `__all__`, `__getattr__` and `__dir__` for a package.
 
-    `homes` maps each module to its public names. The name of the module itself stands for the module.
+    `modules` maps each module to its public names. The name of the module itself stands for the module.
     """
-    home_of = {name: home for home, names in homes.items() for name in names.split()}
+    module_of = {name: module for module, names in modules.items() for name in names.split()}
 
-    def get(name: str) -> Any:
-        if name not in home_of:
+    def import_name(name: str) -> Any:
+        if name not in module_of:
             return find_successor(package, name)
-        home = import_module(f"{package}.{home_of[name]}")
-        return home if name == home_of[name] else getattr(home, name)
+        module = import_module(f"{package}.{module_of[name]}")
+        return module if name == module_of[name] else getattr(module, name)
 
-    return sorted(home_of), get, lambda: sorted(home_of)
+    return sorted(module_of), import_name, lambda: sorted(module_of)

@@ -26,13 +26,14 @@ MFD_CLOEXEC = 1  # of Linux's memfd.h
 GROUPS, SELF = Path("/sys/fs/cgroup"), Path("/proc/self")  # of Linux; a container may lack them
 NO_FOLDER_SYNC = (errno.EACCES, errno.EINVAL, errno.ENOTSUP)  # Windows, and some drives on a network
 TOO_LARGE = 77  # the exit code of a process that took more memory than it may
-LOOK = 0.05  # seconds between two looks at that memory
+MEMORY_POLL_S = 0.05
 
 
 def processors() -> int:
     """Return how many processors this process may use. A scheduler or a container may allow fewer than there are."""
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    for quota, period in (*_group_limits("cpu.max"), *_group_limits("cpu.cfs_quota_us", "cpu.cfs_period_us")):
+    quotas = (*_read_cgroup_limits("cpu.max"), *_read_cgroup_limits("cpu.cfs_quota_us", "cpu.cfs_period_us"))
+    for quota, period in quotas:
         if quota > 0:
             count = min(count, math.ceil(quota / period))
     return count
@@ -44,19 +45,19 @@ def memory() -> int:
         total = mmap.PAGESIZE * os.sysconf("SC_PHYS_PAGES")
     except (ValueError, OSError):  # conda's Python on macOS
         total = int(subprocess.run(["sysctl", "-n", "hw.memsize"], capture_output=True, check=True).stdout)
-    limits = (*_group_limits("memory.max"), *_group_limits("memory.limit_in_bytes"))
+    limits = (*_read_cgroup_limits("memory.max"), *_read_cgroup_limits("memory.limit_in_bytes"))
     return min([total, *(limit for (limit,) in limits)])
 
 
-def _group_limits(*files: str) -> Iterator[list[int]]:
+def _read_cgroup_limits(*files: str) -> Iterator[list[int]]:
     """Yield the numbers in these files of each control group that this process is in. Only Linux has such groups."""
     try:
         lines = (SELF / "cgroup").read_text().splitlines()
     except OSError:
         return
     for _, controllers, path in (line.split(":", 2) for line in lines):
-        own = GROUPS / controllers / path.lstrip("/")
-        for group in (own, *own.parents):
+        own_group = GROUPS / controllers / path.lstrip("/")
+        for group in (own_group, *own_group.parents):
             with suppress(OSError, ValueError):  # a group of another kind, or "max"
                 yield [int(word) for file in files for word in (group / file).read_text().split()]
 
@@ -72,7 +73,7 @@ def peak_memory() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
-def limit_memory(size: int) -> None:
+def limit_memory(extra_bytes: int) -> None:
     """Limit the memory that this process may take beyond its present size, in bytes.
 
     On Linux, more raises MemoryError, or RuntimeError in torch. Elsewhere it ends the process with the code TOO_LARGE.
@@ -80,18 +81,18 @@ def limit_memory(size: int) -> None:
     try:
         status = (SELF / "status").read_text()
     except OSError:
-        Thread(target=_watch_memory, args=(peak_memory() + size,), daemon=True).start()
+        Thread(target=_exit_above_memory_limit, args=(peak_memory() + extra_bytes,), daemon=True).start()
         return
     import resource
 
     (data,) = (line.split()[1] for line in status.splitlines() if line.startswith("VmData"))
-    limit = int(data) * 1024 + size
+    limit = int(data) * 1024 + extra_bytes
     resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
 
 
-def _watch_memory(limit: int) -> None:
-    while peak_memory() <= limit:
-        time.sleep(LOOK)
+def _exit_above_memory_limit(max_bytes: int) -> None:
+    while peak_memory() <= max_bytes:
+        time.sleep(MEMORY_POLL_S)
     os._exit(TOO_LARGE)
 
 
@@ -143,7 +144,7 @@ def memory_file() -> int:
 
     `os.memfd_create` is missing in Pythons that were built for an older Linux, such as conda's.
     """
-    create = getattr(_libc(), "memfd_create", None)
+    create = getattr(_load_libc(), "memfd_create", None)
     descriptor: int = -1 if create is None else create(b"byzflow", MFD_CLOEXEC)
     if descriptor < 0:
         code = ctypes.get_errno() or errno.ENOSYS
@@ -152,11 +153,11 @@ def memory_file() -> int:
 
 
 @cache
-def _libc() -> ctypes.CDLL:
+def _load_libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 
 
-def require_unix(what: str) -> None:
+def require_unix(feature: str) -> None:
     """Raise ActorError on Windows."""
     if sys.platform == "win32":
-        raise ActorError(f"{what} needs Linux or macOS; on Windows, run it in WSL (wsl --install)")
+        raise ActorError(f"{feature} needs Linux or macOS; on Windows, run it in WSL (wsl --install)")

@@ -1,4 +1,4 @@
-"""Column rules on a GPU: one Triton kernel that sorts a block of columns where the rows lie.
+"""Column rules on a GPU: one Triton kernel that sorts a block of columns without a copy of the rows.
 
 Triton comes with torch's CUDA builds. Where it is missing, or for rows that it does not take, the same rule runs on
 torch operations.
@@ -15,8 +15,8 @@ from torch import Tensor
 
 from byzflow.ranks import Deviated, NearestMean, RankMean
 
-MOST = 256  # rows: a block of columns must fit into the registers
-ELEMENTS = 8192  # of a block
+MAX_ROWS = 256  # a block of columns must fit into the registers
+BLOCK_ELEMENTS = 8192
 DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
@@ -32,9 +32,9 @@ def kernel() -> Any | None:
 
 def serves(rows: Sequence[Tensor], rule: RankMean) -> bool:
     """Return whether the kernel can run this rule on these rows."""
-    same = all(row.dtype == rows[0].dtype and row.is_contiguous() for row in rows)
-    plain = len(rows) <= MOST and not isinstance(rule, NearestMean | Deviated) and rows[0].dtype in DTYPES
-    return same and plain and rows[0].is_cuda and kernel() is not None
+    is_uniform = all(row.dtype == rows[0].dtype and row.is_contiguous() for row in rows)
+    is_supported = len(rows) <= MAX_ROWS and not isinstance(rule, NearestMean | Deviated) and rows[0].dtype in DTYPES
+    return is_uniform and is_supported and rows[0].is_cuda and kernel() is not None
 
 
 def run(rows: Sequence[Tensor], rule: RankMean, out: Tensor) -> Tensor:
@@ -45,7 +45,7 @@ def run(rows: Sequence[Tensor], rule: RankMean, out: Tensor) -> Tensor:
     import triton
     import triton.language as tl
 
-    like = {
+    triton_dtypes = {
         torch.float16: tl.float16,
         torch.bfloat16: tl.bfloat16,
         torch.float32: tl.float32,
@@ -53,7 +53,7 @@ def run(rows: Sequence[Tensor], rule: RankMean, out: Tensor) -> Tensor:
     }
     n, d, device = len(rows), rows[0].numel(), rows[0].device
     height = triton.next_power_of_2(n)
-    columns = max(16, ELEMENTS // height)
+    columns = max(16, BLOCK_ELEMENTS // height)
     pointers = torch.tensor([row.data_ptr() for row in rows], dtype=torch.int64, device=device)
     bad = torch.zeros(n, dtype=torch.int32, device=device)
     launch = kernel()
@@ -61,6 +61,6 @@ def run(rows: Sequence[Tensor], rule: RankMean, out: Tensor) -> Tensor:
     with torch.cuda.device(device):  # Triton starts a kernel on the current GPU, which may be another one
         launch[(triton.cdiv(d, columns),)](
             pointers, out, bad, n, d, rule.low, rule.high,
-            LIKE=like[out.dtype], CLAMP=rule.code == 2, ROWS=height, COLUMNS=columns,
+            LIKE=triton_dtypes[out.dtype], CLAMP=rule.code == 2, ROWS=height, COLUMNS=columns,
         )  # fmt: skip
     return bad.bool()

@@ -28,13 +28,14 @@ def rank(  # type: ignore[no-untyped-def]
     inside = (row < n)[None, :] & (column < d)[:, None]
     x = tl.load(base[None, :] + column[:, None], mask=inside, other=0.0)
     x = x.to(tl.float64) if tl.float64 == LIKE else x.to(tl.float32)
-    odd = (x - x) != 0.0  # true for NaN and Inf alone
-    tl.atomic_or(bad + row, tl.max(odd.to(tl.int32), axis=0), mask=row < n)
-    most = 1.7976931348623157e308 if tl.float64 == LIKE else 3.4028234663852886e38  # not inf: older sorts make it NaN
-    x = tl.where(odd | (row >= n)[None, :], most, x)
+    nonfinite = (x - x) != 0.0  # true for NaN and Inf alone
+    tl.atomic_or(bad + row, tl.max(nonfinite.to(tl.int32), axis=0), mask=row < n)
+    # not inf, because older sorts make it NaN
+    largest = 1.7976931348623157e308 if tl.float64 == LIKE else 3.4028234663852886e38
+    x = tl.where(nonfinite | (row >= n)[None, :], largest, x)
     x = tl.sort(x, dim=1).to(tl.float64)
-    kept = (row >= low) & (row < high)
-    total = tl.sum(tl.where(kept[None, :], x, 0.0), axis=1)
+    in_range = (row >= low) & (row < high)
+    total = tl.sum(tl.where(in_range[None, :], x, 0.0), axis=1)
     if CLAMP:
         first = tl.sum(tl.where((row == low)[None, :], x, 0.0), axis=1)
         last = tl.sum(tl.where((row == high - 1)[None, :], x, 0.0), axis=1)

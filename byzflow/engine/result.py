@@ -20,11 +20,11 @@ class Aggregation:
     n: int
     """Rows that took part."""
     weights: Tensor | None = None
-    """(n,) float64: how much of each input row is in the result (0 for a rejected row; None if not asked for).
+    """(n,) float64: the weight of each input row in the result (0 for a rejected row; None without an audit).
     For a column rule, the share over a sample of coordinates."""
     distances: Tensor | None = None
-    """(n,) float64: how far each input row is from the result (inf for a rejected row), where the Gram tells it: for a
-    chain of weights alone. Else None; `byzflow.engine.row_audit.distances` measures it in one more pass."""
+    """(n,) float64: the distance of each input row to the result (inf for a rejected row). None unless all stages
+    are mixings, whose Gram holds it; `byzflow.engine.row_audit.distances` measures it in one more pass."""
     rejected: tuple[int, ...] = ()
     """Rows that held NaN or Inf."""
     votes: int = 0

@@ -15,9 +15,9 @@ from byzflow.layout import Span
 from byzflow.ranks import RankMean, Values
 from byzflow.rows import AnyRows, Rows, combined, saturated
 
-COLUMNS = 512  # that are looked at
-SHORT = 4 * COLUMNS  # coordinates of rows that are read whole for it
-PLACES = 16  # that they are taken from
+SAMPLED_COLUMNS = 512
+MAX_COPIED_COLUMNS = 4 * SAMPLED_COLUMNS  # rows up to this length are read whole
+SAMPLED_RUNS = 16  # of adjacent columns, which make up the sample
 
 
 def column_weights(
@@ -30,40 +30,40 @@ def column_weights(
     None if the operator is not differentiable.
     """
     layout = parts[0].layout
-    x = _sample(parts[0])
+    x = _sample_columns(parts[0])
     if mixing is not None:
-        every = torch.cat([saturated(x), *(saturated(_sample(part)) for part in parts[1:])])
-        x = combined(torch.from_numpy(mixing).to(x.device), every)
-    shares = _derivatives(columns, x) if rule is None else rule.shares(x.cpu().numpy())
-    seen = x.shape[1]
-    if layout.total is not None:  # sums over several places must be finite, so what is unknown is counted
-        found = np.append(np.zeros(len(x)) if shares is None else shares, [seen, shares is None])
-        *_, seen, unknown = found = layout.everywhere(torch.from_numpy(found))[0].numpy()
-        shares = None if unknown else found[:-2]
+        points = torch.cat([saturated(x), *(saturated(_sample_columns(part)) for part in parts[1:])])
+        x = combined(torch.from_numpy(mixing).to(x.device), points)
+    shares = _sum_row_gradients(columns, x) if rule is None else rule.shares(x.cpu().numpy())
+    count = x.shape[1]
+    if layout.total is not None:  # sums over shards must be finite, so shards without shares are counted
+        sums = np.append(np.zeros(len(x)) if shares is None else shares, [count, shares is None])
+        *_, count, unknown = sums = layout.everywhere(torch.from_numpy(sums))[0].numpy()
+        shares = None if unknown else sums[:-2]
     if shares is None:
         return None
-    mean = shares[None] / max(1, seen)
+    mean = shares[None] / max(1, count)
     return mean if mixing is None else mean @ mixing
 
 
-def _sample(rows: AnyRows) -> Tensor:
+def _sample_columns(rows: AnyRows) -> Tensor:
     """Return some coordinates of all rows, (n, b)."""
     d = rows.layout.d
-    if d <= SHORT and len(rows.layout.leaves) == 1:  # one copy of all of them is faster than many small ones
-        return rows.tile(Span(0, 0, d))[:, :: -(-d // COLUMNS) or 1]
-    return rows.pick(_places(d))
+    if d <= MAX_COPIED_COLUMNS and len(rows.layout.leaves) == 1:  # one whole copy is faster than many small ones
+        return rows.tile(Span(0, 0, d))[:, :: -(-d // SAMPLED_COLUMNS) or 1]
+    return rows.pick(_choose_sample_indices(d))
 
 
 @lru_cache(maxsize=16)
-def _places(d: int) -> Tensor:
+def _choose_sample_indices(d: int) -> Tensor:
     """Return the indices of some of d coordinates: short runs at equal distances, because runs are fast to read."""
-    if d <= COLUMNS:
+    if d <= SAMPLED_COLUMNS:
         return torch.arange(d)
-    starts = torch.arange(PLACES) * (d // PLACES)
-    return (starts[:, None] + torch.arange(COLUMNS // PLACES)).flatten()
+    starts = torch.arange(SAMPLED_RUNS) * (d // SAMPLED_RUNS)
+    return (starts[:, None] + torch.arange(SAMPLED_COLUMNS // SAMPLED_RUNS)).flatten()
 
 
-def _derivatives(columns: Callable[[Tensor], Tensor], x: Tensor) -> Values | None:
+def _sum_row_gradients(columns: Callable[[Tensor], Tensor], x: Tensor) -> Values | None:
     """Return the derivatives by each row, summed over the columns, (n,); None without derivatives."""
     with torch.inference_mode(False), torch.enable_grad():
         x = x.clone().requires_grad_()  # autograd takes nothing made in inference mode
@@ -71,8 +71,8 @@ def _derivatives(columns: Callable[[Tensor], Tensor], x: Tensor) -> Values | Non
         if not out.requires_grad:
             return None
         (share,) = torch.autograd.grad(out.sum(), x)
-    known = bool(torch.isfinite(share).all())  # not by rows kept with NaN or Inf
-    return share.double().sum(1).cpu().numpy() if known else None
+    is_finite = bool(torch.isfinite(share).all())  # False if rows with NaN or Inf were kept
+    return share.double().sum(1).cpu().numpy() if is_finite else None
 
 
 def distances(rows: AnyRows, value: Rows) -> Tensor:

@@ -1,4 +1,4 @@
-"""A call on few coordinates: the steps of `byzflow.engine.execute`, with the same bits, without those for rare cases.
+"""A call on few coordinates: the steps of execute.py, with the same bits, without those for rare cases.
 
 The code for these cases would take longer than the passes.
 """
@@ -21,33 +21,42 @@ from byzflow.layout import CPU
 from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, PreAggregator, extras_of
 from byzflow.rows import AnyRows
 
-SMALL = 1 << 17  # coordinates of all rows
+MAX_ELEMENTS = 1 << 17  # coordinates of all rows together
 
 
 def short_call(operator: Operator, rows: AnyRows, audit: bool | None) -> Aggregation | None:
     """Run an aggregator or a chain without extras. Return None for NaN or Inf, several arrays, or another device."""
     layout, lib, stages, n = rows.layout, kernels.library(), operator.parts, rows.n
-    if lib is None or not 0 < layout.d * n <= SMALL or len(layout.leaves) != 1 or layout.device != CPU or layout.total:
+    if (
+        lib is None
+        or not 0 < layout.d * n <= MAX_ELEMENTS
+        or len(layout.leaves) != 1
+        or layout.device != CPU
+        or layout.total
+    ):
         return None
     leaves, last = lying(rows, 0, layout.leaves[0].dtype), stages[-1]
-    if not leaves or leaves[0].dtype not in lib.gram or not _are_plain(*map(type, stages)):
+    if not leaves or leaves[0].dtype not in lib.gram or not _are_simple_stages(*map(type, stages)):
         return None
     gram = mixing = shares = distances = None
-    if isinstance(stages[0], Mixing) and (gram := _gram(lib, rows, leaves, needs_norms_at_most(operator))) is None:
+    if (
+        isinstance(stages[0], Mixing)
+        and (gram := _compute_finite_gram(lib, rows, leaves, needs_norms_at_most(operator))) is None
+    ):
         return None
     operator.check(n)
     if gram is not None and len(stages) == 1:
         assert isinstance(last, Mixing)
         mixing = weights_of(last, gram).numpy().reshape(-1, n)
     elif gram is not None:
-        walk = RowsWalk(gram, None, [rows])
-        walk.through(stages, lambda stage: weights_of(stage, walk.measured()))
-        mixing = walk.mixing
+        mixer = RowsWalk(gram, None, [rows])
+        mixer.through(stages, lambda stage: weights_of(stage, mixer.measured()))
+        mixing = mixer.mixing
     m, answer = n if mixing is None else len(mixing), torch.empty(layout.d, dtype=leaves[0].dtype)
     if isinstance(last, CoordinateWise):
         rule = last.rule(m)
         if rule is None or m > kernels.MAX_RANKED or (mixing is not None and mixing.size * layout.d >= kernels.FEW):
-            return None  # from FEW on, rows without weight would change the order of sums
+            return None  # in so large a mixing, rows without weight would change the order of sums
         if True in kernels.run(lib, leaves, mixing, rule, answer).tolist():
             return None
         shares = column_weights([rows], mixing, last.columns, rule) if audit else None
@@ -62,7 +71,7 @@ def short_call(operator: Operator, rows: AnyRows, audit: bool | None) -> Aggrega
     return Aggregation(layout.restore([answer]), "" if audit is None else str(operator), n, weights, distances)
 
 
-def _gram(lib: kernels.Library, rows: AnyRows, leaves: list[Tensor], norms_only: bool) -> Gram | None:
+def _compute_finite_gram(lib: kernels.Library, rows: AnyRows, leaves: list[Tensor], norms_only: bool) -> Gram | None:
     """Return the Gram of the rows; None if one holds NaN or Inf."""
     inner, bad = kernels.norms(lib, leaves) if norms_only else kernels.gram(lib, leaves, len(leaves))
     if norms_only:
@@ -71,14 +80,14 @@ def _gram(lib: kernels.Library, rows: AnyRows, leaves: list[Tensor], norms_only:
 
 
 @cache
-def _are_plain(*stages: type[Operator]) -> bool:
+def _are_simple_stages(*stages: type[Operator]) -> bool:
     """Return whether stages of these classes make one row, by weights or ranks alone, and keep no state."""
     for cls in stages:
         if issubclass(cls, Mixing) == issubclass(cls, CoordinateWise):
             return False
         if issubclass(cls, Mixing) and (cls.pivots, cls.finish) != (Mixing.pivots, Mixing.finish):
             return False
-        same = (cls.accepts, cls.remember) == (Operator.accepts, Operator.remember)
-        if not same or "round" in extras_of(cls):  # type: ignore[arg-type]  # classes do hash
+        has_no_state = (cls.accepts, cls.remember) == (Operator.accepts, Operator.remember)
+        if not has_no_state or "round" in extras_of(cls):  # type: ignore[arg-type]  # classes do hash
             return False
     return not issubclass(stages[-1], PreAggregator | Attack)

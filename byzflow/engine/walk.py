@@ -1,4 +1,4 @@
-"""The walk of a chain: each stage finds weights from the Gram of the rows that the stages before it made.
+"""The mixing stages of a chain: each finds weights from the Gram of the rows that the stages before it made.
 
 The weights of all stages are joined to one mixing of the input rows, and the Gram is mixed likewise. So the rows
 between two stages are never computed. One problem and a stack of problems take the same steps.
@@ -34,34 +34,35 @@ class Walk:
     mixing: Floats | None = None
     """The weights that make this input of the first rows and extra vectors, (..., m, p - 1); None at the start."""
 
-    def through(self, stages: Sequence[Operator], weigh: Callable[[Mixing], Tensor]) -> None:
-        """Walk through the mixing stages, which come first. `weigh` returns the weights of a stage."""
+    def through(self, stages: Sequence[Operator], weigh_stage: Callable[[Mixing], Tensor]) -> None:
+        """Apply the mixing stages, which come first. `weigh_stage` returns the weights of a stage."""
         mixings = [stage for stage in stages if isinstance(stage, Mixing)]
         for k, stage in enumerate(mixings, 1):
-            self.mix(weigh(stage), k < len(mixings))
+            self.apply_weights(weigh_stage(stage), k < len(mixings))
 
-    def mix(self, weights: Tensor, passes_on: bool) -> None:
+    def apply_weights(self, weights: Tensor, has_next_stage: bool) -> None:
         """Apply the weights of a stage: (..., n) or (..., m, n), or p - 1 weights with the extra vectors.
 
-        With `passes_on`, the next stage gets the Gram.
+        With `has_next_stage`, the Gram is mixed, too.
         """
         gram, full = self.gram, weights.numpy()
         if full.ndim < gram.inner.ndim:
             full = full[..., None, :]
-        before, more = self.mixing, gram.origin - gram.n
-        if more and full.shape[-1] < gram.origin:
-            full = np.concatenate([full, np.zeros((*full.shape[:-1], more))], axis=-1)
-        if more and before is not None:
-            vectors = np.eye(before.shape[-1])[before.shape[-1] - more :]
-            before = np.concatenate([before, np.broadcast_to(vectors, (*before.shape[:-2], *vectors.shape))], axis=-2)
-        self.mixing = full if before is None else product(full, before)
-        if passes_on:
+        previous, vector_count = self.mixing, gram.origin - gram.n
+        if vector_count and full.shape[-1] < gram.origin:
+            full = np.concatenate([full, np.zeros((*full.shape[:-1], vector_count))], axis=-1)
+        if vector_count and previous is not None:
+            vectors = np.eye(previous.shape[-1])[previous.shape[-1] - vector_count :]
+            vectors = np.broadcast_to(vectors, (*previous.shape[:-2], *vectors.shape))
+            previous = np.concatenate([previous, vectors], axis=-2)
+        self.mixing = full if previous is None else product(full, previous)
+        if has_next_stage:
             self.gram = gram.mixed(weights)
 
 
 @dataclass
 class RowsWalk(Walk):
-    """A walk that can read the rows of its one problem again, where a stage needs more than the Gram."""
+    """A mixer that can read the rows of its one problem again, where a stage needs more than the Gram."""
 
     parts: Sequence[AnyRows] = ()
     """The rows, and the extra vectors behind them."""
@@ -69,7 +70,7 @@ class RowsWalk(Walk):
     """The extra vectors by name, and how many each has."""
     infinite: Tensor | None = None
     """Rows that were kept with NaN or Inf, (n,) bool."""
-    grown: bool = False
+    gram_is_stale: bool = False
     """Whether the Gram lacks an extra vector."""
 
     @property
@@ -78,11 +79,11 @@ class RowsWalk(Walk):
         return self.parts[0] if self.mixing is None else Mixed(self.parts, self.mixing)
 
     def measured(self) -> Gram:
-        """Return the Gram of `rows`. After `add`, this reads the data again."""
-        if self.grown:
+        """Return the Gram of `rows`. After a vector was added, this reads the data again."""
+        if self.gram_is_stale:
             inner, _ = gram_pass(self.rows, self.parts[1:])
             (inner,) = self.rows.layout.everywhere(inner)
-            self.gram, self.grown = Gram(inner, self.rows.n, dict(self.names), self.infinite), False
+            self.gram, self.gram_is_stale = Gram(inner, self.rows.n, dict(self.names), self.infinite), False
         if self.gram.source is None and self.parts[0].layout.total is None:
             gram = self.gram
             self.gram = Gram(gram.inner, gram.n, gram.vectors, gram.infinite, gram.norms_only, self.rows)
@@ -90,7 +91,7 @@ class RowsWalk(Walk):
 
     def add(self, name: str, vector: AnyRows) -> None:
         """Add an extra vector."""
-        self.parts, self.names, self.grown = [*self.parts, vector], {**self.names, name: vector.n}, True
+        self.parts, self.names, self.gram_is_stale = [*self.parts, vector], {**self.names, name: vector.n}, True
         if self.mixing is not None:
             self.mixing = np.concatenate([self.mixing, np.zeros((len(self.mixing), vector.n))], axis=1)
 
@@ -106,16 +107,17 @@ def weights_of(stage: Mixing, gram: Gram, extras: Mapping[str, Any] = NO_EXTRAS,
 
     Raises ContractError for weights of another length, because kernels would read beyond their end.
     """
-    taken = {}
+    arguments = {}
     if extras:
         check_stage(stage, extras, gram.n, n)
         names = keywords(type(stage), "weights") - stage.vector_names
-        taken = {name: value for name, value in extras.items() if name in names}
-    found = stage.weights(gram, **taken)
+        arguments = {name: value for name, value in extras.items() if name in names}
+    weights = stage.weights(gram, **arguments)
     makes_rows = isinstance(stage, PreAggregator)
-    sound = isinstance(found, Tensor) and found.ndim and found.shape[-1] in (gram.n, gram.origin)
-    if not sound or found.dtype == torch.bool or (makes_rows and found.ndim < gram.inner.ndim):
-        got = f"{found.dtype} of shape {tuple(found.shape)}" if isinstance(found, Tensor) else type(found).__name__
-        wanted = f"(m, {gram.n}) weights, a line for each new row" if makes_rows else f"{gram.n} weights, one a row"
-        raise ContractError(f"{stage.name}: weights(gram) must return a tensor with {wanted}, got {got}")
-    return found
+    has_length = isinstance(weights, Tensor) and weights.ndim and weights.shape[-1] in (gram.n, gram.origin)
+    if not has_length or weights.dtype == torch.bool or (makes_rows and weights.ndim < gram.inner.ndim):
+        is_tensor = isinstance(weights, Tensor)
+        actual = f"{weights.dtype} of shape {tuple(weights.shape)}" if is_tensor else type(weights).__name__
+        expected = f"(m, {gram.n}) weights, a line for each new row" if makes_rows else f"{gram.n} weights, one a row"
+        raise ContractError(f"{stage.name}: weights(gram) must return a tensor with {expected}, got {actual}")
+    return weights

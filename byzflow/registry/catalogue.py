@@ -48,14 +48,14 @@ def aggregations() -> list[str]:
     ]
 
 
-def summary(text: str) -> str:
+def summary(docstring: str) -> str:
     """Return the first paragraph of a docstring, on one line."""
-    return " ".join(text.partition("\n\n")[0].split())
+    return " ".join(docstring.partition("\n\n")[0].split())
 
 
-def validity(cls: type[Operator], rows: str) -> str:
+def validity(cls: type[Operator], symbol: str) -> str:
     """Return the bound on n, such as 'n >= 2f + 3', from the docstring of the class's own `min_senders`, or ""."""
     if cls.min_senders is not Operator.min_senders:
-        return f"{rows} >= {(inspect.getdoc(cls.min_senders) or '').rstrip('.')}"
+        return f"{symbol} >= {(inspect.getdoc(cls.min_senders) or '').rstrip('.')}"
     has_f = not issubclass(cls, Attack) and any(p.name == "f" for p in parameters(cls))
-    return f"{rows} >= 2f + 1" if has_f else ""
+    return f"{symbol} >= 2f + 1" if has_f else ""

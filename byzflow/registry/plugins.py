@@ -1,6 +1,6 @@
-"""Loads plugins, and finds operators and backends by name.
+"""The loading of plugins, and the look-up of operators and backends by name.
 
-A fault of a plugin takes away this part of the plugin alone, and warns. The program goes on. Faults are
+A fault of a plugin disables only this part of the plugin, and warns. The program goes on. Faults are
 
 - a plugin that does not load
 - a hook that is misspelt, lacks its decorator, raises, or returns something else
@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 from importlib.metadata import EntryPoint, entry_points
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import pluggy
 
@@ -25,9 +25,6 @@ from byzflow import hookspecs
 from byzflow.errors import BrokenPlugin, UnknownOperator, did_you_mean, one_line
 from byzflow.hookspecs import Schema
 from byzflow.operators import Attack, Operator, PreAggregator
-
-if TYPE_CHECKING:
-    from byzflow.actors.backend import Backend
 
 GROUP = "byzflow"
 T = TypeVar("T")
@@ -59,39 +56,41 @@ class Plugins:
     packages: dict[str, str] = field(default_factory=dict)
     faults: list[str] = field(default_factory=list)
 
-    def fault(self, what: str) -> None:
-        """Note a fault, and warn of it."""
-        self.faults.append(what)
-        warnings.warn(what, BrokenPlugin, stacklevel=2)
+    def report_fault(self, message: str) -> None:
+        self.faults.append(message)
+        warnings.warn(message, BrokenPlugin, stacklevel=2)
 
-    def offered(self, hook: str, wanted: str, fits: Callable[[Any], bool]) -> Iterator[tuple[str, Any]]:
-        """Yield the things that plugins return from a hook, if they fit. Each comes with its plugin's name."""
+    def collect_hook_results(
+        self, hook: str, expected: str, is_valid: Callable[[Any], bool]
+    ) -> Iterator[tuple[str, Any]]:
+        """Yield the valid results of a hook, each with its plugin's name. Report a fault for the others."""
         for implementation in getattr(self.manager.hook, hook).get_hookimpls():
             plugin = implementation.plugin_name
             try:
-                found = list(implementation.function())
+                results = list(implementation.function())
             except Exception as error:
-                self.fault(f"{self.told(plugin)} has no list for {hook}: {one_line(error)}; {_without(plugin)}")
+                hint = _format_disable_hint(plugin)
+                self.report_fault(f"{self.describe_plugin(plugin)} has no list for {hook}: {one_line(error)}; {hint}")
                 continue
-            for each in found:
-                if fits(each):
-                    yield plugin, each
+            for result in results:
+                if is_valid(result):
+                    yield plugin, result
                 else:
-                    self.fault(f"{self.told(plugin)} returns {each!r} from {hook}, where {wanted} must be")
+                    label = self.describe_plugin(plugin)
+                    self.report_fault(f"{label} returns {result!r} from {hook}, where {expected} must be")
 
-    def undisputed(self, what: str, claims: Iterable[tuple[str, str, T]]) -> dict[str, T]:
-        """Return things by name, given names, plugins and things. A name of two things stands for neither."""
-        found: dict[str, dict[T, str]] = {}
-        for name, plugin, thing in claims:
-            found.setdefault(name, {}).setdefault(thing, plugin)
-        for name, things in found.items():
-            if len(things) > 1:
-                both = " and ".join(map(self.told, things.values()))
-                self.fault(f"{both} both claim the {what} {name!r}: set {DISABLE} to one of them")
-        return {name: next(iter(things)) for name, things in found.items() if len(things) == 1}
+    def resolve_name_claims(self, name_kind: str, claims: Iterable[tuple[str, str, T]]) -> dict[str, T]:
+        """Return values by name, from (name, plugin, value). A name of two values stands for neither."""
+        by_name: dict[str, dict[T, str]] = {}
+        for name, plugin, value in claims:
+            by_name.setdefault(name, {}).setdefault(value, plugin)
+        for name, values in by_name.items():
+            if len(values) > 1:
+                both = " and ".join(map(self.describe_plugin, values.values()))
+                self.report_fault(f"{both} both claim the {name_kind} {name!r}: set {DISABLE} to one of them")
+        return {name: next(iter(values)) for name, values in by_name.items() if len(values) == 1}
 
-    def told(self, plugin: str) -> str:
-        """Return a plugin's name for a message."""
+    def describe_plugin(self, plugin: str) -> str:
         return f"plugin {plugin!r} of package {self.packages[plugin]}"
 
 
@@ -108,11 +107,13 @@ class Registry:
 
         `kind` limits the suggestions of the error: "attack" to attacks, "aggregator" to other operators.
         """
-        entry = self.names.get(canonical(name)) or self._run_together.get(canonical(name).replace("_", ""))
+        entry = self.names.get(canonical(name)) or self._entries_without_underscores.get(
+            canonical(name).replace("_", "")
+        )
         if entry is None:
-            known = [n for n, e in self.names.items() if kind is None or (e.kind == "attack") == (kind == "attack")]
-            what = "attack" if kind == "attack" else "operator"
-            raise UnknownOperator(name, known, what, "`byzflow list` shows what there is", self.missing)
+            names = [n for n, e in self.names.items() if kind is None or (e.kind == "attack") == (kind == "attack")]
+            noun = "attack" if kind == "attack" else "operator"
+            raise UnknownOperator(name, names, noun, "`byzflow list` shows what there is", self.missing)
         return entry
 
     @property
@@ -121,7 +122,7 @@ class Registry:
         return f" (some are missing: {'; '.join(self.plugins.faults)})" if self.plugins.faults else ""
 
     @cached_property
-    def _run_together(self) -> Mapping[str, Entry]:
+    def _entries_without_underscores(self) -> Mapping[str, Entry]:
         """The entries by names without `_`, as in MultiKrum."""
         return {name.replace("_", ""): entry for name, entry in self.names.items()}
 
@@ -131,18 +132,22 @@ class Registry:
         return tuple(sorted(chosen, key=lambda entry: (KINDS.index(entry.kind), entry.operator.name)))
 
     @cached_property
-    def backends(self) -> Mapping[str, type[Backend]]:
+    def backends(self) -> Mapping[str, type[Any]]:
         """Backend classes by scheme. The first access imports their modules."""
-        offered = self.plugins.offered(
-            "byzflow_backends", "a class with a scheme", lambda each: isinstance(getattr(each, "scheme", None), str)
+        results = self.plugins.collect_hook_results(
+            "byzflow_backends", "a class with a scheme", lambda cls: isinstance(getattr(cls, "scheme", None), str)
         )
-        return self.plugins.undisputed("backend scheme", ((each.scheme, plugin, each) for plugin, each in offered))
+        return self.plugins.resolve_name_claims(
+            "backend scheme", ((cls.scheme, plugin, cls) for plugin, cls in results)
+        )
 
     @cached_property
     def schemas(self) -> tuple[Schema, ...]:
         """The schemas of plugins. The first access imports their modules."""
-        offered = self.plugins.offered("byzflow_schemas", "a Schema", lambda each: isinstance(each, Schema))
-        return tuple(schema for _, schema in offered)
+        results = self.plugins.collect_hook_results(
+            "byzflow_schemas", "a Schema", lambda value: isinstance(value, Schema)
+        )
+        return tuple(schema for _, schema in results)
 
     def including(self, operators: Iterable[type[Operator]]) -> Registry:
         """Return a registry that also has these classes, except those whose name is taken."""
@@ -171,27 +176,26 @@ def load(points: tuple[EntryPoint, ...]) -> Registry:
     claimed: dict[str, dict[tuple[str, str], EntryPoint]] = {}  # some are found twice, as the package itself may be
     for point in points:
         if canonical(point.name) not in disabled:
-            claimed.setdefault(point.name, {})[_package(point), point.value] = point
+            claimed.setdefault(point.name, {})[_get_package_name(point), point.value] = point
     plugins = Plugins(pluggy.PluginManager(GROUP))
     plugins.manager.add_hookspecs(hookspecs)
-    for name, found in claimed.items():
-        if len(found) > 1:
-            packages = " and ".join(package for package, _ in found)
-            plugins.fault(
-                f"packages {packages} both claim the plugin name {name!r}: uninstall one, or {_without(name)}"
-            )
+    for name, candidates in claimed.items():
+        if len(candidates) > 1:
+            packages = " and ".join(package for package, _ in candidates)
+            advice = f"uninstall one, or {_format_disable_hint(name)}"
+            plugins.report_fault(f"packages {packages} both claim the plugin name {name!r}: {advice}")
         else:
-            _register(plugins, *found.values())
-    offered = tuple(_operators(plugins))
-    taken = _find_taken_names(offered, plugins)
-    entries = tuple(entry for entry in offered if entry.package != GROUP or entry.operator.name not in taken)
+            _register_plugin(plugins, *candidates.values())
+    all_entries = tuple(_collect_operators(plugins))
+    taken_names = _find_taken_names(all_entries, plugins)
+    entries = tuple(entry for entry in all_entries if entry.package != GROUP or entry.operator.name not in taken_names)
     names = (
         (name, entry.plugin, entry)
         for entry in entries
         for name in _list_names(entry)
-        if entry.package != GROUP or name not in taken
+        if entry.package != GROUP or name not in taken_names
     )
-    return Registry(entries, plugins.undisputed("operator name", names), plugins)
+    return Registry(entries, plugins.resolve_name_claims("operator name", names), plugins)
 
 
 def _list_names(entry: Entry) -> list[str]:
@@ -200,45 +204,49 @@ def _list_names(entry: Entry) -> list[str]:
 
 def _find_taken_names(entries: tuple[Entry, ...], plugins: Plugins) -> set[str]:
     """Return those of LATER_NAMES that byzflow and another package both use, and warn of each."""
-    own = {name for entry in entries if entry.package == GROUP for name in _list_names(entry)} & LATER_NAMES
-    taken = {name: entry for entry in entries if entry.package != GROUP for name in _list_names(entry) if name in own}
-    for name, entry in taken.items():
-        hidden = f"{plugins.told(entry.plugin)} hides byzflow's own {name!r}"
-        warnings.warn(f"{hidden}: rename it, or {_without(entry.plugin)} to use byzflow's", BrokenPlugin, stacklevel=2)
-    return set(taken)
+    own_names = {name for entry in entries if entry.package == GROUP for name in _list_names(entry)} & LATER_NAMES
+    hiding = {
+        name: entry for entry in entries if entry.package != GROUP for name in _list_names(entry) if name in own_names
+    }
+    for name, entry in hiding.items():
+        advice = f"rename it, or {_format_disable_hint(entry.plugin)} to use byzflow's"
+        message = f"{plugins.describe_plugin(entry.plugin)} hides byzflow's own {name!r}: {advice}"
+        warnings.warn(message, BrokenPlugin, stacklevel=2)
+    return set(hiding)
 
 
-def _register(plugins: Plugins, point: EntryPoint) -> None:
-    plugins.packages[point.name] = _package(point)
-    told = plugins.told(point.name)
+def _register_plugin(plugins: Plugins, point: EntryPoint) -> None:
+    plugins.packages[point.name] = _get_package_name(point)
+    label = plugins.describe_plugin(point.name)
     try:
         module = point.load()
         plugins.manager.register(module, name=point.name)
     except (Exception, SystemExit) as error:
-        plugins.fault(f"{told} does not load: {one_line(error)}; fix or uninstall it, or {_without(point.name)}")
+        advice = f"fix or uninstall it, or {_format_disable_hint(point.name)}"
+        plugins.report_fault(f"{label} does not load: {one_line(error)}; {advice}")
         return
-    known = [name for name in vars(hookspecs) if name.startswith("byzflow_")]
+    hooks = [name for name in vars(hookspecs) if name.startswith("byzflow_")]
     for name, value in vars(module).items():
-        if hasattr(value, f"{GROUP}_impl") and name not in known:
-            plugins.fault(f"{told} has no such hook to fill: {name!r}; {did_you_mean(name, known)}")
-        elif name in known and callable(value) and not hasattr(value, f"{GROUP}_impl"):
-            plugins.fault(f"{told} has {name} without its decorator: write @byzflow.hookimpl above it")
+        if hasattr(value, f"{GROUP}_impl") and name not in hooks:
+            plugins.report_fault(f"{label} has no such hook to fill: {name!r}; {did_you_mean(name, hooks)}")
+        elif name in hooks and callable(value) and not hasattr(value, f"{GROUP}_impl"):
+            plugins.report_fault(f"{label} has {name} without its decorator: write @byzflow.hookimpl above it")
 
 
-def _operators(plugins: Plugins) -> Iterator[Entry]:
+def _collect_operators(plugins: Plugins) -> Iterator[Entry]:
     for kind, base in zip(KINDS, (Operator, PreAggregator, Attack), strict=True):
-        wanted = f"a subclass of {base.__name__} with a name"
+        expected = f"a subclass of {base.__name__} with a name"
 
-        def fits(each: Any, base: type[Operator] = base) -> bool:
-            return isinstance(each, type) and issubclass(each, base) and bool(each.name)
+        def is_valid(cls: Any, base: type[Operator] = base) -> bool:
+            return isinstance(cls, type) and issubclass(cls, base) and bool(cls.name)
 
-        for plugin, operator in plugins.offered(f"byzflow_{kind.replace('-', '')}s", wanted, fits):
+        for plugin, operator in plugins.collect_hook_results(f"byzflow_{kind.replace('-', '')}s", expected, is_valid):
             yield Entry(operator, kind, plugin, plugins.packages[plugin])
 
 
-def _package(point: EntryPoint) -> str:
+def _get_package_name(point: EntryPoint) -> str:
     return point.dist.name if point.dist is not None else point.value.partition(".")[0]
 
 
-def _without(plugin: str) -> str:
+def _format_disable_hint(plugin: str) -> str:
     return f"set {DISABLE}={plugin}"

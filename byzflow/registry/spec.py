@@ -1,4 +1,4 @@
-"""Parses specs: `chain := stage ("|" stage)*`, `stage := name ["(" name "=" value ("," ...)* ")"]`.
+"""The parser of specs: `chain := stage ("|" stage)*`, `stage := name ["(" name "=" value ("," ...)* ")"]`.
 
 A value is a number, `true`, `false`, `none`, or a bare or quoted word. Where the parameter is an operator, it is a
 chain. `str(operator)` writes a spec that `parse` reads as an equal operator.
@@ -21,8 +21,8 @@ TOKEN = re.compile(r"""\s*(?:(?P<quoted>'[^']*'|"[^"]*")|(?P<mark>[|(),=])|(?P<w
 PRESETS = ("byzfl", "byzpy", "flower", "garfield", "paper")
 STORED = "first defaults"
 """The preset for specs in files."""
-LONGEST = 10_000  # characters: a spec may come from a file or a run-config
-DEEPEST = 20
+MAX_SPEC_CHARS = 10_000  # a spec may come from a file or a run-config
+MAX_DEPTH = 20
 
 
 def parse(
@@ -46,22 +46,22 @@ def parse(
     if not isinstance(spec, str):
         hint = f": write f={spec}" if isinstance(spec, int) else ""
         raise SpecError(f"a spec is a string such as 'nnm | trimmed_mean(f=2)', got {type(spec).__name__}{hint}")
-    if len(spec) > LONGEST:
-        raise SpecError(f"a spec has at most {LONGEST} characters, got {len(spec)}")
+    if len(spec) > MAX_SPEC_CHARS:
+        raise SpecError(f"a spec has at most {MAX_SPEC_CHARS} characters, got {len(spec)}")
     return _read(spec, f, preset, registry or installed(), kind)
 
 
 @lru_cache(maxsize=256, typed=True)
 def _read(spec: str, f: int | None, preset: str | None, registry: Registry, kind: str | None) -> Operator:
     """Parse a spec. Calls with equal arguments share one operator, because operators are immutable."""
-    return _Reader(spec, f, preset, registry, kind).read()
+    return _Parser(spec, f, preset, registry, kind).parse_spec()
 
 
 def parse_rule(spec: str | Operator, f: int | None = None, *, preset: str | None = None) -> Operator:
     """Return the aggregator of a spec. Raises the errors of `parse`, and SpecError for other operators."""
     operator = parse(spec, f, preset=preset, kind="aggregator")
     if isinstance(operator, Attack) or operator.out_rows(1000) != 1:
-        kind = "an attack" if isinstance(operator, Attack) else "no aggregator: it gives several rows"
+        kind = "an attack" if isinstance(operator, Attack) else "not an aggregator: it gives several rows"
         raise SpecError(f"{spec} is {kind}; end the chain with one of `byzflow list aggregators`")
     return operator
 
@@ -73,7 +73,7 @@ def parse_attack(spec: str | Operator, f: int | None = 1, *, preset: str | None 
     """
     operator = parse(spec, f, preset=preset, kind="attack")
     if not isinstance(operator, Attack):
-        raise SpecError(f"{spec} is no attack; `byzflow list attacks` shows them")
+        raise SpecError(f"{spec} is not an attack; `byzflow list attacks` shows them")
     if operator.starts_from_own and not own:
         raise SpecError(
             f"{operator} starts from the receiver's own vector: it needs gossip, over a graph such as k_regular:4, and "
@@ -90,10 +90,11 @@ def stored(operator: Operator) -> str:
     if isinstance(operator, Chain):
         return " | ".join(map(stored, operator.stages))
     first, written = _get_first_defaults(type(operator)), []
-    for each in parameters(type(operator)):
-        value = getattr(operator, each.name)
-        if value != first.get(each.name, each.default):
-            written.append(f"{each.name}={stored(value) if isinstance(value, Operator) else show(value)}")
+    for parameter in parameters(type(operator)):
+        value = getattr(operator, parameter.name)
+        if value != first.get(parameter.name, parameter.default):
+            text = stored(value) if isinstance(value, Operator) else show(value)
+            written.append(f"{parameter.name}={text}")
     return f"{operator.name}({', '.join(written)})" if written else operator.name
 
 
@@ -108,92 +109,92 @@ def parse_stored(spec: str) -> Operator:
     return parse(spec, preset=STORED)
 
 
-class _Reader:
+class _Parser:
     def __init__(self, spec: str, f: int | None, preset: str | None, registry: Registry, kind: str | None) -> None:
         self.spec, self.f, self.preset, self.registry, self.kind = spec, f, preset, registry, kind
         self.tokens: list[tuple[str, str]] = []
-        self.at = 0
-        position = 0
-        while spec[position:].strip():
-            match = TOKEN.match(spec, position)
+        self.position = 0
+        offset = 0
+        while spec[offset:].strip():
+            match = TOKEN.match(spec, offset)
             if match is None:
-                raise SpecError(f"cannot read {spec[position:].strip()[:20]!r} in the spec {spec!r}")
+                raise SpecError(f"cannot read {spec[offset:].strip()[:20]!r} in the spec {spec!r}")
             self.tokens.append((match.lastgroup or "", match[match.lastgroup or 0]))
-            position = match.end()
+            offset = match.end()
 
-    def read(self) -> Operator:
-        operator = self.chain(0)
-        if self.at < len(self.tokens):
-            raise self.unexpected("the end or '|'")
+    def parse_spec(self) -> Operator:
+        operator = self.parse_chain(0)
+        if self.position < len(self.tokens):
+            raise self.make_syntax_error("the end or '|'")
         return operator
 
-    def chain(self, depth: int) -> Operator:
-        if depth > DEEPEST:
-            raise SpecError(f"a spec nests at most {DEEPEST} deep: {self.spec[:60]!r}...")
-        stages = [self.stage(depth)]
-        while self.take("|"):
-            stages.append(self.stage(depth))
+    def parse_chain(self, depth: int) -> Operator:
+        if depth > MAX_DEPTH:
+            raise SpecError(f"a spec nests at most {MAX_DEPTH} deep: {self.spec[:60]!r}...")
+        stages = [self.parse_stage(depth)]
+        while self.accept_mark("|"):
+            stages.append(self.parse_stage(depth))
         return stages[0] if len(stages) == 1 else Chain(tuple(stages))
 
-    def stage(self, depth: int) -> Operator:
-        wanted = self.kind if depth == 0 else None  # an operator inside another one may be of any kind
-        cls = self.registry.find(self.word("an operator's name"), wanted).operator
-        known = {parameter.name: parameter for parameter in parameters(cls)}
+    def parse_stage(self, depth: int) -> Operator:
+        kind = self.kind if depth == 0 else None  # an operator inside another one may be of any kind
+        cls = self.registry.find(self.parse_word("an operator's name"), kind).operator
+        by_name = {parameter.name: parameter for parameter in parameters(cls)}
         values: dict[str, Any] = {}
-        if self.take("("):
-            while not self.take(")"):
-                name = self.word("a parameter's name").replace("-", "_")
-                if name not in known:
-                    hint = f"write {cls.name}(f={name})" if name.isdecimal() and "f" in known else ""
+        if self.accept_mark("("):
+            while not self.accept_mark(")"):
+                name = self.parse_word("a parameter's name").replace("-", "_")
+                if name not in by_name:
+                    hint = f"write {cls.name}(f={name})" if name.isdecimal() and "f" in by_name else ""
                     if name in extras_of(cls):  # type: ignore[arg-type]  # classes do hash
                         hint = f"it is an argument of the call, as in {cls.name}(...)(updates, {name}=...)"
-                    raise SpecError(f"{cls.name} has no parameter {name!r}; {hint or did_you_mean(name, known)}")
+                    raise SpecError(f"{cls.name} has no parameter {name!r}; {hint or did_you_mean(name, by_name)}")
                 if name in values:
                     raise SpecError(f"{cls.name}: {name} is given twice in {self.spec!r}")
-                self.expect("=")
-                values[name] = self.value(cls, known[name], depth)
-                if not self.peek(")"):
-                    self.expect(",")
-        return make(cls, {**self.given(cls), **values}, self.f)
+                self.expect_mark("=")
+                values[name] = self.parse_value(cls, by_name[name], depth)
+                if not self.is_next_mark(")"):
+                    self.expect_mark(",")
+        return make(cls, {**self.get_preset_values(cls), **values}, self.f)
 
-    def given(self, cls: type[Operator]) -> Mapping[str, Any]:
+    def get_preset_values(self, cls: type[Operator]) -> Mapping[str, Any]:
         """Return the parameters that the preset sets."""
         if self.preset != STORED:
             return cls.presets.get(self.preset or "", {})
         first = _get_first_defaults(cls)
-        changed = (each.name for each in parameters(cls) if first.get(each.name, ALWAYS) not in (ALWAYS, each.default))
+        changed = (p.name for p in parameters(cls) if first.get(p.name, ALWAYS) not in (ALWAYS, p.default))
         return {name: first[name] for name in changed}
 
-    def value(self, cls: type[Operator], parameter: Parameter, depth: int) -> Any:
-        if any(isinstance(arm, type) and issubclass(arm, Operator) for arm in arms(parameter.type)):
-            return self.chain(depth + 1)
-        kind, text = self.tokens[self.at] if self.at < len(self.tokens) else ("", "")
+    def parse_value(self, cls: type[Operator], parameter: Parameter, depth: int) -> Any:
+        if any(isinstance(member, type) and issubclass(member, Operator) for member in arms(parameter.type)):
+            return self.parse_chain(depth + 1)
+        kind, text = self.tokens[self.position] if self.position < len(self.tokens) else ("", "")
         if kind not in ("word", "quoted"):
-            raise self.unexpected(f"a value for {cls.name}'s {parameter.name}")
-        self.at += 1
+            raise self.make_syntax_error(f"a value for {cls.name}'s {parameter.name}")
+        self.position += 1
         return text[1:-1] if kind == "quoted" else literal(text)
 
-    def word(self, wanted: str) -> str:
-        if self.at >= len(self.tokens) or self.tokens[self.at][0] != "word":
-            raise self.unexpected(wanted)
-        self.at += 1
-        return self.tokens[self.at - 1][1]
+    def parse_word(self, expected: str) -> str:
+        if self.position >= len(self.tokens) or self.tokens[self.position][0] != "word":
+            raise self.make_syntax_error(expected)
+        self.position += 1
+        return self.tokens[self.position - 1][1]
 
-    def peek(self, mark: str) -> bool:
-        return self.at < len(self.tokens) and self.tokens[self.at] == ("mark", mark)
+    def is_next_mark(self, mark: str) -> bool:
+        return self.position < len(self.tokens) and self.tokens[self.position] == ("mark", mark)
 
-    def take(self, mark: str) -> bool:
-        found = self.peek(mark)
-        self.at += found
-        return found
+    def accept_mark(self, mark: str) -> bool:
+        is_next = self.is_next_mark(mark)
+        self.position += is_next
+        return is_next
 
-    def expect(self, mark: str) -> None:
-        if not self.take(mark):
-            raise self.unexpected(repr(mark))
+    def expect_mark(self, mark: str) -> None:
+        if not self.accept_mark(mark):
+            raise self.make_syntax_error(repr(mark))
 
-    def unexpected(self, wanted: str) -> SpecError:
-        found = repr(self.tokens[self.at][1]) if self.at < len(self.tokens) else "the end"
-        return SpecError(f"the spec {self.spec!r} has {found} where {wanted} should be")
+    def make_syntax_error(self, expected: str) -> SpecError:
+        actual = repr(self.tokens[self.position][1]) if self.position < len(self.tokens) else "the end"
+        return SpecError(f"the spec {self.spec!r} has {actual} where {expected} should be")
 
 
 def literal(text: str) -> Any:
