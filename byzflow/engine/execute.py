@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from byzflow.engine.extras import check_stage, extras_for, spread, state_by_row
+from byzflow.engine.operator_base import Nonfinite, Operator, Step, keywords
 from byzflow.engine.passes import column_pass, combine_pass, gram_pass, norm_pass
 from byzflow.engine.result import Aggregation
 from byzflow.engine.row_audit import column_weights
@@ -27,18 +28,7 @@ from byzflow.engine.walk import RowsWalk, needs_norms_at_most, weights_of
 from byzflow.errors import ByzflowError, ContractError, ExtraError, LoweredF, NonFiniteRows, RowsError, warn_caller
 from byzflow.gram import Floats, Gram
 from byzflow.layout import Flat
-from byzflow.operators import (
-    Attack,
-    Chain,
-    CoordinateWise,
-    Mixing,
-    Nonfinite,
-    Operator,
-    PreAggregator,
-    RowsOperator,
-    Step,
-    keywords,
-)
+from byzflow.operators import Attack, Chain, CoordinateWise, Mixing, PreAggregator, RowsOperator
 from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Ranked, Rows
 

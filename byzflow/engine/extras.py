@@ -20,7 +20,7 @@ from torch import Tensor
 from byzflow.errors import ExtraError
 
 if TYPE_CHECKING:
-    from byzflow.operators import Operator
+    from byzflow.engine.operator_base import Operator
 
 
 class PerRow(list[Any]):

@@ -1,0 +1,271 @@
+"""The base class of all operators, and the extras that their methods take. `byzflow.operators` exports them."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import MISSING, dataclass, field, replace
+from functools import cache
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Self, TypeVar, cast
+
+from byzflow.bounds import Bounds
+from byzflow.engine.result import Aggregation
+from byzflow.errors import NotEnoughSenders
+from byzflow.gram import Gram
+from byzflow.parameters import parameters, show
+from byzflow.rows import AnyRows, Rows
+
+if TYPE_CHECKING:
+    from byzflow.engine.plan import Plan
+
+METHODS = ("weights", "finish", "columns", "produce")
+Nonfinite = Literal["reject", "raise", "keep"]
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class _Alias(Generic[T]):
+    """A second name for an instance attribute. Unlike a property, it lets a subclass have a field of its name."""
+
+    target: str
+
+    def __get__(self, instance: object, owner: type) -> T:
+        if instance is None:  # or a dataclass would take the alias for the default of that field
+            raise AttributeError(f"only instances of {owner.__name__} have this alias of {self.target}")
+        return cast("T", getattr(instance, self.target))
+
+
+@dataclass(frozen=True, eq=False)
+class Step:
+    """The input and output of one stage of a call, from which `remember` makes the next extras."""
+
+    value: Any
+    """The result of the whole call, in the kind of the rows."""
+    rows: AnyRows
+    """The rows that came into the stage, and `out`, those that a mixing made of them."""
+    out: AnyRows
+    gram: Gram | None
+    extras: Mapping[str, Any]
+    vectors: Mapping[str, Rows] = field(default_factory=dict)
+    """The extra vectors of the stage, as rows."""
+
+
+@dataclass(frozen=True)
+class Operator:
+    """Base class of all operators: functions from n rows to one or more rows.
+
+    An operator is immutable, and threads can share it.
+    """
+
+    name: ClassVar[str] = ""
+    aliases: ClassVar[tuple[str, ...]] = ()
+    paper: ClassVar[str] = ""
+    vectors: ClassVar[tuple[str, ...]] = ()
+    """The names of extras that are one vector of d coordinates."""
+    memories: ClassVar[frozenset[str]] = frozenset()
+    """The names of extras that are one vector of d coordinates for each row."""
+    needs_server_update: ClassVar[bool] = False
+    """Whether it needs the server's own update as the vector `server`. A run without one is then refused."""
+    per_row: ClassVar[tuple[str, ...]] = ()
+    """The names of extras that have one number or one bool for each row. A rejected row's entry is removed."""
+    row_numbers: ClassVar[tuple[str, ...]] = ()
+    """The names of extras that list rows by their numbers from 0. If rows are left out, the others get new numbers."""
+    presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
+    """The parameters of other libraries' variants, by the name of the library; see `byzflow.registry.spec.PRESETS`."""
+    kind: ClassVar[str] = ""
+    shift_invariant: ClassVar[bool] = False
+    """Whether an offset that is added to all rows is added to the result."""
+    permutation_equivariant: ClassVar[bool] = True
+    """Whether the result is the same for rows in another order."""
+    mixes_first: ClassVar[bool] = False
+    """Whether gossiping nodes mix their models first, and then add the step that they computed at the old model."""
+    composed: ClassVar[bool] = False
+    """Whether it needs the rows in the caller's form. A chain with such an operator runs stage by stage."""
+    starts_from_own: ClassVar[bool] = False
+    """Whether the result starts from the participant's own row, which is row `reference_index`."""
+
+    def __post_init__(self) -> None:
+        """Check every parameter against its annotation and its range."""
+        for parameter in parameters(type(self)):
+            checked = parameter.check(self.name, getattr(self, parameter.name))
+            object.__setattr__(self, parameter.name, checked)
+
+    @property
+    def min_senders(self) -> int:
+        """The smallest n for which the operator is valid: 2f + 1, unless a subclass needs more."""
+        return 2 * self.declared + 1
+
+    def check(self, n: int) -> None:
+        """Raise NotEnoughSenders or SpecError if the operator is not valid for n rows."""
+        if n < self.min_senders:
+            raise NotEnoughSenders(str(self), self.min_senders, n)
+
+    def out_rows(self, n: int) -> int:
+        """Return the number of rows in the result for n rows."""
+        return 1
+
+    @property
+    def made_for(self) -> int | None:
+        """The number of Byzantine rows that the operator withstands; None if it has no f."""
+        return getattr(self, "f", None)
+
+    @property
+    def declared(self) -> int:
+        """The number of Byzantine rows that the operator withstands; 0 if it has no f."""
+        return self.made_for or 0
+
+    f_or_none = _Alias[int | None]("made_for")
+    """A clearer name for `made_for`. A subclass overrides that one."""
+    f_or_zero = _Alias[int]("declared")
+    """A clearer name for `declared`. A subclass overrides that one."""
+
+    def shrunk(self, count: int) -> Self:
+        """Return the operator with f - count in place of f, or with 0 if that is negative."""
+        if not self.declared:
+            return self
+        changes: dict[str, Any] = {"f": max(0, self.declared - count)}
+        return replace(self, **changes)
+
+    def without(self, rejected: tuple[int, ...], n: int) -> Self:
+        """Return the operator for the rows that are left of n after these were rejected, with the same f."""
+        return self
+
+    def for_rows_left(self, rejected: tuple[int, ...], n: int) -> Self:
+        """Return the operator for the rows that are left of n, for rows without a neutral vector.
+
+        The rejected rows may come from honest participants. So f stays the same if the operator is valid for the rows
+        that are left. Otherwise f becomes the largest valid number, but not less than f minus the rejected rows.
+
+        Raises
+        ------
+        NotEnoughSenders : if no such f is valid.
+        """
+        remaining = self.without(rejected, n)
+        for reduction in range(len(rejected) + 1):
+            smaller = remaining.shrunk(reduction)
+            try:
+                smaller.check(n - len(rejected))
+                return smaller
+            except NotEnoughSenders as error:
+                problem = error
+        why = f": {len(rejected)} of {n} hold NaN or Inf{problem.why}"
+        raise NotEnoughSenders(problem.operator, problem.needed, problem.given, why)
+
+    def starting_from(self, row: int) -> Self:
+        """Return the operator that starts from this row. An operator that starts from no row stays as it is."""
+        changes: dict[str, Any] = {"reference_index": row}
+        return replace(self, **changes) if self.starts_from_own else self
+
+    @property
+    def vector_names(self) -> frozenset[str]:
+        """The names of the extras that become points of the Gram."""
+        return frozenset(self.vectors) | self.memories
+
+    @property
+    def accepts(self) -> frozenset[str]:
+        """The names of the extras that a call may pass."""
+        return extras_of(type(self))  # type: ignore[arg-type]  # classes do hash
+
+    def bounds(self, n: int, f: int, d: int | None) -> Bounds:
+        """Return the proven bounds for n rows of d coordinates with f Byzantine rows. None stands for any d."""
+        return Bounds(note="nothing is proven here")
+
+    def remember(self, step: Step) -> Mapping[str, Any]:
+        """Return the extras for the next call, which are the state of an aggregator."""
+        return {"round": step.extras.get("round", 0) + 1} if "round" in self.accepts else {}
+
+    def __call__(self, rows: Any, *, nonfinite: Nonfinite = "reject", **extras: Any) -> Any:
+        """Return the result, with the type, dtype and device of a row. The rows are never modified.
+
+        Parameters
+        ----------
+        rows : list of n rows, or one tensor or array (n, ...). A row is a tensor, an array, or a dict of these.
+        nonfinite : for rows with NaN or Inf. "reject" ignores them, "raise" raises NonFiniteRows, and "keep" keeps
+            them at an infinite distance from all others.
+        extras : further inputs of the operator, see `accepts`.
+
+        Raises
+        ------
+        NotEnoughSenders : if the operator is not valid for n rows.
+        RowsError : for rows that do not fit together.
+        ExtraError : for an extra that is missing or unknown.
+        """
+        return self.run(rows, nonfinite=nonfinite, audit=None, **extras).value
+
+    def explain(self, rows: Any, *, nonfinite: Nonfinite = "reject", **extras: Any) -> Aggregation:
+        """Return the result with its audit: weights, distances, rejected rows, and the extras of the next call."""
+        return self.run(rows, nonfinite=nonfinite, audit=True, **extras)
+
+    def aggregate(self, rows: Any) -> Any:
+        """Return the result for the rows, as a call does."""
+        return self(rows)
+
+    def __rshift__(self, rest: Operator) -> Operator:
+        """Return the chain of this operator and the next ones, as in `nnm >> median`."""
+        from byzflow.operators import Chain
+
+        return NotImplemented if rest.composed else Chain((*self.parts, *rest.parts))
+
+    @property
+    def parts(self) -> tuple[Operator, ...]:
+        """The stages of a chain, or the operator itself."""
+        return (self,)
+
+    def run(self, rows: Any, *, nonfinite: Nonfinite, audit: bool | None = False, **extras: Any) -> Aggregation:
+        """Return the result as `explain` does.
+
+        With audit=False there are no weights and distances, and with None there is only the value.
+        """
+        rows = rows if isinstance(rows, AnyRows) else Rows.of(rows)
+        return _import_engine()(self, rows, nonfinite, extras, audit)
+
+    def plan(self, n: int, d: int) -> Plan:
+        """Return the passes over n rows of d float32 coordinates, with their expected time on this machine."""
+        from byzflow.engine.plan import plan
+
+        return plan(self, n, d)
+
+    def __str__(self) -> str:
+        """Return the text from which `byzflow.parse` makes the same operator."""
+        changed = [
+            f"{p.name}={show(getattr(self, p.name))}"
+            for p in parameters(type(self))
+            if p.default is MISSING or getattr(self, p.name) != p.default
+        ]
+        return f"{self.name}({', '.join(changed)})" if changed else self.name
+
+
+@cache
+def _import_engine() -> Callable[..., Aggregation]:
+    """Return `execute`, whose module imports this one. An import statement in every call would take its time."""
+    from byzflow.engine.execute import execute
+
+    return execute
+
+
+def keywords(cls: type[Operator], method: str, required_only: bool = False) -> frozenset[str]:
+    """Return the names of a method's keyword-only arguments, which are extras of a call.
+
+    With `required_only`, only those without a default.
+    """
+    return _read_keywords(getattr(cls, method, None), required_only)
+
+
+@cache  # reading signatures is slow, and every call needs them
+def _read_keywords(function: Any, required_only: bool) -> frozenset[str]:
+    arguments = inspect.signature(function).parameters.values() if function is not None else ()
+    return frozenset(
+        argument.name
+        for argument in arguments
+        if argument.kind is argument.KEYWORD_ONLY and not (required_only and argument.default is not argument.empty)
+    )
+
+
+@cache
+def extras_of(cls: type[Operator]) -> frozenset[str]:
+    """Return the names of the extras that an operator class takes: vectors and keyword-only arguments."""
+    from byzflow.operators import Attack
+
+    names = frozenset().union(*(keywords(cls, method) for method in METHODS))
+    attack_extras = frozenset({"own"}) if issubclass(cls, Attack) else frozenset()
+    return frozenset(cls.vectors) | cls.memories | names | attack_extras
