@@ -21,13 +21,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.engine.kernels import on_one_thread
+from byzflow.engine.kernels import call_on_one_thread
 from byzflow.engine.passes import gram_pass
 from byzflow.errors import ContractError, ExtraError, NonFiniteRows, RowsError
 from byzflow.rows import AnyRows, Rows
 
 Floats = NDArray[np.float64]
-Places = NDArray[np.intp]
+Indices = NDArray[np.intp]
 MAX_SERIAL_ELEMENTS = 1 << 12  # of a matrix that numpy multiplies on one thread
 
 
@@ -85,7 +85,7 @@ class Gram:
         full.reshape(*stack, -1)[..., m * points + self.n :: points + 1] = 1  # the other points stay
         inner = product(product(full, self.inner.numpy()), full.swapaxes(-1, -2))
         inner = (inner + inner.swapaxes(-1, -2)) / 2
-        first = first_equal(row_weights)  # equal rows tie to the last bit
+        first = find_first_equal_rows(row_weights)  # equal rows tie to the last bit
         if first.ndim == 1:
             inner[:m] = inner.take(first, 0)
             inner[:, :m] = inner.take(first, 1)
@@ -194,7 +194,7 @@ class Gram:
         weights[index] = 1
         return weights
 
-    def mean_of(self, indices: Sequence[int] | Places | Tensor) -> Tensor:
+    def mean_of(self, indices: Sequence[int] | Indices | Tensor) -> Tensor:
         """Return the weights of the mean of k rows, (..., n). `indices` is (..., k)."""
         chosen = indices.numpy() if isinstance(indices, Tensor) else np.asarray(indices, dtype=np.intp)
         if not chosen.shape[-1]:
@@ -212,7 +212,7 @@ def smallest(values: Tensor, k: int) -> Tensor:
     return torch.from_numpy(lowest(values.numpy(), k))
 
 
-def lowest(values: Floats, k: int) -> Places:
+def lowest(values: Floats, k: int) -> Indices:
     """Return the indices of the k smallest values of the last axis, as `smallest` does for tensors."""
     return values.argsort(kind="stable")[..., :k]
 
@@ -245,7 +245,7 @@ def product(a: Floats, b: Floats) -> Floats:
     """
     if a.shape[-1] * a.shape[-2] <= MAX_SERIAL_ELEMENTS:
         return a @ b  # starts sooner
-    return on_one_thread(torch.matmul, torch.from_numpy(a), torch.from_numpy(b)).numpy()
+    return call_on_one_thread(torch.matmul, torch.from_numpy(a), torch.from_numpy(b)).numpy()
 
 
 def eigenpairs(matrix: Floats) -> tuple[Floats, Floats]:
@@ -253,7 +253,7 @@ def eigenpairs(matrix: Floats) -> tuple[Floats, Floats]:
 
     It runs on one thread, see `product`.
     """
-    values, vectors = on_one_thread(torch.linalg.eigh, torch.from_numpy(matrix))
+    values, vectors = call_on_one_thread(torch.linalg.eigh, torch.from_numpy(matrix))
     return values.numpy(), vectors.numpy()
 
 
@@ -267,7 +267,7 @@ def take(values: NDArray[Any], order: NDArray[np.intp]) -> Any:
     return values[order] if values.ndim == 1 else np.take_along_axis(values, order, -1)
 
 
-def first_equal(matrix: Floats) -> NDArray[np.intp]:
+def find_first_equal_rows(matrix: Floats) -> NDArray[np.intp]:
     """Return for each row of (..., m, n) the index of the first equal row: (..., m)."""
     if matrix.ndim == 2:
         first_index: dict[bytes, int] = {}

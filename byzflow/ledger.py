@@ -28,7 +28,7 @@ import torch
 from byzflow.aggregation.participation import Neutral, aggregate_round
 from byzflow.api import aggregate
 from byzflow.common import formats
-from byzflow.engine.kernels import CHOICE, ORDER, as_recorded, family
+from byzflow.engine.kernels import CHOICE, SUM_ORDER, get_active_family, use_sum_order
 from byzflow.errors import ByzflowError, NewerFormat, one_line
 from byzflow.operators import Operator
 from byzflow.registry.spec import parse, parse_rule, parse_stored, stored
@@ -50,7 +50,7 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     f: int = 0  # for an operator without an f of its own
     kernels: str = ""  # the family that ran; another one may round differently
     format: int = 0  # 0 in the first formats, which have no number
-    order: int = 1  # in which the kernels added numbers, see `byzflow.engine.kernels.ORDER`
+    order: int = 1  # in which the kernels added numbers, see `byzflow.engine.kernels.SUM_ORDER`
     sizes: list[float] | msgspec.UnsetType = msgspec.UNSET  # declared sizes; the key is only written if there are any
 
 
@@ -63,7 +63,7 @@ class Fault:
     what: str
 
 
-def as_bytes(value: Any) -> bytes:
+def array_to_bytes(value: Any) -> bytes:
     """Return the bytes of an array, a tensor, or a mapping of names to these, as they are digested and kept."""
     leaves = value if isinstance(value, Mapping) else {None: value}
     headers: list[tuple[str | None, str, list[int]]] = []
@@ -75,8 +75,8 @@ def as_bytes(value: Any) -> bytes:
     return msgspec.json.encode(headers) + b"\n" + b"".join(bodies)
 
 
-def from_bytes(data: bytes) -> Any:
-    """Return the tensor, or dict of tensors, from the bytes of `as_bytes`. Raises ByzflowError."""
+def array_from_bytes(data: bytes) -> Any:
+    """Return the tensor, or dict of tensors, from the bytes of `array_to_bytes`. Raises ByzflowError."""
     header, _, body = data.partition(b"\n")
     leaves: dict[str | None, torch.Tensor] = {}
     offset = 0
@@ -96,7 +96,7 @@ def from_bytes(data: bytes) -> Any:
 
 def digest(value: Any) -> str:
     """Return the SHA-256 of an array's dtype, shape and bytes, in hex."""
-    return hashlib.sha256(as_bytes(value)).hexdigest()
+    return hashlib.sha256(array_to_bytes(value)).hexdigest()
 
 
 class Ledger:
@@ -159,9 +159,9 @@ class Ledger:
             missing,
             neutral,
             f,
-            family(),
+            get_active_family(),
             formats.LEDGER,
-            ORDER,
+            SUM_ORDER,
             msgspec.UNSET if sizes is None else [float(size) for size in sizes],
         )
         self._out.write(msgspec.json.encode(entry) + b"\n")
@@ -192,7 +192,7 @@ class Ledger:
         self.close()
 
     def _store_array(self, value: Any) -> str:
-        data = as_bytes(value)
+        data = array_to_bytes(value)
         sha256 = hashlib.sha256(data).hexdigest()
         if self.folder is not None and not (self.folder / sha256).exists():
             temporary = self.folder / f".{self.node.encode().hex()[:64]}.new"  # replaces the file of a killed process
@@ -234,7 +234,7 @@ def check(ledger: str | Path, inputs: str | Path) -> list[Fault]:
             faults.append(entry)
             continue
         rounds.append(entry.round)
-        with as_recorded(entry.order):
+        with use_sum_order(entry.order):
             reason = _describe_mismatch(entry, Path(inputs))
         if reason:
             faults.append(Fault(node, entry.round, reason))
@@ -273,7 +273,7 @@ def _describe_mismatch(entry: Entry, folder: Path) -> str:
     if actual == entry.output:
         return ""
     message = f"{entry.operator} of the inputs is {actual[:12]}, not {entry.output[:12]}"
-    if entry.kernels in ("", family()):
+    if entry.kernels in ("", get_active_family()):
         return message
     return f"{message}; the bits may differ, as {entry.kernels} kernels made it: check with {CHOICE}={entry.kernels}"
 
@@ -294,4 +294,4 @@ def _load_array(folder: Path, sha256: str, description: str) -> Any:
         raise ByzflowError(f"{description} is missing: {sha256[:12]} is not in {folder}") from None
     if hashlib.sha256(data).hexdigest() != sha256:
         raise ByzflowError(f"{description} was changed: {sha256[:12]} has other bytes in {folder}")
-    return from_bytes(data)
+    return array_from_bytes(data)

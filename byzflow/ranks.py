@@ -21,7 +21,7 @@ Values = np.ndarray[tuple[int], np.dtype[np.float64]]
 
 
 @lru_cache(maxsize=256)
-def network(
+def build_sorting_network(
     n: int, low: int, high: int, run_length: int = 1, unordered: bool = False
 ) -> np.ndarray[tuple[int, int], np.dtype[np.uint16]]:
     """Return (comparators, 3): Batcher's sorting network for n values, reduced to ranks low to high - 1.
@@ -71,7 +71,7 @@ def ranked(x: Tensor, low: int = 0, high: int | None = None) -> Tensor:
     if len(x) > MAX_NETWORK_ROWS or x.requires_grad:  # sort gives the derivative to a single row when values are equal
         return torch.sort(x, dim=0).values[low:high]
     rows = list(x.nan_to_num(torch.inf, torch.inf, -torch.inf))
-    for a, b, needed in network(len(x), low, high).tolist():
+    for a, b, needed in build_sorting_network(len(x), low, high).tolist():
         lower, higher = rows[a], rows[b]
         if needed & 1:
             rows[a] = torch.minimum(lower, higher)

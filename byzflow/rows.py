@@ -181,13 +181,13 @@ class Mixed(_Arranged):
         """Return these coordinates of every row: (m, stop - start) float64."""
         if not self.parts:
             return self.weights.new_zeros(self.n, span.stop - span.start)
-        return combined(self.weights, torch.cat([saturated(part.tile(span)) for part in self.parts]))
+        return combine_tile(self.weights, torch.cat([saturated(part.tile(span)) for part in self.parts]))
 
     def pick(self, coordinates: Tensor) -> Tensor:
         """Return some coordinates of every row, numbered through the leaves: (m, k) float64."""
         if not self.parts:
             return self.weights.new_zeros(self.n, coordinates.numel())
-        return combined(self.weights, torch.cat([saturated(part.pick(coordinates)) for part in self.parts]))
+        return combine_tile(self.weights, torch.cat([saturated(part.pick(coordinates)) for part in self.parts]))
 
     def take(self, indices: Sequence[int]) -> Mixed:
         """Return the rows at these indices."""
@@ -258,7 +258,7 @@ def _expand_shifted_rows(parts: Sequence[AnyRows], weights: Lines) -> tuple[Sequ
     return expanded, np.concatenate(columns, axis=1)
 
 
-def combined(weights: Tensor, tile: Tensor) -> Tensor:
+def combine_tile(weights: Tensor, tile: Tensor) -> Tensor:
     """Return weights @ tile. A value that is not finite only affects combinations in which its row has a weight."""
     out = weights @ tile
     if bool(torch.isfinite(out.sum())):

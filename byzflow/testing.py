@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from byzflow.actors.conformance import check_backend as check_backend
-from byzflow.engine.extras import COMMON, Numbers, about_rows, declared
+from byzflow.engine.extras import COMMON_EXTRAS, RowNumbers, declared, get_per_row_extras
 from byzflow.engine.passes import gram_pass
 from byzflow.errors import NotEnoughSenders, RowsError
 from byzflow.gram import Gram
@@ -40,7 +40,7 @@ def check_operator(operator: Operator | str, f: int | None = None) -> None:
         check(operator)
 
 
-def sample_rows(
+def make_sample_rows(
     operator: Operator, d: int = DIMENSION, dtype: torch.dtype = torch.float64, extra_rows: int = 4
 ) -> Tensor:
     """Return rows around 1, (n, d), with n = `min_senders` + `extra_rows`."""
@@ -58,15 +58,15 @@ def sample_extras(operator: Operator, rows: Tensor) -> dict[str, Any]:
         extras["against"] = "mean"
     if _uses_only_own_rows(operator):
         extras["own"] = rows[:1].expand(operator.out_rows(1), -1) * 2
-    return extras | sample_entries(operator, rows)
+    return extras | make_per_row_extras(operator, rows)
 
 
-def sample_entries(operator: Operator, rows: Any) -> dict[str, Any]:
+def make_per_row_extras(operator: Operator, rows: Any) -> dict[str, Any]:
     """Return values for the per-row extras that have no default: equal entries, and empty lists."""
     required = [keywords(type(stage), method, required_only=True) for stage in operator.parts for method in METHODS]
-    kinds = about_rows(operator)
+    kinds = get_per_row_extras(operator)
     names = sorted(operator.accepts & {"losses", "fiedler"}.union(*required) & kinds.keys())
-    return {name: [] if isinstance(kinds[name], Numbers) else sample_losses(rows) for name in names}
+    return {name: [] if isinstance(kinds[name], RowNumbers) else sample_losses(rows) for name in names}
 
 
 def sample_losses(rows: Any) -> list[float]:
@@ -76,7 +76,7 @@ def sample_losses(rows: Any) -> list[float]:
 
 def call(operator: Operator, rows: Any, template: Tensor, **options: Any) -> Any:
     """Call the operator with sample extras that fit `template`."""
-    return operator(rows, **{**sample_extras(operator, template), **sample_entries(operator, rows), **options})
+    return operator(rows, **{**sample_extras(operator, template), **make_per_row_extras(operator, rows), **options})
 
 
 def _check_docstring_and_spec(operator: Operator) -> None:
@@ -88,7 +88,7 @@ def _check_docstring_and_spec(operator: Operator) -> None:
 
 def _check_shape_dtype_and_input(operator: Operator) -> None:
     for dtype in DTYPES:
-        rows = sample_rows(operator, dtype=dtype)
+        rows = make_sample_rows(operator, dtype=dtype)
         before = rows.clone()
         value = call(operator, rows, rows)
         assert torch.equal(rows, before), f"{operator} modified its input"
@@ -102,7 +102,7 @@ def _check_shape_dtype_and_input(operator: Operator) -> None:
 
 
 def _check_row_types(operator: Operator) -> None:
-    rows = sample_rows(operator)
+    rows = make_sample_rows(operator)
     expected = call(operator, rows, rows)
 
     def flatten_result(value: Any) -> Tensor:
@@ -135,7 +135,7 @@ def _check_row_types(operator: Operator) -> None:
 def _check_nonfinite_rows(operator: Operator) -> None:
     if _uses_only_own_rows(operator):
         return
-    rows = sample_rows(operator)
+    rows = make_sample_rows(operator)
     for index in (0, len(rows) - 1):
         for value in (torch.nan, torch.inf, -torch.inf):
             bad = rows.clone()
@@ -154,7 +154,7 @@ def _check_nonfinite_rows(operator: Operator) -> None:
 
 
 def _check_huge_rows(operator: Operator) -> None:
-    rows = sample_rows(operator, dtype=torch.float32)
+    rows = make_sample_rows(operator, dtype=torch.float32)
     for index in (0, len(rows) - 1):
         for huge in (1e30, -1e30, 1e18):
             bad = rows.clone()
@@ -166,7 +166,7 @@ def _check_huge_rows(operator: Operator) -> None:
 
 def _check_min_senders(operator: Operator) -> None:
     n = operator.min_senders
-    rows = sample_rows(operator, extra_rows=0)
+    rows = make_sample_rows(operator, extra_rows=0)
     call(operator, rows, rows)
     if n > 1:
         try:
@@ -178,14 +178,14 @@ def _check_min_senders(operator: Operator) -> None:
 
 
 def _check_degenerate_rows(operator: Operator) -> None:
-    rows = sample_rows(operator, d=1)
+    rows = make_sample_rows(operator, d=1)
     for case, inputs in (("at d = 1", rows), ("on equal rows", rows[:1].expand(len(rows), 1))):
         is_finite = torch.isfinite(call(operator, inputs, inputs)).all()
         assert is_finite or not _has_finite_result(operator), f"{operator} fails {case}"
 
 
 def _check_invariance_flags(operator: Operator) -> None:
-    rows = sample_rows(operator)
+    rows = make_sample_rows(operator)
     value = call(operator, rows, rows)
     if operator.permutation_equivariant:
         order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(3))
@@ -206,14 +206,14 @@ def _check_per_row_extras(operator: Operator) -> None:
         raise AssertionError(f"{operator} declares {min(unknown)!r}, and none of its methods takes this argument")
     if not operator.permutation_equivariant or isinstance(operator, Attack):
         return
-    rows = sample_rows(operator)
+    rows = make_sample_rows(operator)
     n, nan_row = len(rows), torch.full_like(rows[:1], torch.nan)
     first, scores = [row == 0 for row in range(n)], [float(row) for row in range(1, n + 1)]
-    for name in sorted(operator.accepts - operator.vector_names - COMMON.keys()):
+    for name in sorted(operator.accepts - operator.vector_names - COMMON_EXTRAS.keys()):
         cases: list[tuple[list[Any], list[Any], list[Any]]] = [(value, value, value) for value in (first, scores, [0])]
         if name in kinds:
             cases = [(value, value[::-1], [value[-1], *value]) for value in (first, scores)]
-            if isinstance(kinds[name], Numbers):
+            if isinstance(kinds[name], RowNumbers):
                 cases = [([0], [n - 1], [1])]
         for value, reversed_, padded in cases:
             try:
@@ -228,7 +228,7 @@ def _check_per_row_extras(operator: Operator) -> None:
                 actual = actual.flip(0)
             prefix = f"{operator} takes {name}={value[:3]}..., and another order of the rows changes the result: "
             if name in kinds:
-                attribute = "row_numbers" if isinstance(kinds[name], Numbers) else "per_row"
+                attribute = "row_numbers" if isinstance(kinds[name], RowNumbers) else "per_row"
                 _assert_close(actual, expected, f"{prefix}the argument does not hold what {attribute} promises")
                 _assert_close(after, expected, f"{operator} with {name} and a row of NaN differs from without that row")
             else:
@@ -236,7 +236,7 @@ def _check_per_row_extras(operator: Operator) -> None:
 
 
 def _check_thread_safety(operator: Operator) -> None:
-    inputs = [sample_rows(operator, extra_rows=k) for k in (2, 3, 4, 5)] * 3
+    inputs = [make_sample_rows(operator, extra_rows=k) for k in (2, 3, 4, 5)] * 3
     alone = [call(operator, rows, rows) for rows in inputs]
     with ThreadPoolExecutor(4) as pool:
         together = list(pool.map(lambda rows: call(operator, rows, rows), inputs))
@@ -245,7 +245,7 @@ def _check_thread_safety(operator: Operator) -> None:
 
 
 def _check_state_round_trip(operator: Operator) -> None:
-    rows = sample_rows(operator)
+    rows = make_sample_rows(operator)
     extras = sample_extras(operator, rows)
     state = operator.explain(rows, **extras).state
     try:
@@ -259,7 +259,7 @@ def _check_state_round_trip(operator: Operator) -> None:
 def _check_stacked_weights(operator: Operator) -> None:
     if not isinstance(operator, Mixing) or not vars(type(operator)).get("stackable", False):
         return  # it gets one problem at a time
-    rows = sample_rows(operator)
+    rows = make_sample_rows(operator)
     far = torch.cat([rows[:-1], rows[-1:] * 1e12])
     problems = [rows, rows * 1e3, rows.flip(0), rows.round(), rows[:1].expand(len(rows), -1), far, rows.cos()]
     inner = torch.stack(
@@ -308,7 +308,7 @@ def _uses_only_own_rows(operator: Operator) -> bool:
 
 
 def _has_finite_result(operator: Operator) -> bool:
-    rows = sample_rows(operator)
+    rows = make_sample_rows(operator)
     return bool(torch.isfinite(call(operator, rows, rows)).all())
 
 

@@ -17,7 +17,7 @@ MAX_HONEST_SETS = 20_000
 
 
 @dataclass(frozen=True, eq=False)
-class Found:
+class KappaSearchResult:
     """The largest ratio that the search found, with its rows."""
 
     kappa: float
@@ -30,7 +30,7 @@ class Found:
 
 def kappa_search(
     spec: str | Operator, n: int, f: int, seed: int = 0, *, d: int = 2, evaluations: int = 2000, restarts: int = 8
-) -> Found:
+) -> KappaSearchResult:
     """Return the largest kappa found over rows (n, d) and honest sets S.
 
     kappa is `||F - x_S||^2` divided by the mean `||x_i - x_S||^2`. The found value is reached by the returned rows; a
@@ -43,7 +43,7 @@ def kappa_search(
         raise SpecError(f"kappa_search tries every set of n - f rows: at most {MAX_HONEST_SETS:,}, got {comb(n, f):,}")
     honest = torch.tensor(list(islice(combinations(range(n), n - f), MAX_HONEST_SETS)))
     generator = torch.Generator().manual_seed(seed)
-    best = Found(-1.0, torch.zeros(n, d), (), 0)
+    best = KappaSearchResult(-1.0, torch.zeros(n, d), (), 0)
     for restart in range(restarts):
         rows = _draw_start_rows(n, f, d, restart, generator)
         value, set_index = _find_worst_ratio(operator, rows, honest)
@@ -60,7 +60,7 @@ def kappa_search(
             else:
                 step = max(step * 0.97, 1e-4)
         if value > best.kappa:
-            best = Found(value, rows, tuple(honest[set_index].tolist()), evaluations)
+            best = KappaSearchResult(value, rows, tuple(honest[set_index].tolist()), evaluations)
     return best
 
 

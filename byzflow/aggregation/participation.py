@@ -26,7 +26,7 @@ from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
 from byzflow.aggregation.declared_sizes import check_sizes, weigh_by_size
-from byzflow.engine.extras import PerRow, ask_for_declaration, spread, with_votes
+from byzflow.engine.extras import PerRow, describe_undeclared_extra, expand_state, with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.errors import NonFiniteRows, RowsError, SpecError
 from byzflow.operators import Chain, Operator
@@ -41,7 +41,7 @@ NOTHING_USABLE = "no vector of this round can be used"
 RISK = 0.01
 """The accepted probability, over all rounds, that some round draws more Byzantine participants than its f."""
 Neutral = Literal["zero", "own", "none"]
-DISAGREEMENT = 2.5
+MAX_DISAGREEMENT = 2.5
 """The largest f (2 + D) / n that allows progress, with D the median of |update - result|^2 / |result|^2."""
 
 
@@ -148,7 +148,7 @@ def aggregate_round(
         votes = 0 if neutral == "none" else votes_for_no_change(operator, f, len(usable), missing + removed)
         inputs, places = _append_votes(rows.take(usable) if removed else rows, votes, neutral), None
         try:
-            request = ask_for_declaration(operator, extras, usable, rows.n)
+            request = describe_undeclared_extra(operator, extras, usable, rows.n)
             if not request or neutral == "none":
                 if request:
                     warnings.warn(request, stacklevel=2)
@@ -160,7 +160,7 @@ def aggregate_round(
                 inputs = _append_votes(rows.take(usable), removed, neutral).take(order)
                 fitted = with_votes(operator, extras, range(rows.n), rows.n)
             if "sample_weights" in fitted:
-                fitted["sample_weights"] = torch.from_numpy(believed(fitted["sample_weights"], f))
+                fitted["sample_weights"] = torch.from_numpy(cap_weights(fitted["sample_weights"], f))
             result = operator.run(inputs, nonfinite="raise", audit=audit, **fitted)
         except NonFiniteRows as error:
             bad = {row for i, row in enumerate(usable) if (i if places is None else row) in error.rows}
@@ -234,11 +234,11 @@ def _expand_result(
         weights=weights,
         distances=expand_to_all_rows(result.distances, math.inf),
         rejected=tuple(sorted(set(range(n)) - set(usable))),
-        state=spread(operator, state, usable, n, extras),
+        state=expand_state(operator, state, usable, n, extras),
     )
 
 
-def believed(claims: ArrayLike, f: int) -> NDArray[np.float64]:
+def cap_weights(claims: ArrayLike, f: int) -> NDArray[np.float64]:
     """Return claimed weights, (n,) finite and >= 0, with the largest cut until any f of them are less than half.
 
     If no cut achieves that, all weights are 1. So no claim can end a run.
@@ -334,7 +334,7 @@ class Disagreement:
                 "its numbers"
             )
         self._ratios.append(float(distances.square().median()) / result_norm**2 if result_norm else math.inf)
-        if len(self._ratios) < 3 or f * (2 + sorted(self._ratios)[1]) / aggregation.n <= DISAGREEMENT:
+        if len(self._ratios) < 3 or f * (2 + sorted(self._ratios)[1]) / aggregation.n <= MAX_DISAGREEMENT:
             return ""
         return (
             f"f={f} of {aggregation.n}, but these participants differ so much that no aggregator can promise progress: "

@@ -91,7 +91,7 @@ def save(path: str | Path, state: State) -> None:
         raise NotWritten(f"no checkpoint was written to {path}: {error}; the one before it still counts") from None
 
 
-def fingerprint(state: State) -> str:
+def hash_state(state: State) -> str:
     """Return a digest of a state, by which two states can be compared."""
     tensors: dict[str, Tensor] = {}
     tree = json.dumps(_encode_tree(state, tensors, (), set()))

@@ -21,7 +21,7 @@ DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
 @cache
-def kernel() -> Any | None:
+def load_kernel() -> Any | None:
     """Return the compiled kernel; None without Triton."""
     try:
         from byzflow.engine.cuda_kernel import rank
@@ -30,14 +30,14 @@ def kernel() -> Any | None:
     return rank
 
 
-def serves(rows: Sequence[Tensor], rule: RankMean) -> bool:
+def can_run_kernel(rows: Sequence[Tensor], rule: RankMean) -> bool:
     """Return whether the kernel can run this rule on these rows."""
     is_uniform = all(row.dtype == rows[0].dtype and row.is_contiguous() for row in rows)
     is_supported = len(rows) <= MAX_ROWS and not isinstance(rule, NearestMean | Deviated) and rows[0].dtype in DTYPES
-    return is_uniform and is_supported and rows[0].is_cuda and kernel() is not None
+    return is_uniform and is_supported and rows[0].is_cuda and load_kernel() is not None
 
 
-def run(rows: Sequence[Tensor], rule: RankMean, out: Tensor) -> Tensor:
+def rank_columns(rows: Sequence[Tensor], rule: RankMean, out: Tensor) -> Tensor:
     """Rank the columns of flat contiguous rows of one dtype, and write the result to `out`, (d,).
 
     Returns which rows hold NaN or Inf, (n,) bool, on the rows' device.
@@ -56,7 +56,7 @@ def run(rows: Sequence[Tensor], rule: RankMean, out: Tensor) -> Tensor:
     columns = max(16, BLOCK_ELEMENTS // height)
     pointers = torch.tensor([row.data_ptr() for row in rows], dtype=torch.int64, device=device)
     bad = torch.zeros(n, dtype=torch.int32, device=device)
-    launch = kernel()
+    launch = load_kernel()
     assert launch is not None
     with torch.cuda.device(device):  # Triton starts a kernel on the current GPU, which may be another one
         launch[(triton.cdiv(d, columns),)](

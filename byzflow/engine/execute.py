@@ -18,12 +18,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.engine.extras import check_stage, extras_for, spread, state_by_row
+from byzflow.engine.extras import check_stage, convert_state_to_per_row, expand_state, extras_for
 from byzflow.engine.operator_base import Nonfinite, Operator, Step, keywords
-from byzflow.engine.passes import column_pass, combine_pass, gram_pass, norm_pass
+from byzflow.engine.passes import column_pass, combine_pass, compute_gram_diagonal, gram_pass
 from byzflow.engine.result import Aggregation
 from byzflow.engine.row_audit import column_weights
-from byzflow.engine.short_call import short_call
+from byzflow.engine.short_call import run_small_call
 from byzflow.engine.walk import RowsWalk, needs_norms_at_most, weights_of
 from byzflow.errors import ByzflowError, ContractError, ExtraError, LoweredF, NonFiniteRows, RowsError, warn_caller
 from byzflow.gram import Floats, Gram
@@ -70,7 +70,7 @@ class Call:
             if name not in stage.accepts or isinstance(entry, Step):
                 expected = "must return arguments of the next call, such as step.value"
                 raise ContractError(f"{stage.name}: remember(step) {expected}; got {name}={type(entry).__name__}")
-        return state_by_row(stage, state, stage_input.rows.n, len(self.indices))
+        return convert_state_to_per_row(stage, state, stage_input.rows.n, len(self.indices))
 
     def get_kernel_rule(self, operator: CoordinateWise, n: int) -> RankMean | None:
         """Return the operator as data for the kernels; None if it has extras, or for rows with NaN or Inf."""
@@ -102,7 +102,7 @@ def execute(
             raise ExtraError(f"{operator} does not take {name!r}; it takes {accepted}")
     if rows.layout.total is not None:
         check_shards(operator, has_named_leaves=rows.layout.leaves[0].name is not None)
-    if not extras and (result := short_call(operator, rows, audit)):
+    if not extras and (result := run_small_call(operator, rows, audit)):
         return result
     first = operator.stages[0] if isinstance(operator, Chain) else operator
     if isinstance(first, CoordinateWise) and not isinstance(first, Mixing):
@@ -182,7 +182,7 @@ def _run_with_gram(
         rows_in = mixer.rows
         for name, pivot in stage.pivots.items():
             if name not in mixer.names:
-                mixer.add(name, _make_pivot_row(rows_in, pivot, call))
+                mixer.add_vector(name, _make_pivot_row(rows_in, pivot, call))
         inputs.append(_StageInput(rows_in, gram := mixer.measured()))
         return weights_of(stage, gram, call.extras, call.rows.n)
 
@@ -286,7 +286,7 @@ def _prepare_call(
         inner = torch.full((rows.n + 1,) * 2, torch.nan, dtype=torch.float64)
         bad = torch.zeros(rows.n, dtype=torch.bool)
     else:
-        local_sums = norm_pass(rows) if norms_only else gram_pass(rows, list(vectors.values()))
+        local_sums = compute_gram_diagonal(rows) if norms_only else gram_pass(rows, list(vectors.values()))
         inner, bad = rows.layout.everywhere(*local_sums)
     source = rows if rows.layout.total is None else None
     gram = Gram(
@@ -387,5 +387,5 @@ def _build_aggregation(
         weights=weights,
         rejected=rejected,
         bound_exceeded=call.bound is not None and len(rejected) > call.bound,
-        state=spread(call.operator, state, call.indices, rows.n, extras),
+        state=expand_state(call.operator, state, call.indices, rows.n, extras),
     )

@@ -27,7 +27,7 @@ class PerRow(list[Any]):
     """A part of a state that holds one entry a row; None for a row that has none yet."""
 
 
-class Entries:
+class RowEntries:
     """An argument with one number or one bool a row, such as the row's loss. NaN and Inf are allowed."""
 
     def __init__(self, name: str) -> None:
@@ -67,7 +67,7 @@ class Entries:
         return PerRow(self.to_tensor(value, n).tolist())
 
 
-class Claims(Entries):
+class ClaimedWeights(RowEntries):
     """The weights that the participants claim, such as their numbers of samples."""
 
     def select(self, value: Any, rows: Sequence[int], n: int) -> Tensor:
@@ -85,7 +85,7 @@ class Claims(Entries):
         return torch.cat([weights, torch.full((votes,), float(np.median(weights)), dtype=torch.float64)])
 
 
-class Shares(Entries):
+class MixingWeights(RowEntries):
     """The weights of a mixing matrix.
 
     They sum to 1, or to less if neighbours are silent. Silent neighbours count as if they had sent the own row.
@@ -106,7 +106,7 @@ class Shares(Entries):
         return torch.cat([super().to_tensor(value, n)[list(rows)], torch.zeros(votes, dtype=torch.float64)])
 
 
-class Numbers(Entries):
+class RowNumbers(RowEntries):
     """An argument that lists rows by their numbers from 0, such as those to leave out."""
 
     def to_tensor(self, value: Any, *shape: int) -> Tensor:
@@ -114,13 +114,13 @@ class Numbers(Entries):
         (n,) = shape
         if is_mask(value) or isinstance(value, PerRow):
             return super().to_tensor(value, n).nonzero().flatten()
-        if (rows := listed(value, n)) is None:
+        if (rows := parse_row_numbers(value, n)) is None:
             raise ExtraError(f"{self.name} must list different rows by numbers from 0 to {n - 1}, got {value!r:.80}")
         return torch.tensor(rows, dtype=torch.long)
 
     def select(self, value: Any, rows: Sequence[int], n: int) -> Any:
         """Return the list without the other rows, by the new numbers of these."""
-        return renumbered(self.to_tensor(value, n).tolist(), rows)
+        return renumber_rows(self.to_tensor(value, n).tolist(), rows)
 
     def select_with_votes(self, value: Any, rows: Sequence[int], n: int, votes: int, repeat_first: bool) -> Any:
         """Return the same as `select`: no list names a vote."""
@@ -132,7 +132,7 @@ class Numbers(Entries):
         return PerRow(row in listed_rows for row in range(n))
 
 
-class Order(Numbers):
+class RowOrder(RowNumbers):
     """An order of all rows."""
 
     def select(self, value: Any, rows: Sequence[int], n: int) -> Tensor:
@@ -140,19 +140,19 @@ class Order(Numbers):
         order = torch.as_tensor(value).flatten().tolist()
         if sorted(order) != list(range(n)):
             raise ExtraError(f"{self.name} must hold each of 0 to {n - 1} once, got {len(order)} entries")
-        return torch.tensor(renumbered(order, rows), dtype=torch.long)
+        return torch.tensor(renumber_rows(order, rows), dtype=torch.long)
 
     def select_with_votes(self, value: Any, rows: Sequence[int], n: int, votes: int, repeat_first: bool) -> Tensor:
         """Return the order of these rows, and then of the votes."""
         return torch.cat([self.select(value, rows, n), torch.arange(len(rows), len(rows) + votes)])
 
 
-COMMON: Mapping[str, Entries] = {
-    "sample_weights": Claims("sample_weights"),
-    "weights": Shares("weights"),
-    "losses": Entries("losses"),
-    "fiedler": Entries("fiedler"),
-    "permutation": Order("permutation"),
+COMMON_EXTRAS: Mapping[str, RowEntries] = {
+    "sample_weights": ClaimedWeights("sample_weights"),
+    "weights": MixingWeights("weights"),
+    "losses": RowEntries("losses"),
+    "fiedler": RowEntries("fiedler"),
+    "permutation": RowOrder("permutation"),
 }
 
 
@@ -165,24 +165,24 @@ def join_declarations(declarations: Iterable[Any]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(name for names in collections for name in names))
 
 
-def declared(operator: Operator) -> dict[str, Entries]:
+def declared(operator: Operator) -> dict[str, RowEntries]:
     """Return the arguments that an operator declares in `per_row` and `row_numbers`."""
-    entries = {name: Entries(name) for name in join_declarations([operator.per_row])}
-    return entries | {name: Numbers(name) for name in join_declarations([operator.row_numbers])}
+    entries = {name: RowEntries(name) for name in join_declarations([operator.per_row])}
+    return entries | {name: RowNumbers(name) for name in join_declarations([operator.row_numbers])}
 
 
-def about_rows(operator: Operator) -> dict[str, Entries]:
+def get_per_row_extras(operator: Operator) -> dict[str, RowEntries]:
     """Return all arguments of an operator that refer to single rows, by name."""
-    return {**declared(operator), **COMMON}
+    return {**declared(operator), **COMMON_EXTRAS}
 
 
 def extras_for(operator: Operator, extras: Mapping[str, Any], rows: Sequence[int], n: int) -> dict[str, Any]:
     """Return the extras of a call for these rows of n, as the operator takes them. Raises ExtraError if invalid."""
     if not extras:
         return {}
-    if request := ask_for_declaration(operator, extras, rows, n):
+    if request := describe_undeclared_extra(operator, extras, rows, n):
         warnings.warn(request, stacklevel=2)
-    kinds = about_rows(operator)
+    kinds = get_per_row_extras(operator)
     return {
         name: kinds[name].select(value, rows, n)
         if name in kinds and value is not None
@@ -198,7 +198,7 @@ def with_votes(
 
     With `own` each vote repeats the first row.
     """
-    kinds, fitted = about_rows(operator), dict[str, Any]()
+    kinds, fitted = get_per_row_extras(operator), dict[str, Any]()
     for name, value in extras.items():
         if name in kinds and value is not None:
             fitted[name] = kinds[name].select_with_votes(value, rows, n, votes, own)
@@ -217,18 +217,18 @@ def _select_undeclared(operator: Operator, name: str, value: Any, rows: Sequence
     return value
 
 
-def ask_for_declaration(operator: Operator, extras: Mapping[str, Any], rows: Sequence[int], n: int) -> str:
+def describe_undeclared_extra(operator: Operator, extras: Mapping[str, Any], rows: Sequence[int], n: int) -> str:
     """Return a warning about an undeclared argument that may list rows whose numbers change; "" without one.
 
     A malicious participant could choose these rows. A class that sets the declaration, also to (), gets no warning.
     """
     if len(rows) == n:
         return ""
-    for name in sorted(extras.keys() - about_rows(operator).keys() - operator.vector_names):
+    for name in sorted(extras.keys() - get_per_row_extras(operator).keys() - operator.vector_names):
         value = extras[name]
         mask = is_mask(value)
-        numbers = None if mask else listed(value, n)
-        shifts = len(value) == n if mask else numbers is not None and renumbered(numbers, rows) != numbers
+        numbers = None if mask else parse_row_numbers(value, n)
+        shifts = len(value) == n if mask else numbers is not None and renumber_rows(numbers, rows) != numbers
         if isinstance(value, PerRow) or not shifts:
             continue
         stage = next((part for part in operator.parts if name in part.accepts), operator)
@@ -244,11 +244,11 @@ def ask_for_declaration(operator: Operator, extras: Mapping[str, Any], rows: Seq
 def check_stage(stage: Operator, extras: Mapping[str, Any], stage_rows: int, n: int) -> None:
     """Raise ExtraError if a stage of a chain takes per-row extras for n rows, and gets another number of rows."""
     if stage_rows != n:
-        for name in extras.keys() & stage.accepts & about_rows(stage).keys():
+        for name in extras.keys() & stage.accepts & get_per_row_extras(stage).keys():
             raise ExtraError(f"{name} refers to {n} rows, and an earlier stage makes {stage_rows} for {stage.name}")
 
 
-def state_by_row(stage: Operator, state: Mapping[str, Any], stage_rows: int, n: int) -> dict[str, Any]:
+def convert_state_to_per_row(stage: Operator, state: Mapping[str, Any], stage_rows: int, n: int) -> dict[str, Any]:
     """Return the state of a stage, with one entry a row in the parts that refer to rows.
 
     Raises ExtraError if it has such parts, and an earlier stage changed the number of rows from n to `stage_rows`.
@@ -263,7 +263,7 @@ def state_by_row(stage: Operator, state: Mapping[str, Any], stage_rows: int, n: 
     return result
 
 
-def spread(
+def expand_state(
     operator: Operator, state: Mapping[str, Any], rows: Sequence[int], n: int, old_extras: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return a state whose per-row parts have an entry for each of n input rows. A rejected row keeps its old entry."""
@@ -289,7 +289,7 @@ def is_mask(value: Any) -> bool:
     return bool(entries) and all(isinstance(entry, bool) or is_mask(entry) for entry in entries)
 
 
-def listed(value: Any, n: int) -> list[int] | None:
+def parse_row_numbers(value: Any, n: int) -> list[int] | None:
     """Return different whole numbers from 0 to n - 1 as a list; None for anything else."""
     if isinstance(value, Tensor | np.ndarray):
         value = value.tolist() if value.ndim == 1 else None
@@ -302,7 +302,7 @@ def listed(value: Any, n: int) -> list[int] | None:
     return rows if len({*rows} & {*range(n)}) == len(rows) else None
 
 
-def renumbered(numbers: Sequence[int], rows: Sequence[int]) -> list[int]:
+def renumber_rows(numbers: Sequence[int], rows: Sequence[int]) -> list[int]:
     """Return the positions in `rows` of those row numbers that are in it."""
     position = {row: k for k, row in enumerate(rows)}
     return [position[row] for row in numbers if row in position]

@@ -27,7 +27,7 @@ from torch import Tensor
 
 from byzflow.common.system import processors
 from byzflow.errors import ByzflowError
-from byzflow.ranks import RankMean, network
+from byzflow.ranks import RankMean, build_sorting_network
 
 CHOICE = "BYZFLOW_KERNELS"
 FOLDER = Path(__file__).parent
@@ -37,12 +37,12 @@ GRAM_TILE_WIDTH = 256  # coordinates of a tile of the Gram, which have one refer
 SORTED_RUN_ROWS = 16  # rows that kernels.c sorts at a time
 SPLIT = 1 << 15  # coordinates of 8 rows below which a second thread is not worth its start
 MAX_SUM_PARTS = 16  # so a sum uses at most this many threads
-MAX_RANKED = 4096  # rows: beyond it comparator networks grow too long to build
-ORDER = 3
+MAX_RANKED_ROWS = 4096  # rows: beyond it comparator networks grow too long to build
+SUM_ORDER = 3
 """The order in which these kernels add numbers. Ledgers hold it, because another order may change the last bit.
 
 From 2 on, mixings are sums of differences, and summed ranks have no order. From 3 on, n x n work has one thread."""
-FEW = 1 << 22  # products of a mixing below which a search for equal weights does not pay
+MIN_SPARSE_PRODUCTS = 1 << 22  # products of a mixing below which a search for equal weights does not pay
 R = TypeVar("R")
 
 
@@ -71,7 +71,7 @@ class _Program(ctypes.Structure):
     )
 
 
-def families() -> tuple[str, ...]:
+def list_families() -> tuple[str, ...]:
     """Return the families whose kernels this processor can run, the fastest first."""
     machine = platform.machine().lower()
     if machine in ("x86_64", "amd64"):
@@ -82,7 +82,7 @@ def families() -> tuple[str, ...]:
 @cache
 def library() -> Library | None:
     """Return the compiled kernels; None if torch runs instead. Raises ByzflowError for a wrong BYZFLOW_KERNELS."""
-    choice, supported = os.environ.get(CHOICE, "auto"), families()
+    choice, supported = os.environ.get(CHOICE, "auto"), list_families()
     if choice == "torch":
         return None
     if choice not in ("auto", "c", *supported):
@@ -121,7 +121,7 @@ def _load_family(family: str) -> Library:
     )
 
 
-def family() -> str:
+def get_active_family() -> str:
     """Return the family of the CPU's kernels; "torch" if no kernels are compiled."""
     lib = library()
     return "torch" if lib is None else lib.family
@@ -133,7 +133,7 @@ def active() -> str:
         return f"torch, because {CHOICE}=torch"
     if library() is None:
         return "torch: no compiled kernels, install byzflow where there is a C compiler"
-    return f"C, {family()}"
+    return f"C, {get_active_family()}"
 
 
 def _pack_pointers(tensors: Sequence[Tensor], offset: int) -> bytes:
@@ -155,11 +155,11 @@ def _as_c_doubles(array: NDArray[np.float64]) -> ctypes.c_double:
     return ctypes.c_double.from_buffer(np.ascontiguousarray(array, dtype=np.float64).data)
 
 
-_order = ContextVar("_order", default=ORDER)
+_order = ContextVar("_order", default=SUM_ORDER)
 
 
 @contextmanager
-def as_recorded(order: int) -> Iterator[None]:
+def use_sum_order(order: int) -> Iterator[None]:
     """Add numbers in this order within the block, as a ledger recorded it."""
     token = _order.set(order)
     try:
@@ -168,7 +168,7 @@ def as_recorded(order: int) -> Iterator[None]:
         _order.reset(token)
 
 
-def on_one_thread(function: Callable[..., R], *tensors: Tensor) -> R:
+def call_on_one_thread(function: Callable[..., R], *tensors: Tensor) -> R:
     """Call a matrix function of torch. MKL gets one thread for it, because its last bits depend on their number."""
     set_limit = _find_mkl_thread_setter()
     if set_limit is None or _order.get() < 3:
@@ -197,7 +197,7 @@ def _encode_sparse_weights(weights: NDArray[np.float64], d: int) -> NDArray[Any]
     of `nnm` leave out a few of many rows, and `arc` gives each line one row.
     """
     m, n = weights.shape
-    if _order.get() == 1 or m * n * d < FEW:
+    if _order.get() == 1 or m * n * d < MIN_SPARSE_PRODUCTS:
         return None
     largest = weights.max(0)
     common = np.where(2 * (weights == largest).sum(0) > m, largest, 0.0)
@@ -224,12 +224,12 @@ def _compile_rule(rule: RankMean, m: int, keep_sorted: bool) -> tuple[_Program, 
     Values whose mean is taken need not be sorted.
     """
     unordered = rule.code == RankMean.code and not keep_sorted
-    comparators = network(m, *rule.ranks(m), run_length=SORTED_RUN_ROWS, unordered=unordered)
+    comparators = build_sorting_network(m, *rule.ranks(m), run_length=SORTED_RUN_ROWS, unordered=unordered)
     steps = (len(comparators), comparators.ctypes.data)
     return _Program(rule.code, rule.low, rule.high, rule.count, *steps, rule.factor), comparators
 
 
-def run(
+def rank_columns(
     lib: Library, rows: Sequence[Tensor], weights: NDArray[np.float64] | None, rule: RankMean, out: Tensor
 ) -> Tensor:
     """Run a rule on the columns of flat contiguous rows of one dtype, and write the result to `out`.
@@ -251,10 +251,10 @@ def run(
         _check_status(function(source, n, stop - start, mixing, lists, m, ctypes.byref(program), place, bad.data_ptr()))
         return bad
 
-    return reduce(Tensor.logical_or_, in_parts(run_part, rows[0].numel(), TILE_WIDTH, n))
+    return reduce(Tensor.logical_or_, run_in_parts(run_part, rows[0].numel(), TILE_WIDTH, n))
 
 
-def gram(lib: Library, rows: Sequence[Tensor], checked_rows: int) -> tuple[Tensor, Tensor]:
+def compute_gram(lib: Library, rows: Sequence[Tensor], checked_rows: int) -> tuple[Tensor, Tensor]:
     """Return the inner products of n flat contiguous rows and the origin, (n + 1, n + 1).
 
     The second result shows which of the first `checked_rows` rows hold NaN or Inf.
@@ -268,12 +268,12 @@ def gram(lib: Library, rows: Sequence[Tensor], checked_rows: int) -> tuple[Tenso
         return inner, bad
 
     # parts begin at a tile: another cut would change the references
-    total = added(in_parts(run_part, rows[0].numel(), GRAM_TILE_WIDTH, n, is_sum=True))
+    total = sum_partial_results(run_in_parts(run_part, rows[0].numel(), GRAM_TILE_WIDTH, n, is_sum=True))
     assert total is not None
     return total
 
 
-def combine(lib: Library, rows: Sequence[Tensor], weights: NDArray[np.float64], out: Sequence[Tensor]) -> bool:
+def combine_rows(lib: Library, rows: Sequence[Tensor], weights: NDArray[np.float64], out: Sequence[Tensor]) -> bool:
     """Write the m combinations of the rows to `out`, for weights (m, n). Return whether all results are finite.
 
     Rows of weight 0 are skipped if that saves time. Otherwise NaN in such a row makes all results NaN.
@@ -286,10 +286,10 @@ def combine(lib: Library, rows: Sequence[Tensor], weights: NDArray[np.float64], 
         source, target = _pack_pointers(rows, start), _pack_pointers(out, start)
         return not _check_status(function(source, n, stop - start, ctypes.byref(lines), lists, m, target))
 
-    return all(in_parts(run_part, rows[0].numel(), TILE_WIDTH, n + m))
+    return all(run_in_parts(run_part, rows[0].numel(), TILE_WIDTH, n + m))
 
 
-def norms(lib: Library, rows: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
+def compute_squared_norms(lib: Library, rows: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
     """Return the squared norms of flat contiguous rows, (n,), and which of them hold NaN or Inf, (n,) bool."""
     n, function = len(rows), lib.norms[rows[0].dtype]
 
@@ -298,12 +298,12 @@ def norms(lib: Library, rows: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
         function(_pack_pointers(rows, start), n, stop - start, squares.data_ptr(), bad.data_ptr())
         return squares, bad
 
-    total = added(in_parts(run_part, rows[0].numel(), TILE_WIDTH, n, is_sum=True))
+    total = sum_partial_results(run_in_parts(run_part, rows[0].numel(), TILE_WIDTH, n, is_sum=True))
     assert total is not None
     return total
 
 
-def nonfinite(lib: Library, rows: Sequence[Tensor], addresses: Tensor) -> Tensor:
+def find_nonfinite_rows(lib: Library, rows: Sequence[Tensor], addresses: Tensor) -> Tensor:
     """Return which of many flat contiguous rows hold NaN or Inf, (n,) bool. `addresses`, (n,), points to them."""
     function, d = lib.norms[rows[0].dtype], rows[0].numel()
     squares, bad = torch.zeros(len(rows), dtype=torch.float64), torch.zeros(len(rows), dtype=torch.bool)
@@ -312,11 +312,11 @@ def nonfinite(lib: Library, rows: Sequence[Tensor], addresses: Tensor) -> Tensor
         pointers = (tensor[start:].data_ptr() for tensor in (addresses, squares, bad))
         function(next(pointers), stop - start, d, *pointers)
 
-    in_parts(run_part, len(rows), 1, d)
+    run_in_parts(run_part, len(rows), 1, d)
     return bad
 
 
-def added(parts: Iterable[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor] | None:
+def sum_partial_results(parts: Iterable[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor] | None:
     """Return the sum of the first tensors, and which rows hold NaN or Inf in any part; None without parts."""
     total = None
     for sums, bad in parts:
@@ -328,7 +328,7 @@ def added(parts: Iterable[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor] | Non
     return total
 
 
-def each(
+def run_on_problems(
     kernels: Mapping[torch.dtype, Callable[..., int]],
     rows: Sequence[Tensor],
     addresses: Tensor,
@@ -346,7 +346,7 @@ def each(
         values = [value[start:].data_ptr() if isinstance(value, Tensor) else value for value in arguments]
         _check_status(kernel(addresses[start:].data_ptr(), stop - start, n, d, *values, out[start:].data_ptr()))
 
-    in_parts(run_part, len(addresses), 1, n * d)
+    run_in_parts(run_part, len(addresses), 1, n * d)
     return out
 
 
@@ -354,7 +354,7 @@ _pool: tuple[int, ThreadPoolExecutor] | None = None
 _pool_lock = Lock()
 
 
-def in_parts(work: Callable[[int, int], R], d: int, step: int, n: int = 8, is_sum: bool = False) -> list[R]:
+def run_in_parts(work: Callable[[int, int], R], d: int, step: int, n: int = 8, is_sum: bool = False) -> list[R]:
     """Call work(start, stop) on parts of the d coordinates of n rows, on torch's number of threads. Return the results.
 
     Each part but the last is a multiple of `step`. With `is_sum`, the parts are the same for any number of threads. So

@@ -221,9 +221,9 @@ class Operator:
 
     def plan(self, n: int, d: int) -> Plan:
         """Return the passes over n rows of d float32 coordinates, with their expected time on this machine."""
-        from byzflow.engine.plan import plan
+        from byzflow.engine.plan import estimate_plan
 
-        return plan(self, n, d)
+        return estimate_plan(self, n, d)
 
     def __str__(self) -> str:
         """Return the text from which `byzflow.parse` makes the same operator."""

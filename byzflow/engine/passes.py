@@ -21,13 +21,13 @@ from byzflow.rows import TILE_ELEMENTS, AnyRows, Mixed, Rows, Shifted, saturated
 R = TypeVar("R")
 
 
-def width(rows: AnyRows, vector_count: int = 0) -> int:
+def choose_tile_width(rows: AnyRows, vector_count: int = 0) -> int:
     """Return the number of coordinates in a tile of these rows and of `vector_count` extra vectors."""
     elements = TILE_ELEMENTS if rows.layout.device.type == "cpu" else TILE_ELEMENTS << 6
     return max(64, elements // max(1, rows.width + vector_count))
 
 
-def nonfinite(tile: Tensor) -> Tensor:
+def find_nonfinite_rows(tile: Tensor) -> Tensor:
     """Return which rows of a tile hold NaN or Inf, (n,) bool."""
     return ~torch.isfinite(tile.amax(1)) | ~torch.isfinite(tile.amin(1))
 
@@ -48,9 +48,9 @@ def gram_pass(rows: AnyRows, vectors: Sequence[AnyRows]) -> tuple[Tensor, Tensor
         return _compute_gram_compiled(lib, rows, vectors)
     inner = torch.zeros((n + vector_count + 1,) * 2, dtype=torch.float64, device=device)
     bad = torch.zeros(n, dtype=torch.bool, device=device)
-    for span in rows.layout.spans(width(rows, vector_count)):
+    for span in rows.layout.spans(choose_tile_width(rows, vector_count)):
         tile = rows.tile(span)
-        bad_in_tile = nonfinite(tile)
+        bad_in_tile = find_nonfinite_rows(tile)
         bad |= bad_in_tile
         tile = saturated(tile).masked_fill_(bad_in_tile[:, None], 0)  # before any product: 0 * inf is NaN
         extra = [saturated(vector.tile(span)) for vector in vectors]
@@ -68,20 +68,20 @@ def _select_reference_row(tile: Tensor, bad: Tensor) -> Tensor:
     return tile.index_select(0, norms.argsort().index_select(0, rank.view(1)))
 
 
-def norm_pass(rows: AnyRows) -> tuple[Tensor, Tensor]:
+def compute_gram_diagonal(rows: AnyRows) -> tuple[Tensor, Tensor]:
     """Return the same as `gram_pass` with only the diagonal, relative to the origin, and without extra vectors."""
     squares = torch.zeros(rows.n, dtype=torch.float64, device=rows.layout.device)
     bad = torch.zeros(rows.n, dtype=torch.bool, device=rows.layout.device)
     lib = _get_cpu_kernels(rows.layout)
     if lib is not None:
         for _, tensors in _iter_kernel_inputs([rows], rows.layout):
-            part_squares, part_bad = kernels.norms(lib, tensors)
+            part_squares, part_bad = kernels.compute_squared_norms(lib, tensors)
             squares += part_squares
             bad |= part_bad
     else:
-        for span in rows.layout.spans(width(rows)):
+        for span in rows.layout.spans(choose_tile_width(rows)):
             tile = rows.tile(span)
-            bad |= nonfinite(tile)
+            bad |= find_nonfinite_rows(tile)
             squares += saturated(tile).square().sum(1)
     return torch.diag(torch.cat([squares.masked_fill(bad, 0), squares.new_zeros(1)])).cpu(), bad.cpu()
 
@@ -95,18 +95,18 @@ def column_pass(
     operator as `columns`, as data for the compiled kernels.
     """
     lib = _get_cpu_kernels(rows.layout)
-    if lib is not None and rule is not None and rows.n <= kernels.MAX_RANKED:
+    if lib is not None and rule is not None and rows.n <= kernels.MAX_RANKED_ROWS:
         return _rank_compiled(lib, rows, rule)
     bad = torch.zeros(rows.n, dtype=torch.bool, device=rows.layout.device)
     answers = rows.layout.empty(count)
-    for span in rows.layout.spans(width(rows)):
+    for span in rows.layout.spans(choose_tile_width(rows)):
         if rule is not None and isinstance(rows, Rows) and rows.layout.device.type == "cuda":
             views = [source[span.leaf][span.start : span.stop] for source in rows.sources]
-            if cuda.serves(views, rule):
-                bad |= cuda.run(views, rule, answers[0][span.leaf][span.start : span.stop])
+            if cuda.can_run_kernel(views, rule):
+                bad |= cuda.rank_columns(views, rule, answers[0][span.leaf][span.start : span.stop])
                 continue
         tile = rows.tile(span)
-        bad |= nonfinite(tile)
+        bad |= find_nonfinite_rows(tile)
         result = columns(tile)
         if not isinstance(result, Tensor):  # such as torch's (values, indices) of a median
             actual = type(result).__name__
@@ -126,7 +126,7 @@ def combine_pass(rows: AnyRows) -> list[Flat]:
     if lib is not None and isinstance(rows, Mixed) and (_combine_compiled(lib, rows, answers) or rows.n == 1):
         return answers
     # also after a result that is not finite: in the kernel, 0 * inf is NaN; here it only affects rows with a weight
-    for span in rows.layout.spans(width(rows)):
+    for span in rows.layout.spans(choose_tile_width(rows)):
         for answer, values in zip(answers, rows.tile(span), strict=True):
             answer[span.leaf][span.start : span.stop].copy_(values)
     return answers
@@ -144,7 +144,7 @@ def _iter_kernel_inputs(parts: Sequence[AnyRows], layout: Layout) -> Iterator[tu
     """
     dtype = torch.float64 if torch.float64 in [part.dtype for part in parts] else torch.float32
     for k, leaf in enumerate(layout.leaves):
-        views = [lying(part, k, dtype) for part in parts]
+        views = [get_in_place_views(part, k, dtype) for part in parts]
         if None not in views:
             if leaf.numel:
                 yield Span(k, 0, leaf.numel), [row for view in views if view for row in view]
@@ -159,7 +159,7 @@ def _iter_kernel_inputs(parts: Sequence[AnyRows], layout: Layout) -> Iterator[tu
             yield span, pieces
 
 
-def lying(rows: AnyRows, leaf_index: int, dtype: torch.dtype) -> list[Tensor] | None:
+def get_in_place_views(rows: AnyRows, leaf_index: int, dtype: torch.dtype) -> list[Tensor] | None:
     """Return this leaf of each row if the kernels can read it in place; None otherwise."""
     if not isinstance(rows, Rows):
         return None
@@ -174,7 +174,9 @@ def _rank_compiled(lib: kernels.Library, rows: AnyRows, rule: RankMean) -> tuple
         answers = [[leaf.zero_() for leaf in answer] for answer in answers]
     bad = torch.zeros(rows.n, dtype=torch.bool)
     for span, tensors in _iter_kernel_inputs(parts, rows.layout) if parts else ():
-        span_bad = _fill_span(answers, span, tensors, lambda x, out: kernels.run(lib, x, weights, rule, out[0]))
+        span_bad = _fill_span(
+            answers, span, tensors, lambda x, out: kernels.rank_columns(lib, x, weights, rule, out[0])
+        )
         if weights is None:
             bad |= span_bad  # in place: small tensors that stay would leave a hole in the heap for each tile
         del tensors  # before the next tile is made
@@ -190,7 +192,7 @@ def _combine_compiled(lib: kernels.Library, rows: Mixed, answers: list[Flat]) ->
         return True
     finite = True
     for span, tensors in _iter_kernel_inputs(rows.parts, rows.layout):
-        finite &= _fill_span(answers, span, tensors, lambda x, out: kernels.combine(lib, x, rows.lines, out))
+        finite &= _fill_span(answers, span, tensors, lambda x, out: kernels.combine_rows(lib, x, rows.lines, out))
     return finite
 
 
@@ -213,6 +215,6 @@ def _fill_span(
 
 def _compute_gram_compiled(lib: kernels.Library, rows: AnyRows, vectors: Sequence[AnyRows]) -> tuple[Tensor, Tensor]:
     inputs = _iter_kernel_inputs([rows, *vectors], rows.layout)
-    total = kernels.added(kernels.gram(lib, tensors, rows.n) for _, tensors in inputs)
+    total = kernels.sum_partial_results(kernels.compute_gram(lib, tensors, rows.n) for _, tensors in inputs)
     points = rows.n + sum(vector.n for vector in vectors) + 1
     return total or (torch.zeros(points, points, dtype=torch.float64), torch.zeros(rows.n, dtype=torch.bool))

@@ -11,7 +11,7 @@ import torch
 
 from byzflow.engine.passes import column_pass, combine_pass, gram_pass
 from byzflow.operators import CoordinateWise, Mixing, Operator, PreAggregator
-from byzflow.ranks import RankMean, network
+from byzflow.ranks import RankMean, build_sorting_network
 from byzflow.rows import Mixed, Rows
 
 TIMED_COORDINATES = 1 << 14  # on which a rule without a compiled kernel is timed
@@ -64,13 +64,13 @@ class _Speeds:
     compared: float  # comparisons of a network
 
 
-def plan(operator: Operator, n: int, d: int, dtype: torch.dtype = torch.float32) -> Plan:
+def estimate_plan(operator: Operator, n: int, d: int, dtype: torch.dtype = torch.float32) -> Plan:
     """Return the passes of an operator over n rows of d coordinates on the CPU.
 
     Raises NotEnoughSenders if the operator is not valid for n rows.
     """
     operator.check(n)
-    speeds = calibrate(torch.get_num_threads())
+    speeds = measure_speeds(torch.get_num_threads())
     stages = operator.parts
     size = dtype.itemsize
     passes: list[Pass] = []
@@ -118,11 +118,11 @@ def _time_columns(operator: CoordinateWise, n: int, d: int) -> float:
 
 def _count_comparators(operator: CoordinateWise, n: int) -> float:
     rule = operator.rule(n)
-    return len(network(n, *((0, n) if rule is None else rule.ranks(n))))
+    return len(build_sorting_network(n, *((0, n) if rule is None else rule.ranks(n))))
 
 
 @cache
-def calibrate(threads: int) -> _Speeds:
+def measure_speeds(threads: int) -> _Speeds:
     """Measure the speeds of this machine, once for each number of threads. It takes a tenth of a second."""
     n, d = 16, 1 << 17
     rows = Rows.of(list(torch.ones(n, d)))
@@ -138,7 +138,7 @@ def calibrate(threads: int) -> _Speeds:
             (lambda: combine_pass(mixed), 2),
         )
     )
-    comparators = len(network(n, n // 2, n // 2 + 1))
+    comparators = len(build_sorting_network(n, n // 2, n // 2 + 1))
     return _Speeds(read, (n + 1) * (n + 2) * d / gram, 2 * n * n * d / mix, comparators * d / rank)
 
 

@@ -9,11 +9,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.engine.passes import width
+from byzflow.engine.passes import choose_tile_width
 from byzflow.gram import Floats
 from byzflow.layout import Span
 from byzflow.ranks import RankMean, Values
-from byzflow.rows import AnyRows, Rows, combined, saturated
+from byzflow.rows import AnyRows, Rows, combine_tile, saturated
 
 SAMPLED_COLUMNS = 512
 MAX_COPIED_COLUMNS = 4 * SAMPLED_COLUMNS  # rows up to this length are read whole
@@ -33,7 +33,7 @@ def column_weights(
     x = _sample_columns(parts[0])
     if mixing is not None:
         points = torch.cat([saturated(x), *(saturated(_sample_columns(part)) for part in parts[1:])])
-        x = combined(torch.from_numpy(mixing).to(x.device), points)
+        x = combine_tile(torch.from_numpy(mixing).to(x.device), points)
     shares = _sum_row_gradients(columns, x) if rule is None else rule.shares(x.cpu().numpy())
     count = x.shape[1]
     if layout.total is not None:  # sums over shards must be finite, so shards without shares are counted
@@ -81,7 +81,7 @@ def distances(rows: AnyRows, value: Rows) -> Tensor:
     The differences are computed first. So a large vector that all rows have in common costs no precision.
     """
     squares = torch.zeros(rows.n, dtype=torch.float64, device=rows.layout.device)
-    for span in rows.layout.spans(width(rows)):
+    for span in rows.layout.spans(choose_tile_width(rows)):
         difference = saturated(rows.tile(span)).sub_(saturated(value.tile(span)))
         squares += difference.square_().sum(1)
     (squares,) = rows.layout.everywhere(squares.cpu())

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from byzflow.engine import kernels
-from byzflow.engine.passes import lying
+from byzflow.engine.passes import get_in_place_views
 from byzflow.engine.result import Aggregation
 from byzflow.engine.row_audit import column_weights
 from byzflow.engine.walk import RowsWalk, needs_norms_at_most, weights_of
@@ -24,7 +24,7 @@ from byzflow.rows import AnyRows
 MAX_ELEMENTS = 1 << 17  # coordinates of all rows together
 
 
-def short_call(operator: Operator, rows: AnyRows, audit: bool | None) -> Aggregation | None:
+def run_small_call(operator: Operator, rows: AnyRows, audit: bool | None) -> Aggregation | None:
     """Run an aggregator or a chain without extras. Return None for NaN or Inf, several arrays, or another device."""
     layout, lib, stages, n = rows.layout, kernels.library(), operator.parts, rows.n
     if (
@@ -35,7 +35,7 @@ def short_call(operator: Operator, rows: AnyRows, audit: bool | None) -> Aggrega
         or layout.total
     ):
         return None
-    leaves, last = lying(rows, 0, layout.leaves[0].dtype), stages[-1]
+    leaves, last = get_in_place_views(rows, 0, layout.leaves[0].dtype), stages[-1]
     if not leaves or leaves[0].dtype not in lib.gram or not _are_simple_stages(*map(type, stages)):
         return None
     gram = mixing = shares = distances = None
@@ -55,15 +55,19 @@ def short_call(operator: Operator, rows: AnyRows, audit: bool | None) -> Aggrega
     m, answer = n if mixing is None else len(mixing), torch.empty(layout.d, dtype=leaves[0].dtype)
     if isinstance(last, CoordinateWise):
         rule = last.rule(m)
-        if rule is None or m > kernels.MAX_RANKED or (mixing is not None and mixing.size * layout.d >= kernels.FEW):
+        if (
+            rule is None
+            or m > kernels.MAX_RANKED_ROWS
+            or (mixing is not None and mixing.size * layout.d >= kernels.MIN_SPARSE_PRODUCTS)
+        ):
             return None  # in so large a mixing, rows without weight would change the order of sums
-        if True in kernels.run(lib, leaves, mixing, rule, answer).tolist():
+        if True in kernels.rank_columns(lib, leaves, mixing, rule, answer).tolist():
             return None
         shares = column_weights([rows], mixing, last.columns, rule) if audit else None
     else:
         assert gram is not None
         assert mixing is not None
-        kernels.combine(lib, leaves, mixing[:1], [answer])
+        kernels.combine_rows(lib, leaves, mixing[:1], [answer])
         shares = mixing if audit else None
         if audit and not gram.norms_only:
             distances = gram.squared_distances_to(torch.from_numpy(mixing[0])).sqrt()
@@ -73,7 +77,9 @@ def short_call(operator: Operator, rows: AnyRows, audit: bool | None) -> Aggrega
 
 def _compute_finite_gram(lib: kernels.Library, rows: AnyRows, leaves: list[Tensor], norms_only: bool) -> Gram | None:
     """Return the Gram of the rows; None if one holds NaN or Inf."""
-    inner, bad = kernels.norms(lib, leaves) if norms_only else kernels.gram(lib, leaves, len(leaves))
+    inner, bad = (
+        kernels.compute_squared_norms(lib, leaves) if norms_only else kernels.compute_gram(lib, leaves, len(leaves))
+    )
     if norms_only:
         inner = torch.from_numpy(np.diag([*inner.tolist(), 0.0]))
     return None if True in bad.tolist() else Gram(inner, len(leaves), norms_only=norms_only, source=rows)

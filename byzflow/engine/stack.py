@@ -18,8 +18,8 @@ from torch import Tensor
 
 from byzflow.engine import kernels
 from byzflow.engine.execute import remembers
-from byzflow.engine.extras import about_rows
-from byzflow.engine.passes import column_pass, nonfinite
+from byzflow.engine.extras import get_per_row_extras
+from byzflow.engine.passes import column_pass, find_nonfinite_rows
 from byzflow.engine.walk import Walk, needs_norms_at_most, weights_of
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.gram import Gram
@@ -33,7 +33,7 @@ PRODUCTS = 1 << 23  # inner products at a time, 64 MB: a complete graph of 1000 
 
 
 @dataclass(frozen=True, eq=False)
-class Answers:
+class StackResult:
     """The results of many problems."""
 
     values: Tensor
@@ -53,9 +53,11 @@ class Vectors(list[Tensor]):
     def bad(self) -> Tensor:
         """Which vectors hold NaN or Inf, (m,) bool."""
         if (library := _get_cpu_kernels(self)) is not None:
-            return kernels.nonfinite(library, self, self.addresses)
+            return kernels.find_nonfinite_rows(library, self, self.addresses)
         step = _count_per_gather(len(self[0]))
-        return torch.cat([nonfinite(torch.stack([*self[i : i + step]])).cpu() for i in range(0, len(self), step)])
+        return torch.cat(
+            [find_nonfinite_rows(torch.stack([*self[i : i + step]])).cpu() for i in range(0, len(self), step)]
+        )
 
     @cached_property
     def addresses(self) -> Tensor:
@@ -66,7 +68,7 @@ class Vectors(list[Tensor]):
 @torch.no_grad()
 def run_stack(
     operator: Operator, rows: Tensor | Sequence[Tensor], indices: Tensor | None = None, **extras: Any
-) -> Answers:
+) -> StackResult:
     """Run an aggregator or an attack on many problems of n rows each. Each result is the same as that of a single call.
 
     Parameters
@@ -94,15 +96,17 @@ def run_stack(
             separate += group.tolist()
             continue
         try:
-            arguments = {name: about_rows(operator)[name].read(value, *indices.shape) for name, value in extras.items()}
+            arguments = {
+                name: get_per_row_extras(operator)[name].read(value, *indices.shape) for name, value in extras.items()
+            }
             if len(group) == len(indices) and bool(is_left.all()):
-                return Answers(*_run_finite_stack(smaller, rows, indices, arguments))
+                return StackResult(*_run_finite_stack(smaller, rows, indices, arguments))
             remaining = indices[group][is_left].view(len(group), -1)
             arguments = {name: value[group][is_left].view(remaining.shape) for name, value in arguments.items()}
             values[group], _ = _run_finite_stack(smaller, rows, remaining, arguments)
         except Exception:  # perhaps of one problem only: each gets its own error below
             separate += group.tolist()
-    answers = Answers(values)
+    answers = StackResult(values)
     for k in separate:
         arguments = {name: value[k] for name, value in extras.items()}
         try:
@@ -219,7 +223,7 @@ def _compute_stack_gram(operator: Operator, rows: Vectors, indices: Tensor) -> G
         own = getattr(first, "reference_index", None) or 0 if from_own else -1
         if library is not None:
             squares = inner.new_empty(problems, n)
-            kernels.each(library.squares, rows, rows.addresses[indices], own, out=squares)
+            kernels.run_on_problems(library.squares, rows, rows.addresses[indices], own, out=squares)
         else:
             lengths = (tile if own < 0 else tile - tile[:, own : own + 1] for tile in _iter_tiles(rows, indices))
             squares = torch.cat([tile.square().sum(-1).cpu() for tile in lengths])
@@ -228,7 +232,7 @@ def _compute_stack_gram(operator: Operator, rows: Vectors, indices: Tensor) -> G
             inner[:, n, n] = torch.nan  # the reference is not the origin
         return Gram(inner, n, norms_only=True)
     if library is not None:
-        return Gram(kernels.each(library.grams, rows, rows.addresses[indices], out=inner), n)
+        return Gram(kernels.run_on_problems(library.grams, rows, rows.addresses[indices], out=inner), n)
     blocks = []
     for tile in _iter_tiles(rows, indices):
         middle = torch.linalg.vector_norm(tile, dim=2).argsort(1)[:, (n - 1) // 2]
@@ -267,7 +271,7 @@ def _combine_stack(rows: Vectors, indices: Tensor, weights: Tensor) -> Tensor:
             [(part @ tile).to(template.dtype) for part, tile in zip(parts, _iter_tiles(rows, indices), strict=True)]
         )
     out = template.new_empty(len(indices), weights.shape[1], len(template))
-    return kernels.each(
+    return kernels.run_on_problems(
         library.combines, rows, rows.addresses[indices], weights.contiguous(), weights.shape[1], out=out
     )
 
@@ -279,12 +283,14 @@ def _rank_stack(operator: CoordinateWise, rows: Vectors, indices: Tensor, mixing
         library is not None
         and rule is not None
         and len(rows[0]) >= MIN_SEPARATE_COORDINATES
-        and indices.shape[1] <= kernels.MAX_RANKED
+        and indices.shape[1] <= kernels.MAX_RANKED_ROWS
     ):
         out = rows[0].new_empty(len(indices), 1, len(rows[0]))
         weights = None if mixing is None else mixing.numpy()
         for k, problem in enumerate(indices.tolist()):
-            kernels.run(library, [rows[i] for i in problem], None if weights is None else weights[k], rule, out[k, 0])
+            kernels.rank_columns(
+                library, [rows[i] for i in problem], None if weights is None else weights[k], rule, out[k, 0]
+            )
         return out
     answers, step = [], _count_per_gather(indices.shape[1] * len(rows[0]))
     for start in range(0, len(indices), step):

@@ -89,7 +89,7 @@ class RowsWalk(Walk):
             self.gram = Gram(gram.inner, gram.n, gram.vectors, gram.infinite, gram.norms_only, self.rows)
         return self.gram
 
-    def add(self, name: str, vector: AnyRows) -> None:
+    def add_vector(self, name: str, vector: AnyRows) -> None:
         """Add an extra vector."""
         self.parts, self.names, self.gram_is_stale = [*self.parts, vector], {**self.names, name: vector.n}, True
         if self.mixing is not None:

@@ -20,8 +20,8 @@ def describe(entry: Entry) -> dict[str, Any]:
         "aliases": list(cls.aliases),
         "kind": entry.kind,
         "class": cls.kind,
-        "summary": summary(text),
-        "needs": validity(cls, "h" if entry.kind == "attack" else "n"),
+        "summary": extract_summary(text),
+        "needs": describe_min_senders(cls, "h" if entry.kind == "attack" else "n"),
         "parameters": [
             {
                 "name": parameter.name,
@@ -48,12 +48,12 @@ def aggregations() -> list[str]:
     ]
 
 
-def summary(docstring: str) -> str:
+def extract_summary(docstring: str) -> str:
     """Return the first paragraph of a docstring, on one line."""
     return " ".join(docstring.partition("\n\n")[0].split())
 
 
-def validity(cls: type[Operator], symbol: str) -> str:
+def describe_min_senders(cls: type[Operator], symbol: str) -> str:
     """Return the bound on n, such as 'n >= 2f + 3', from the docstring of the class's own `min_senders`, or ""."""
     if cls.min_senders is not Operator.min_senders:
         return f"{symbol} >= {(inspect.getdoc(cls.min_senders) or '').rstrip('.')}"

@@ -28,7 +28,7 @@ from byzflow.operators import Attack, Operator, PreAggregator
 
 GROUP = "byzflow"
 T = TypeVar("T")
-DISABLE = "BYZFLOW_DISABLE_PLUGINS"
+DISABLE_ENV_VAR = "BYZFLOW_DISABLE_PLUGINS"
 KINDS = ("aggregator", "pre-aggregator", "attack")
 LATER_NAMES = frozenset({
     "backdoor", "balance", "bridge", "dissensus", "hide_in_noise", "ios", "isolation", "iterative_outlier_scissor",
@@ -87,7 +87,7 @@ class Plugins:
         for name, values in by_name.items():
             if len(values) > 1:
                 both = " and ".join(map(self.describe_plugin, values.values()))
-                self.report_fault(f"{both} both claim the {name_kind} {name!r}: set {DISABLE} to one of them")
+                self.report_fault(f"{both} both claim the {name_kind} {name!r}: set {DISABLE_ENV_VAR} to one of them")
         return {name: next(iter(values)) for name, values in by_name.items() if len(values) == 1}
 
     def describe_plugin(self, plugin: str) -> str:
@@ -172,7 +172,7 @@ def installed() -> Registry:
 
 def load(points: tuple[EntryPoint, ...]) -> Registry:
     """Return a registry of these entry points. Warns of each fault."""
-    disabled = {canonical(name) for name in os.environ.get(DISABLE, "").split(",") if name.strip()}
+    disabled = {canonical(name) for name in os.environ.get(DISABLE_ENV_VAR, "").split(",") if name.strip()}
     claimed: dict[str, dict[tuple[str, str], EntryPoint]] = {}  # some are found twice, as the package itself may be
     for point in points:
         if canonical(point.name) not in disabled:
@@ -249,4 +249,4 @@ def _get_package_name(point: EntryPoint) -> str:
 
 
 def _format_disable_hint(plugin: str) -> str:
-    return f"set {DISABLE}={plugin}"
+    return f"set {DISABLE_ENV_VAR}={plugin}"

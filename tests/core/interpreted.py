@@ -40,8 +40,8 @@ class Launcher:
 
 def main() -> None:
     """Compare with torch: ties, rows that fill no block, the largest numbers, NaN and Inf."""
-    launcher = Launcher(cuda.kernel())
-    with mock.patch.object(torch.cuda, "device", device), mock.patch.object(cuda, "kernel", return_value=launcher):
+    launcher = Launcher(cuda.load_kernel())
+    with mock.patch.object(torch.cuda, "device", device), mock.patch.object(cuda, "load_kernel", return_value=launcher):
         for dtype in cuda.DTYPES:
             for n, d in ((1, 3), (5, 700), (12, 1000)):
                 x = torch.randn(n, d, generator=torch.Generator().manual_seed(n)).to(dtype)
@@ -49,11 +49,11 @@ def main() -> None:
                 f = (n - 1) // 3
                 for rule in (median(n), RankMean(f, n - f), ClampedMean(f, n - f)):
                     out = torch.empty(d, dtype=dtype)
-                    assert not cuda.run(list(x), rule, out).any()
+                    assert not cuda.rank_columns(list(x), rule, out).any()
                     expected = rule(x.to(torch.promote_types(dtype, torch.float32))).to(dtype)
                     torch.testing.assert_close(out, expected, rtol=2 * torch.finfo(dtype).eps, atol=1e-12)
             x[3, 700], x[5, 0] = torch.nan, -torch.inf
-            assert cuda.run(list(x), median(n), out).nonzero().flatten().tolist() == [3, 5]
+            assert cuda.rank_columns(list(x), median(n), out).nonzero().flatten().tolist() == [3, 5]
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ import byzflow
 from byzflow.cli.ledger import command
 from byzflow.engine import kernels
 from byzflow.errors import ByzflowError
-from byzflow.ledger import Entry, Fault, Ledger, as_bytes, check, digest, entries, from_bytes
+from byzflow.ledger import Entry, Fault, Ledger, array_from_bytes, array_to_bytes, check, digest, entries
 
 SPECS = ("median", "nnm(f=1) | trimmed_mean(f=1)", "krum(f=1)", "geometric_median")
 
@@ -56,7 +56,7 @@ def test_a_true_ledger_has_no_faults(tmp_path: Path) -> None:
 @pytest.mark.parametrize("shape", [(), (1,), (3, 5), (0, 2)])
 def test_arrays_come_back_bit_by_bit(dtype: torch.dtype, shape: tuple[int, ...]) -> None:
     value = (torch.randn(shape) * 9).to(dtype)
-    again = from_bytes(as_bytes(value))
+    again = array_from_bytes(array_to_bytes(value))
     assert again.dtype == dtype
     assert torch.equal(again, value)
     assert digest(again) == digest(value)
@@ -68,7 +68,7 @@ def test_digests_tell_apart_what_has_the_same_bytes() -> None:
     assert len({digest(value) for value in values}) == len(values)
     assert digest(x) == digest(x.numpy()) == digest(torch.zeros(12)[::2])
     nan = np.array([np.nan, 1e30, -0.0], np.float32)
-    assert digest(from_bytes(as_bytes(nan))) == digest(nan)
+    assert digest(array_from_bytes(array_to_bytes(nan))) == digest(nan)
 
 
 def test_state_dicts_and_extras(tmp_path: Path) -> None:
@@ -151,7 +151,7 @@ def test_entries_of_earlier_kernels_hold_with_the_last_bit(tmp_path: Path) -> No
     """These are float64 rows, which show each bit."""
     draws = torch.Generator().manual_seed(0)
     rows = {f"peer{i:02}": torch.randn(40_000, generator=draws, dtype=torch.float64) for i in range(12)}
-    with kernels.as_recorded(1):
+    with kernels.use_sum_order(1):
         before = byzflow.aggregate(SPECS[1], [*rows.values()])
     assert not torch.equal(before, byzflow.aggregate(SPECS[1], [*rows.values()]))
     with Ledger(tmp_path / "a.jsonl", "a", tmp_path / "inputs") as ledger:
@@ -221,7 +221,7 @@ def test_the_command_names_node_and_round(tmp_path: Path) -> None:
 )
 def test_stored_arrays_that_do_not_read(data: bytes) -> None:
     with pytest.raises(ByzflowError, match="a stored array"):
-        from_bytes(data)
+        array_from_bytes(data)
 
 
 def test_rounds_that_are_made_again_are_dropped_and_the_ledger_goes_on(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from byzflow.aggregation.participation import (
     Repeats,
     aggregate_round,
     aggregator_for,
-    believed,
+    cap_weights,
     common_fault,
     f_of_sample,
     smallest_sample,
@@ -152,13 +152,13 @@ def test_the_f_of_a_sample_at_its_limits() -> None:
 
 def test_claims_never_end_a_round_and_never_decide_one() -> None:
     for claims in ([1, 1, 1, 1e9, 5], [1, 1, 1e-300, 1, 1e300], [0, 0, 0, 0, 7], [0, 0, 0, 0, 0]):
-        weights = believed(claims, 2)
+        weights = cap_weights(claims, 2)
         assert 2 * np.sort(weights)[-2:].sum() < weights.sum()
         rows = torch.cat([honest_vectors(3), torch.full((2, D), -1e6, dtype=torch.float64)])
         for aggregator in ("geometric_median", "median", "arc | caf"):
             value = aggregate_round(byzflow.parse(aggregator, f=2), rows, extras={"sample_weights": claims}).value
             assert value.min() > -2, (aggregator, claims)
-    np.testing.assert_array_equal(believed([3, 1, 2, 2, 3], 1), [3, 1, 2, 2, 3])
+    np.testing.assert_array_equal(cap_weights([3, 1, 2, 2, 3], 1), [3, 1, 2, 2, 3])
 
 
 def test_caf_with_equal_weights_is_caf_without() -> None:

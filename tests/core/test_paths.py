@@ -16,10 +16,10 @@ import torch
 
 import byzflow
 from byzflow.engine import cuda, kernels
-from byzflow.engine.passes import column_pass, combine_pass, gram_pass, norm_pass
+from byzflow.engine.passes import column_pass, combine_pass, compute_gram_diagonal, gram_pass
 from byzflow.errors import ByzflowError, NonFiniteRows
 from byzflow.gram import Gram
-from byzflow.ranks import ClampedMean, Deviated, NearestMean, RankMean, median, network
+from byzflow.ranks import ClampedMean, Deviated, NearestMean, RankMean, build_sorting_network, median
 from byzflow.rows import Mixed, Rows
 
 needs_kernels = pytest.mark.skipif(kernels.library() is None, reason="no compiled kernels here")
@@ -52,7 +52,7 @@ def test_a_pruned_network_sorts_the_ranks_that_are_needed(n: int) -> None:
     x = torch.randn(n, 50, generator=torch.Generator().manual_seed(n))
     for low, high in {(0, n), (n // 2, n // 2 + 1), (n // 4, n - n // 4)}:
         y = x.clone()
-        for a, b, kept in network(n, low, high).tolist():
+        for a, b, kept in build_sorting_network(n, low, high).tolist():
             least, most = torch.minimum(y[a], y[b]), torch.maximum(y[a], y[b])
             y[a] = least if kept & 1 else torch.nan
             y[b] = most if kept & 2 else torch.nan
@@ -61,7 +61,7 @@ def test_a_pruned_network_sorts_the_ranks_that_are_needed(n: int) -> None:
 
 @needs_kernels
 def test_runs_that_are_merged_at_once_rank_any_number_of_rows() -> None:
-    assert 4 in network(100, 49, 51, run=kernels.RUN)[:, 2]
+    assert 4 in build_sorting_network(100, 49, 51, run=kernels.RUN)[:, 2]
     draw = torch.Generator().manual_seed(0)
     for n in (*range(17, 132), 255, 256, 257):
         x = torch.randint(-200, 200, (n, 70), generator=draw).double()  # their sums are exact in any order
@@ -142,7 +142,7 @@ def test_threads_and_where_they_cut_do_not_matter(dtype: torch.dtype, monkeypatc
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", [*kernels.families(), "torch"])
+@pytest.mark.parametrize("path", [*kernels.list_families(), "torch"])
 def test_each_path_gives_the_same(path: str, tmp_path: Path) -> None:
     """Forced by the environment, in a process of its own, as a user would."""
     if path != "torch" and not (kernels.FOLDER / f"_kernels_{path}.so").exists():
@@ -193,7 +193,7 @@ def test_a_gpu_gives_the_same(spec: str, dtype: torch.dtype) -> None:
 
 @needs_gpu
 def test_the_gpu_kernel_is_there_and_finds_nan() -> None:
-    assert cuda.kernel() is not None
+    assert cuda.load_kernel() is not None
     x = torch.stack(rows(12, 70_000))
     x[3, 69_999] = torch.nan
     assert byzflow.parse("median", f=2).explain(x.cuda()).rejected == (3,)
@@ -225,12 +225,12 @@ def test_the_plan_says_what_is_read() -> None:
 def test_norms_are_measured_without_the_products(dtype: torch.dtype) -> None:
     for n, d in ((1, 1), (5, 31), (7, 64), (3, 1000)):
         x = rows(n, d, dtype)
-        inner, bad = norm_pass(Rows.of(x))
+        inner, bad = compute_gram_diagonal(Rows.of(x))
         torch.testing.assert_close(inner.diagonal()[:n], torch.stack(x).double().square().sum(1))
         assert not bad.any()
         for value in (torch.nan, torch.inf, -torch.inf):
             x[n - 1][d - 1] = value
-            inner, bad = norm_pass(Rows.of(x))
+            inner, bad = compute_gram_diagonal(Rows.of(x))
             assert bad.tolist() == [False] * (n - 1) + [True]
             assert torch.isfinite(inner).all()
 
@@ -258,10 +258,10 @@ def test_with_norms_alone_the_result_is_the_same(spec: str, monkeypatch: pytest.
 
 @pytest.mark.parametrize("spec", ["median", "meamed"])
 def test_more_rows_than_kernels_take_go_by_torch(spec: str) -> None:
-    x = torch.randn(kernels.MAX_RANKED + 1, 3, generator=torch.Generator().manual_seed(0))
-    before = network.cache_info().currsize
+    x = torch.randn(kernels.MAX_RANKED_ROWS + 1, 3, generator=torch.Generator().manual_seed(0))
+    before = build_sorting_network.cache_info().currsize
     value = byzflow.aggregate(spec, x, f=5)
-    assert network.cache_info().currsize == before
+    assert build_sorting_network.cache_info().currsize == before
     torch.testing.assert_close(value, x.median(0).values if spec == "median" else x.mean(0), atol=0.05, rtol=0)
 
 
@@ -428,7 +428,7 @@ def test_mixing_by_differences_gives_the_result_of_all_products(
     given = rows(12, 3001)
     given[3][77] += odd
     plain = byzflow.parse(f"{first} | trimmed_mean(f=2)").explain(given)
-    monkeypatch.setattr(kernels, "FEW", 0)
+    monkeypatch.setattr(kernels, "MIN_SPARSE_PRODUCTS", 0)
     quick = byzflow.parse(f"{first} | trimmed_mean(f=2)").explain(given)
     torch.testing.assert_close(quick.value, plain.value, rtol=1e-6, atol=1e-6)
     assert quick.rejected == plain.rejected
@@ -450,8 +450,8 @@ def test_weights_have_the_same_bits_on_any_number_of_threads(spec: str, n: int) 
 def test_earlier_ledgers_are_checked_with_the_threads_that_they_had(monkeypatch: pytest.MonkeyPatch) -> None:
     limits: list[int] = []
     monkeypatch.setattr(kernels, "_thread_limit", lambda: lambda count: limits.append(count) or 7)
-    with kernels.as_recorded(2):
-        kernels.on_one_thread(torch.linalg.eigh, torch.eye(2))
+    with kernels.use_sum_order(2):
+        kernels.call_on_one_thread(torch.linalg.eigh, torch.eye(2))
     assert limits == []
-    kernels.on_one_thread(torch.linalg.eigh, torch.eye(2))
+    kernels.call_on_one_thread(torch.linalg.eigh, torch.eye(2))
     assert limits == [1, 7]
