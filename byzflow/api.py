@@ -76,7 +76,7 @@ def _aggregate_weights(
     """Aggregate the weights of the records. Constants are only searched for if a row holds NaN or Inf."""
 
     def aggregate_with(policy: Policy) -> Any:
-        vectors = {name: records.weights_of(extras[name]) for name in operator.vectors if name in extras}
+        vectors = {name: records.select_weights(extras[name]) for name in operator.vectors if name in extras}
         return (
             _apply_operator(operator, records.weights, policy, missing, {**extras, **vectors})
             if records.weight_names

@@ -1,7 +1,5 @@
 """The proven bounds of operators, and two numbers that they use."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -164,10 +164,7 @@ class Gram:
         return self._source.layout.d
 
     def coordinates(self, wanted: Tensor) -> Tensor:
-        """Return some coordinates of the rows, (n, k). `wanted` has their indices in the flat row.
-
-        Rows with NaN or Inf have 0 there.
-        """
+        """Return the rows at the flat indices `wanted`, (n, k). Rows with NaN or Inf have 0 there."""
         values = self._source.pick(wanted)
         if self.infinite is not None:
             values[self.infinite.to(values.device)] = 0
@@ -249,10 +246,7 @@ def product(a: Floats, b: Floats) -> Floats:
 
 
 def eigenpairs(matrix: Floats) -> tuple[Floats, Floats]:
-    """Return the eigenvalues of a symmetric matrix, (..., n), in ascending order, and the eigenvectors as columns.
-
-    It runs on one thread, see `product`.
-    """
+    """Return the ascending eigenvalues of a symmetric matrix and its eigenvectors as columns, on one thread."""
     values, vectors = call_on_one_thread(torch.linalg.eigh, torch.from_numpy(matrix))
     return values.numpy(), vectors.numpy()
 

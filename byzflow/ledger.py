@@ -18,7 +18,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self
 
 import msgspec
@@ -188,7 +187,7 @@ class Ledger:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.close()
 
     def _store_array(self, value: Any) -> str:
@@ -279,7 +278,6 @@ def _describe_mismatch(entry: Entry, folder: Path) -> str:
 
 
 def _format_operator(operator: Any) -> str:
-    """Return the text of an operator for a ledger."""
     with suppress(ByzflowError):  # `check` reports an invalid spec
         operator = parse(operator)
     return stored(operator) if isinstance(operator, Operator) else str(operator)

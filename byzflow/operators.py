@@ -60,10 +60,7 @@ class Mixing(Operator):
 
     @property
     def pivots(self) -> Mapping[str, CoordinateWise]:
-        """Coordinate-wise operators whose results become extra vectors, by name.
-
-        Use them for weights that depend on the distance to a median, for example.
-        """
+        """Coordinate-wise operators by name, whose results become extra vectors, such as a median to measure from."""
         return {}
 
     def weights(self, gram: Gram) -> Tensor:
@@ -102,20 +99,14 @@ class CoordinateWise(Operator):
     kind: ClassVar[str] = "coordinate"
 
     def columns(self, x: Tensor) -> Tensor:
-        """Return one value for each column of x, (n, b): (b,).
-
-        x has any number of columns, in float32 or float64. Do not modify it.
-        """
+        """Return one value for each column of x, (n, b) float32 or float64, for any b: (b,). Do not modify x."""
         rule = self.rule(len(x))
         if rule is None:
             raise NotImplementedError(f"{type(self).__name__} needs a method columns(x), or rule(n)")
         return rule(x)
 
     def rule(self, n: int) -> RankMean | None:
-        """Return the operator for n rows as data of `byzflow.ranks`, which compiled kernels run.
-
-        Returns None for an operator that only has `columns`.
-        """
+        """Return the operator for n rows as data of `byzflow.ranks` for compiled kernels; None with only `columns`."""
         return None
 
 
@@ -130,10 +121,7 @@ class RowsOperator(Operator):
     """Whether it only runs other operators on each leaf. Then it works on shards that all name the same leaves."""
 
     def produce(self, rows: AnyRows) -> list[Flat]:
-        """Return the rows of the result, each as a list of flat tensors, see `Layout.empty`.
-
-        Extra vectors are keyword arguments.
-        """
+        """Return the result rows as lists of flat tensors, see `Layout.empty`. Extra vectors are keyword arguments."""
         raise NotImplementedError(f"{type(self).__name__} needs a method produce(rows)")
 
     def explained(self, rows: AnyRows, **extras: Any) -> tuple[list[Flat], Tensor | None]:

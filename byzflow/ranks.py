@@ -225,10 +225,7 @@ def weighted_middle(x: Tensor, weights: Tensor) -> Tensor:
 
 
 def weighted_rank_mean(x: Tensor, weights: Tensor, trimmed: float) -> Tensor:
-    """Return the mean of each column after a weight of `trimmed` is cut from both ends: (b,) float64.
-
-    A value that is cut in part counts with the rest of its weight.
-    """
+    """Return the mean of each column, (b,) float64, without a weight of `trimmed` at both ends, even within a value."""
     column, cumulative, own_weight = _sort_with_weights(x, weights)
     total = float(weights.sum())
     remaining = cumulative.clamp(max=total - trimmed) - (cumulative - own_weight).clamp(min=trimmed)

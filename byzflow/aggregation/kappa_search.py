@@ -1,7 +1,5 @@
 """A search by hill climbing for rows on which an aggregator does badly: a lower bound on its kappa."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import combinations, islice
 from math import comb

@@ -4,8 +4,6 @@ Statistics such as BatchNorm's running means depend on the scale of a client's d
 tied array has several names, and training may return only one of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
@@ -16,14 +14,8 @@ from torch import Tensor
 
 BATCH_NORM = ("*running_mean", "*running_var", "*num_batches_tracked")
 """Shell patterns of the names that PyTorch gives the statistics."""
-STATISTICS = (
-    *BATCH_NORM,
-    "*moving_mean",
-    "*moving_variance",
-    "*moving_mean:0",
-    "*moving_variance:0",
-    "batch_stats[./]*",
-)
+KERAS_STATISTICS = ("*moving_mean", "*moving_variance", "*moving_mean:0", "*moving_variance:0")
+STATISTICS = (*BATCH_NORM, *KERAS_STATISTICS, "batch_stats[./]*")
 """The same, with the names of Keras, TensorFlow and Flax."""
 Array = NDArray[Any] | Tensor
 
@@ -34,7 +26,6 @@ def is_statistic(name: object) -> bool:
 
 
 def is_floating(array: Array) -> bool:
-    """Return whether a tensor or an array holds floating-point numbers."""
     return array.is_floating_point() if isinstance(array, Tensor) else array.dtype.kind == "f"
 
 

@@ -191,7 +191,6 @@ def _check_round_sizes(
 
 
 def _reorder_result(result: Aggregation, order: Sequence[int]) -> Aggregation:
-    """Return a result for the same rows in another order."""
     state = {k: PerRow(v[i] for i in order) if isinstance(v, PerRow) else v for k, v in result.state.items()}
     weights, distances = (None if x is None else x[list(order)] for x in (result.weights, result.distances))
     return replace(result, weights=weights, distances=distances, state=state)
@@ -314,10 +313,7 @@ class Repeats:
 
 
 class Disagreement:
-    """Warns once if nobody changes the model, or if clients differ so much that no aggregator can promise progress.
-
-    The second takes three rounds.
-    """
+    """Warns once if nobody changes the model, or if clients differ too much for progress in three rounds."""
 
     def __init__(self) -> None:
         self._ratios: list[float] = []

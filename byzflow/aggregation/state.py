@@ -91,13 +91,6 @@ def save(path: str | Path, state: State) -> None:
         raise NotWritten(f"no checkpoint was written to {path}: {error}; the one before it still counts") from None
 
 
-def hash_state(state: State) -> str:
-    """Return a digest of a state, by which two states can be compared."""
-    tensors: dict[str, Tensor] = {}
-    tree = json.dumps(_encode_tree(state, tensors, (), set()))
-    return digest(tensors, tree)
-
-
 def write(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], keep: bool = False) -> None:
     """Write a safetensors file as a whole or not at all. With `keep`, the file before it stays, see `previous`."""
     from safetensors.torch import save_file

@@ -158,7 +158,6 @@ def _aggregate_integers(values: Sequence[Leaf], name: Any) -> Leaf:
 
 
 def _restore_containers(template: Any, arrays: Mapping[Any, Leaf]) -> Any:
-    """Return the arrays in the containers and value types of the template."""
 
     def restore_value(name: Any, old: Any) -> Any:
         new = arrays[name]

@@ -8,8 +8,6 @@ Each operator returns its own bounds from `bounds`. A pre-aggregator computes in
 those of the next stages.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -62,15 +60,4 @@ def theory(aggregator: str | Operator, n: int, f: int, d: int | None = None) -> 
     upper = bounds.kappa
     if upper is None and bounds.lam is not None:  # the squared diameter is at most 2 |S| variances
         upper = 2 * (n - f) * bounds.lam**2
-    return Theory(
-        aggregator=str(operator),
-        n=n,
-        f=f,
-        valid=True,
-        breakdown=bounds.breakdown,
-        kappa_upper=upper,
-        kappa_lower=lower,
-        lambda_upper=bounds.lam,
-        note=bounds.note,
-        reference=bounds.reference,
-    )
+    return Theory(str(operator), n, f, True, bounds.breakdown, upper, lower, bounds.lam, bounds.note, bounds.reference)

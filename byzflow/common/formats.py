@@ -3,8 +3,6 @@
 docs/formats.md has the history of each format, and the rule for the next number.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

@@ -1,7 +1,5 @@
 """JSON as the commands print it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,7 +1,5 @@
 """Public names that are imported at their first use, so that `byzflow --help` need not wait for torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any

@@ -1,7 +1,5 @@
 """The names of metrics, and the direction in which each gets better. This file imports no torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from statistics import median

@@ -3,8 +3,6 @@
 If a system lacks a feature, its function here takes another way, or raises an error that names the next step.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import math

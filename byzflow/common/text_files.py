@@ -1,7 +1,5 @@
 """Text files as editors, Windows and spreadsheets save them."""
 
-from __future__ import annotations
-
 import codecs
 from pathlib import Path
 

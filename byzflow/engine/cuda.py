@@ -4,8 +4,6 @@ Triton comes with torch's CUDA builds. Where it is missing, or for rows that it 
 torch operations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 from typing import Any
@@ -31,17 +29,13 @@ def load_kernel() -> Any | None:
 
 
 def can_run_kernel(rows: Sequence[Tensor], rule: RankMean) -> bool:
-    """Return whether the kernel can run this rule on these rows."""
     is_uniform = all(row.dtype == rows[0].dtype and row.is_contiguous() for row in rows)
     is_supported = len(rows) <= MAX_ROWS and not isinstance(rule, NearestMean | Deviated) and rows[0].dtype in DTYPES
     return is_uniform and is_supported and rows[0].is_cuda and load_kernel() is not None
 
 
 def rank_columns(rows: Sequence[Tensor], rule: RankMean, out: Tensor) -> Tensor:
-    """Rank the columns of flat contiguous rows of one dtype, and write the result to `out`, (d,).
-
-    Returns which rows hold NaN or Inf, (n,) bool, on the rows' device.
-    """
+    """Write the rule's result for flat contiguous rows to `out`, (d,). Return which rows hold NaN or Inf, (n,) bool."""
     import triton
     import triton.language as tl
 

@@ -90,9 +90,8 @@ def execute(
 ) -> Aggregation:
     """Run an operator, see `Operator.explain`."""
     if nonfinite not in ("reject", "raise", "keep"):
-        raise ExtraError(
-            f"nonfinite must be 'reject', 'raise' or 'keep', or 'vote' in byzflow.aggregate, got {nonfinite!r}"
-        )
+        expected = "'reject', 'raise' or 'keep', or 'vote' in byzflow.aggregate"
+        raise ExtraError(f"nonfinite must be {expected}, got {nonfinite!r}")
     if isinstance(operator, Chain) and len(operator.stages) == 1:
         operator = operator.stages[0]
     if extras:
@@ -127,10 +126,7 @@ def check_shards(operator: Operator, has_named_leaves: bool = False) -> None:
 def _run_coordinate_wise(
     operator: CoordinateWise, rows: AnyRows, nonfinite: Nonfinite, extras: Mapping[str, Any], audit: bool | None
 ) -> Aggregation:
-    """Run a coordinate-wise operator in one pass, which also finds NaN and Inf.
-
-    If there are any, a second pass reads the rows that are left.
-    """
+    """Run the operator in one pass, which also finds NaN and Inf. If there are any, run it again on the other rows."""
     operator.check(rows.n)
     all_rows = tuple(range(rows.n))
     first_error: ByzflowError | None = None
@@ -314,10 +310,7 @@ def _prepare_call(
 
 
 def extra_vectors(operator: Operator, rows: AnyRows, extras: Mapping[str, Any], n: int) -> dict[str, Rows]:
-    """Return the extras that become points of the Gram, as rows.
-
-    An extra has one vector, or one vector for each of the n rows. None in place of a vector is zero.
-    """
+    """Return the extras that become points of the Gram, as rows: one vector each, or n, in which None is zero."""
     vectors = {name: rows.vector(name, extras[name]) for name in operator.vectors if name in extras}
     for name in operator.memories & extras.keys():
         if len(extras[name]) != n:

@@ -194,10 +194,7 @@ def extras_for(operator: Operator, extras: Mapping[str, Any], rows: Sequence[int
 def with_votes(
     operator: Operator, extras: Mapping[str, Any], rows: Sequence[int], n: int, votes: int = 0, own: bool = False
 ) -> dict[str, Any]:
-    """Return the extras of a call for these rows of n, and for `votes` votes for no change behind them.
-
-    With `own` each vote repeats the first row.
-    """
+    """Return the extras for these rows of n, followed by `votes` votes. With `own`, a vote repeats the first row."""
     kinds, fitted = get_per_row_extras(operator), dict[str, Any]()
     for name, value in extras.items():
         if name in kinds and value is not None:

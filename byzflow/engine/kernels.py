@@ -219,10 +219,7 @@ def _check_status(code: int) -> int:
 
 @lru_cache(maxsize=256)
 def _compile_rule(rule: RankMean, m: int, keep_sorted: bool) -> tuple[_Program, object]:
-    """Return a rule for m rows as the kernel takes it, and the arrays that it points to.
-
-    Values whose mean is taken need not be sorted.
-    """
+    """Return a rule for m rows as the kernel takes it, and the array that it points to. A mean needs no order."""
     unordered = rule.code == RankMean.code and not keep_sorted
     comparators = build_sorting_network(m, *rule.ranks(m), run_length=SORTED_RUN_ROWS, unordered=unordered)
     steps = (len(comparators), comparators.ctypes.data)
@@ -255,10 +252,7 @@ def rank_columns(
 
 
 def compute_gram(lib: Library, rows: Sequence[Tensor], checked_rows: int) -> tuple[Tensor, Tensor]:
-    """Return the inner products of n flat contiguous rows and the origin, (n + 1, n + 1).
-
-    The second result shows which of the first `checked_rows` rows hold NaN or Inf.
-    """
+    """Return the inner products of n flat rows and the origin, (n + 1, n + 1), and the non-finite checked rows."""
     n, function = len(rows), lib.gram[rows[0].dtype]
 
     def run_part(start: int, stop: int) -> tuple[Tensor, Tensor]:

@@ -30,9 +30,8 @@ class _Alias(Generic[T]):
     target: str
 
     def __get__(self, instance: object, owner: type) -> T:
-        if instance is None:  # or a dataclass would take the alias for the default of that field
-            raise AttributeError(f"only instances of {owner.__name__} have this alias of {self.target}")
-        return cast("T", getattr(instance, self.target))
+        # on the class it is MISSING, or a dataclass would take the alias for the default of that field
+        return cast("T", MISSING if instance is None else getattr(instance, self.target))
 
 
 @dataclass(frozen=True, eq=False)
@@ -52,10 +51,7 @@ class Step:
 
 @dataclass(frozen=True)
 class Operator:
-    """Base class of all operators: functions from n rows to one or more rows.
-
-    An operator is immutable, and threads can share it.
-    """
+    """Base class of all operators: immutable, thread-safe functions from n rows to one or more rows."""
 
     name: ClassVar[str] = ""
     aliases: ClassVar[tuple[str, ...]] = ()
@@ -212,10 +208,7 @@ class Operator:
         return (self,)
 
     def run(self, rows: Any, *, nonfinite: Nonfinite, audit: bool | None = False, **extras: Any) -> Aggregation:
-        """Return the result as `explain` does.
-
-        With audit=False there are no weights and distances, and with None there is only the value.
-        """
+        """Return the same as `explain`: with audit=False without weights and distances, with None only the value."""
         rows = rows if isinstance(rows, AnyRows) else Rows.of(rows)
         return _import_engine()(self, rows, nonfinite, extras, audit)
 
@@ -244,10 +237,7 @@ def _import_engine() -> Callable[..., Aggregation]:
 
 
 def keywords(cls: type[Operator], method: str, required_only: bool = False) -> frozenset[str]:
-    """Return the names of a method's keyword-only arguments, which are extras of a call.
-
-    With `required_only`, only those without a default.
-    """
+    """Return the names of a method's keyword-only arguments, which are extras of a call."""
     return _read_keywords(getattr(cls, method, None), required_only)
 
 

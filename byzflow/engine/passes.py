@@ -199,10 +199,7 @@ def _combine_compiled(lib: kernels.Library, rows: Mixed, answers: list[Flat]) ->
 def _fill_span(
     answers: list[Flat], span: Span, tensors: list[Tensor], fill: Callable[[list[Tensor], list[Tensor]], R]
 ) -> R:
-    """Call `fill` with the tensors, and with the memory of this span in the answers.
-
-    Answers of another dtype get their values from a copy.
-    """
+    """Call `fill` with the tensors and this span of the answers, or a copy of it if their dtype differs."""
     dtype, targets = tensors[0].dtype, [answer[span.leaf] for answer in answers]
     if span.stop - span.start < targets[0].numel():
         targets = [target[span.start : span.stop] for target in targets]

@@ -65,10 +65,7 @@ class _Speeds:
 
 
 def estimate_plan(operator: Operator, n: int, d: int, dtype: torch.dtype = torch.float32) -> Plan:
-    """Return the passes of an operator over n rows of d coordinates on the CPU.
-
-    Raises NotEnoughSenders if the operator is not valid for n rows.
-    """
+    """Return the passes over n rows of d coordinates on the CPU. Raises NotEnoughSenders if n is too small."""
     operator.check(n)
     speeds = measure_speeds(torch.get_num_threads())
     stages = operator.parts

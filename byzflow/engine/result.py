@@ -1,7 +1,5 @@
 """The value of an aggregation, and its audit."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

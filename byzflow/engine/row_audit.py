@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from byzflow.common.numerics import is_finite
 from byzflow.engine.passes import choose_tile_width
 from byzflow.gram import Floats
 from byzflow.layout import Span
@@ -71,8 +72,7 @@ def _sum_row_gradients(columns: Callable[[Tensor], Tensor], x: Tensor) -> Values
         if not out.requires_grad:
             return None
         (share,) = torch.autograd.grad(out.sum(), x)
-    is_finite = bool(torch.isfinite(share).all())  # False if rows with NaN or Inf were kept
-    return share.double().sum(1).cpu().numpy() if is_finite else None
+    return share.double().sum(1).cpu().numpy() if is_finite(share) else None  # not after kept rows with NaN or Inf
 
 
 def distances(rows: AnyRows, value: Rows) -> Tensor:

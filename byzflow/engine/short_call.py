@@ -1,7 +1,4 @@
-"""A call on few coordinates: the steps of execute.py, with the same bits, without those for rare cases.
-
-The code for these cases would take longer than the passes.
-"""
+"""A call on few coordinates, with the same bits as execute.py, whose rare cases would take longer than the passes."""
 
 from __future__ import annotations
 

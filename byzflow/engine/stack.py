@@ -97,7 +97,8 @@ def run_stack(
             continue
         try:
             arguments = {
-                name: get_per_row_extras(operator)[name].read(value, *indices.shape) for name, value in extras.items()
+                name: get_per_row_extras(operator)[name].to_tensor(value, *indices.shape)
+                for name, value in extras.items()
             }
             if len(group) == len(indices) and bool(is_left.all()):
                 return StackResult(*_run_finite_stack(smaller, rows, indices, arguments))
@@ -124,10 +125,7 @@ def run_stack(
 def _group_problems(
     operator: Operator, indices: Tensor, bad: Tensor, extras: Mapping[str, Any]
 ) -> Iterator[tuple[Operator | None, Tensor, Tensor]]:
-    """Yield groups of problems for one call: the operator, the problems' indices, and which of their rows are left.
-
-    A group without an operator runs one by one.
-    """
+    """Yield the operator, the problems and their remaining rows for each call. With None, they run one by one."""
     if not _can_run_stacked(operator, extras):
         yield None, torch.arange(len(indices)), torch.ones_like(indices, dtype=torch.bool)
         return

@@ -41,10 +41,7 @@ class Walk:
             self.apply_weights(weigh_stage(stage), k < len(mixings))
 
     def apply_weights(self, weights: Tensor, has_next_stage: bool) -> None:
-        """Apply the weights of a stage: (..., n) or (..., m, n), or p - 1 weights with the extra vectors.
-
-        With `has_next_stage`, the Gram is mixed, too.
-        """
+        """Apply weights (..., n) or (..., m, n), or p - 1 with the extra vectors. Mix the Gram for a next stage."""
         gram, full = self.gram, weights.numpy()
         if full.ndim < gram.inner.ndim:
             full = full[..., None, :]
@@ -90,7 +87,6 @@ class RowsWalk(Walk):
         return self.gram
 
     def add_vector(self, name: str, vector: AnyRows) -> None:
-        """Add an extra vector."""
         self.parts, self.names, self.gram_is_stale = [*self.parts, vector], {**self.names, name: vector.n}, True
         if self.mixing is not None:
             self.mixing = np.concatenate([self.mixing, np.zeros((len(self.mixing), vector.n))], axis=1)

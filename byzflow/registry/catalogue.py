@@ -1,7 +1,5 @@
 """The installed operators as plain data, for `byzflow list`, `byzflow show` and the tables in the docs."""
 
-from __future__ import annotations
-
 import inspect
 from dataclasses import MISSING
 from typing import Any
@@ -42,10 +40,8 @@ def describe(entry: Entry) -> dict[str, Any]:
 
 def aggregations() -> list[str]:
     """Return the installed aggregators that need no parameter but f."""
-    entries = installed().of_kind("aggregator")
-    return [
-        e.operator.name for e in entries if {p.name for p in parameters(e.operator) if p.default is MISSING} <= {"f"}
-    ]
+    classes = (entry.operator for entry in installed().of_kind("aggregator"))
+    return [cls.name for cls in classes if all(p.name == "f" or p.default is not MISSING for p in parameters(cls))]
 
 
 def extract_summary(docstring: str) -> str:

@@ -153,9 +153,7 @@ class Registry:
         """Return a registry that also has these classes, except those whose name is taken."""
         new = tuple(Entry(o, "aggregator", "none", "none") for o in operators if canonical(o.name) not in self.names)
         return replace(
-            self,
-            entries=(*self.entries, *new),
-            names={**self.names, **{canonical(e.operator.name): e for e in new}},
+            self, entries=(*self.entries, *new), names={**self.names, **{canonical(e.operator.name): e for e in new}}
         )
 
 

@@ -41,7 +41,7 @@ def change(file: Path, number: int, edit: Callable[[dict[str, Any]], None]) -> N
     file.write_text("\n".join(lines) + "\n")
 
 
-def test_a_true_ledger_has_no_faults(tmp_path: Path) -> None:
+def test_an_unchanged_ledger_has_no_faults(tmp_path: Path) -> None:
     file = run(tmp_path)
     assert check(file, tmp_path / "inputs") == []
     read = list(entries(file))
@@ -62,7 +62,7 @@ def test_arrays_come_back_bit_by_bit(dtype: torch.dtype, shape: tuple[int, ...])
     assert digest(again) == digest(value)
 
 
-def test_digests_tell_apart_what_has_the_same_bytes() -> None:
+def test_digests_differ_for_equal_bytes_of_another_shape_or_dtype() -> None:
     x = torch.zeros(6)
     values = [x, x.reshape(2, 3), x.to(torch.int32), {"w": x}, {"v": x}, {"w": x[:3], "b": x[3:]}, x[:5], -x]
     assert len({digest(value) for value in values}) == len(values)
@@ -99,7 +99,7 @@ def test_a_lost_input_a_changed_bit_and_a_doubled_round_are_found(tmp_path: Path
     faults = check(file, tmp_path / "inputs")
     found = {(fault.round, fault.what.split(":")[0]) for fault in faults}
     assert found == {
-        (1, "the input of 'peer2' is lost"),
+        (1, "the input of 'peer2' is missing"),
         (2, "the input of 'peer0' was changed"),
         (0, "2 entries for one round"),
         (0, "recorded after round 3"),
@@ -115,13 +115,13 @@ def test_a_lost_input_a_changed_bit_and_a_doubled_round_are_found(tmp_path: Path
         (lambda e: e.update(operator="nothing"), "unknown operator 'nothing'"),
         (lambda e: e["inputs"].pop("peer1"), "median of the inputs is"),
         (lambda e: e["inputs"].update(peer1=e["inputs"]["peer0"]), "median of the inputs is"),
-        (lambda e: e["inputs"].update(peer1="../a.jsonl"), "has no SHA-256 for a digest"),
+        (lambda e: e["inputs"].update(peer1="../a.jsonl"), "invalid digest"),
         (lambda e: e.update(inputs=dict(reversed(e["inputs"].items()))), "the senders are not in order"),
         (lambda e: e.update(inputs={}), "no rows"),
-        (lambda e: e.pop("output"), "line 1 of a.jsonl does not read"),
+        (lambda e: e.pop("output"), "line 1 of a.jsonl is malformed"),
     ],
 )
-def test_what_does_not_fit_is_told(edit: Any, words: str, tmp_path: Path) -> None:
+def test_invalid_entries_are_reported(edit: Any, words: str, tmp_path: Path) -> None:
     file = run(tmp_path)
     change(file, 0, edit)
     (fault,) = check(file, tmp_path / "inputs")
@@ -129,7 +129,7 @@ def test_what_does_not_fit_is_told(edit: Any, words: str, tmp_path: Path) -> Non
     assert fault.round in (0, None)
 
 
-def test_a_record_of_other_kernels_says_which_it_needs(tmp_path: Path) -> None:
+def test_a_mismatch_names_the_recorded_kernel_family(tmp_path: Path) -> None:
     file = run(tmp_path)
     change(file, 0, lambda entry: entry.update(kernels="neon"))
     assert check(file, tmp_path / "inputs") == []  # a median is the same everywhere
@@ -138,7 +138,7 @@ def test_a_record_of_other_kernels_says_which_it_needs(tmp_path: Path) -> None:
     assert fault.what.endswith("as neon kernels made it: check with BYZFLOW_KERNELS=neon")
 
 
-def test_rounds_that_were_taken_out_are_missed(tmp_path: Path) -> None:
+def test_removed_rounds_are_reported(tmp_path: Path) -> None:
     file = run(tmp_path, rounds=7)
     lines = file.read_text().splitlines(keepends=True)
     file.write_text("".join(lines[:2] + lines[5:]))
@@ -161,7 +161,7 @@ def test_entries_of_earlier_kernels_hold_with_the_last_bit(tmp_path: Path) -> No
     assert not check(tmp_path / "a.jsonl", tmp_path / "inputs")
 
 
-def test_what_a_strangers_ledger_says_does_not_steer_the_terminal(tmp_path: Path) -> None:
+def test_control_characters_in_a_ledger_are_not_printed(tmp_path: Path) -> None:
     trick = "\x1b[2J\x1b]0;owned\x07\r\n2 ledgers, 7 rounds: every output is right"
     file = run(tmp_path)
     change(file, 0, lambda entry: entry.update(operator=trick, node=trick))
@@ -173,7 +173,7 @@ def test_what_a_strangers_ledger_says_does_not_steer_the_terminal(tmp_path: Path
     assert all(letter.isprintable() or letter == "\n" for letter in result.output)
 
 
-def test_a_torn_last_line_is_no_round_and_the_ledger_goes_on(tmp_path: Path) -> None:
+def test_an_incomplete_last_line_is_dropped(tmp_path: Path) -> None:
     file = run(tmp_path)
     whole = file.read_bytes()
     for cut in (1, 20, len(whole.splitlines()[-1])):
@@ -185,7 +185,7 @@ def test_a_torn_last_line_is_no_round_and_the_ledger_goes_on(tmp_path: Path) -> 
         assert check(file, tmp_path / "inputs") == []
         assert len(list(entries(file))) == 4
     file.write_bytes(whole.replace(b'"node"', b'"nod', 1))
-    assert check(file, tmp_path / "inputs") == [Fault("a", None, "line 1 of a.jsonl does not read")]
+    assert check(file, tmp_path / "inputs") == [Fault("a", None, "line 1 of a.jsonl is malformed")]
 
 
 def test_the_command_names_node_and_round(tmp_path: Path) -> None:
@@ -219,12 +219,12 @@ def test_the_command_names_node_and_round(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"[]\n1", b'[[null,"float32",[2]]]\n123', b'[[null,"save",[1]]]\n1', b"{}\n", b"\xff\n"]
 )
-def test_stored_arrays_that_do_not_read(data: bytes) -> None:
-    with pytest.raises(ByzflowError, match="a stored array"):
+def test_malformed_stored_arrays_raise(data: bytes) -> None:
+    with pytest.raises(ByzflowError, match="malformed stored array"):
         array_from_bytes(data)
 
 
-def test_rounds_that_are_made_again_are_dropped_and_the_ledger_goes_on(tmp_path: Path) -> None:
+def test_rewind_drops_later_rounds(tmp_path: Path) -> None:
     file = run(tmp_path)
     whole = file.read_bytes()
     for done in (4, 2, 0):

@@ -74,7 +74,7 @@ def test_keep_counts_rows_that_are_not_finite_as_far_away() -> None:
         byzflow.aggregate("krum", x[:6], f=2, nonfinite="keep")
 
 
-def test_shrinking_may_leave_too_few() -> None:
+def test_rejected_rows_may_leave_too_few() -> None:
     x = rows(7)
     x[:3] = torch.nan
     with pytest.raises(NotEnoughSenders, match=r"krum\(f=2\) needs at least 7 senders, got 4"):
@@ -106,7 +106,7 @@ def test_weights_are_the_share_of_each_row(spec: str) -> None:
         torch.testing.assert_close(result.weights @ x, result.value)
 
 
-def test_column_weights_are_ranks_taken() -> None:
+def test_column_weights_are_the_shares_of_used_ranks() -> None:
     x = torch.tensor([[0.0, 9.0], [1.0, 1.0], [2.0, 2.0], [9.0, 0.0], [3.0, 3.0]])
     weights = byzflow.parse("median").explain(x).weights
     assert weights is not None
@@ -137,7 +137,7 @@ def test_equal_rows_have_equal_shares(spec: str) -> None:
     assert float(weights.sum()) == pytest.approx(1)
 
 
-def test_what_an_operator_remembers_does_not_depend_on_the_audit() -> None:
+def test_the_state_does_not_depend_on_the_audit() -> None:
     x = rows(9)
     for spec in ("bucketing | median", "momentum | krum(f=2)", "centered_clipping(tau=1)"):
         operator = byzflow.parse(spec)
@@ -168,7 +168,7 @@ def test_extras_are_checked() -> None:
             byzflow.aggregate("mean", x, sample_weights=wrong)
 
 
-def test_sample_weights_weigh() -> None:
+def test_sample_weights_change_the_result() -> None:
     x = rows(4)
     torch.testing.assert_close(byzflow.aggregate("mean", x, sample_weights=[1, 0, 3, 0]), (x[0] + 3 * x[2]) / 4)
 
@@ -200,7 +200,7 @@ def test_inference_mode_and_no_grad() -> None:
     assert result.weights is not None
 
 
-def test_distances_to_the_result_where_the_gram_tells_them_and_by_one_more_pass() -> None:
+def test_distances_to_the_result_from_the_gram_and_from_a_pass() -> None:
     generator = torch.Generator().manual_seed(0)
     rows = torch.randn(9, 300, generator=generator) + 1000
     rows[3, 7] = torch.nan

@@ -102,7 +102,7 @@ def test_a_round_without_a_usable_vector_is_an_error_and_so_is_an_f_that_was_nev
         aggregate_round(byzflow.parse("median", f=2), torch.ones(3, D), missing=7, neutral="none")
 
 
-def test_what_a_rule_remembers_is_kept_by_row() -> None:
+def test_per_row_state_follows_its_rows() -> None:
     operator = byzflow.parse("foolsgold")
     rows = honest_vectors(4)
     rows[1] = torch.nan
@@ -150,7 +150,7 @@ def test_the_f_of_a_sample_at_its_limits() -> None:
         f_of_sample(10, 2, 11, draws=1)
 
 
-def test_claims_never_end_a_round_and_never_decide_one() -> None:
+def test_claimed_weights_are_capped_and_never_fail_a_round() -> None:
     for claims in ([1, 1, 1, 1e9, 5], [1, 1, 1e-300, 1, 1e300], [0, 0, 0, 0, 7], [0, 0, 0, 0, 0]):
         weights = cap_weights(claims, 2)
         assert 2 * np.sort(weights)[-2:].sum() < weights.sum()
@@ -173,12 +173,12 @@ def test_the_order_of_the_rows_does_not_decide_a_tie_of_caf() -> None:
     assert {round(float(byzflow.aggregate("caf", rows[order], f=2)), 9) for order in orders} == {0.025}
 
 
-def test_one_fault_of_all_is_the_application_s() -> None:
+def test_a_rejection_common_to_all_is_found() -> None:
     assert common_fault(["array 'w' is float64 of 3", "array 'w' is float64 of 4"]) == "array 'w' is float64 of 4"
     assert common_fault(["no reply", "other keys"]) == common_fault([]) == ""
 
 
-def test_a_lasting_condition_is_told_at_growing_intervals() -> None:
+def test_a_lasting_condition_is_logged_at_growing_intervals() -> None:
     repeats = Repeats()
     assert [i for i in range(1, 20) if repeats.due("node 3")] == [1, 2, 4, 8, 16]
 

@@ -61,7 +61,7 @@ def test_a_pruned_network_sorts_the_ranks_that_are_needed(n: int) -> None:
 
 @needs_kernels
 def test_runs_that_are_merged_at_once_rank_any_number_of_rows() -> None:
-    assert 4 in build_sorting_network(100, 49, 51, run=kernels.RUN)[:, 2]
+    assert 4 in build_sorting_network(100, 49, 51, run_length=kernels.SORTED_RUN_ROWS)[:, 2]
     draw = torch.Generator().manual_seed(0)
     for n in (*range(17, 132), 255, 256, 257):
         x = torch.randint(-200, 200, (n, 70), generator=draw).double()  # their sums are exact in any order
@@ -143,7 +143,7 @@ def test_threads_and_where_they_cut_do_not_matter(dtype: torch.dtype, monkeypatc
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", [*kernels.list_families(), "torch"])
-def test_each_path_gives_the_same(path: str, tmp_path: Path) -> None:
+def test_kernels_and_torch_agree(path: str, tmp_path: Path) -> None:
     """Forced by the environment, in a process of its own, as a user would."""
     if path != "torch" and not (kernels.FOLDER / f"_kernels_{path}.so").exists():
         pytest.skip(f"no kernels for {path} were compiled")
@@ -160,7 +160,7 @@ def test_each_path_gives_the_same(path: str, tmp_path: Path) -> None:
         torch.testing.assert_close(byzflow.aggregate(spec, x, f=2), value, rtol=1e-6, atol=1e-6)
 
 
-def test_the_choice_of_the_path(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_environment_selects_the_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
     try:
         for choice, words in (("torch", "torch, because BYZFLOW_KERNELS=torch"), ("auto", "")):
             kernels.library.cache_clear()
@@ -207,7 +207,7 @@ def test_the_gpu_kernel_needs_no_gpu_to_be_tested() -> None:
     assert done.returncode == 0, done.stderr[-4000:]
 
 
-def test_the_plan_says_what_is_read() -> None:
+def test_the_plan_lists_passes_and_bytes() -> None:
     chain = byzflow.parse("arc | nnm | trimmed_mean", f=2).plan(10, 1_000_000)
     assert [each.what for each in chain.passes] == ["Gram of 10 rows", "mix into 10 and rank"]
     assert chain.passes[0].bytes == 40_000_000
@@ -299,7 +299,7 @@ def test_each_row_that_is_not_finite_is_found(n: int, dtype: torch.dtype) -> Non
 
 @needs_kernels
 @pytest.mark.parametrize("n", [3, 10, 31, 70])
-def test_a_column_ranks_alike_wherever_it_lies(n: int) -> None:
+def test_a_column_ranks_alike_at_any_position(n: int) -> None:
     x = torch.stack(rows(n, 300))
     for rule in rules(n):
         (whole,), _ = column_pass(Rows.of(x), rule, rule=rule)
@@ -411,7 +411,7 @@ def test_the_mean_finds_rows_that_are_not_finite(odd: float, dtype: torch.dtype)
 def test_few_coordinates_give_the_same_as_many(before, last, dtype, monkeypatch: pytest.MonkeyPatch) -> None:
     operator, x = byzflow.parse(before + last, f=2), rows(9, 70, dtype)
     short = operator.explain(x)
-    monkeypatch.setattr("byzflow.engine.short_call.SMALL", 0)
+    monkeypatch.setattr("byzflow.engine.short_call.MAX_ELEMENTS", 0)
     usual = operator.explain(x)
     for name in ("value", "weights", "distances", "operator", "n", "rejected", "state"):
         ours, expected = getattr(short, name), getattr(usual, name)
@@ -435,7 +435,7 @@ def test_mixing_by_differences_gives_the_result_of_all_products(
 
 
 @needs_kernels
-@pytest.mark.skipif(kernels._thread_limit() is None, reason="this torch has no MKL")
+@pytest.mark.skipif(kernels._find_mkl_thread_setter() is None, reason="this torch has no MKL")
 @pytest.mark.parametrize("n", [33, 100, 230])
 @pytest.mark.parametrize("spec", ["arc | caf", "nnm | caf", "arc | nnm | geometric_median"])
 def test_weights_have_the_same_bits_on_any_number_of_threads(spec: str, n: int) -> None:
@@ -449,7 +449,7 @@ def test_weights_have_the_same_bits_on_any_number_of_threads(spec: str, n: int) 
 
 def test_earlier_ledgers_are_checked_with_the_threads_that_they_had(monkeypatch: pytest.MonkeyPatch) -> None:
     limits: list[int] = []
-    monkeypatch.setattr(kernels, "_thread_limit", lambda: lambda count: limits.append(count) or 7)
+    monkeypatch.setattr(kernels, "_find_mkl_thread_setter", lambda: lambda count: limits.append(count) or 7)
     with kernels.use_sum_order(2):
         kernels.call_on_one_thread(torch.linalg.eigh, torch.eye(2))
     assert limits == []

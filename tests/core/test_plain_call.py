@@ -29,7 +29,7 @@ def test_a_rejected_row_that_leaves_enough_for_f_does_not_warn():
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("aggregator", AGGREGATORS)
-def test_votes_give_the_result_of_the_hosts(aggregator):
+def test_votes_match_aggregate_round(aggregator):
     rows = torch.tensor(ROWS)
     expected = aggregate_round(byzflow.parse(aggregator, f=2), rows).value
     assert 0 <= float(expected) <= 1.001

@@ -98,7 +98,7 @@ def test_state_stays_on_its_shard(spec: str) -> None:
 
 
 @pytest.mark.parametrize("spec", ["layerwise(rule=arc | caf)", "arc | layerwise(rule=caf)", "layerwise(rule=median)"])
-def test_layers_may_lie_on_any_shards(spec: str) -> None:
+def test_layers_may_be_on_any_shards(spec: str) -> None:
     x, cut = torch.randn(7, 30, generator=torch.Generator().manual_seed(0)), Sum()
     x[4, 29] = torch.nan
     operator, held = byzflow.parse(spec, f=2), ([3, 7, 0, 0], [0, 10, 0, 0], [0, 5, 0, 5])

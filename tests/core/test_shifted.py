@@ -98,7 +98,7 @@ def test_other_dtypes(spec: str, dtype: torch.dtype) -> None:
 
 
 @pytest.mark.usefixtures("path")
-def test_a_centre_lies_where_the_differences_do() -> None:
+def test_a_centre_is_relative_to_the_origin() -> None:
     rows, origin = models()
     rule = byzflow.parse("centered_clipping(tau=0.3)")
     center = {name: 0.5 * leaf for name, leaf in less(rows, origin, torch.float32)[0].items()}
@@ -118,7 +118,7 @@ def test_a_row_that_is_not_finite_is_left_out() -> None:
         torch.testing.assert_close(flat(got.value), flat(byzflow.aggregate(spec, Shifted(left, origin), f=F)))
 
 
-def test_combinations_and_products_are_read_where_the_rows_lie(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_combinations_and_products_read_the_rows_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
     rows, origin = models()
     shifted = Shifted(
         [{n: leaf.numpy() for n, leaf in row.items()} for row in rows], {n: leaf.numpy() for n, leaf in origin.items()}
@@ -134,7 +134,7 @@ def test_combinations_and_products_are_read_where_the_rows_lie(monkeypatch: pyte
     assert not bad.any()
 
 
-def test_parts_of_them() -> None:
+def test_take_cut_and_pick_of_shifted_rows() -> None:
     rows, origin = models()
     shifted, differences = Shifted(rows, origin), Rows.of(less(rows, origin, torch.float32))
     wanted, part = torch.tensor([0, 999, 1000, D - 1]), Span(1, 0, 1000)

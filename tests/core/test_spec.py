@@ -27,7 +27,7 @@ from byzflow.errors import ByzflowError, NotEnoughSenders, SpecError, UnknownOpe
         ("trimmed_mean(beta=0.1)", "trimmed_mean(f=2, beta=0.1)"),
     ],
 )
-def test_reads_and_writes(spec: str, written: str) -> None:
+def test_specs_parse_and_format(spec: str, written: str) -> None:
     operator = byzflow.parse(spec, f=2)
     assert str(operator) == written
     assert byzflow.parse(str(operator)) == operator
@@ -55,7 +55,7 @@ def test_reads_and_writes(spec: str, written: str) -> None:
         ("clipping(c=0)", "c must be a finite number > 0, got 0"),
         ("trimmed_mean", "trimmed_mean needs f"),
         ("trimmed_mean(beta=0.5)", "beta must be a finite number >= 0 and < 0.5 or none"),
-        ("median | krum(f=1)", "median must be the last stage"),
+        ("median | krum(f=1)", "median must be last"),
         ("nnm(f=1) | alie(f=1)", "an attack cannot follow"),
         ("krum(f=1) ?", "'?' where the end"),
         ("(((", "'(' where an operator's name"),
@@ -63,7 +63,7 @@ def test_reads_and_writes(spec: str, written: str) -> None:
         ("a" * 20_000, "at most 10000 characters"),
     ],
 )
-def test_wrong_specs_say_what_is_wrong(spec: str, words: str) -> None:
+def test_invalid_specs_name_the_fault(spec: str, words: str) -> None:
     with pytest.raises(SpecError) as caught:
         byzflow.parse(spec)
     assert words in str(caught.value)
@@ -112,13 +112,13 @@ def test_aggregate_and_attack_do_not_mix() -> None:
 
     with pytest.raises(SpecError, match="is an attack"):
         byzflow.aggregate("ipm", torch.ones(3, 2), f=1)
-    with pytest.raises(SpecError, match="is no attack"):
+    with pytest.raises(SpecError, match="not an attack"):
         byzflow.attack("median", torch.ones(3, 2), f=1)
 
 
 @pytest.mark.slow
 @given(st.text(max_size=60))
-def test_any_text_reads_or_raises_a_byzflow_error(text: str) -> None:
+def test_any_text_parses_or_raises_a_byzflow_error(text: str) -> None:
     try:
         operator = byzflow.parse(text, f=1)
     except ByzflowError:

@@ -58,7 +58,7 @@ def test_only_tiles_are_held() -> None:
     assert max(widest) <= 40_000
 
 
-def test_what_read_gives_is_checked() -> None:
+def test_the_result_of_read_is_validated() -> None:
     with pytest.raises(RowsError, match=r"gave torch.float32 of shape \(3, 7\)"):
         byzflow.aggregate("mean", byzflow.Streamed(lambda a, b: torch.ones(3, 7), 3, 100))
     with pytest.raises(RowsError, match="n >= 1"):

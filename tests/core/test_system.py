@@ -97,7 +97,7 @@ def test_a_drive_that_syncs_no_folders_is_no_error(monkeypatch: pytest.MonkeyPat
         system.sync_folder(tmp_path)
 
 
-def test_free_files_are_told_without_a_list_of_the_open_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_descriptors_are_estimated_without_dev_fd(monkeypatch: pytest.MonkeyPatch) -> None:
     known = system.free_files()
 
     def no(_: object) -> None:
