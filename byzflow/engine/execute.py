@@ -19,7 +19,6 @@ import torch
 from torch import Tensor
 
 from byzflow.engine.extras import check_stage, convert_state_to_per_row, expand_state, extras_for
-from byzflow.engine.operator_base import Nonfinite, Operator, Step, keywords
 from byzflow.engine.passes import column_pass, combine_pass, compute_gram_diagonal, gram_pass
 from byzflow.engine.result import Aggregation
 from byzflow.engine.row_audit import column_weights
@@ -28,7 +27,18 @@ from byzflow.engine.walk import RowsWalk, needs_norms_at_most, weights_of
 from byzflow.errors import ByzflowError, ContractError, ExtraError, LoweredF, NonFiniteRows, RowsError, warn_caller
 from byzflow.gram import Floats, Gram
 from byzflow.layout import Flat
-from byzflow.operators import Attack, Chain, CoordinateWise, Mixing, PreAggregator, RowsOperator
+from byzflow.operators import (
+    Attack,
+    Chain,
+    CoordinateWise,
+    Mixing,
+    Nonfinite,
+    Operator,
+    PreAggregator,
+    RowsOperator,
+    Step,
+    keywords,
+)
 from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Ranked, Rows
 
