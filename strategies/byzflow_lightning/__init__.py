@@ -1,15 +1,5 @@
 """Robust training for Lightning (lightning or pytorch_lightning >= 2.4), and Lightning for Flower.
-
-    Trainer(strategy="ddp", callbacks=[RobustDDP(f=1)])     # DDP or FSDP with malicious or broken ranks
-    Trainer(strategy=RobustDDPStrategy(f=1))                # the same as a strategy
-    RobustReducer(f=1)                                      # the gradients alone, for Fabric and plain torch
-    RankWatch()                                             # names the rank that computes wrong, and changes nothing
-    VirtualWorkers(n=10, f=3, attack="alie")                # workers and their attackers in one process
-    GossipTraining(module, loaders, "ring", f=1)            # a LightningModule on each peer, without a server
-    client_app(module=..., datamodule=..., trainer=...)     # a LightningModule as a Flower client
-
-Importing this package imports neither lightning nor torch.
-"""
+Importing this package imports neither lightning nor torch."""
 
 from __future__ import annotations
 

@@ -21,10 +21,12 @@ def split(batch: Any, n: int) -> list[Any]:
     sequences, named tuples and dataclasses. Lists of other values, such as one text per sample, are cut too. Raises
     SpecError if there are fewer samples than workers, or if the type of the batch is not supported.
     """
-    count = size(batch)
-    if count < n:
-        raise SpecError(f"a batch of {count} samples cannot be shared by n={n} workers: give it n samples at least")
-    return [_cut(batch, a, b, count) for a, b in pairwise(i * count // n for i in range(n + 1))]
+    batch_size = size(batch)
+    if batch_size < n:
+        raise SpecError(
+            f"a batch of {batch_size} samples cannot be shared by n={n} workers: give it n samples at least"
+        )
+    return [_slice_batch(batch, a, b, batch_size) for a, b in pairwise(i * batch_size // n for i in range(n + 1))]
 
 
 def size(batch: Any) -> int:
@@ -32,24 +34,24 @@ def size(batch: Any) -> int:
 
     Raises SpecError if they do not, or if there is no tensor.
     """
-    sizes = {len(each) for each in _arrays(batch)}
+    sizes = {len(array) for array in _iter_arrays(batch)}
     if len(sizes) != 1:
-        found = f"tensors of first dimensions {sorted(sizes)}" if sizes else "no tensor"
-        raise SpecError(f"the samples of a batch with {found} cannot be told apart: pass split=, a function")
+        contents = f"tensors of first dimensions {sorted(sizes)}" if sizes else "no tensor"
+        raise SpecError(f"cannot count the samples of a batch with {contents}: pass split=, a function")
     return sizes.pop()
 
 
-def _arrays(value: Any) -> Iterator[Tensor | np.ndarray[Any, Any]]:
+def _iter_arrays(value: Any) -> Iterator[Tensor | np.ndarray[Any, Any]]:
     """Yield all tensors and arrays of at least one dimension, however deeply nested."""
     if isinstance(value, Tensor | np.ndarray):
         if value.ndim:
             yield value
     else:
-        for part in _parts(value):
-            yield from _arrays(part)
+        for part in _list_children(value):
+            yield from _iter_arrays(part)
 
 
-def _parts(value: Any) -> list[Any]:
+def _list_children(value: Any) -> list[Any]:
     if isinstance(value, Mapping):
         return list(value.values())
     if isinstance(value, list | tuple):
@@ -59,21 +61,21 @@ def _parts(value: Any) -> list[Any]:
     return []
 
 
-def _cut(value: Any, start: int, stop: int, count: int) -> Any:
-    """Return samples `start` to `stop` of `count`."""
+def _slice_batch(value: Any, start: int, stop: int, batch_size: int) -> Any:
     if isinstance(value, Tensor | np.ndarray):
         return value[start:stop] if value.ndim else value
     if isinstance(value, MutableMapping):
         part = copy.copy(value)
-        part.update({name: _cut(each, start, stop, count) for name, each in value.items()})
+        part.update({name: _slice_batch(child, start, stop, batch_size) for name, child in value.items()})
         return part
     if isinstance(value, list | tuple):
-        if len(value) == count and not any(True for _ in _arrays(value)):
+        if len(value) == batch_size and not any(True for _ in _iter_arrays(value)):
             return value[start:stop]
-        parts = [_cut(each, start, stop, count) for each in value]
+        parts = [_slice_batch(child, start, stop, batch_size) for child in value]
         return type(value)(*parts) if hasattr(value, "_fields") else type(value)(parts)
     if is_dataclass(value) and not isinstance(value, type):
-        return replace(value, **{f.name: _cut(getattr(value, f.name), start, stop, count) for f in fields(value)})
+        parts_by_field = {f.name: _slice_batch(getattr(value, f.name), start, stop, batch_size) for f in fields(value)}
+        return replace(value, **parts_by_field)
     if value is None or isinstance(value, bool | int | float | complex | str | bytes):
         return value  # it belongs to the whole batch
     raise SpecError(f"a batch with a {type(value).__name__} in it cannot be split: pass split=, a function")

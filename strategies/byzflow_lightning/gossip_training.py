@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
+from itertools import takewhile
 from logging import getLogger
 from typing import Any
 
@@ -23,7 +24,7 @@ from byzflow.learning.trainer_needs import trainer_needs
 from byzflow.learning.training import is_lightning, make_optimizer
 from byzflow.operators import Operator
 from byzflow.topology.topology import Source
-from byzflow_lightning.flower.silent_trainers import QuietTrainers, package_of
+from byzflow_lightning.flower.silent_trainers import SilentTrainerFactory, find_lightning_package
 from byzflow_lightning.peers.paused_fit import is_datamodule
 from byzflow_lightning.peers.trainer_peer import FIT_FAILED, FitPlan, TrainerPeer, has_several_loaders
 
@@ -39,7 +40,7 @@ class GossipTraining(Federation):
 
     Each peer starts with a copy of the module, and has its own loader. It trains as in one call of `Trainer.fit`,
     which pauses after every `steps` steps. Hooks, counters, optimizers and schedulers go on from round to round.
-    Peers skip the Trainer only if that is known to change nothing: for plain SGD on a module without hooks.
+    Peers skip the Trainer only if that surely changes nothing: for plain SGD on a module without hooks.
 
     Parameters
     ----------
@@ -57,7 +58,7 @@ class GossipTraining(Federation):
 
     Raises
     ------
-    SpecError : for a module that is no LightningModule, for wrong arguments of the Trainer, and as `Federation`.
+    SpecError : for a module that is no LightningModule, for invalid arguments of the Trainer, and as `Federation`.
     """
 
     def __init__(
@@ -75,32 +76,33 @@ class GossipTraining(Federation):
         **settings: Any,
     ) -> None:
         if isinstance(module, type):
-            raise SpecError(f"module is a LightningModule, got its class: write {module.__name__}()")
+            raise SpecError(f"module must be a LightningModule, got its class: write {module.__name__}()")
         if not is_lightning(module):
             raise SpecError(f"{type(module).__name__} has no training_step and configure_optimizers: see LearnerNode")
         if not isinstance(loaders, Sequence):
-            raise SpecError(f"loaders is a list with a DataLoader for each peer, got one {type(loaders).__name__}")
-        if not isinstance(attackers, Sequence) or not all(isinstance(each, ByzantineNode) for each in attackers):
-            raise SpecError(f'attackers is a list such as [AttackNode("dissensus")], got {attackers!r}')
+            raise SpecError(f"loaders must be a list with a DataLoader for each peer, got one {type(loaders).__name__}")
+        if not isinstance(attackers, Sequence) or not all(isinstance(node, ByzantineNode) for node in attackers):
+            raise SpecError(f'attackers must be a list such as [AttackNode("dissensus")], got {attackers!r}')
         if steps < 1:
             raise SpecError(f"steps must be an int >= 1, got {steps!r}")
-        defines = next(each for each in type(module).__mro__ if "forward" in vars(each))
-        if test is not None and defines.__name__ in ("Module", "LightningModule"):
+        forward_class = next(base for base in type(module).__mro__ if "forward" in vars(base))
+        if test is not None and forward_class.__name__ in ("Module", "LightningModule"):
             raise SpecError(f"{type(module).__name__} has no forward(x), with which test data are evaluated: define it")
         if topology == "star":
             raise SpecError("a star has a server, and gossip has none: take another topology, or a Federation")
         self._plan: FitPlan | None = None
-        if trainer is not None and package_of(module) is None:
+        if trainer is not None and find_lightning_package(module) is None:
             raise SpecError(f"trainer needs a LightningModule, got a {type(module).__name__}: remove trainer")
         if trainer is not None or _needs_trainer(module, loaders):
-            self._plan = FitPlan(QuietTrainers({} if trainer is None else trainer), steps)
+            self._plan = FitPlan(SilentTrainerFactory({} if trainer is None else trainer), steps)
             options, device = self._plan.trainers.options, torch.device(getattr(module, "device", "cpu"))
-            own_index = [device.index] if device.index is not None and "accelerator" not in options else 1
-            self._plan.trainers.options = {"accelerator": device.type, "devices": own_index} | options
+            devices = [device.index] if device.index is not None and "accelerator" not in options else 1
+            self._plan.trainers.options = {"accelerator": device.type, "devices": devices} | options
             settings.setdefault("begin", "copy")  # layers that `setup` builds get other random numbers on each peer
-        kind, plan = (Peer, steps) if self._plan is None else (TrainerPeer, self._plan)
+        node_class, plan = (Peer, steps) if self._plan is None else (TrainerPeer, self._plan)
         peers: list[Any] = [
-            VirtualNode(kind, k, "train-eval", args=(module, loader, plan, test, k)) for k, loader in enumerate(loaders)
+            VirtualNode(node_class, k, "train-eval", args=(module, loader, plan, test, k))
+            for k, loader in enumerate(loaders)
         ]
         super().__init__(dict(enumerate([*peers, *attackers])), topology, aggregator, f, **settings)
         self._stopped_peers: set[Any] = set()
@@ -149,10 +151,11 @@ class GossipTraining(Federation):
 
 
 def _needs_trainer(module: nn.Module, loaders: Sequence[Any]) -> bool:
-    """Return False only if a `Peer` is known to take the steps that a Trainer would."""
-    if package_of(module) is None:
+    """Return False only if a `Peer` surely takes the steps that a Trainer would."""
+    if find_lightning_package(module) is None:
         return False
-    validates = any("val_dataloader" in vars(kind) for kind in type(module).__mro__[: _base_index(module)])
+    user_classes = takewhile(lambda base: base.__name__ != "LightningModule", type(module).__mro__)
+    validates = any("val_dataloader" in vars(base) for base in user_classes)
     if validates or trainer_needs(module) or not all(layer.training for layer in module.modules()):
         return True
     for loader in loaders:
@@ -168,10 +171,6 @@ def _needs_trainer(module: nn.Module, loaders: Sequence[Any]) -> bool:
         return True
     groups = optimizer.param_groups
     return type(optimizer) is not torch.optim.SGD or any(group["momentum"] or group["weight_decay"] for group in groups)
-
-
-def _base_index(module: nn.Module) -> int:
-    return [kind.__name__ for kind in type(module).__mro__].index("LightningModule")
 
 
 class _NoTrainer:

@@ -52,7 +52,7 @@ FEW = ("plain", "ragged accumulation", "batch norm")  # for two ranks
 
 
 def never(trainer: Any) -> bool:
-    """In the place of `refusals.overlaps`."""
+    """In the place of `refusals.can_overlap`."""
     return False
 
 
@@ -68,7 +68,7 @@ def matrix(features: Iterable[str]) -> dict[str, Any]:
             if (mechanism == "within" and name in AFTER) or (mechanism == "gather" and name not in FEW):
                 continue
             module = fresh(make)
-            with mock.patch.object(refusals, "overlaps", refusals.overlaps if mechanism == "within" else never):
+            with mock.patch.object(refusals, "can_overlap", refusals.can_overlap if mechanism == "within" else never):
                 fit(module, ddp, options(), RobustDDP("mean", **how))
             found[f"{name} / {mechanism}"] = {
                 "difference": float((flat(module) - expected).abs().max()),
@@ -96,7 +96,7 @@ def protection() -> dict[str, Any]:
     ):
         module, robust = fresh(lambda attack=attack: Attacker(attack, lr=0.05)), RobustDDP(aggregator, **how)
         own = attack != "flipped loss"  # it changes its gradient after the backward pass
-        with mock.patch.object(refusals, "overlaps", never if own else refusals.overlaps):
+        with mock.patch.object(refusals, "can_overlap", never if own else refusals.can_overlap):
             fit(module, {}, {"max_epochs": 3}, robust)
         found[f"{attack} / {aggregator}"] = {
             "accuracy": module.accuracy(),

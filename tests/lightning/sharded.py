@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, Dataset
 from byzflow.aggregation.participation import aggregate_round, aggregator_for
 from byzflow.errors import ByzflowError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
-from byzflow_lightning.reducer.collectives import from_all
+from byzflow_lightning.reducer.collectives import all_gather_rows
 from tests.lightning.model import CLASSES, FEATURES, blobs
 from tests.lightning.ranks import silence
 from tests.lightning.run import QUIET, rank, shared_folder, world
@@ -102,7 +102,7 @@ def gradient(
     for step in range(passes):
         loss_of(model, batch(step), fault).backward()
         if not last or step == passes - 1:
-            rows.append(from_all(whole(model), dist.group.WORLD))
+            rows.append(all_gather_rows(whole(model), dist.group.WORLD))
             model.zero_grad()
     rule = aggregator_for(aggregator, f)
     wanted = torch.zeros(sum(layers))
@@ -121,7 +121,7 @@ def gradient(
         loss_of(made, batch(step), fault).backward()
     reducer.reduce(torch.optim.SGD(made.parameters(), lr=0.1))
     if isinstance(made, FullyShardedDataParallel):
-        found = from_all(next(made.parameters()).grad, dist.group.WORLD).flatten()[: len(wanted)]
+        found = all_gather_rows(next(made.parameters()).grad, dist.group.WORLD).flatten()[: len(wanted)]
     else:
         found = whole(made)
     return float((found - wanted).abs().max() / wanted.abs().max())

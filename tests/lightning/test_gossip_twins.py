@@ -23,7 +23,7 @@ from byzflow.learning.randomness import random_numbers
 from byzflow.learning.trainer_needs import trainer_needs
 from byzflow_lightning import GossipTraining
 from byzflow_lightning.gossip_training import Peer
-from byzflow_lightning.peers.state_tree import from_tree, to_tree
+from byzflow_lightning.peers.state_tree import decode_state_tree, encode_state_tree
 from tests.lightning.model import CLASSES, FEATURES, blobs
 from tests.lightning.small import PACKAGES, lightning_as_it_is, loader, make_module
 from tests.lightning.twins import modules
@@ -332,7 +332,7 @@ def test_a_trainer_reads_the_data_that_peers_without_one_read(data):
 
 def test_a_state_keeps_its_types():
     state = {3: Counter({2: 1}), "a": OrderedDict(b=(1.5, [None, {"x"}])), (1, 2): deque([Path("p")], 4)}
-    again = from_tree(to_tree(state))
+    again = decode_state_tree(encode_state_tree(state))
     assert again == state
     assert list(map(type, again.values())) == [Counter, OrderedDict, deque]
-    assert from_tree(to_tree([np.arange(3)]))[0].tolist() == [0, 1, 2]
+    assert decode_state_tree(encode_state_tree([np.arange(3)]))[0].tolist() == [0, 1, 2]

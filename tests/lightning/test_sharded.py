@@ -10,7 +10,7 @@ from torch import nn
 
 from byzflow.errors import ByzflowError, SpecError
 from byzflow_lightning import RankWatch
-from byzflow_lightning.watch.outliers import Comparison, unlikely
+from byzflow_lightning.watch.outliers import Comparison, is_beyond_chance
 
 Found = dict[str, Any]
 
@@ -147,7 +147,7 @@ def test_equal_gradients_and_lost_trainings_name_nobody() -> None:
 
 
 def test_chance_is_counted_exactly() -> None:
-    assert not unlikely(9, 9, 8)  # 8**-9 is 7e-9
-    assert unlikely(10, 10, 8)
-    assert not unlikely(80, 640, 8)
-    assert unlikely(640, 640, 3)
+    assert not is_beyond_chance(9, 9, 8)  # 8**-9 is 7e-9
+    assert is_beyond_chance(10, 10, 8)
+    assert not is_beyond_chance(80, 640, 8)
+    assert is_beyond_chance(640, 640, 3)

@@ -525,8 +525,8 @@ def test_states_of_the_first_format_are_read() -> None:
     """They called the aggregator "operator", and those of `RobustDDP` were the callback's."""
     workers = VirtualWorkers(4, 1, "sign_flip", "momentum | median")
     workers.load_state_dict({"n": 4, "momentum": 0.9, "ranks": [{"momenta": {}, "operator": {"momentum": []}}]})
-    workers._resume(0, 1)
-    assert workers._contest.state == {"aggregator": {"momentum": []}}
+    workers._restore_rank_state(0, 1)
+    assert workers._attack_step.state == {"aggregator": {"momentum": []}}
     ranks, memories = RobustDDP("momentum | mean"), [{"momentum": [torch.zeros(4), torch.ones(4)]}]
     ranks.load_state_dict({"operator": "momentum | mean", "memories": memories, "times_left_out": {}})
     assert ranks.reducer.state_dict()["memories"] == memories

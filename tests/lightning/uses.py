@@ -64,7 +64,7 @@ def everything() -> dict[str, Any]:
 
 def after() -> Any:
     """Aggregate after the backward pass, so that what happens to gradients there counts."""
-    return mock.patch.object(refusals, "overlaps", return_value=False)
+    return mock.patch.object(refusals, "can_overlap", return_value=False)
 
 
 @contextmanager
@@ -112,7 +112,10 @@ def large() -> dict[str, Any]:
     send, receive, collect = dist.isend, dist.irecv, dist.gather
     modules = [fresh(Net), fresh(Net)]
     fit(modules[0], {}, {}, RobustDDP("momentum | median"))
-    with mock.patch.multiple(dist, isend=isend, irecv=irecv, gather=gather), mock.patch.object(exchange, "SMALL", 0):
+    with (
+        mock.patch.multiple(dist, isend=isend, irecv=irecv, gather=gather),
+        mock.patch.object(exchange, "MAX_SMALL_BYTES", 0),
+    ):
         trainer = fit(modules[1], {}, {}, RobustDDP("momentum | median"))
         trainer.save_checkpoint(Path(shared_folder(), "large.ckpt"))
     return {"equal": torch.equal(flat(modules[0]), flat(modules[1])), "identical": identical(flat(modules[1]))}
@@ -169,7 +172,7 @@ def starved() -> dict[str, Any]:
 
 def falsified() -> dict[str, Any]:
     """The last rank falsifies whatever it is to share: its part of the result, or its gradient where it has no part."""
-    honest = exchange.start_gather
+    honest = exchange.start_all_gather
 
     def lying(row: torch.Tensor, mine: torch.Tensor, group: Any) -> list[Any]:
         if rank() == world() - 1 and mine.is_floating_point():
@@ -179,7 +182,7 @@ def falsified() -> dict[str, Any]:
     found: dict[str, Any] = {}
     for trust in ("shard", "gather"):
         module = fresh(Net)
-        with after(), mock.patch.object(exchange, "start_gather", lying):
+        with after(), mock.patch.object(exchange, "start_all_gather", lying):
             fit(module, {}, {"max_epochs": 3}, RobustDDP("median", f=1, trust=trust))
         found[trust] = {"accuracy": module.accuracy(), "largest": float(flat(module).abs().max())}
     return found
@@ -285,7 +288,7 @@ def layerwise() -> dict[str, Any]:
             reducer.attach(model, overlap=True)
             x = torch.randn(4, 5, generator=torch.Generator().manual_seed(rank()))
             own = torch.autograd.grad(model.module(x).square().sum(), list(model.parameters()))
-            layers = [exchange.from_all(gradient.flatten(), dist.group.WORLD) for gradient in own]
+            layers = [exchange.all_gather_rows(gradient.flatten(), dist.group.WORLD) for gradient in own]
             model(x).square().sum().backward()
             expected = reducer.aggregator.explain(list(zip(*layers, strict=True)))
             audit = reducer.reduce(torch.optim.SGD(model.parameters()))

@@ -17,8 +17,7 @@ class RobustDDP(Callback):
 
         Trainer(strategy="ddp", devices=4, callbacks=[RobustDDP(f=1)])     # or "fsdp", or ModelParallelStrategy()
 
-    It turns a DDPStrategy into a `RobustDDPStrategy`, and others alike. See there for the parameters, the attributes
-    and the errors.
+    It turns a DDPStrategy into a `RobustDDPStrategy`, and others alike. See there for parameters and errors.
     """
 
     @accept_old_arguments(operator="aggregator", overlap="")

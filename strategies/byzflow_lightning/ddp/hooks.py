@@ -6,40 +6,41 @@ from collections.abc import Callable
 from functools import update_wrapper
 from typing import Any
 
+Method = Callable[..., Any]
+
 
 class Hook:
-    """Replacement for a method that calls `around(method, *args)`. Copies of the owner have the plain method."""
+    """Replacement for a method that calls `wrapper(method, *args)`. Copies of the owner have the plain method."""
 
-    def __init__(self, owner: Any, name: str, around: Callable[..., Any] | None = None, own: Any = None) -> None:
-        """`own` is the method that the owner had as an attribute, if it was not that of its class."""
-        update_wrapper(self, own or getattr(type(owner), name), updated=())
-        self.owner, self.name, self.around, self.own = owner, name, around, own
+    def __init__(self, owner: Any, name: str, wrapper: Method | None = None, instance_method: Any = None) -> None:
+        """`instance_method` is the method that the owner had as an attribute, if it was not that of its class."""
+        update_wrapper(self, instance_method or getattr(type(owner), name), updated=())
+        self.owner, self.name, self.wrapper, self.instance_method = owner, name, wrapper, instance_method
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        plain = self.own
-        if plain is None:
+        original = self.instance_method
+        if original is None:
             method = getattr(type(self.owner), self.name)
-            plain = _do_nothing if method is None else method.__get__(self.owner)
-        return plain(*args, **kwargs) if self.around is None else self.around(plain, *args, **kwargs)
+            original = _do_nothing if method is None else method.__get__(self.owner)
+        return original(*args, **kwargs) if self.wrapper is None else self.wrapper(original, *args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Hook, (self.owner, self.name, None, self.own)
+        return Hook, (self.owner, self.name, None, self.instance_method)
 
 
-def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
-    """Let a method of an object call `around(method, *args)`, in the place of an earlier wrapper."""
-    own = vars(owner).get(name)
-    vars(owner)[name] = Hook(owner, name, around, own.own if isinstance(own, Hook) else own)
+def wrap_method(owner: Any, name: str, wrapper: Method) -> None:
+    """Let a method of an object call `wrapper(method, *args)`, instead of an earlier wrapper."""
+    current = vars(owner).get(name)
+    vars(owner)[name] = Hook(owner, name, wrapper, current.instance_method if isinstance(current, Hook) else current)
 
 
-def unwrap(owner: Any) -> None:
-    """Give an object its own methods back."""
+def unwrap_methods(owner: Any) -> None:
     for name, hook in list(vars(owner).items()):
         if isinstance(hook, Hook):
             del vars(owner)[name]
-            if hook.own is not None:
-                vars(owner)[name] = hook.own
+            if hook.instance_method is not None:
+                vars(owner)[name] = hook.instance_method
 
 
 def _do_nothing(*_: Any) -> None:
-    """Stand for a hook that a class has set to None."""
+    """Replace a hook that a class has set to None."""

@@ -6,7 +6,7 @@ from abc import ABC
 from importlib import import_module
 from typing import Any
 
-from byzflow_lightning.packages import INSTALLED
+from byzflow_lightning.packages import INSTALLED_PACKAGES
 
 LAUNCHERS: dict[type, type] = {}
 """Launcher of each installed Lightning package -> the version that returns the reducer's record."""
@@ -22,7 +22,7 @@ class _ReturnsRecord(ABC):  # noqa: B024  # the first base of launchers too: els
         super().update_main_process_results(trainer, extra)  # type: ignore[misc]
 
 
-for package in INSTALLED:
+for package in INSTALLED_PACKAGES:
     plain = import_module(f"{package}.strategies.launchers.multiprocessing")._MultiProcessingLauncher
     launcher = type("Launcher", (_ReturnsRecord, plain), {})
     launcher.__module__, launcher.__qualname__ = __name__, f"Launcher_{package.partition('.')[0]}"

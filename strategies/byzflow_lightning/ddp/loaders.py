@@ -1,14 +1,14 @@
-"""Data loaders that go on when the data of one rank fail or end."""
+"""Data loaders that continue when the data of one rank fail or end."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Any
 
-MAX_FAILED_BATCHES = 100  # in a row, of a loader whose end is not known
+MAX_FAILED_BATCHES = 100  # in a row, of a loader without a length
 
 
-class Missing(Exception):
+class MissingBatch(Exception):
     """Placeholder for a batch that this rank cannot read or does not have."""
 
     @property
@@ -17,22 +17,21 @@ class Missing(Exception):
         return self.__cause__ is None
 
     @classmethod
-    def by(cls, error: Exception) -> Missing:
-        """Return the placeholder for a batch that an error has cost."""
+    def from_error(cls, error: Exception) -> MissingBatch:
         missing = cls(repr(error))
         missing.__cause__ = error
         return missing
 
 
 class EvenLoader:
-    """Loader that gives a `Missing` in the place of each batch that it cannot give.
+    """Loader that yields a `MissingBatch` for each batch that it cannot read.
 
-    With a `length`, it gives that many batches. Without one, it calls `go_on` before each batch. `go_on` gets whether
-    this rank has another batch, and returns whether to continue.
+    With a `length`, it yields that many batches. Without one, it calls `should_continue` before each batch, and tells
+    it whether this rank has another batch.
     """
 
-    def __init__(self, loader: Any, length: int | None, go_on: Callable[[bool], bool]) -> None:
-        vars(self).update(loader=loader, length=length, go_on=go_on)
+    def __init__(self, loader: Any, length: int | None, should_continue: Callable[[bool], bool]) -> None:
+        vars(self).update(loader=loader, length=length, should_continue=should_continue)
 
     def __getattr__(self, name: str) -> Any:
         if name == "__len__" or name.startswith("__") or "loader" not in vars(self):
@@ -43,34 +42,34 @@ class EvenLoader:
         setattr(vars(self)["loader"], name, value)  # for example worker_init_fn
 
     def __iter__(self) -> Iterator[Any]:
-        return self._batches(iter(self.loader))  # at once, as without this wrapper: it draws random numbers
+        return self._iter_batches(iter(self.loader))  # at once, as without this wrapper: it draws random numbers
 
-    def _batches(self, batches: Iterator[Any]) -> Iterator[Any]:
+    def _iter_batches(self, batches: Iterator[Any]) -> Iterator[Any]:
         count = failures = 0
         while self.length is None or count < self.length:
             try:
                 batch, failures = next(batches), 0
             except StopIteration:
-                batch = Missing("no more data")
+                batch = MissingBatch("no more data")
             except Exception as error:
-                batch, failures = Missing.by(error), failures + 1
-            ended = (isinstance(batch, Missing) and batch.is_filler) or failures > MAX_FAILED_BATCHES
-            if self.length is None and not self.go_on(not ended):
+                batch, failures = MissingBatch.from_error(error), failures + 1
+            ended = (isinstance(batch, MissingBatch) and batch.is_filler) or failures > MAX_FAILED_BATCHES
+            if self.length is None and not self.should_continue(not ended):
                 return
             yield batch
             count += 1
 
 
 class SizedLoader(EvenLoader):
-    """An `EvenLoader` whose length is known."""
+    """An `EvenLoader` with a length."""
 
     def __len__(self) -> int:
         length: int = self.length
         return length
 
 
-def length_of(loader: Any) -> int:
-    """Return the number of batches of a loader, or -1 if it is not known."""
+def count_batches(loader: Any) -> int:
+    """Return the number of batches of a loader, or -1 if it has no length."""
     try:
         return len(loader)
     except (TypeError, NotImplementedError):

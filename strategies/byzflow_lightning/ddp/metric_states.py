@@ -1,8 +1,8 @@
 """The metrics of torchmetrics, computed over the states of all ranks.
 
-`compute` has the same result as in DDP. But it waits for no rank whose step has failed, and it leaves out a state that
-holds NaN or is absurdly large. A rank can still shift such a result. So each rank also estimates the result from its
-own state alone. Where the result steers the run, the ranks take the trimmed mean of these estimates in its place.
+`compute` has the same result as in DDP. But it waits for no rank whose step has failed, and it rejects a state that
+holds NaN or is far too large. A rank can still shift such a result. So each rank also estimates the result from its
+own state alone. Where the result controls the run, the ranks take the trimmed mean of these estimates instead.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from byzflow_lightning.ddp import hooks
-from byzflow_lightning.reducer.agreement import Agreement, Topic, plausible
-from byzflow_lightning.reducer.messages import DTYPES, as_bytes, exchange_messages
+from byzflow_lightning.reducer.agreement import Agreement, Topic, mark_plausible
+from byzflow_lightning.reducer.messages import DTYPES, exchange_messages, view_as_bytes
 
 State = dict[str, list[Tensor]]
 """The state of a metric on one rank. An entry that is a tensor is a list of one."""
-Encoded = tuple[str, list[int], bytes]
+EncodedTensor = tuple[str, list[int], bytes]
 MAX_ESTIMATED_ELEMENTS = 1024  # of a result whose elements may be logged one by one
 
 
@@ -43,136 +43,140 @@ class MetricStates:
     """The metrics within a module, which communicate through `agreement` until `release`."""
 
     def __init__(self, module: nn.Module, f: int, group: dist.ProcessGroup, device: torch.device) -> None:
-        self.agreement = Agreement(f, group, device, self._serve)
+        self.agreement = Agreement(f, group, device, self._exchange_states)
         self.estimates: dict[Any, dict[float, Estimate]] = {}  # by the id of a metric, and by its results
         self.estimates_only = False  # whether `compute` returns this rank's estimate
         self.metrics: dict[str, Any] = {}
-        self._silenced: list[tuple[Any, bool, bool]] = []
+        self._unsynced: list[tuple[Any, bool, bool]] = []
         self._states: list[State | None] = []
         torchmetrics = sys.modules.get("torchmetrics")
         for name, metric in module.named_modules() if torchmetrics else ():
             assert torchmetrics is not None
             if isinstance(metric, torchmetrics.Metric) and metric._reductions:
-                self._adopt(name, metric, type(metric)._sync_dist is torchmetrics.Metric._sync_dist)
+                self._replace_sync(name, metric, type(metric)._sync_dist is torchmetrics.Metric._sync_dist)
 
-    def _adopt(self, name: str, metric: Any, syncs_as_usual: bool) -> None:
-        if syncs_as_usual and metric.dist_sync_fn is None and metric.process_group in (None, self.agreement.group):
+    def _replace_sync(self, name: str, metric: Any, has_default_sync: bool) -> None:
+        if has_default_sync and metric.dist_sync_fn is None and metric.process_group in (None, self.agreement.group):
             self.metrics[name] = metric
-            hooks.wrap(metric, "compute", partial(self._compute, name))
-        elif self.agreement.f:  # it would believe every rank, so each rank keeps its own value
-            self._silenced.append((metric, metric.sync_on_compute, metric.dist_sync_on_step))
+            hooks.wrap_method(metric, "compute", partial(self._compute_across_ranks, name))
+        elif self.agreement.f:  # it would trust every rank, so each rank keeps its own value
+            self._unsynced.append((metric, metric.sync_on_compute, metric.dist_sync_on_step))
             metric.sync_on_compute = metric._to_sync = metric.dist_sync_on_step = False
 
     def release(self) -> None:
         """Let the metrics communicate by themselves again."""
         for metric in self.metrics.values():
-            hooks.unwrap(metric)
-        for metric, on_compute, on_step in self._silenced:
+            hooks.unwrap_methods(metric)
+        for metric, on_compute, on_step in self._unsynced:
             metric.sync_on_compute = metric._to_sync = on_compute
             metric.dist_sync_on_step = on_step
 
-    def forget_results(self) -> None:
+    def clear_cached_results(self) -> None:
         """Drop cached results, as the update would have done that a failed step has missed."""
         for metric in self.metrics.values():
             metric._computed = None
 
-    def estimate_of(self, result: float, metric: Any = None) -> Estimate | None:
+    def find_estimate(self, result: float, metric: Any = None) -> Estimate | None:
         """Return this rank's estimate of a number, if that metric or any other has just computed it."""
         tables = self.estimates.values() if metric is None else [self.estimates.get(id(metric), {})]
         return next((table[_round_as_logged(result)] for table in tables if _round_as_logged(result) in table), None)
 
-    def _compute(self, name: str, compute: Callable[[], Any]) -> Any:
+    def _compute_across_ranks(self, name: str, compute: Callable[[], Any]) -> Any:
         metric = self.metrics[name]
         if not metric._to_sync or metric._is_synced or metric._computed is not None:
             return compute()
         self.agreement.exchange({}, Topic.METRIC, name)
         states, self._states = self._states, []
-        own, f = _state_of(metric), self.agreement.f
-        states[self.agreement.group.rank()] = own if metric._update_count else None  # with its autograd graph
-        pooled = _usable_states(metric, states, f) or [own]
+        local, f = _get_state(metric), self.agreement.f
+        states[self.agreement.group.rank()] = local if metric._update_count else None  # with its autograd graph
+        pooled = _select_usable_states(metric, states, f) or [local]
         if not f:
-            return _compute_over(metric, compute, pooled)
+            return _compute_merged(metric, compute, pooled)
         is_score = metric.higher_is_better is not None
         estimate = None
         if metric._update_count:
             with warnings.catch_warnings():  # such as of a class that this rank has not seen
                 warnings.simplefilter("ignore")
                 keeps_samples = any(isinstance(default, list) for default in metric._defaults.values())
-                estimate = _try_compute(metric, compute, [own] * (1 if is_score and keeps_samples else len(pooled)))
-        result = None if self.estimates_only and estimate is not None else _try_compute(metric, compute, pooled)
+                estimate = _try_compute_merged(
+                    metric, compute, [local] * (1 if is_score and keeps_samples else len(pooled))
+                )
+        result = None if self.estimates_only and estimate is not None else _try_compute_merged(metric, compute, pooled)
         if result is None:  # another rank's state must not end the run
-            result = _compute_over(metric, compute, pooled) if estimate is None else estimate
+            result = _compute_merged(metric, compute, pooled) if estimate is None else estimate
         metric._computed = result if metric.compute_with_cache else None
-        own_numbers = chain(_numbers(estimate), iter(lambda: math.nan, None))
+        estimates = chain(_iter_loggable_numbers(estimate), iter(lambda: math.nan, None))
         self.estimates[id(metric)] = {
-            _round_as_logged(number): Estimate(own_number, is_score)
-            for number, own_number in zip(_numbers(result), own_numbers, strict=False)
+            _round_as_logged(number): Estimate(local_value, is_score)
+            for number, local_value in zip(_iter_loggable_numbers(result), estimates, strict=False)
         }
         return result
 
-    def _serve(self, name: str) -> None:
+    def _exchange_states(self, name: str) -> None:
         """Exchange the states of a metric. All ranks call this when one of them computes it."""
         metric, agreement = self.metrics.get(name), self.agreement
         message = None
         if metric is not None and metric._update_count:
-            message = {key: [_encode(part) for part in parts] for key, parts in _state_of(metric).items()}
-        messages = exchange_messages(message, dict[str, list[Encoded]], agreement.f, agreement.group, agreement.device)
-        self._states = [None if metric is None else _decode_state(each, metric) for each in messages]
+            message = {key: [_encode_tensor(part) for part in parts] for key, parts in _get_state(metric).items()}
+        schema = dict[str, list[EncodedTensor]]
+        messages = exchange_messages(message, schema, agreement.f, agreement.group, agreement.device)
+        self._states = [None if metric is None else _decode_state(encoded, metric) for encoded in messages]
 
 
-def _concatenates(metric: Any, key: str) -> bool:
+def _is_concatenated(metric: Any, key: str) -> bool:
     return getattr(metric._reductions[key], "__name__", "") == "dim_zero_cat"
 
 
-def _state_of(metric: Any) -> State:
+def _get_state(metric: Any) -> State:
     """Return the entries of a metric's state that hold tensors alone. torchmetrics does not send the others either."""
     state = {}
     for key in metric._reductions:
         value = getattr(metric, key)
         parts = value if isinstance(value, list) else [value]
         if all(isinstance(part, Tensor) for part in parts):
-            joins = isinstance(value, list) and parts and _concatenates(metric, key)
-            state[key] = [metric._reductions[key](parts)] if joins else parts
+            should_join = isinstance(value, list) and parts and _is_concatenated(metric, key)
+            state[key] = [metric._reductions[key](parts)] if should_join else parts
     return state
 
 
-def _encode(tensor: Tensor) -> Encoded:
-    return str(tensor.dtype), list(tensor.shape), as_bytes(tensor).cpu().numpy().tobytes() if tensor.numel() else b""
+def _encode_tensor(tensor: Tensor) -> EncodedTensor:
+    data = view_as_bytes(tensor).cpu().numpy().tobytes() if tensor.numel() else b""
+    return str(tensor.dtype), list(tensor.shape), data
 
 
-def _decode_state(message: dict[str, list[Encoded]] | None, metric: Any) -> State | None:
-    """Return the state in a message, or None if it is none of this metric."""
+def _decode_state(message: dict[str, list[EncodedTensor]] | None, metric: Any) -> State | None:
+    """Return the state in a message, or None if it is invalid for this metric."""
     if message is None or not message.keys() <= metric._reductions.keys():
         return None
     if any(len(parts) != 1 for key, parts in message.items() if not isinstance(metric._defaults[key], list)):
         return None
     device = "cpu" if metric.compute_on_cpu else metric.device
     try:
-        return {key: [_decode(*part).to(device) for part in parts] for key, parts in message.items()}
+        return {key: [_decode_tensor(*part).to(device) for part in parts] for key, parts in message.items()}
     except (KeyError, ValueError, RuntimeError, TypeError):
         return None
 
 
-def _decode(dtype: str, shape: list[int], data: bytes) -> Tensor:
+def _decode_tensor(dtype: str, shape: list[int], data: bytes) -> Tensor:
     flat = torch.frombuffer(bytearray(data), dtype=DTYPES[dtype]) if data else torch.empty(0, dtype=DTYPES[dtype])
     return flat.view(shape)
 
 
-def _usable_states(metric: Any, states: list[State | None], f: int) -> list[State]:
-    """Return the states of the ranks that have one. A typical state takes the place of one that is not plausible."""
+def _select_usable_states(metric: Any, states: list[State | None], f: int) -> list[State]:
+    """Return the states of the ranks that have one. A typical state replaces one that is not plausible."""
     present = [state for state in states if state is not None]
     if not present:
         return []
     ((keys, _),) = Counter(tuple(state) for state in present).most_common(1)
-    magnitudes = [_magnitude(metric, state, f) if tuple(state) == keys else math.nan for state in present]
-    kept = [k for k, is_plausible in enumerate(plausible(magnitudes, f)) if is_plausible]
-    if not kept or len(present) - len(kept) > max(f, 1):  # the model has diverged
+    magnitudes = [_compute_magnitude(metric, state, f) if tuple(state) == keys else math.nan for state in present]
+    usable = [k for k, is_plausible in enumerate(mark_plausible(magnitudes, f)) if is_plausible]
+    if not usable or len(present) - len(usable) > max(f, 1):  # the model has diverged
         return present
-    typical = present[sorted(kept, key=magnitudes.__getitem__)[(len(kept) - 1) // 2]]
-    return [state if k in kept else typical for k, state in enumerate(present)]
+    typical = present[sorted(usable, key=magnitudes.__getitem__)[(len(usable) - 1) // 2]]
+    return [state if k in usable else typical for k, state in enumerate(present)]
 
 
-def _magnitude(metric: Any, state: State, f: int) -> float:
+def _compute_magnitude(metric: Any, state: State, f: int) -> float:
     """Return the sum of the absolute values in a state. Where they may be Inf or NaN by design, these do not count."""
     magnitude = 0.0
     for key, parts in state.items():
@@ -186,17 +190,17 @@ def _magnitude(metric: Any, state: State, f: int) -> float:
     return magnitude
 
 
-def _compute_over(metric: Any, compute: Callable[[], Any], states: list[State]) -> Any:
+def _compute_merged(metric: Any, compute: Callable[[], Any], states: list[State]) -> Any:
     """Return the result of a metric for the states of several ranks, merged as torchmetrics does."""
     saved = {key: getattr(metric, key) for key in states[0]}
     count = metric._update_count
     try:
-        for key, own in saved.items():
+        for key, original in saved.items():
             reduce, parts = metric._reductions[key], [state[key] for state in states]
             merged: Any = [part for row in zip_longest(*parts) for part in row if part is not None]
-            if not isinstance(own, list):
+            if not isinstance(original, list):
                 merged = torch.stack(merged)
-            elif not merged and _concatenates(metric, key):
+            elif not merged and _is_concatenated(metric, key):
                 merged = [torch.empty(0, device=metric.device, dtype=metric.dtype)]
             setattr(metric, key, reduce(merged) if reduce is not None and len(merged) else merged)
         metric._to_sync, metric._computed = False, None
@@ -204,23 +208,22 @@ def _compute_over(metric: Any, compute: Callable[[], Any], states: list[State]) 
         return compute()
     finally:
         metric._to_sync, metric._update_count = True, count
-        for key, own in saved.items():
-            setattr(metric, key, own)
+        for key, original in saved.items():
+            setattr(metric, key, original)
 
 
-def _try_compute(metric: Any, compute: Callable[[], Any], states: list[State]) -> Any:
-    """Return the result for these states, or None if they have none."""
+def _try_compute_merged(metric: Any, compute: Callable[[], Any], states: list[State]) -> Any:
     try:
-        return _compute_over(metric, compute, states)
+        return _compute_merged(metric, compute, states)
     except Exception:
         return None
 
 
-def _numbers(result: Any) -> Iterator[float]:
+def _iter_loggable_numbers(result: Any) -> Iterator[float]:
     """Yield the numbers of a result that a program may log: its elements, and their mean and sum."""
     if isinstance(result, Mapping | tuple | list):
         for part in result.values() if isinstance(result, Mapping) else result:
-            yield from _numbers(part)
+            yield from _iter_loggable_numbers(part)
     elif isinstance(result, Tensor) and not result.is_complex():
         values = result.detach().flatten()
         yield from (float(values.float().mean()), float(values.sum())) if len(values) > 1 else ()
@@ -228,6 +231,5 @@ def _numbers(result: Any) -> Iterator[float]:
 
 
 def _round_as_logged(number: float) -> float:
-    """Return a number as Lightning logs it."""
     with np.errstate(over="ignore"):
         return float(np.float32(number))

@@ -17,71 +17,70 @@ import torch.distributed as dist
 from torch import Tensor
 
 from byzflow_lightning.ddp.metric_states import MetricStates
-from byzflow_lightning.reducer.agreement import Numbers, agreed, has_outlier, plausible, total
+from byzflow_lightning.reducer.agreement import Numbers, combine_robustly, has_outlier, mark_plausible, sum_robustly
 
 REDUCTIONS = ("own", "mean", "sum", "max", "min")
 """How a logged value is combined: as its `reduce_fx` with `sync_dist=True`, else "own"."""
 
 
-def synced(value: Tensor, *_: Any, **__: Any) -> Tensor:
-    """Return the value unchanged. This function marks a metric that was logged with `sync_dist=True`."""
+def mark_synced(value: Tensor, *_: Any, **__: Any) -> Tensor:
+    """Return the value unchanged. As `sync_dist_fn`, it marks a metric that was logged with `sync_dist=True`."""
     return value
 
 
-def unsynced(value: Tensor, *_: Any, **__: Any) -> Tensor:
-    """Return the value unchanged. This function marks a metric that was logged without `sync_dist=True`."""
+def mark_unsynced(value: Tensor, *_: Any, **__: Any) -> Tensor:
     return value
 
 
 class LoggedMetrics:
-    """The values that a module logs, and how those of the ranks become one. They do not communicate until `release`.
+    """Combines the values that the ranks' modules log. Lightning does not sync them until `release`.
 
-    With f = 0 the result is Lightning's, but for ranks with NaN or without a value. With f > 0, a value that may steer
-    the run is a trimmed mean over the ranks: a mean during `fit`, and anything that is monitored. Other values stay
-    exact unless a rank is far off.
+    With f = 0 the result is Lightning's, except for ranks with NaN or without a value. With f > 0, a value that may
+    control the run is a trimmed mean over the ranks: a mean during `fit`, and anything that is monitored. Other values
+    stay exact unless a rank is an outlier.
     """
 
     def __init__(self, trainer: Any, states: MetricStates) -> None:
         self.trainer, self.states = trainer, states
         self.f, self.n = states.agreement.f, states.agreement.group.size()
-        self.muted = False  # whether `log` does nothing
+        self.is_muted = False  # whether `log` does nothing
         self._tensors: dict[str, Tensor] = {}
         self._maybe_derived: set[str] = set()  # names that were logged after torchmetrics had computed other numbers
         self._last: Numbers = {}
-        for results in self._collections():
-            results.log = partial(self._log, type(results).log.__get__(results))
+        for results in self._list_result_collections():
+            results.log = partial(self._log_without_sync, type(results).log.__get__(results))
 
     def release(self) -> None:
         """Let metrics that are logged later communicate by themselves."""
-        for results in self._collections():
+        for results in self._list_result_collections():
             vars(results).pop("log", None)
 
-    def _collections(self) -> list[Any]:
+    def _list_result_collections(self) -> list[Any]:
         fit = self.trainer.fit_loop.epoch_loop
         return [loop._results for loop in (fit, fit.val_loop, self.trainer.validate_loop, self.trainer.test_loop)]
 
-    def _log(self, log: Any, *args: Any, sync_dist: bool = False, **options: Any) -> None:
+    def _log_without_sync(self, log: Any, *args: Any, sync_dist: bool = False, **options: Any) -> None:
         if sync_dist and options.get("sync_dist_group") not in (None, dist.group.WORLD):
             log(*args, sync_dist=True, **options)
-        elif not self.muted:
-            log(*args, **options | {"sync_dist": True, "sync_dist_fn": synced if sync_dist else unsynced})
+        elif not self.is_muted:
+            log(*args, **options | {"sync_dist": True, "sync_dist_fn": mark_synced if sync_dist else mark_unsynced})
 
-    def collect(self, on_step: bool, synced_only: bool = False) -> Numbers:
+    def collect_new_values(self, on_step: bool, synced_only: bool = False) -> Numbers:
         """Return the newly logged values as "reduction name", some with a "weight name" or an "estimate name"."""
         numbers: dict[str, float] = {}
         self._tensors, self._maybe_derived = {}, set()
-        for entry, names, tensor in self._new_values(on_step, synced_only):
+        for entry, names, tensor in self._iter_new_values(on_step, synced_only):
             value, meta = float(tensor.detach()), entry.meta
-            reduction = meta.reduce_fx.__name__ if meta.sync.fn is synced and entry.is_tensor else "own"
+            reduction = meta.reduce_fx.__name__ if meta.sync.fn is mark_synced and entry.is_tensor else "own"
             details = {}
             if reduction == "mean" and not on_step:
                 details["weight"] = float(entry.cumulated_batch_size)
             estimate = None
             if not entry.is_tensor:
                 if not on_step:  # a metric that is composed of others has no estimate of its own
-                    estimate = self.states.estimate_of(value, entry.value) or self.states.estimate_of(value)
+                    estimate = self.states.find_estimate(value, entry.value) or self.states.find_estimate(value)
             elif reduction in ("own", "mean") and (on_step or "_epoch_end" in meta.fx) and self.states.estimates:
-                estimate = self.states.estimate_of(value)
+                estimate = self.states.find_estimate(value)
             if estimate is None and not on_step and self.states.estimates:
                 self._maybe_derived.update(names if "_epoch_end" in meta.fx or not entry.is_tensor else ())
             if estimate is not None:
@@ -91,12 +90,12 @@ class LoggedMetrics:
                 numbers |= {f"{kind} {name}": number for kind, number in {reduction: value, **details}.items()}
         return numbers
 
-    def _new_values(self, on_step: bool, synced_only: bool) -> Iterator[tuple[Any, Sequence[str], Tensor]]:
+    def _iter_new_values(self, on_step: bool, synced_only: bool) -> Iterator[tuple[Any, Sequence[str], Tensor]]:
         """Yield each result with its names, and the tensor that callbacks, schedulers and loggers all hold."""
         results = self.trainer._results
         for entry in list((results or {}).values()):
-            wanted = (synced,) if synced_only else (synced, unsynced)
-            if entry.has_reset or entry.meta.sync.rank_zero_only or entry.meta.sync.fn not in wanted:
+            markers = (mark_synced,) if synced_only else (mark_synced, mark_unsynced)
+            if entry.has_reset or entry.meta.sync.rank_zero_only or entry.meta.sync.fn not in markers:
                 continue
             tensor = results._get_cache(entry, on_step)
             cache = entry._forward_cache if on_step else entry._computed
@@ -105,61 +104,60 @@ class LoggedMetrics:
                 vars(entry)[mark] = cache
                 yield entry, tuple(dict.fromkeys(results._forked_name(entry, on_step))), tensor
 
-    def settle(self, everyone: list[Numbers], has_failed: bool) -> None:
+    def write_agreed_values(self, rank_numbers: list[Numbers], has_failed: bool) -> None:
         """Write the agreed values into the collected tensors, and add those that this rank could not log.
 
         A name that at most f ranks send is ignored, because attackers may have invented it.
         """
         monitored = self._find_monitored_names()
-        for key in sorted(set().union(*everyone)):
+        for key in sorted(set().union(*rank_numbers)):
             reduction, _, name = key.partition(" ")
-            senders = [numbers for numbers in everyone if key in numbers]
+            senders = [numbers for numbers in rank_numbers if key in numbers]
             if reduction not in REDUCTIONS or len(senders) <= self.f:
                 continue
-            value = self._combine(reduction, name, senders, _strip_suffix(name) in monitored)
+            value = self._combine_rank_values(reduction, name, senders, _strip_step_or_epoch(name) in monitored)
             if math.isfinite(value):
                 self._last[key] = value
-            stays_own = reduction == "own" and not self.f
+            stays_local = reduction == "own" and not self.f
             tensor = self._tensors.get(name)
             if tensor is None:
-                if has_failed or not stays_own:
+                if has_failed or not stays_local:
                     self.trainer.callback_metrics[name] = torch.tensor(value)
-            elif not (stays_own and tensor.isfinite()) and (tensor.is_floating_point() or math.isfinite(value)):
+            elif not (stays_local and tensor.isfinite()) and (tensor.is_floating_point() or math.isfinite(value)):
                 with torch.inference_mode(tensor.is_inference()):
                     tensor.data.fill_(value if tensor.is_floating_point() else round(value))
 
-    def _combine(self, reduction: str, name: str, senders: list[Numbers], is_monitored: bool) -> float:
+    def _combine_rank_values(self, reduction: str, name: str, senders: list[Numbers], is_monitored: bool) -> float:
         n, f, key = self.n, self.f, f"{reduction} {name}"
         values = [numbers[key] for numbers in senders]
-        trimmed = partial(agreed, n=n, f=f, last=self._last.get(key))
+        trimmed = partial(combine_robustly, n=n, f=f, last=self._last.get(key))
         if is_monitored and name in self._maybe_derived and max(map(values.count, values)) >= n - f:
             self.states.estimates_only = True  # equal values on all ranks come from a result over all ranks
         if reduction in ("own", "mean"):
-            estimates = [each.get(f"score {name}", each.get(f"estimate {name}", each[key])) for each in senders]
+            estimates = [sent.get(f"score {name}", sent.get(f"estimate {name}", sent[key])) for sent in senders]
             is_score = sum(f"score {name}" in numbers for numbers in senders) > f
             estimates = [estimate for estimate in estimates if not math.isnan(estimate)]  # as of a rank without samples
             if estimates and (is_monitored or (is_score and has_outlier(estimates, f))):
                 return trimmed(estimates if len(estimates) > f else values)
         if reduction == "sum" and not (f and is_monitored):
-            return total(values, n, f)
+            return sum_robustly(values, n, f)
         if reduction == "mean" and not (f and self.trainer.state.fn == "fit") and not has_outlier(values, f):
             weights = [numbers.get(f"weight {name}", 1.0) for numbers in senders]
-            if all(plausible(weights, f)) and min(weights) > 0:
+            if all(mark_plausible(weights, f)) and min(weights) > 0:
                 return math.fsum(w * value for w, value in zip(weights, values, strict=True)) / math.fsum(weights)
         if reduction == "sum":
             last = self._last.get(key)
-            return agreed(values, n, f, "sum", None if last is None else last / n)
-        return trimmed(values, how=reduction)
+            return combine_robustly(values, n, f, "sum", None if last is None else last / n)
+        return trimmed(values, reduction=reduction)
 
     def _find_monitored_names(self) -> set[str]:
-        """Return the names by which callbacks and schedulers steer a training."""
+        """Return the names of the metrics that callbacks and schedulers monitor in a training."""
         if not self.f or self.trainer.state.fn != "fit":
             return set()
-        deciders = (*self.trainer.callbacks, *self.trainer.lr_scheduler_configs)
-        monitors = (getattr(decider, "monitor", None) for decider in deciders)
-        return {_strip_suffix(monitor) for monitor in monitors if isinstance(monitor, str)}
+        controllers = (*self.trainer.callbacks, *self.trainer.lr_scheduler_configs)
+        monitors = (getattr(controller, "monitor", None) for controller in controllers)
+        return {_strip_step_or_epoch(monitor) for monitor in monitors if isinstance(monitor, str)}
 
 
-def _strip_suffix(name: str) -> str:
-    """Return the name under which a metric was logged, without the ending that Lightning may add."""
+def _strip_step_or_epoch(name: str) -> str:
     return re.sub(r"_(step|epoch)(?=$|/dataloader_idx_)", "", name)

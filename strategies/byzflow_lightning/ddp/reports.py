@@ -12,17 +12,17 @@ from byzflow_lightning.reducer.step_audit import StepAudit
 log = getLogger("byzflow_lightning")
 
 
-class Reports:
+class AuditLogger:
     """Reports of one run of a Trainer. Rank 0 alone writes to the log."""
 
     def __init__(self, reducer: RobustReducer, module: Any) -> None:
         self.reducer, self.module = reducer, module
-        self._repeats = Repeats()
+        self._log_backoff = Repeats()
 
     def log_step(self, audit: StepAudit, optimizer: Any = None) -> None:
         """Log the audit in steps that loggers record, and whenever a rank is rejected."""
         module, trainer = self.module, self.module.trainer
-        if audit.rejected and trainer.is_global_zero and self._repeats.due(audit.rejected):
+        if audit.rejected and trainer.is_global_zero and self._log_backoff.due(audit.rejected):
             log.warning("step %d: %s", trainer.global_step, audit.line())
         if not audit.rejected and (trainer.global_step + 1) % max(1, trainer.log_every_n_steps):
             return  # a call of `log` takes longer than the whole reduction of a small model
@@ -37,14 +37,13 @@ class Reports:
         finally:
             module._current_fx_name = caller
 
-    def log_epoch(self, f: int) -> None:
-        """Log at the end of an epoch which ranks were rejected or ignored."""
+    def log_epoch_summary(self, f: int) -> None:
+        """Log which ranks were rejected or ignored so far."""
         trainer = self.module.trainer
         if trainer.is_global_zero and (line := self.reducer.record.line(f)):
             log.warning("epoch %d: so far %s", trainer.current_epoch, line)
 
-    def log_training(self) -> None:
-        """Log the mean weights at the end of a training."""
+    def log_mean_weights(self) -> None:
         trainer = self.module.trainer
         if trainer.is_global_zero and trainer.state.fn == "fit" and (line := self.reducer.record.least_weights()):
             log.warning(line)

@@ -1,4 +1,4 @@
-"""Agreement of the ranks of a Trainer on all that steers its run: metrics, learning rates, and the wish to stop."""
+"""Agreement of the ranks of a Trainer on all that controls its run: metrics, learning rates and `should_stop`."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ import torch.distributed as dist
 
 from byzflow_lightning.ddp.metric_states import MetricStates
 from byzflow_lightning.ddp.metrics import LoggedMetrics
-from byzflow_lightning.reducer.agreement import Numbers, Topic, agreed
+from byzflow_lightning.reducer.agreement import Numbers, Topic, combine_robustly
 
 
 class RunAgreement:
-    """Takes the place of the communication of Lightning's metrics and of torchmetrics, until `release`."""
+    """Replaces the communication of Lightning's metrics and of torchmetrics, until `release`."""
 
     def __init__(self, trainer: Any, f: int, group: dist.ProcessGroup, device: torch.device) -> None:
         self.trainer, self.f, self.n = trainer, f, group.size()
         self._states = MetricStates(trainer.lightning_module, f, group, device)
         self._logged = LoggedMetrics(trainer, self._states)
         self._agreement = self._states.agreement
-        self._rates: Numbers = {}  # the last agreed ones
+        self._last_lrs: Numbers = {}
         self._wants_to_stop = self._has_failed = False
         self._evaluation_error: Exception | None = None  # since the last agreement
 
@@ -33,12 +33,12 @@ class RunAgreement:
         self._states.release()
 
     def note_failure(self, evaluation_error: Exception | None = None) -> None:
-        """Note that this rank has missed a step. If nearly all ranks fail to evaluate, `agree` raises the error."""
+        """Note a missed step. If nearly all ranks fail to evaluate, the error is raised later."""
         self._has_failed = True
         self._evaluation_error = evaluation_error or self._evaluation_error
-        self._states.forget_results()
+        self._states.clear_cached_results()
 
-    def agree(self, on_step: bool) -> None:
+    def agree_on_metrics(self, on_step: bool) -> None:
         """Agree on newly logged metrics, learning rates and the decision to stop. Every rank must call this."""
         trainer = self.trainer
         groups = {
@@ -48,52 +48,53 @@ class RunAgreement:
             if isinstance(group.get("lr"), float)
         }
         error, self._evaluation_error = self._evaluation_error, None
-        everyone = self._agreement.exchange(
-            self._logged.collect(on_step)
+        rank_numbers = self._agreement.exchange(
+            self._logged.collect_new_values(on_step)
             | {key: float(group["lr"]) for key, group in groups.items()}
             | {"stop": float(trainer.should_stop or self._wants_to_stop), "failed": float(error is not None)}
         )
-        stops = self._agree_on_number(everyone, "stop", "max") > 0
+        stops = self._agree_on_number(rank_numbers, "stop", "max") > 0
         self._wants_to_stop = bool(trainer.should_stop or self._wants_to_stop) and not stops
         trainer.should_stop = stops  # if one rank left the epoch alone, all others would wait for it
-        if error is not None and self._agree_on_number(everyone, "failed", "min") > 0:
-            raise error  # all ranks fail: it is the program
+        if error is not None and self._agree_on_number(rank_numbers, "failed", "min") > 0:
+            raise error  # all ranks fail, so the error is in the program
         for key, group in groups.items():
-            if math.isfinite(rate := self._agree_on_number(everyone, key, "min")):
-                group["lr"] = self._rates[key] = rate
-        self._logged.settle(everyone, self._has_failed)
+            if math.isfinite(lr := self._agree_on_number(rank_numbers, key, "min")):
+                group["lr"] = self._last_lrs[key] = lr
+        self._logged.write_agreed_values(rank_numbers, self._has_failed)
 
-    def _agree_on_number(self, everyone: list[Numbers], key: str, how: str) -> float:
-        values = [numbers[key] for numbers in everyone if key in numbers]
-        return agreed(values, self.n, self.f, how, self._rates.get(key)) if len(values) > self.f else math.nan
+    def _agree_on_number(self, rank_numbers: list[Numbers], key: str, reduction: str) -> float:
+        values = [numbers[key] for numbers in rank_numbers if key in numbers]
+        last = self._last_lrs.get(key)
+        return combine_robustly(values, self.n, self.f, reduction, last) if len(values) > self.f else math.nan
 
     def agree_on_evaluation_step(self) -> None:
         """Agree on values that a validation or test step has logged with `on_step` and `sync_dist`, if any."""
-        if numbers := self._logged.collect(on_step=True, synced_only=True):
-            self._logged.settle(self._agreement.exchange(numbers, Topic.EVALUATION_STEP), has_failed=False)
+        if numbers := self._logged.collect_new_values(on_step=True, synced_only=True):
+            self._logged.write_agreed_values(self._agreement.exchange(numbers, Topic.EVALUATION_STEP), has_failed=False)
 
-    def forget_estimates(self) -> None:
+    def clear_estimates(self) -> None:
         """Forget which numbers torchmetrics has computed, once all that may be logged of them is agreed on."""
         self._states.estimates.clear()
 
-    def serve_metrics(self) -> None:
+    def send_metric_states(self) -> None:
         """Send this rank's state of each metric that another rank computes. Every rank must call this."""
         if self._states.metrics:
             self._agreement.exchange({})
 
-    def gather(self, number: int) -> list[int]:
+    def gather_counts(self, number: int) -> list[int]:
         """Return a count of each rank, 0 for a rank that sends no count. Every rank must call this."""
         return [int(value) if math.isfinite(value) else 0 for value in self._agreement.gather(number)]
 
     @contextmanager
-    def unmeasured(self) -> Iterator[None]:
+    def exclude_from_metrics(self) -> Iterator[None]:
         """Keep a step out of the logged metrics and of torchmetrics, because its batch is a repeated one."""
         saved = [(metric, metric._copy_state_dict(), metric._update_count) for metric in self._states.metrics.values()]
-        self._logged.muted = True
+        self._logged.is_muted = True
         try:
             yield
         finally:
-            self._logged.muted = False
+            self._logged.is_muted = False
             for metric, state, count in saved:
                 for key, value in state.items():
                     setattr(metric, key, value)

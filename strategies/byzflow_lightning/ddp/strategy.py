@@ -22,14 +22,14 @@ from torch.nn.parallel import DistributedDataParallel
 from byzflow import Operator
 from byzflow.errors import ByzflowError, SpecError
 from byzflow_lightning.ddp import hooks
-from byzflow_lightning.ddp.failed_backward import Gradients
+from byzflow_lightning.ddp.failed_backward import BackwardTracker
 from byzflow_lightning.ddp.launchers import LAUNCHERS
-from byzflow_lightning.ddp.loaders import EvenLoader, Missing, SizedLoader, length_of
-from byzflow_lightning.ddp.reports import Reports
+from byzflow_lightning.ddp.loaders import EvenLoader, MissingBatch, SizedLoader, count_batches
+from byzflow_lightning.ddp.reports import AuditLogger
 from byzflow_lightning.ddp.run_agreement import RunAgreement
-from byzflow_lightning.packages import INSTALLED
+from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer import checks as refusals
-from byzflow_lightning.reducer.agreement import agreed
+from byzflow_lightning.reducer.agreement import combine_robustly
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.loss_scale import note_scaler
@@ -81,7 +81,7 @@ class RobustRanks(Base):
     reducer: RobustReducer
     max_errors: int
     _run_agreement: RunAgreement | None = None
-    _gradients: Gradients | None = None
+    _gradients: BackwardTracker | None = None
 
     def __init__(
         self,
@@ -109,15 +109,15 @@ class RobustRanks(Base):
         self._idle = 0  # training steps without any gradient, in a row
         self._sharded = False  # whether each step needs all ranks, as with FSDP
         self._batches: dict[Any, Any] = {}  # the last one of each stage
-        self._missing: Missing | None = None  # why the batch of this step is not a new one
+        self._missing: MissingBatch | None = None  # why the batch of this step is not a new one
         self._skips = False  # whether training_step returned None, as it may
         self._failed = 0  # evaluation steps with an error
         self._has_stepped = False  # whether any step of an optimizer went through this strategy
-        self._reports = Reports(self.reducer, model)
+        self._reports = AuditLogger(self.reducer, model)
         for name in EPOCH_ENDS:
-            hooks.wrap(model, name, self._with_epoch_agreement)
-        hooks.wrap(model, "on_train_batch_end", self._with_step_agreement)
-        hooks.wrap(model, "_on_before_batch_transfer", _unless_missing)
+            hooks.wrap_method(model, name, self._with_epoch_agreement)
+        hooks.wrap_method(model, "on_train_batch_end", self._with_step_agreement)
+        hooks.wrap_method(model, "_on_before_batch_transfer", _unless_missing)
 
     def setup(self, trainer: Any) -> None:
         """Reject unsupported settings, and replace DDP's reduction."""
@@ -129,10 +129,10 @@ class RobustRanks(Base):
         self._sharded = is_sharded(self.model)
         if fits:
             refusals.check_optimizers(trainer.optimizers)
-            self.reducer.attach(self.model, overlap=refusals.overlaps(trainer))
+            self.reducer.attach(self.model, overlap=refusals.can_overlap(trainer))
             self.reducer.load_slots(trainer.optimizers)
             if isinstance(self.model, DistributedDataParallel):
-                self._gradients = Gradients(self.model)
+                self._gradients = BackwardTracker(self.model)
             for buffers in self.reducer.buffers():  # under manual optimization, Lightning's DDP does not send them
                 buffers.shared &= bool(self.f or trainer.lightning_module.automatic_optimization)
         self._release_metrics()
@@ -158,7 +158,7 @@ class RobustRanks(Base):
         dataloader = super().process_dataloader(dataloader)
         if self._run_agreement is None:  # a program that loads its data before the Trainer runs
             return dataloader
-        trainer, gather, own = self._module.trainer, self._run.gather, length_of(dataloader)
+        trainer, gather, own = self._module.trainer, self._run.gather_counts, count_batches(dataloader)
         if trainer.predicting and not self._sharded:
             return dataloader
         lengths = gather(own)
@@ -172,8 +172,10 @@ class RobustRanks(Base):
             return SizedLoader(dataloader, own or int(any(lengths)), bool)  # without a batch, it would skip the hooks
         f = 0 if trainer.evaluating or trainer.sanity_checking else self.f
         if max(lengths) < 0:
-            return EvenLoader(dataloader, None, lambda more: sum(count > 0 for count in self._run.gather(more)) > f)
-        length = int(agreed(lengths, len(lengths), f, "max"))
+            return EvenLoader(
+                dataloader, None, lambda more: sum(count > 0 for count in self._run.gather_counts(more)) > f
+            )
+        length = int(combine_robustly(lengths, len(lengths), f, "max"))
         if self.is_global_zero and len(set(lengths)) > 1:
             log.warning("ranks have %s batches: all make %d steps, without a gradient where data lack", lengths, length)
         return SizedLoader(dataloader, length, bool)
@@ -208,12 +210,12 @@ class RobustRanks(Base):
         trainer = self._module.trainer
         if trainer.predicting or self._run_agreement is None:
             return super().batch_to_device(batch, *args, **kwargs)
-        if not isinstance(batch, Missing):
+        if not isinstance(batch, MissingBatch):
             try:
                 batch = self._batches[trainer.state.stage] = super().batch_to_device(batch, *args, **kwargs)
             except Exception as error:
-                batch = Missing.by(error)
-        self._missing = batch if isinstance(batch, Missing) else None
+                batch = MissingBatch.from_error(error)
+        self._missing = batch if isinstance(batch, MissingBatch) else None
         return self._batches.get(trainer.state.stage, batch)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
@@ -236,7 +238,7 @@ class RobustRanks(Base):
             if own is not None:
                 vars(module)["training_step"] = own
         if not module.automatic_optimization:
-            self._run.agree(on_step=True)
+            self._run.agree_on_metrics(on_step=True)
             if not self._has_stepped and self.reducer.record.steps:  # it steps past Lightning's wrapper
                 self._reports.log_step(self.reducer.audit)
         return output
@@ -259,11 +261,11 @@ class RobustRanks(Base):
 
     def _run_whole_step(self, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         """Run a step that communicates within itself, so that an error must end the run."""
-        if isinstance(batch, Missing):
+        if isinstance(batch, MissingBatch):
             raise batch.__cause__ or batch
         if self._missing is not None:
             self._no_gradient(self._missing)
-        with nullcontext() if self._missing is None else self._run.unmeasured():
+        with nullcontext() if self._missing is None else self._run.exclude_from_metrics():
             output = step(batch, *args, **kwargs)
         if output is None and self._module.automatic_optimization:
             raise ByzflowError("training_step returned None: with FSDP, each rank must always return a loss")
@@ -273,11 +275,11 @@ class RobustRanks(Base):
         """Log the error, and end the run after too many in a row."""
         clear_frames(error.__traceback__)  # which hold the activations
         self._run.note_failure()
-        if isinstance(error, Missing):
+        if isinstance(error, MissingBatch):
             error = error.__cause__ if isinstance(error.__cause__, Exception) else error
         self._error = error
         self._errors += 1
-        if self._errors > self.max_errors and not isinstance(error, Missing):  # data that end are no error
+        if self._errors > self.max_errors and not isinstance(error, MissingBatch):  # data that end are no error
             log.error("rank %d ends the run after %d errors in a row", self.global_rank, self._errors)
             raise error
         if self._errors.bit_count() == 1:  # the 1st, 2nd, 4th ... of a row
@@ -294,9 +296,9 @@ class RobustRanks(Base):
     def _evaluated(self, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         missing, self._missing, output = self._missing, None, None
         if self._sharded:  # an error ends the run: the other ranks wait for this one
-            if isinstance(batch, Missing):
+            if isinstance(batch, MissingBatch):
                 raise batch.__cause__ or batch
-            with nullcontext() if missing is None else self._run.unmeasured():
+            with nullcontext() if missing is None else self._run.exclude_from_metrics():
                 return step(batch, *args, **kwargs)
         error = missing and missing.__cause__
         if missing is None:
@@ -330,10 +332,10 @@ class RobustRanks(Base):
         """Run a backward pass. If it fails, this rank has no gradient, and continues with the others."""
         module, errors = self._module, self._errors
         if module.automatic_optimization:
-            self._run.serve_metrics()
+            self._run.send_metric_states()
         sound = self.reducer.sound and self._missing is None
         if self._gradients is not None:
-            self._gradients.begin()
+            self._gradients.begin_backward()
         try:
             closure_loss = super().backward(closure_loss, *args, **kwargs)
         except Exception as error:
@@ -341,11 +343,11 @@ class RobustRanks(Base):
                 raise
             self._no_gradient(error)
             self.reducer.sound = False
-            self._gradients.complete(closure_loss)
+            self._gradients.fill_missing_gradients(closure_loss)
         if sound and errors == self._errors:
             self._errors = 0
         if module.automatic_optimization and module.trainer.fit_loop._should_accumulate():
-            self._run.agree(on_step=True)  # callbacks read the metrics, though no optimizer steps
+            self._run.agree_on_metrics(on_step=True)  # callbacks read the metrics, though no optimizer steps
         return closure_loss
 
     def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **kwargs: Any) -> Any:
@@ -368,10 +370,12 @@ class RobustRanks(Base):
             raise error  # no rank has a gradient: it is the program
         self._idle = self._idle + 1 if audit.skipped and scale <= 1 else 0
         checked = self._idle and self._idle % self.max_errors == 0
-        if checked and self._run.gather(self._skips).count(0) > self.f:  # so that f ranks alone cannot end the run
+        if (
+            checked and self._run.gather_counts(self._skips).count(0) > self.f
+        ):  # so that f ranks alone cannot end the run
             why = "the loss or the gradient is NaN or Inf"
             raise ByzflowError(f"no rank had a usable gradient in {self._idle} steps in a row: {why}")
-        self._run.agree(on_step=True)
+        self._run.agree_on_metrics(on_step=True)
         self._reports.log_step(audit, optimizer)
 
     # Agreement
@@ -381,26 +385,26 @@ class RobustRanks(Base):
         self._missing = None
         hook(*args, **kwargs)
         if self._run_agreement is not None:
-            self._run.agree(on_step=True)
-            self._run.forget_estimates()
+            self._run.agree_on_metrics(on_step=True)
+            self._run.clear_estimates()
 
     def _with_epoch_agreement(self, hook: Callable[[], Any]) -> None:
         """Run a hook at the end of an epoch. Before and after it, agree on the metrics that were logged."""
         if self._run_agreement is None:
             hook()
             return
-        self._run.agree(on_step=False)
+        self._run.agree_on_metrics(on_step=False)
         hook()
-        self._run.agree(on_step=False)
-        self._run.forget_estimates()
+        self._run.agree_on_metrics(on_step=False)
+        self._run.clear_estimates()
         if self._module.trainer.training:
             self._agree_on_buffers()
-            self._reports.log_epoch(self.f)
+            self._reports.log_epoch_summary(self.f)
 
     def _agree_on_buffers(self) -> None:
         """Agree on buffers that have changed since the backward pass, before they are evaluated or saved."""
         for buffers in self.reducer.buffers() if self._module.trainer.state.fn == "fit" else ():
-            buffers.agree()
+            buffers.agree_on_values()
 
     def on_validation_start(self) -> None:
         """Let all ranks validate the same model."""
@@ -428,10 +432,10 @@ class RobustRanks(Base):
             self._gradients.release()
         if self._run_agreement is not None:  # not so in a process that spawns the ranks, or after a refusal
             self._batches.clear()
-            self._reports.log_training()
+            self._reports.log_mean_weights()
         self._release_metrics()
         if self.lightning_module is not None:
-            hooks.unwrap(self.lightning_module)
+            hooks.unwrap_methods(self.lightning_module)
         super().teardown()
 
     def _release_metrics(self) -> None:
@@ -441,13 +445,13 @@ class RobustRanks(Base):
 
 
 def _unless_missing(hook: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
-    return batch if isinstance(batch, Missing) else hook(batch, *args, **kwargs)
+    return batch if isinstance(batch, MissingBatch) else hook(batch, *args, **kwargs)
 
 
 STRATEGIES: dict[type, type] = {}
 """DDPStrategy of each installed Lightning package -> its robust version."""
 
-for package in INSTALLED:
+for package in INSTALLED_PACKAGES:
     strategies = import_module(f"{package}.strategies")
     made = type("RobustDDPStrategy", (RobustRanks, strategies.DDPStrategy), {"__doc__": RobustRanks.__doc__})
     made.__module__, made.__qualname__ = __name__, f"RobustDDPStrategy_{package.partition('.')[0]}"

@@ -13,8 +13,9 @@ from torch.optim import LBFGS, Optimizer
 
 from byzflow.errors import SpecError
 from byzflow_lightning import batches
-from byzflow_lightning.flower import optimizer_state as optimizer_memory
+from byzflow_lightning.flower import optimizer_state
 from byzflow_lightning.packages import Callback
+from byzflow_lightning.reducer.gradient_buffer import list_trainable_parameters
 
 
 class LoadArrays(Callback):
@@ -38,7 +39,7 @@ class LoadOptimizers(Callback):
         self.record = record
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
-        optimizer_memory.load(self.record, trainer.optimizers)
+        optimizer_state.load_optimizer_states(self.record, trainer.optimizers)
 
 
 class ProximalTerm(Callback):
@@ -51,7 +52,7 @@ class ProximalTerm(Callback):
         if not (isinstance(mu, int | float) and 0 <= mu < math.inf):
             raise SpecError(f"proximal-mu must be a finite number >= 0, got {mu!r}: correct the server's strategy")
         self.mu = float(mu)
-        self._start: dict[Tensor, Tensor] = {}
+        self._initial_weights: dict[Tensor, Tensor] = {}
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         if any(isinstance(optimizer, LBFGS) for optimizer in trainer.optimizers):
@@ -59,26 +60,27 @@ class ProximalTerm(Callback):
                 "LBFGS reads the loss, which lacks FedProx's term: add the term in training_step, and pass "
                 "client_app(proximal=False)"
             )
-        self._start = {p: p.detach().clone() for p in pl_module.parameters() if not torch.nn.parameter.is_lazy(p)}
+        is_lazy = torch.nn.parameter.is_lazy
+        self._initial_weights = {p: p.detach().clone() for p in pl_module.parameters() if not is_lazy(p)}
 
     @torch.no_grad()
     def on_before_optimizer_step(self, trainer: Any, pl_module: Any, optimizer: Optimizer) -> None:
-        parameters = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
+        parameters = list_trainable_parameters(optimizer)
         if all(parameter.grad is None for parameter in parameters):  # the module skipped this batch
             return
         scaler, strength = getattr(trainer.precision_plugin, "scaler", None), self.mu
         if scaler is not None and getattr(optimizer, "_step_supports_amp_scaling", False):
             strength *= scaler.get_scale()  # a fused optimizer unscales the gradients later
         for parameter in parameters:
-            if parameter not in self._start:
-                self._start[parameter] = parameter.detach().clone()
-            pull = (parameter - self._start[parameter]) * strength
+            if parameter not in self._initial_weights:
+                self._initial_weights[parameter] = parameter.detach().clone()
+            proximal_grad = (parameter - self._initial_weights[parameter]) * strength
             if parameter.grad is None:
-                parameter.grad = pull
+                parameter.grad = proximal_grad
             elif parameter.grad.is_sparse:
-                parameter.grad = parameter.grad + pull.sparse_mask(parameter.grad.coalesce())
+                parameter.grad = parameter.grad + proximal_grad.sparse_mask(parameter.grad.coalesce())
             else:
-                parameter.grad += pull
+                parameter.grad += proximal_grad
 
 
 class SampleCounter(Callback):
@@ -90,7 +92,7 @@ class SampleCounter(Callback):
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         if trainer.current_epoch == 0:
-            self.training_samples += self._size(batch, batch_idx, trainer.train_dataloader)
+            self.training_samples += self._count_samples(batch, batch_idx, trainer.train_dataloader)
 
     def on_validation_batch_start(
         self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int, dataloader_idx: int = 0
@@ -99,10 +101,10 @@ class SampleCounter(Callback):
             loaders = trainer.val_dataloaders
             loaders = list(loaders.values()) if isinstance(loaders, Mapping) else loaders
             loader = loaders[dataloader_idx] if isinstance(loaders, list | tuple) else loaders
-            self.validation_samples += self._size(batch, batch_idx, loader)
+            self.validation_samples += self._count_samples(batch, batch_idx, loader)
 
-    def _size(self, batch: Any, batch_idx: int, loader: Any) -> int:
-        """Return the samples of a batch. If the shapes of its tensors do not tell them, its DataLoader may."""
+    def _count_samples(self, batch: Any, batch_idx: int, loader: Any) -> int:
+        """Ask the DataLoader if the shapes of the batch's tensors do not show the number of samples."""
         if self.count is not batches.size:
             return self.count(batch)
         try:
@@ -130,15 +132,15 @@ class TrainingMetrics(Callback):
         self._validation_names: set[str] = set()
 
     def on_train_batch_end(self, trainer: Any, *arguments: Any, **keywords: Any) -> None:
-        self._training |= _metrics_of_running_loop(trainer)
+        self._training |= _get_loop_metrics(trainer)
 
     def on_validation_batch_end(self, trainer: Any, *arguments: Any, **keywords: Any) -> None:
-        self._validation_names |= _metrics_of_running_loop(trainer).keys()
+        self._validation_names |= _get_loop_metrics(trainer).keys()
 
     on_train_epoch_end = on_train_batch_end
     on_validation_end = on_validation_batch_end
 
-    def collect(self, trainer: Any) -> dict[str, Any]:
+    def collect_metrics(self, trainer: Any) -> dict[str, Any]:
         """Return the last value of each metric that the training logged."""
         if self.keep_validation:
             return dict(trainer.callback_metrics)
@@ -146,5 +148,5 @@ class TrainingMetrics(Callback):
         return metrics | {name: value for name, value in self._training.items() if name in self._validation_names}
 
 
-def _metrics_of_running_loop(trainer: Any) -> dict[str, Any]:
+def _get_loop_metrics(trainer: Any) -> dict[str, Any]:
     return dict(trainer._logger_connector.metrics["callback"])

@@ -17,13 +17,13 @@ from byzflow.learning.randomness import random_numbers, seed_of
 from byzflow_flower.mods import MODS, ClientAppCallable, Mod, byzantine, send, wants_label_flip
 from byzflow_flower.robust.replies import only_record
 from byzflow_lightning import batches
-from byzflow_lightning.flower import optimizer_state as optimizer_memory
+from byzflow_lightning.flower import optimizer_state
 from byzflow_lightning.flower.callbacks import LoadArrays, LoadOptimizers, ProximalTerm, SampleCounter, TrainingMetrics
-from byzflow_lightning.flower.silent_trainers import QuietTrainers, random_state, silence
+from byzflow_lightning.flower.silent_trainers import SilentTrainerFactory, seed_random_state, silence
 
-Buffers = Literal["send", "received", "local"]
+BufferPolicy = Literal["send", "received", "local"]
 Config = dict[str, Any]
-OPTIMIZER, BUFFERS = "byzflow-optimizer", "byzflow-buffers"  # records in the client's own state
+OPTIMIZER_RECORD, BUFFERS_RECORD = "byzflow-optimizer", "byzflow-buffers"  # records in the client's own state
 
 
 def client_app(
@@ -34,7 +34,7 @@ def client_app(
     keep_optimizer: bool = False,
     proximal: bool = True,
     deltas: bool = False,
-    buffers: Buffers = "send",
+    buffers: BufferPolicy = "send",
     attack: str | Mod | None = None,
     f: int | str = 0,
     poison: Callable[[Any], Any] | None = None,
@@ -74,37 +74,37 @@ def client_app(
     buffers : handling of arrays that are no parameters, such as BatchNorm's statistics. "send" sends those of the
         trained model. "received" sends the received ones back, so that they reveal nothing about this node's data.
         "local" does so too, and this node trains and evaluates with its own buffers.
-    attack : attack of the malicious clients: a mod of `byzflow_flower.mods`, its name, or an attack on a client's own
-        update.
+    attack : attack of the malicious clients: a mod of `byzflow_flower.mods`, its name, or an attack on the own update.
     f : number of malicious clients, which have the partition ids 0 to f - 1; or the name of a key in the run-config.
     poison : function from a batch to a poisoned batch, for `label_flip`.
-    seed : seed of the random numbers, which also depend on the round and the partition. None leaves random numbers
-        alone.
+    seed : seed of the random numbers, which also depend on the round and the partition. None sets no seed.
     count : function that returns the number of samples in a batch, for `num-examples`.
     mods : further mods, which run outside of all others.
 
     Raises
     ------
-    SpecError : an option or the attack is not valid, or label_flip is used without `poison`.
+    SpecError : an option or the attack is invalid, or label_flip is used without `poison`.
     """
     if buffers not in ("send", "received", "local"):
         raise SpecError(f"buffers must be 'send', 'received' or 'local', got {buffers!r}")
-    make_module, make_datamodule = _with_config("module", module), _with_config("datamodule", datamodule)
-    make_options = _with_config("trainer", trainer) if callable(trainer) else None
-    fixed_trainers = None if callable(trainer) else _trainers({} if trainer is None else trainer)
-    attack_mods = [] if attack is None else [byzantine(_mod(attack, poison), f)]
-    app = ClientApp(mods=[*mods, *([_as_deltas] if deltas else []), *attack_mods])
+    make_module, make_datamodule = _adapt_factory("module", module), _adapt_factory("datamodule", datamodule)
+    make_options = _adapt_factory("trainer", trainer) if callable(trainer) else None
+    fixed_trainers = None if callable(trainer) else _make_cpu_trainers({} if trainer is None else trainer)
+    attack_mods = [] if attack is None else [byzantine(_resolve_attack_mod(attack, poison), f)]
+    app = ClientApp(mods=[*mods, *([_reply_with_deltas] if deltas else []), *attack_mods])
 
-    def trainers_for(context: Context, config: Config) -> QuietTrainers:
-        return fixed_trainers or _trainers(make_options(context, config) if make_options else {})
+    def get_trainers(context: Context, config: Config) -> SilentTrainerFactory:
+        return fixed_trainers or _make_cpu_trainers(make_options(context, config) if make_options else {})
 
-    def prepare(message: Message, context: Context, trainers: QuietTrainers) -> tuple[Any, Any, SampleCounter]:
+    def prepare_module(
+        message: Message, context: Context, trainers: SilentTrainerFactory
+    ) -> tuple[Any, Any, SampleCounter]:
         """Return the module with the received arrays (and this node's own buffers), its Trainer, and their counter."""
-        net = make_module(context, _config(message))
-        local_trainer = trainers.for_module(net)
+        net = make_module(context, _read_config(message))
+        local_trainer = trainers.make_trainer(net)
         arrays = only_record(message, ArrayRecord)[1].to_torch_state_dict()
-        if buffers == "local" and BUFFERS in context.state:
-            arrays |= context.state.array_records[BUFFERS].to_torch_state_dict()
+        if buffers == "local" and BUFFERS_RECORD in context.state:
+            arrays |= context.state.array_records[BUFFERS_RECORD].to_torch_state_dict()
         if arrays.keys() - net.state_dict().keys():  # `setup` or `configure_model` may still add these layers
             local_trainer.callbacks.insert(0, LoadArrays(arrays))
         else:
@@ -117,69 +117,68 @@ def client_app(
     def train(message: Message, context: Context) -> Message:
         if wants_label_flip(message) and poison is None:
             raise SpecError("label_flip needs client_app(poison=...), a function that flips a batch's labels")
-        config, (record_name, record) = _config(message), only_record(message, ArrayRecord)
-        with silence(), random_state(seed, *_round_and_partition(config, context)):
-            round_seed, trainers = torch.initial_seed(), trainers_for(context, config)
-            net, local_trainer, counter = prepare(message, context, trainers)
+        config, (record_name, record) = _read_config(message), only_record(message, ArrayRecord)
+        with silence(), seed_random_state(seed, *_get_round_and_partition(config, context)):
+            round_seed, trainers = torch.initial_seed(), get_trainers(context, config)
+            net, local_trainer, counter = prepare_module(message, context, trainers)
             asks_for_validation = "limit_val_batches" in trainers.options
             if seed is not None and not asks_for_validation:
                 _isolate_validation(local_trainer, round_seed)
             training_metrics = TrainingMetrics(keep_validation=asks_for_validation)
             local_trainer.callbacks.append(training_metrics)
-            if keep_optimizer and OPTIMIZER in context.state:
-                local_trainer.callbacks.append(LoadOptimizers(context.state.array_records[OPTIMIZER]))
+            if keep_optimizer and OPTIMIZER_RECORD in context.state:
+                local_trainer.callbacks.append(LoadOptimizers(context.state.array_records[OPTIMIZER_RECORD]))
             if proximal and (mu := config.get("proximal-mu", config.get("proximal_mu", 0.0))):
                 local_trainer.callbacks.append(ProximalTerm(mu))
             if wants_label_flip(message):
-                _poison(net, poison)
+                _poison_training_step(net, poison)
             local_trainer.fit(net, datamodule=make_datamodule(context, config))
             if keep_optimizer:
-                context.state[OPTIMIZER] = optimizer_memory.save(local_trainer.optimizers)
+                context.state[OPTIMIZER_RECORD] = optimizer_state.save_optimizer_states(local_trainer.optimizers)
         received = record.to_torch_state_dict()
         # A precision such as "bf16-true" converts the module, but the server expects its own dtypes.
         arrays = {name: t.detach().to("cpu", received.get(name, t).dtype) for name, t in net.state_dict().items()}
         if buffers != "send":
             names = arrays.keys() - dict(net.named_parameters(remove_duplicate=False)).keys()
             if buffers == "local":
-                context.state[BUFFERS] = ArrayRecord({name: arrays[name] for name in arrays if name in names})
+                context.state[BUFFERS_RECORD] = ArrayRecord({name: arrays[name] for name in arrays if name in names})
             arrays |= {name: array for name, array in received.items() if name in names}
-        metrics = _metric_record(training_metrics.collect(local_trainer), counter.training_samples)
+        metrics = _make_metric_record(training_metrics.collect_metrics(local_trainer), counter.training_samples)
         return Message(RecordDict({record_name: ArrayRecord(arrays), "metrics": metrics}), reply_to=message)
 
     @app.evaluate()
     def evaluate(message: Message, context: Context) -> Message:
-        config = _config(message)
-        with silence(), random_state(seed, *_round_and_partition(config, context)):
-            net, local_trainer, counter = prepare(message, context, trainers_for(context, config))
+        config = _read_config(message)
+        with silence(), seed_random_state(seed, *_get_round_and_partition(config, context)):
+            net, local_trainer, counter = prepare_module(message, context, get_trainers(context, config))
             local_trainer.validate(net, datamodule=make_datamodule(context, config), verbose=False)
-        metrics = _metric_record(local_trainer.callback_metrics, counter.validation_samples)
+        metrics = _make_metric_record(local_trainer.callback_metrics, counter.validation_samples)
         return Message(RecordDict({"metrics": metrics}), reply_to=message)
 
     return app
 
 
-def _with_config(name: str, function: Callable[..., Any]) -> Callable[[Context, Config], Any]:
+def _adapt_factory(name: str, function: Callable[..., Any]) -> Callable[[Context, Config], Any]:
     """Return the user's function as one of context and config. It gets the config if it requires two arguments."""
     if not callable(function) or isinstance(function, nn.Module):
         raise SpecError(f"{name} must be a function, got a {type(function).__name__}: pass lambda context: ...")
     try:
-        inspect.signature(function).bind(None)
+        signature = inspect.signature(function)
+        signature.bind(None)
     except TypeError:
         try:
             inspect.signature(function).bind(None, None)
         except TypeError:
-            raise SpecError(
-                f"{name} must take (context) or (context, config), got {inspect.signature(function)}"
-            ) from None
+            raise SpecError(f"{name} must take (context) or (context, config), got {signature}") from None
         return lambda context, config: function(context, dict(config))
     except ValueError:  # a built-in function has no signature
         pass
     return lambda context, config: function(context)
 
 
-def _trainers(options: Mapping[str, Any]) -> QuietTrainers:
+def _make_cpu_trainers(options: Mapping[str, Any]) -> SilentTrainerFactory:
     """Return Trainers on the CPU that train for one epoch, unless the options say otherwise."""
-    trainers = QuietTrainers(options)
+    trainers = SilentTrainerFactory(options)
     trainers.options.setdefault("accelerator", "cpu")
     kinds = {kind.__name__ for callback in trainers.options["callbacks"] for kind in type(callback).__mro__}
     has_length = (
@@ -202,16 +201,16 @@ def _isolate_validation(trainer: Any, round_seed: int) -> None:
     loop = trainer.fit_loop.epoch_loop.val_loop
     validate = loop.run
 
-    def validate_apart() -> Any:
+    def validate_with_own_seed() -> Any:
         if torch.initial_seed() != round_seed:
             return validate()
         with random_numbers(seed_of(round_seed, "validation", trainer.global_step)):
             return validate()
 
-    loop.run = validate_apart
+    loop.run = validate_with_own_seed
 
 
-def _metric_record(logged: Mapping[str, Any], samples: int) -> MetricRecord:
+def _make_metric_record(logged: Mapping[str, Any], samples: int) -> MetricRecord:
     numbers = {name: float(value) for name, value in logged.items() if _is_number(value)}
     return MetricRecord({**numbers, "num-examples": samples})
 
@@ -220,8 +219,7 @@ def _is_number(value: Any) -> bool:
     return value.numel() == 1 if isinstance(value, Tensor) else isinstance(value, int | float)
 
 
-def _mod(attack: str | Mod, poison: Any) -> Mod:
-    """Return the mod of an attack that is given as a mod, a name or an operator string."""
+def _resolve_attack_mod(attack: str | Mod, poison: Any) -> Mod:
     if not isinstance(attack, str):
         return attack
     name = attack.replace("-", "_")
@@ -230,35 +228,34 @@ def _mod(attack: str | Mod, poison: Any) -> Mod:
     return MODS[name] if name in MODS else send(attack)
 
 
-def _poison(net: Any, poison: Any) -> None:
-    """Make the module train on poisoned batches."""
+def _poison_training_step(net: Any, poison: Any) -> None:
     step = net.training_step
 
     @wraps(step)
-    def poisoned(batch: Any, *rest: Any) -> Any:
+    def run_poisoned_step(batch: Any, *rest: Any) -> Any:
         return step(poison(batch), *rest)
 
-    net.training_step = poisoned
+    net.training_step = run_poisoned_step
 
 
-def _as_deltas(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-    """Replace the weights in a reply by their change; buffers stay as they are. This is a mod."""
+def _reply_with_deltas(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+    """Replace the weights in a reply by their change; buffers do not change. This is a mod."""
     received = only_record(message, ArrayRecord)[1]
     reply = call_next(message, context)
     if reply.has_content() and message.metadata.message_type.split(".")[0] == "train":
         name, record = only_record(reply, ArrayRecord)
         before, after = received.to_torch_state_dict(), record.to_torch_state_dict()
-        changed = {k: v - before[k] if v.is_floating_point() else v for k, v in after.items()}
-        reply.content[name] = ArrayRecord(changed)
+        deltas = {k: v - before[k] if v.is_floating_point() else v for k, v in after.items()}
+        reply.content[name] = ArrayRecord(deltas)
     return reply
 
 
-def _config(message: Message) -> Config:
+def _read_config(message: Message) -> Config:
     """Return the entries of the message's config records. Of equal keys, the first counts."""
     records = [record for record in message.content.values() if isinstance(record, ConfigRecord)]
     return {key: value for record in reversed(records) for key, value in record.items()}
 
 
-def _round_and_partition(config: Config, context: Context) -> tuple[int, int]:
-    """Return the round and the partition, each 0 if the message or the node does not give it."""
+def _get_round_and_partition(config: Config, context: Context) -> tuple[int, int]:
+    """Return the round and the partition, each 0 if it is missing."""
     return int(config.get("server-round", 0)), int(context.node_config.get("partition-id", 0))

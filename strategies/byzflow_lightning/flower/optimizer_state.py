@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from byzflow.errors import SpecError
 
 
-def save(optimizers: Sequence[Optimizer]) -> ArrayRecord:
+def save_optimizer_states(optimizers: Sequence[Optimizer]) -> ArrayRecord:
     """Return the state of the optimizers as arrays named optimizer/parameter/kind/name.
 
     Raises SpecError if the state holds anything but tensors and numbers.
@@ -24,8 +24,8 @@ def save(optimizers: Sequence[Optimizer]) -> ArrayRecord:
             for name, value in state.items():
                 if not isinstance(value, Tensor | bool | int | float):
                     raise SpecError(
-                        f"{type(optimizer).__name__} remembers {name}, a {type(value).__name__}: keep_optimizer can "
-                        "carry tensors and numbers only, leave it out"
+                        f"{type(optimizer).__name__} stores {name}, a {type(value).__name__}: keep_optimizer can "
+                        "carry tensors and numbers only, so set it to False"
                     )
                 kind = "tensor" if isinstance(value, Tensor) else "number"
                 dtype = torch.float64 if isinstance(value, float) else None
@@ -33,12 +33,12 @@ def save(optimizers: Sequence[Optimizer]) -> ArrayRecord:
     return ArrayRecord(arrays)
 
 
-def load(record: ArrayRecord, optimizers: Sequence[Optimizer]) -> None:
-    """Load a state that `save` returned. Learning rates and other settings do not change."""
+def load_optimizer_states(record: ArrayRecord, optimizers: Sequence[Optimizer]) -> None:
+    """Load a state that `save_optimizer_states` returned. Learning rates and other settings do not change."""
     states: list[dict[int, dict[str, Any]]] = [{} for _ in optimizers]
     for key, value in record.to_torch_state_dict().items():
         k, parameter, kind, name = key.split("/", 3)
         state = states[int(k)].setdefault(int(parameter), {})
         state[name] = value if kind == "tensor" else value.item()
-    for optimizer, remembered in zip(optimizers, states, strict=True):
-        optimizer.load_state_dict({**optimizer.state_dict(), "state": remembered})
+    for optimizer, restored in zip(optimizers, states, strict=True):
+        optimizer.load_state_dict({**optimizer.state_dict(), "state": restored})

@@ -20,11 +20,11 @@ from byzflow.learning.randomness import random_numbers
 from byzflow.operators import seeded
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
-TALKATIVE = ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
-SILENT: Mapping[str, Any] = {"logger": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
+LOGGER_NAMES = ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
+SILENT_OPTIONS: Mapping[str, Any] = {"logger": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
 
 
-class QuietTrainers:
+class SilentTrainerFactory:
     """Trainers with the same arguments, one for each use.
 
     They are copies, because a new Trainer searches all installed packages, which is slow. They write and print nothing,
@@ -34,13 +34,11 @@ class QuietTrainers:
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
-        from byzflow_lightning.packages import INSTALLED
+        from byzflow_lightning.packages import INSTALLED_PACKAGES
 
         if not isinstance(options, Mapping):
-            raise SpecError(
-                f"trainer must be the arguments of a Trainer, such as {{'max_steps': 20}}, got {type(options).__name__}"
-            )
-        arguments = inspect.signature(import_module(INSTALLED[0]).Trainer).parameters
+            raise SpecError(f"trainer must be the arguments of a Trainer, as a dict, got {type(options).__name__}")
+        arguments = inspect.signature(import_module(INSTALLED_PACKAGES[0]).Trainer).parameters
         for name in options.keys() - arguments.keys():
             similar = get_close_matches(str(name), arguments, n=1)
             advice = f"did you mean {similar[0]!r}?" if similar else "remove it"
@@ -49,29 +47,30 @@ class QuietTrainers:
         self.options = {**options, "callbacks": list(callbacks) if isinstance(callbacks, Sequence) else [callbacks]}
         self._templates: dict[str, Any] = {}
 
-    def for_module(self, module: Any) -> Any:
+    def make_trainer(self, module: Any) -> Any:
         """Return a Trainer from the package of the LightningModule, with copies of the callbacks.
 
         Raises ArgumentError if `module` is no LightningModule.
         """
-        package = package_of(module)
+        package = find_lightning_package(module)
         if package is None:
-            raise ArgumentError(f"module must give a LightningModule, got {type(module).__name__}")
+            raise ArgumentError(f"module must return a LightningModule, got {type(module).__name__}")
         if package not in self._templates:
-            self._templates[package] = self._build(import_module(package))
+            self._templates[package] = self._build_trainer(import_module(package))
         try:
             return copy.deepcopy(self._templates[package])
         except TypeError:  # a callback or logger holds a lock or an open file, so all Trainers share it
-            return self._build(import_module(package))
+            return self._build_trainer(import_module(package))
 
-    def _build(self, lightning: ModuleType) -> Any:
-        options = {**SILENT, **self.options, "callbacks": list(self.options["callbacks"])}  # a Trainer extends the list
+    def _build_trainer(self, lightning: ModuleType) -> Any:
+        callbacks = list(self.options["callbacks"])  # a Trainer extends the list
+        options = {**SILENT_OPTIONS, **self.options, "callbacks": callbacks}
         for switch, kind in (("enable_checkpointing", "Checkpoint"), ("enable_progress_bar", "ProgressBar")):
             if switch not in self.options:
-                options[switch] = any(isinstance(c, getattr(lightning.callbacks, kind)) for c in options["callbacks"])
+                options[switch] = any(isinstance(c, getattr(lightning.callbacks, kind)) for c in callbacks)
         trainer = lightning.Trainer(**options)
         if "logger" not in self.options and not trainer.barebones:
-            trainer.logger = _discarding_logger(lightning, trainer.default_root_dir)
+            trainer.logger = _make_discarding_logger(lightning, trainer.default_root_dir)
             trainer.enable_autolog_hparams = False
         return trainer
 
@@ -79,7 +78,9 @@ class QuietTrainers:
 def discard_output(trainer: Any, module: Any) -> None:
     """Let a Trainer write no logs and checkpoints, because another Trainer with the same arguments writes them."""
     if trainer.loggers:
-        trainer.logger = _discarding_logger(import_module(str(package_of(module))), trainer.default_root_dir)
+        trainer.logger = _make_discarding_logger(
+            import_module(str(find_lightning_package(module))), trainer.default_root_dir
+        )
     trainer.strategy.save_checkpoint = trainer.strategy.remove_checkpoint = lambda *arguments, **keywords: None
     for callback in trainer.checkpoint_callbacks:
         if getattr(callback, "save_last", None) == "link":
@@ -88,13 +89,13 @@ def discard_output(trainer: Any, module: Any) -> None:
         trainer.progress_bar_callback.disable()
 
 
-def package_of(module: Any) -> str | None:
+def find_lightning_package(module: Any) -> str | None:
     """Return the name of the package whose LightningModule this is; None for any other object."""
-    homes = [kind.__module__ for kind in type(module).__mro__ if kind.__name__ == "LightningModule"]
-    return next((package for package in PACKAGES for home in homes if home.startswith(f"{package}.")), None)
+    paths = [kind.__module__ for kind in type(module).__mro__ if kind.__name__ == "LightningModule"]
+    return next((package for package in PACKAGES for path in paths if path.startswith(f"{package}.")), None)
 
 
-def _discarding_logger(lightning: ModuleType, folder: str) -> Any:
+def _make_discarding_logger(lightning: ModuleType, folder: str) -> Any:
     """Return a logger that writes nothing. `LearningRateMonitor` and modules that use `self.logger` need one."""
     base = lightning.loggers.logger.DummyLogger
 
@@ -107,7 +108,7 @@ def _discarding_logger(lightning: ModuleType, folder: str) -> Any:
 @contextmanager
 def silence() -> Iterator[None]:
     """Silence Lightning's messages and warnings, except for errors."""
-    loggers = [logging.getLogger(name) for name in TALKATIVE]
+    loggers = [logging.getLogger(name) for name in LOGGER_NAMES]
     levels = [logger.level for logger in loggers]
     for logger in loggers:
         logger.setLevel(logging.ERROR)
@@ -122,15 +123,15 @@ def silence() -> Iterator[None]:
 
 
 @contextmanager
-def random_state(seed: int | None, *where: int) -> Iterator[None]:
-    """Make the global random numbers of torch, numpy and Python depend on `seed` and `where` alone.
+def seed_random_state(seed: int | None, *counters: int) -> Iterator[None]:
+    """Make the global random numbers of torch, numpy and Python depend on `seed` and `counters` alone.
 
     Afterwards their old state is restored. A seed of None changes nothing.
     """
     if seed is None:
         yield
         return
-    for number in where:
+    for number in counters:
         seed = int(torch.randint(2**62, (), generator=seeded(seed, "client_app", number)))
     with random_numbers(seed):
         yield

@@ -24,7 +24,7 @@ from byzflow.learning.randomness import random_numbers
 from byzflow_lightning.flower.silent_trainers import silence
 
 Command = Literal["train", "finish", "abort"]
-LIMITS = ("max_steps", "max_epochs", "estimated_stepping_batches")
+LIMIT_PROPERTIES = ("max_steps", "max_epochs", "estimated_stepping_batches")
 
 
 class _Aborted(BaseException):
@@ -70,15 +70,17 @@ class PausedFit:
         self.has_limit = trainer.max_steps != -1 or trainer.max_epochs is not None or bool(timers)
         if not self.has_limit:
             trainer.fit_loop.max_epochs, trainer.fit_loop.epoch_loop.max_steps = -1, planned_steps or -1
-        loops = ((trainer.fit_loop, _FitLoop), (trainer.fit_loop.epoch_loop, _EpochLoop), (trainer, _Trainer))
-        for part, mixin in loops:
-            part.__class__, part.paused_fit = _with_mixin(part.__class__, mixin), self
+        mixins = ((trainer.fit_loop, _FitLoopMixin), (trainer.fit_loop.epoch_loop, _EpochLoopMixin))
+        for part, mixin in (*mixins, (trainer, _TrainerMixin)):
+            part.__class__, part.paused_fit = _make_mixin_subclass(part.__class__, mixin), self
         arguments = {"datamodule" if is_datamodule(data) else "train_dataloaders": data}
         if state is not None:
             trainer.strategy.load_checkpoint = lambda *path, **options: state["checkpoint"]
             arguments["ckpt_path"] = "checkpoint of the federation"
-        self._thread = threading.Thread(target=self._fit, args=(module, arguments), name="byzflow-peer", daemon=True)
-        self._switch(None)
+        self._thread = threading.Thread(
+            target=self._run_fit, args=(module, arguments), name="byzflow-peer", daemon=True
+        )
+        self._run_thread_until_pause(None)
 
     def train(self, steps: int) -> None:
         """Train for so many optimizer steps, or batches of manual optimization, unless the fit ends before.
@@ -89,12 +91,12 @@ class PausedFit:
             raise self.failure
         self._remaining_steps = steps
         if not self._is_over:
-            self._switch("train")
+            self._run_thread_until_pause("train")
 
     def finish(self) -> None:
         """End the fit as `max_steps` would, with its last hooks."""
         if self._is_waiting:
-            self._switch("finish")
+            self._run_thread_until_pause("finish")
             self._thread.join()
         self.abort()
 
@@ -121,16 +123,16 @@ class PausedFit:
             "random": self._random_state,
             "epoch_start": self._epoch_start,
             "fetched": self._fetched,
-            "generators": [generator.get_state() for generator in self._generators()],
+            "generators": [generator.get_state() for generator in self._list_loader_generators()],
             "grads": {name: parameter.grad for name, parameter in manual if parameter.grad is not None},
             "metrics": dict(trainer.callback_metrics),
             "should_stop": trainer.should_stop,
             "accumulate_grad_batches": trainer.accumulate_grad_batches,
         }
 
-    # ------------------------------------------------------------------ switching between caller and thread
+    # Switching between the caller and the thread
 
-    def _switch(self, command: Command | None) -> None:
+    def _run_thread_until_pause(self, command: Command | None) -> None:
         """Let the thread run with its own random numbers, until it pauses or ends."""
         with silence(), random_numbers(self.seed):
             if self._random_state is not None:
@@ -151,7 +153,7 @@ class PausedFit:
         if error is not None:
             raise error
 
-    def _fit(self, module: Any, arguments: Mapping[str, Any]) -> None:
+    def _run_fit(self, module: Any, arguments: Mapping[str, Any]) -> None:
         try:
             self.trainer.fit(module, **arguments)
         except _Aborted:
@@ -161,8 +163,8 @@ class PausedFit:
         self._is_over = True
         self._answers.put(self.failure)
 
-    def pause(self, error: Exception | None = None) -> bool:
-        """Wait in the thread if no steps remain. Return whether the fit shall end."""
+    def pause_if_no_steps_remain(self, error: Exception | None = None) -> bool:
+        """Wait in the thread for the next command. Return whether the fit shall end."""
         if self._remaining_steps <= 0 and not self._is_finishing:
             self._answers.put(error)
             command = self._commands.get()
@@ -171,10 +173,10 @@ class PausedFit:
             self._is_finishing = command == "finish"
         return self._is_finishing
 
-    # ------------------------------------------------------------------ called by the loops
+    # Called by the loops
 
     @contextmanager
-    def without_planned_limits(self) -> Iterator[None]:
+    def hide_planned_limits(self) -> Iterator[None]:
         """Hide the planned length from the loops. A later run may resume this one, so only `finish` ends the fit."""
         fit_loop, epoch_loop = self.trainer.fit_loop, self.trainer.fit_loop.epoch_loop
         limits = fit_loop.max_epochs, epoch_loop.max_steps
@@ -186,11 +188,10 @@ class PausedFit:
             fit_loop.max_epochs, epoch_loop.max_steps = limits
 
     @property
-    def resumes_within_epoch(self) -> bool:
-        """Whether the loops still have to go to a place within an epoch."""
+    def is_resuming_mid_epoch(self) -> bool:
         return self._restored is not None and self._restored["fetched"] > 0
 
-    def take_over_state(self) -> None:
+    def restore_loop_state(self) -> None:
         """Replace Lightning's handling of a restart, which repeats batches and skips a step of plateau schedulers."""
         if (state := self._restored) is None:
             return
@@ -206,18 +207,18 @@ class PausedFit:
     def restore_random_state(self) -> None:
         """Set the global generators and those of the loaders as they were at the stop."""
         if (state := self._restored) is not None:
-            self._set_generators(state["random"], state["generators"])
+            self._set_generator_states(state["random"], state["generators"])
             self._restored = None
 
     def begin_epoch(self, fetcher: Any) -> None:
         """Note how this epoch draws its batches. After a restart, draw and drop those that were used."""
         if self._restored is None:
-            generators = [generator.get_state() for generator in self._generators()]
+            generators = [generator.get_state() for generator in self._list_loader_generators()]
             self._epoch_start = {"random": _get_random_state(), "generators": generators}
             return
         self._epoch_start, self._fetched = self._restored["epoch_start"], self._restored["fetched"]
         if self._epoch_start is not None:
-            self._set_generators(self._epoch_start["random"], self._epoch_start["generators"])
+            self._set_generator_states(self._epoch_start["random"], self._epoch_start["generators"])
         loaders = self.trainer.fit_loop._combined_loader.flattened
         if all(hasattr(loader, "load_state_dict") for loader in loaders):  # Lightning has restored their places
             fetcher.fetched += self._fetched
@@ -230,52 +231,49 @@ class PausedFit:
         self.restore_random_state()
 
     def count_batch(self, steps: int) -> None:
-        """Count a batch that made so many steps."""
         self._fetched += 1
         self._remaining_steps -= steps
 
-    def end_epoch(self, made_steps: bool) -> None:
+    def end_epoch(self, has_stepped: bool) -> None:
         """Count an epoch without a step as one, so that every round ends."""
         if not self._fetched and not self._is_finishing:
-            raise DataError(f"the loader gave no batch in epoch {self.trainer.current_epoch}: it must begin anew")
-        self._remaining_steps -= not made_steps
+            raise DataError(f"the loader gave no batch in epoch {self.trainer.current_epoch}: it must be re-iterable")
+        self._remaining_steps -= not has_stepped
         self._fetched, self._epoch_start = 0, None
 
     def report_batch_error(self, error: Exception) -> None:
-        """End the round with this error. The next round goes on with the next batch."""
+        """End the round with this error. The next round continues with the next batch."""
         self._remaining_steps = 0
-        self.pause(error)
+        self.pause_if_no_steps_remain(error)
 
-    def _generators(self) -> list[torch.Generator]:
+    def _list_loader_generators(self) -> list[torch.Generator]:
         combined = self.trainer.fit_loop._combined_loader
-        return generators_of([] if combined is None else combined.flattened)
+        return find_loader_generators([] if combined is None else combined.flattened)
 
-    def _set_generators(self, random_state: Mapping[str, Any] | None, states: list[torch.Tensor]) -> None:
+    def _set_generator_states(self, random_state: Mapping[str, Any] | None, states: list[torch.Tensor]) -> None:
         if random_state is not None:
             _set_random_state(random_state)
-        for generator, state in zip(self._generators(), states, strict=False):
+        for generator, state in zip(self._list_loader_generators(), states, strict=False):
             generator.set_state(state)
 
 
-class _FitLoop:
-    """Additions to Lightning's loop over epochs."""
-
+class _FitLoopMixin:
     paused_fit: PausedFit
 
     def run(self: Any) -> None:
-        if not self.paused_fit.pause():
-            self.paused_fit.take_over_state()
+        if not self.paused_fit.pause_if_no_steps_remain():
+            self.paused_fit.restore_loop_state()
             super().run()  # type: ignore[misc]
 
     @property
     def done(self: Any) -> bool:
-        with self.paused_fit.without_planned_limits():
+        with self.paused_fit.hide_planned_limits():
             if super().done:  # type: ignore[misc]
                 return True
-        return bool(self.paused_fit.pause())
+        return bool(self.paused_fit.pause_if_no_steps_remain())
 
     def on_advance_start(self: Any) -> None:
-        if not self.paused_fit.resumes_within_epoch:
+        if not self.paused_fit.is_resuming_mid_epoch:
             self.paused_fit.restore_random_state()
             super().on_advance_start()  # type: ignore[misc]
             return
@@ -285,35 +283,33 @@ class _FitLoop:
                     set_epoch(self.epoch_progress.current.processed)
 
 
-class _EpochLoop:
-    """Additions to Lightning's loop over batches."""
-
+class _EpochLoopMixin:
     paused_fit: PausedFit
 
     def run(self: Any, data_fetcher: Any) -> None:
-        steps = self._steps()
+        steps = self._count_steps()
         super().run(data_fetcher)  # type: ignore[misc]
-        self.paused_fit.end_epoch(self._steps() > steps)
+        self.paused_fit.end_epoch(self._count_steps() > steps)
 
     @property
     def done(self: Any) -> bool:
-        with self.paused_fit.without_planned_limits():
+        with self.paused_fit.hide_planned_limits():
             if super().done:  # type: ignore[misc]
                 return True
-        return bool(self.paused_fit.pause())
+        return bool(self.paused_fit.pause_if_no_steps_remain())
 
     def reset(self: Any) -> None:
-        if not self.paused_fit.resumes_within_epoch:
+        if not self.paused_fit.is_resuming_mid_epoch:
             super().reset()  # type: ignore[misc]
 
     def on_run_start(self: Any, data_fetcher: Any) -> None:
-        resumes = self.paused_fit.resumes_within_epoch
+        resumes = self.paused_fit.is_resuming_mid_epoch
         self.paused_fit.begin_epoch(data_fetcher)
         if not resumes:
             super().on_run_start(data_fetcher)  # type: ignore[misc]
 
     def advance(self: Any, data_fetcher: Any) -> None:
-        steps, batches, error = self._steps(), self.batch_progress.total.ready, None
+        steps, batches, error = self._count_steps(), self.batch_progress.total.ready, None
         try:
             super().advance(data_fetcher)  # type: ignore[misc]
         except StopIteration:
@@ -325,17 +321,17 @@ class _EpochLoop:
                 self.batch_progress.is_last_batch = data_fetcher.done
         finally:
             if self.batch_progress.total.ready > batches:
-                self.paused_fit.count_batch(self._steps() - steps)
+                self.paused_fit.count_batch(self._count_steps() - steps)
         if error is not None:
             self.paused_fit.report_batch_error(error)
 
-    def _steps(self: Any) -> int:
+    def _count_steps(self: Any) -> int:
         automatic = self.trainer.lightning_module.automatic_optimization
         return int(self.global_step if automatic else self.batch_progress.total.ready)
 
 
-def _limit(name: str) -> property:
-    """Return a property of the Trainer that never tells the user's code a length of -1 that the user did not set."""
+def _make_limit_property(name: str) -> property:
+    """Return a property of the Trainer that never shows the user's code a length of -1 that the user did not set."""
 
     def read(trainer: Any) -> Any:
         reader = sys._getframe(1).f_globals.get("__name__", "")
@@ -350,23 +346,21 @@ def _limit(name: str) -> property:
             if (fit_loop.max_epochs if name == "max_epochs" else fit_loop.max_steps) == -1:
                 key = "max_epochs" if name == "max_epochs" else "max_steps"
                 raise SpecError(
-                    f"the module reads trainer.{name}, but the length of this run is not known: pass "
+                    f"the module reads trainer.{name}, but this run has no length: pass "
                     f"GossipTraining(trainer={{{key!r}: ...}})"
                 )
-        return getattr(super(_Trainer, trainer), name)
+        return getattr(super(_TrainerMixin, trainer), name)
 
     return property(read)
 
 
-class _Trainer:
-    """Additions to Lightning's Trainer."""
-
+class _TrainerMixin:
     paused_fit: PausedFit
-    max_steps, max_epochs, estimated_stepping_batches = map(_limit, LIMITS)
+    max_steps, max_epochs, estimated_stepping_batches = map(_make_limit_property, LIMIT_PROPERTIES)
 
 
 @cache
-def _with_mixin(base: type, mixin: type) -> type:
+def _make_mixin_subclass(base: type, mixin: type) -> type:
     return type(base.__name__, (mixin, base), {})
 
 
@@ -375,11 +369,11 @@ def is_datamodule(data: Any) -> bool:
     return any(kind.__name__ == "LightningDataModule" for kind in type(data).__mro__)
 
 
-def generators_of(loaders: Any) -> list[torch.Generator]:
+def find_loader_generators(loaders: Any) -> list[torch.Generator]:
     """Return the generators that a loader, or a list or dict of loaders, has of its own."""
     if isinstance(loaders, Mapping | list | tuple):
         parts = loaders.values() if isinstance(loaders, Mapping) else loaders
-        return [generator for part in parts for generator in generators_of(part)]
+        return [generator for part in parts for generator in find_loader_generators(part)]
     owners = loaders, getattr(loaders, "sampler", None)
     generators = (getattr(owner, "generator", None) for owner in owners)
     return [generator for generator in generators if isinstance(generator, torch.Generator)]

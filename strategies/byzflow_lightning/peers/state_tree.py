@@ -13,15 +13,15 @@ from torch import Tensor
 
 from byzflow.errors import CheckpointError
 
-SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, deque)}
-MAPPINGS = {kind.__name__: kind for kind in (Counter, OrderedDict, dict)}
+SEQUENCE_TYPES = {kind.__name__: kind for kind in (list, tuple, set, deque)}
+MAPPING_TYPES = {kind.__name__: kind for kind in (Counter, OrderedDict, dict)}
 
 
-def to_tree(value: Any, path: str = "checkpoint") -> Any:
+def encode_state_tree(value: Any, path: str = "checkpoint") -> Any:
     """Return a copy of the value as tensors, numbers and texts in mappings. Raises CheckpointError for other types."""
     match value:
         case Enum():
-            return to_tree(value.value, path)
+            return encode_state_tree(value.value, path)
         case np.generic():
             return value.item()
         case None | bool() | int() | float() | str():
@@ -35,15 +35,15 @@ def to_tree(value: Any, path: str = "checkpoint") -> Any:
         case Path():
             return {"type": "path", "value": str(value)}
         case Mapping():
-            kind = next((name for name, base in MAPPINGS.items() if isinstance(value, base)), "dict")
-            items = {str(i): to_tree(item, f"{path}[{key!r}]") for i, (key, item) in enumerate(value.items())}
-            tree = {"type": kind, "keys": to_tree(list(value), path), "items": items}
+            kind = next((name for name, base in MAPPING_TYPES.items() if isinstance(value, base)), "dict")
+            items = {str(i): encode_state_tree(item, f"{path}[{key!r}]") for i, (key, item) in enumerate(value.items())}
+            tree = {"type": kind, "keys": encode_state_tree(list(value), path), "items": items}
             if hasattr(value, "_metadata"):  # the versions of the layers in a state dict
-                tree["metadata"] = to_tree(value._metadata, path)
+                tree["metadata"] = encode_state_tree(value._metadata, path)
             return tree
         case list() | tuple() | set() | deque():
-            kind = next(name for name, base in SEQUENCES.items() if isinstance(value, base))
-            items = {str(i): to_tree(item, f"{path}[{i}]") for i, item in enumerate(value)}
+            kind = next(name for name, base in SEQUENCE_TYPES.items() if isinstance(value, base))
+            items = {str(i): encode_state_tree(item, f"{path}[{i}]") for i, item in enumerate(value)}
             return {"type": kind, "items": items, "maxlen": getattr(value, "maxlen", None)}
     raise CheckpointError(
         f"{path} is a {type(value).__name__}, which cannot be saved without pickle: store tensors, numbers and texts "
@@ -51,17 +51,17 @@ def to_tree(value: Any, path: str = "checkpoint") -> Any:
     )
 
 
-def from_tree(tree: Any) -> Any:
-    """Return a copy of the value that `to_tree` got."""
+def decode_state_tree(tree: Any) -> Any:
+    """Return a copy of the value that `encode_state_tree` got."""
     if not isinstance(tree, Mapping):
         return tree.clone() if isinstance(tree, Tensor) else tree.copy() if isinstance(tree, np.ndarray) else tree
     kind = tree["type"]
     if kind in ("path", "sparse"):
         return Path(tree["value"]) if kind == "path" else tree["value"].to_sparse(1)
-    items = [from_tree(tree["items"][str(i)]) for i in range(len(tree["items"]))]
-    if kind in SEQUENCES:
-        return deque(items, tree["maxlen"]) if kind == "deque" else SEQUENCES[kind](items)
-    mapping: Any = MAPPINGS[kind](dict(zip(from_tree(tree["keys"]), items, strict=True)))
+    items = [decode_state_tree(tree["items"][str(i)]) for i in range(len(tree["items"]))]
+    if kind in SEQUENCE_TYPES:
+        return deque(items, tree["maxlen"]) if kind == "deque" else SEQUENCE_TYPES[kind](items)
+    mapping: Any = MAPPING_TYPES[kind](dict(zip(decode_state_tree(tree["keys"]), items, strict=True)))
     if "metadata" in tree:
-        mapping._metadata = from_tree(tree["metadata"])
+        mapping._metadata = decode_state_tree(tree["metadata"])
     return mapping

@@ -14,13 +14,14 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow.aggregation.state import digest
+from byzflow.common.numerics import is_finite
 from byzflow.errors import DataError, ModelError, SpecError, one_line
 from byzflow.federation.nodes import LearnerNode
 from byzflow.learning.learner import Learner
-from byzflow.learning.model_vector import check_finite, is_finite
-from byzflow_lightning.flower.silent_trainers import QuietTrainers, discard_output, silence
-from byzflow_lightning.peers.paused_fit import PausedFit, generators_of, is_datamodule
-from byzflow_lightning.peers.state_tree import from_tree, to_tree
+from byzflow.learning.model_vector import check_finite
+from byzflow_lightning.flower.silent_trainers import SilentTrainerFactory, discard_output, silence
+from byzflow_lightning.peers.paused_fit import PausedFit, find_loader_generators, is_datamodule
+from byzflow_lightning.peers.state_tree import decode_state_tree, encode_state_tree
 
 FIT_FAILED = "its Trainer has stopped"
 PAIR_BATCH_SIZE = 64  # as a `Learner` cuts two tensors (x, y)
@@ -30,11 +31,11 @@ PAIR_BATCH_SIZE = 64  # as a `Learner` cuts two tensors (x, y)
 class FitPlan:
     """The settings that the Trainers of all peers share."""
 
-    trainers: QuietTrainers
+    trainers: SilentTrainerFactory
     steps: int
     """Steps of a round."""
     rounds: int | None = None
-    """Rounds of the whole run, if they are known before it starts."""
+    """Rounds of the whole run, if they are set before it starts."""
     saves_state: bool = False
     """Whether the run has checkpoints, or restarts peers."""
 
@@ -47,11 +48,11 @@ class TrainerPeer(LearnerNode):
     """
 
     def __init__(self, module: nn.Module, data: Any, plan: FitPlan, test: Any, seed: int) -> None:
-        self._template, self._data, self._plan, self._seed = module, _as_loader(data), plan, seed
-        self._generators = [(generator, generator.get_state()) for generator in generators_of(self._data)]
+        self._template, self._data, self._plan, self._seed = module, _make_loader(data), plan, seed
+        self._generators = [(generator, generator.get_state()) for generator in find_loader_generators(self._data)]
         super().__init__(self._start_fit(None), test=test)
         if plan.saves_state:
-            self.state()  # what cannot be saved ends the run before its first round
+            self.state()  # a state that cannot be saved ends the run before its first round
 
     def _start_fit(self, state: Mapping[str, Any] | None) -> Learner:
         """Set up a fit on a new copy of the module, and return the learner that holds this copy."""
@@ -59,7 +60,7 @@ class TrainerPeer(LearnerNode):
         for generator, first_state in self._generators:
             generator.set_state(first_state)
         with silence():
-            trainer = plan.trainers.for_module(module)
+            trainer = plan.trainers.make_trainer(module)
         if type(trainer.strategy).__name__ != "SingleDeviceStrategy":
             raise SpecError(
                 f"a peer trains on one device, got {type(trainer.strategy).__name__}: remove strategy, devices and "
@@ -74,7 +75,7 @@ class TrainerPeer(LearnerNode):
         except BaseException:
             fit.abort()
             raise
-        _watch_steps(trainer, learner)
+        _track_optimizer_steps(trainer, learner)
         self._fit, self._parameters = fit, list(module.parameters())
         weakref.finalize(self, fit.abort).atexit = False
         return learner
@@ -96,7 +97,7 @@ class TrainerPeer(LearnerNode):
                 raise
             raise ModelError(f"{FIT_FAILED}: {one_line(error)}") from error
         finally:
-            self._write(start)
+            self._write_parameters(start)
         if self.learner.skipped > skipped or not is_finite(model):
             for name, buffer in module.named_buffers():
                 if name in buffers and not is_finite(buffer) and is_finite(buffers[name]):
@@ -112,10 +113,10 @@ class TrainerPeer(LearnerNode):
         if vector.shape != (size := sum(parameter.numel() for parameter in self._parameters),):
             raise ModelError(f"this model needs a vector of {size} numbers, got the shape {tuple(vector.shape)}")
         check_finite(vector.to(self._parameters[0].dtype))
-        self._write(vector)
+        self._write_parameters(vector)
 
     @torch.no_grad()
-    def _write(self, vector: Tensor) -> None:
+    def _write_parameters(self, vector: Tensor) -> None:
         parts = torch.split(vector, [parameter.numel() for parameter in self._parameters])
         for parameter, part in zip(self._parameters, parts, strict=True):
             parameter.copy_(part.view(parameter.shape))
@@ -127,7 +128,7 @@ class TrainerPeer(LearnerNode):
                 group["lr"] = lr
 
     def samples(self) -> float:
-        """Return the number of samples in its data; 1 if the data does not tell it."""
+        """Return the number of samples in its data; 1 if the data has no length."""
         dataset = getattr(self._data, "dataset", None)
         if is_datamodule(self._data) or self._data is None:
             dataset = getattr(self._fit.trainer.fit_loop._data_source.dataloader(), "dataset", None)
@@ -135,13 +136,13 @@ class TrainerPeer(LearnerNode):
 
     def loss_of(self, model: Tensor) -> float:
         """Return the loss of another model (d,) on the last batch, for aggregators such as `ubar`."""
-        own = self.get_parameters()
+        original = self.get_parameters()
         try:
-            self._write(model)
-            with self._keeping_modes(), self._fit.trainer.precision_plugin.train_step_context():
+            self._write_parameters(model)
+            with self._preserve_training_modes(), self._fit.trainer.precision_plugin.train_step_context():
                 return self.learner.loss(self.learner.last_batch)
         finally:
-            self._write(own)
+            self._write_parameters(original)
 
     def digest(self) -> str:
         """Return the SHA-256 of the model, which is the same for equal models."""
@@ -151,12 +152,12 @@ class TrainerPeer(LearnerNode):
         """Return the metrics of `forward` on the test data."""
         if self.test is None:
             return {}
-        with self._keeping_modes():
-            return self.learner.evaluate(_on_device(self.test, self._parameters[0], self._fit.trainer))
+        with self._preserve_training_modes():
+            return self.learner.evaluate(_move_test_data(self.test, self._parameters[0], self._fit.trainer))
 
     @contextmanager
-    def _keeping_modes(self) -> Iterator[None]:
-        """Restore the training mode of each layer. A Trainer leaves frozen layers in evaluation mode."""
+    def _preserve_training_modes(self) -> Iterator[None]:
+        """A Trainer leaves frozen layers in evaluation mode, so restore the mode of each layer."""
         modes = [(layer, layer.training) for layer in self.learner.module.modules()]
         try:
             yield
@@ -174,8 +175,8 @@ class TrainerPeer(LearnerNode):
         saved = fit["checkpoint"]["state_dict"]
         buffers = {name: buffer for name, buffer in module.named_buffers() if name not in saved}
         return {
-            "fit": {name: to_tree(part, name) for name, part in fit.items()},
-            "buffers": to_tree(buffers),
+            "fit": {name: encode_state_tree(part, name) for name, part in fit.items()},
+            "buffers": encode_state_tree(buffers),
             "steps": self.learner.steps,
             "skipped": self.learner.skipped,
         }
@@ -183,10 +184,10 @@ class TrainerPeer(LearnerNode):
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of `state`, or from the state of a peer without a Trainer."""
         if "fit" in state:
-            fit = {name: from_tree(part) for name, part in state["fit"].items()}
-            buffers = from_tree(state["buffers"])
+            fit = {name: decode_state_tree(part) for name, part in state["fit"].items()}
+            buffers = decode_state_tree(state["buffers"])
         else:
-            fit = self._fit_of_learner(state)
+            fit = self._convert_learner_state(state)
             buffers = {name.removeprefix("buffer/"): state[name] for name in state if name.startswith("buffer/")}
         earlier_fit = self._fit
         self.learner = self._start_fit(fit)
@@ -196,7 +197,7 @@ class TrainerPeer(LearnerNode):
                 buffer.data = buffers[name].to(buffer, copy=True)
         self.learner.steps, self.learner.skipped = int(state["steps"]), int(state["skipped"])
 
-    def _fit_of_learner(self, state: Mapping[str, Any]) -> dict[str, Any]:
+    def _convert_learner_state(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Return the state of a fit that is as far as this state of a `Learner`. Its optimizers start anew."""
         self.set_parameters(state["vector"])
         fit = deepcopy(self._fit.state())
@@ -212,15 +213,14 @@ class TrainerPeer(LearnerNode):
         ):
             counters.update(dict.fromkeys(counters, count))
         for counters in epochs.values():
-            counters.update(
-                dict.fromkeys(counters, epoch), ready=epoch + bool(position), started=epoch + bool(position)
-            )
+            begun = epoch + bool(position)
+            counters.update(dict.fromkeys(counters, epoch), ready=begun, started=begun)
         loops["epoch_loop.state_dict"]["_batches_that_stepped"] = steps
         fit["checkpoint"] |= {"epoch": epoch, "global_step": steps}
         return fit | {"fetched": position}
 
 
-class _Batches:
+class _BatchList:
     """A list of batches. Lightning would take a plain list for a list of loaders."""
 
     def __init__(self, batches: Sequence[Any]) -> None:
@@ -239,7 +239,7 @@ def has_several_loaders(data: Any) -> bool:
     return is_list or isinstance(data, Mapping) or type(data).__name__ == "CombinedLoader"
 
 
-def _as_loader(data: Any) -> Any:
+def _make_loader(data: Any) -> Any:
     """Return the data in a form in which a Trainer reads the batches that a `Learner` would."""
     match data:
         case (Tensor() as x, Tensor() as y):
@@ -247,25 +247,25 @@ def _as_loader(data: Any) -> Any:
                 raise DataError(f"a peer needs as many samples as labels, and one at least: got {len(x)} and {len(y)}")
             return DataLoader(TensorDataset(x, y), min(PAIR_BATCH_SIZE, len(x)), shuffle=True, drop_last=True)
         case list() if not has_several_loaders(data):
-            return _Batches(data)
+            return _BatchList(data)
     return data
 
 
-def _on_device(test: Any, like: Tensor, trainer: Any) -> Any:
+def _move_test_data(test: Any, parameter: Tensor, trainer: Any) -> Any:
     """Return the test data with the device and the floating dtype of the model."""
 
-    def convert(pair: Any) -> Any:
-        return trainer.precision_plugin.convert_input(tuple(part.to(like.device) for part in pair))
+    def convert_pair(pair: Any) -> Any:
+        return trainer.precision_plugin.convert_input(tuple(part.to(parameter.device) for part in pair))
 
     match test:
         case (Tensor(), Tensor()):
-            return convert(test)
+            return convert_pair(test)
         case DataLoader() | list():
-            return map(convert, test)
+            return map(convert_pair, test)
     return test
 
 
-def _watch_steps(trainer: Any, learner: Learner) -> None:
+def _track_optimizer_steps(trainer: Any, learner: Learner) -> None:
     """Keep the learner's last batch and counts up to date, and drop gradients that are not finite."""
     plugin, strategy = trainer.precision_plugin, trainer.strategy
     after_closure, on_train_batch_start = plugin._after_closure, strategy.on_train_batch_start
@@ -274,8 +274,8 @@ def _watch_steps(trainer: Any, learner: Learner) -> None:
         learner.last_batch = batch
         on_train_batch_start(batch, *arguments)
 
-    def drop_bad_gradients(module: Any, optimizer: Any) -> None:
-        after_closure(module, optimizer)  # the module's own hooks may mend them
+    def drop_nonfinite_gradients(module: Any, optimizer: Any) -> None:
+        after_closure(module, optimizer)  # the module's own hooks may repair them
         learner.steps += 1
         parameters = [p for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
         gradients = (p.grad.coalesce().values() if p.grad.is_sparse else p.grad for p in parameters)
@@ -284,4 +284,4 @@ def _watch_steps(trainer: Any, learner: Learner) -> None:
             for parameter in parameters:
                 parameter.grad = None
 
-    plugin._after_closure, strategy.on_train_batch_start = drop_bad_gradients, note_batch
+    plugin._after_closure, strategy.on_train_batch_start = drop_nonfinite_gradients, note_batch

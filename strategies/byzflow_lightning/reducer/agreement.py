@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
+from itertools import compress
 
 import torch
 import torch.distributed as dist
@@ -43,10 +44,10 @@ class Agreement:
         self.f, self.group, self.device, self._serve_metric = f, group, device, serve_metric
 
     def exchange(self, numbers: Mapping[str, float], topic: Topic = Topic.ALL, metric: str = "") -> list[Numbers]:
-        """Return the numbers of each rank, {} for a rank that has none on this topic or cannot be understood."""
+        """Return the numbers of each rank, {} for a rank that has none on this topic or sends a malformed message."""
         while True:
-            kind = tuple[Topic, str, Numbers]
-            messages = exchange_messages((topic, metric, numbers), kind, self.f, self.group, self.device)
+            schema = tuple[Topic, str, Numbers]
+            messages = exchange_messages((topic, metric, numbers), schema, self.f, self.group, self.device)
             messages = [message or (Topic.ALL, "", {}) for message in messages]
             first = min(message[:2] for message in messages)
             if first[0] == Topic.METRIC:
@@ -55,11 +56,13 @@ class Agreement:
                 return [message[2] if message[:2] == first else {} for message in messages]
 
     def gather(self, number: float) -> list[float]:
-        """Return one number of each rank, NaN for a rank that cannot be understood. Every rank must call this."""
+        """Return one number of each rank, NaN for a malformed message. Every rank must call this."""
         return [numbers.get("", math.nan) for numbers in self.exchange({"": float(number)})]
 
 
-def agreed(values: Sequence[float], n: int, f: int, how: str = "mean", last: float | None = None) -> float:
+def combine_robustly(
+    values: Sequence[float], n: int, f: int, reduction: str = "mean", last: float | None = None
+) -> float:
     """Return one number for the values of n ranks, within the range of the honest values and the last agreed one.
 
     The f largest and the f smallest values are ignored, and so are NaN and Inf. If n - f values or more are NaN or Inf,
@@ -75,25 +78,25 @@ def agreed(values: Sequence[float], n: int, f: int, how: str = "mean", last: flo
         return math.nan
     finite.sort()
     k = min(f, (len(finite) - 1) // 2)
-    if how in ("max", "min"):
-        return finite[-1 - k] if how == "max" else finite[k]
-    kept = finite[k : len(finite) - k]
-    return math.fsum(kept) / len(kept) * (n if how == "sum" else 1)
+    if reduction in ("max", "min"):
+        return finite[-1 - k] if reduction == "max" else finite[k]
+    trimmed = finite[k : len(finite) - k]
+    return math.fsum(trimmed) / len(trimmed) * (n if reduction == "sum" else 1)
 
 
-def plausible(magnitudes: Sequence[float], f: int) -> list[bool]:
+def mark_plausible(magnitudes: Sequence[float], f: int) -> list[bool]:
     """Return for each sum or count whether it is finite, and not far larger than any honest rank's."""
     finite = sorted(abs(magnitude) for magnitude in magnitudes if math.isfinite(magnitude))
     limit = MAX_MAGNITUDE_RATIO * max(1.0, finite[-1 - f]) if len(finite) > f else math.inf
     return [math.isfinite(magnitude) and abs(magnitude) <= limit for magnitude in magnitudes]
 
 
-def total(values: Sequence[float], n: int, f: int) -> float:
+def sum_robustly(values: Sequence[float], n: int, f: int) -> float:
     """Return the sum of the ranks' values. One that is not plausible counts as a typical one."""
-    kept = [value for value, is_plausible in zip(values, plausible(values, f), strict=True) if is_plausible]
-    if len(kept) == len(values):
-        return math.fsum(kept)
-    return math.fsum(kept) + (len(values) - len(kept)) * agreed(values, n, f)
+    usable = list(compress(values, mark_plausible(values, f)))
+    if len(usable) == len(values):
+        return math.fsum(usable)
+    return math.fsum(usable) + (len(values) - len(usable)) * combine_robustly(values, n, f)
 
 
 def has_outlier(values: Sequence[float], f: int) -> bool:

@@ -11,6 +11,7 @@ import math
 from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import suppress
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -20,8 +21,8 @@ from torch.nn.modules.batchnorm import _NormBase
 from byzflow.aggregation.participation import aggregate_round, aggregator_for, votes_for_no_change
 from byzflow.errors import RowsError
 from byzflow.rows import Shifted
-from byzflow_lightning.reducer.collectives import from_all
-from byzflow_lightning.reducer.messages import DTYPES, as_bytes, exchange_messages
+from byzflow_lightning.reducer.collectives import all_gather_rows
+from byzflow_lightning.reducer.messages import DTYPES, exchange_messages, view_as_bytes
 
 Layout = tuple[str, tuple[int, ...]]
 """The dtype and the shape of a buffer."""
@@ -29,11 +30,11 @@ MAX_RADIUS_RATIO = 2.0
 """How much farther from the others a rank's buffer may be than those of most ranks are."""
 
 
-class Buffers:
+class BufferAgreement:
     """The buffers of a model, and their last agreed values.
 
-    If `shared` is False, the ranks are meant to have buffers of their own. Then a rank takes an agreed buffer only in
-    the place of one that has become NaN or Inf, and with f > 0 for the running statistics.
+    If `shared` is False, the ranks are meant to have buffers of their own. Then a rank takes an agreed buffer only
+    instead of one that has become NaN or Inf, and with f > 0 for the running statistics.
     """
 
     def __init__(
@@ -52,37 +53,38 @@ class Buffers:
         self._median = aggregator_for("median", f)
         self._last: dict[str, Tensor] = {}
         self._unrounded: dict[str, Tensor] = {}  # the last medians, flat and in float64
-        self.agree()
+        self.agree_on_values()
 
-    def agree(self, sound: bool = True, skipped: bool = False) -> None:
+    def agree_on_values(self, is_usable: bool = True, is_step_skipped: bool = False) -> None:
         """Agree on each buffer that has changed on any rank. Every rank must call this.
 
-        A rank that is not `sound` is chosen last. After a `skipped` step, new NaN and Inf are never kept.
+        A rank whose gradient is not usable is chosen last. After a skipped step, new NaN and Inf are never accepted.
         """
         if not self._owners:
             return
-        own = dict(self._named_buffers())
-        changes = {name: _layout(value) for name, value in own.items() if not _same(value, self._last.get(name))}
-        messages = exchange_messages((sound, changes), tuple[bool, dict[str, Layout]], self.f, self.group, self._device)
+        local = dict(self._named_buffers())
+        changes = {name: _get_layout(t) for name, t in local.items() if not _is_bitwise_equal(t, self._last.get(name))}
+        schema = tuple[bool, dict[str, Layout]]
+        messages = exchange_messages((is_usable, changes), schema, self.f, self.group, self._device)
         messages = [message or (False, {}) for message in messages]
-        layouts = self._common_layouts([message[1] for message in messages])
+        layouts = self._find_majority_layouts([message[1] for message in messages])
         if not layouts:
             return
-        rows, usable = self._gather(own, layouts)
+        rows, usable = self._gather_buffers(local, layouts)
         for name in rows:
-            strict = skipped or name in self._statistics
-            usable[name] = _without_new_nonfinite(rows[name], usable[name], self._last.get(name), strict)
-        values = self._medians(rows, usable)
+            strict = is_step_skipped or name in self._statistics
+            usable[name] = _filter_finite_ranks(rows[name], usable[name], self._last.get(name), strict)
+        values = self._compute_medians(rows, usable)
         medians = set(values)
         order = sorted(range(len(messages)), key=lambda rank: not messages[rank][0])
-        values |= self._choices({name: rows[name] for name in rows if name not in medians}, usable, order)
+        values |= self._select_rank_values({name: rows[name] for name in rows if name not in medians}, usable, order)
         for name, value in values.items():
             self._last[name] = value
             if name not in medians:
                 self._unrounded.pop(name, None)
             replaces = self.shared or name in medians or self.group.rank() not in usable[name]
-            if replaces and name in own and _layout(own[name]) == _layout(value):
-                _overwrite(own[name], value)
+            if replaces and name in local and _get_layout(local[name]) == _get_layout(value):
+                _overwrite_buffer(local[name], value)
 
     def _named_buffers(self) -> Iterator[tuple[str, Tensor]]:
         for prefix, owner in self._owners:
@@ -91,41 +93,47 @@ class Buffers:
                 if value is not None and name not in self.ignored and _is_dense(value):
                     yield name, value
 
-    def _common_layouts(self, changes: list[dict[str, Layout]]) -> dict[str, Layout]:
-        """Return the layout of each changed buffer, if most ranks have the same one."""
+    def _find_majority_layouts(self, changes: list[dict[str, Layout]]) -> dict[str, Layout]:
         layouts = {}
         for name in sorted(set().union(*changes)):
-            unchanged = _layout(self._last[name]) if name in self._last else None
+            unchanged = _get_layout(self._last[name]) if name in self._last else None
             ((layout, count),) = Counter(change.get(name, unchanged) for change in changes).most_common(1)
             if layout is not None and 2 * count > len(changes):
                 layouts[name] = layout
         return layouts
 
-    def _gather(
-        self, own: dict[str, Tensor], layouts: dict[str, Layout]
+    def _gather_buffers(
+        self, local: dict[str, Tensor], layouts: dict[str, Layout]
     ) -> tuple[dict[str, Tensor], dict[str, list[int]]]:
         """Return each buffer as (n, *shape), and the ranks that have it in that shape."""
-        fits = [name in own and _layout(own[name]) == layout for name, layout in layouts.items()]
+        matches = [name in local and _get_layout(local[name]) == layout for name, layout in layouts.items()]
         sizes = [math.prod(shape) * DTYPES[dtype].itemsize for dtype, shape in layouts.values()]
+        make_bytes = partial(torch.zeros, dtype=torch.uint8, device=self._device)
         parts = [
-            as_bytes(own[name]).to(self._device) if fit else torch.zeros(size, dtype=torch.uint8, device=self._device)
-            for name, fit, size in zip(layouts, fits, sizes, strict=True)
+            view_as_bytes(local[name]).to(self._device) if match else make_bytes(size)
+            for name, match, size in zip(layouts, matches, sizes, strict=True)
         ]
-        flags = torch.tensor(fits, dtype=torch.uint8, device=self._device)
-        *received, flags = from_all(torch.cat([*parts, flags]), self.group).split_with_sizes([*sizes, len(fits)], 1)
+        flags = torch.tensor(matches, dtype=torch.uint8, device=self._device)
+        gathered = all_gather_rows(torch.cat([*parts, flags]), self.group)
+        *received, flags = gathered.split_with_sizes([*sizes, len(matches)], 1)
         rows = {
             name: data.flatten().clone().view(DTYPES[dtype]).view(-1, *shape)
             for (name, (dtype, shape)), data in zip(layouts.items(), received, strict=True)
         }
-        ranks = [[rank for rank, fit in enumerate(column) if fit] for column in flags.T.tolist()]
+        ranks = [[rank for rank, match in enumerate(column) if match] for column in flags.T.tolist()]
         return rows, dict(zip(layouts, ranks, strict=True))
 
-    def _medians(self, rows: dict[str, Tensor], usable: dict[str, list[int]]) -> dict[str, Tensor]:
+    def _compute_medians(self, rows: dict[str, Tensor], usable: dict[str, list[int]]) -> dict[str, Tensor]:
         """Return the medians of the running statistics. Those with the same usable ranks take one call."""
         batches: dict[tuple[int, ...], list[str]] = {}
         for name in rows:
             last = self._last.get(name)
-            if self.f and name in self._statistics and last is not None and _layout(last) == _layout(rows[name][0]):
+            if (
+                self.f
+                and name in self._statistics
+                and last is not None
+                and _get_layout(last) == _get_layout(rows[name][0])
+            ):
                 batches.setdefault(tuple(usable[name]), []).append(name)
         medians = {}
         for ranks, names in batches.items():
@@ -139,9 +147,11 @@ class Buffers:
                 medians[name] = median.view(rows[name].shape[1:]).to(rows[name].dtype)
         return medians
 
-    def _choices(self, rows: dict[str, Tensor], usable: dict[str, list[int]], order: list[int]) -> dict[str, Tensor]:
+    def _select_rank_values(
+        self, rows: dict[str, Tensor], usable: dict[str, list[int]], order: list[int]
+    ) -> dict[str, Tensor]:
         """Return one rank's value of each buffer. It is the same rank where possible, since buffers belong together."""
-        central = {name: self._central_ranks(rows[name], usable[name], self._last.get(name)) for name in rows}
+        central = {name: self._find_central_ranks(rows[name], usable[name], self._last.get(name)) for name in rows}
         counts = Counter(rank for ranks in central.values() for rank in ranks)
         order = sorted(order, key=lambda rank: -counts[rank])
         choices = {}
@@ -152,12 +162,12 @@ class Buffers:
                 choices[name] = self._last[name]
         return choices
 
-    def _central_ranks(self, rows: Tensor, ranks: list[int], last: Tensor | None) -> list[int]:
+    def _find_central_ranks(self, rows: Tensor, ranks: list[int], last: Tensor | None) -> list[int]:
         """Return those of the ranks whose buffer lies near that of an honest rank, or near the last agreed one."""
         if not self.f or not ranks:
             return ranks
         points = rows[ranks]
-        if last is not None and _layout(last) == _layout(rows[0]):
+        if last is not None and _get_layout(last) == _get_layout(rows[0]):
             votes = votes_for_no_change(self._median, self.f, len(ranks), len(rows) - len(ranks))
             points = torch.cat([points, last.expand(votes, *last.shape)]) if votes else points
         points = (torch.view_as_real(points) if points.is_complex() else points).reshape(len(points), -1)
@@ -165,13 +175,13 @@ class Buffers:
         if not points.numel():
             return ranks
         honest = max(1, len(points) - self.f)
-        radii = torch.stack([_distances(points, point) for point in points]).kthvalue(honest, 1).values
+        radii = torch.stack([_compute_distances(points, point) for point in points]).kthvalue(honest, 1).values
         limit = MAX_RADIUS_RATIO * radii.kthvalue(honest).values
         near = ((radii <= limit) & radii.isfinite()).tolist()
         return [rank for rank, is_near in zip(ranks, near, strict=False) if is_near]
 
 
-def _distances(points: Tensor, point: Tensor) -> Tensor:
+def _compute_distances(points: Tensor, point: Tensor) -> Tensor:
     """Return Euclidean distances. Infinities that differ are as far apart as the two largest finite values."""
     size = torch.cat([points, point[None]]).nan_to_num(0, 0, 0).abs().amax(1)
     gaps = torch.where((points == point) | (points.isnan() & point.isnan()), 0, points - point)
@@ -180,7 +190,7 @@ def _distances(points: Tensor, point: Tensor) -> Tensor:
     return distances
 
 
-def _without_new_nonfinite(rows: Tensor, ranks: list[int], last: Tensor | None, strict: bool) -> list[int]:
+def _filter_finite_ranks(rows: Tensor, ranks: list[int], last: Tensor | None, strict: bool) -> list[int]:
     """Return the ranks without NaN or Inf where the last value had none. Unless `strict`, most ranks may bring them."""
     nonfinite = ~rows.isfinite()
     if not nonfinite.any():
@@ -198,18 +208,18 @@ def _is_dense(value: Tensor) -> bool:
     return plain and not (value.is_meta or value.is_quantized) and value.numel() > 0
 
 
-def _layout(value: Tensor) -> Layout:
+def _get_layout(value: Tensor) -> Layout:
     return str(value.dtype), tuple(value.shape)
 
 
-def _same(value: Tensor, last: Tensor | None) -> bool:
-    if last is None or _layout(value) != _layout(last):
+def _is_bitwise_equal(value: Tensor, last: Tensor | None) -> bool:
+    if last is None or _get_layout(value) != _get_layout(last):
         return False
-    return torch.equal(as_bytes(value).to(last.device), as_bytes(last))
+    return torch.equal(view_as_bytes(value).to(last.device), view_as_bytes(last))
 
 
-def _overwrite(buffer: Tensor, value: Tensor) -> None:
+def _overwrite_buffer(buffer: Tensor, value: Tensor) -> None:
     """Write a value into a buffer, unseen by autograd, which may have saved the buffer for a backward pass."""
-    if not _same(buffer, value):
+    if not _is_bitwise_equal(buffer, value):
         with torch.inference_mode(buffer.is_inference()):
             buffer.data.copy_(value)

@@ -1,4 +1,4 @@
-"""Which parts of a model FSDP has sharded, by either of its interfaces.
+"""Search for the parts of a model that FSDP has sharded, by either of its interfaces.
 
 Importing FSDP takes two seconds. A model that it has wrapped exists only after that import, so nothing here does it.
 """
@@ -12,38 +12,39 @@ from torch import nn
 
 from byzflow.errors import SpecError
 
-HOMES = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
+FSDP_MODULES = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
 """Modules of torch with the classes of FSDP. Below torch 2.6, the second one has FSDPModule."""
 
 
-def wrapped(model: nn.Module, name: str) -> list[Any]:
-    """Return the modules that are of a class of FSDP: FullyShardedDataParallel or FSDPModule."""
-    kinds = tuple(getattr(sys.modules[home], name) for home in HOMES if hasattr(sys.modules.get(home), name))
-    return [module for module in model.modules() if isinstance(module, kinds)]
+def find_fsdp_modules(model: nn.Module, class_name: str) -> list[Any]:
+    """Return the modules of the class FullyShardedDataParallel or FSDPModule."""
+    fsdp_modules = [sys.modules.get(path) for path in FSDP_MODULES]
+    classes = tuple(getattr(fsdp, class_name) for fsdp in fsdp_modules if hasattr(fsdp, class_name))
+    return [module for module in model.modules() if isinstance(module, classes)]
 
 
 def is_sharded(model: nn.Module) -> bool:
     """Return whether FSDP has wrapped the model, or a part of it."""
-    return bool(wrapped(model, "FSDPModule") or wrapped(model, "FullyShardedDataParallel"))
+    return bool(find_fsdp_modules(model, "FSDPModule") or find_fsdp_modules(model, "FullyShardedDataParallel"))
 
 
-def mesh_of(model: nn.Module) -> Any:
+def get_device_mesh(model: nn.Module) -> Any:
     """Return the mesh over which FSDP2 shards a model: one dimension of shards, after one of replicas if it is hybrid.
 
     Raises SpecError if any parameter is spread in another way, as by tensor parallelism.
     """
-    modules = wrapped(model, "FSDPModule")
+    modules = find_fsdp_modules(model, "FSDPModule")
     for module in modules:
         module.reshard()  # after a forward pass, parameters may be whole
-    inside = {id(p) for module in modules for p in module.parameters()}
+    sharded_ids = {id(p) for module in modules for p in module.parameters()}
     meshes = {}
     for name, parameter in model.named_parameters():
         if not hasattr(parameter, "device_mesh"):
             continue
         kinds = [type(placement).__name__ for placement in parameter.placements]  # type: ignore[attr-defined]
-        if kinds not in (["Shard"], ["Replicate", "Shard"]) or id(parameter) not in inside:
-            why = "tensor parallelism splits each layer, so that no two ranks have gradients to compare"
-            raise SpecError(f"{why}: shard {name} by FSDP alone")
+        if kinds not in (["Shard"], ["Replicate", "Shard"]) or id(parameter) not in sharded_ids:
+            reason = "tensor parallelism splits each layer, so that no two ranks have gradients to compare"
+            raise SpecError(f"{reason}: shard {name} by FSDP alone")
         meshes[name] = parameter.device_mesh
     if not meshes:
         raise SpecError("FSDP has sharded no parameter: call fully_shard on modules that have some")

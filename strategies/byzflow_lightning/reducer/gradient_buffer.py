@@ -18,17 +18,23 @@ from torch.optim import Optimizer
 
 from byzflow import Aggregation, Operator
 from byzflow.errors import RowsError, SpecError
-from byzflow_lightning.reducer.collectives import Trust, from_all, gathered, held, padded, sharded
+from byzflow_lightning.reducer.collectives import (
+    Trust,
+    aggregate_gathered,
+    aggregate_sharded,
+    all_gather_rows,
+    compute_shard_size,
+    round_up_to_multiple,
+)
 from byzflow_lightning.reducer.step_audit import StepAudit
 
 
-def trained(optimizer: Optimizer) -> list[Tensor]:
-    """Return the parameters that an optimizer steps."""
+def list_trainable_parameters(optimizer: Optimizer) -> list[Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
 
 
-class Slot:
-    """Buffers for one gradient, and the aggregator's state, kept from step to step.
+class GradientBuffer:
+    """Buffers for one gradient, and the aggregator's state, reused from step to step.
 
     An aggregate is *pending* until its step is over. If another backward pass adds to it, each rank first gets its own
     gradient back. So the aggregator sees each rank's whole sum, and its state advances once in a step.
@@ -47,14 +53,14 @@ class Slot:
         group: dist.ProcessGroup,
     ) -> None:
         self.group, self._aggregate, self._on_step, self._by_layer = group, aggregate, on_step, by_layer
-        self.vectors = aggregator.vector_names  # entries of the state that are sharded like the gradient
-        self.sharded = trust == "shard"
+        self.vector_names = aggregator.vector_names  # entries of the state that are sharded like the gradient
+        self.is_sharded = trust == "shard"
         self.state: Mapping[str, Any] = {}
         self.parameters: list[Tensor] = []
-        self.leaves: list[int] = []
-        self.row = self.room = torch.empty(0)  # this rank's gradient, and the aggregate
+        self.sizes: list[int] = []
+        self.send_buffer = self.recv_buffer = torch.empty(0)  # this rank's gradient, and the aggregate
         self.pending: StepAudit | None = None
-        self.unwanted = False  # whether the program has reduced other gradients, and not the pending one
+        self.is_unwanted = False  # whether the program has reduced other gradients, and not the pending one
         self.scale = 1.0
         self._next_state: Mapping[str, Any] = {}
         self._had_gradient: list[bool] = []
@@ -62,22 +68,22 @@ class Slot:
         self._has_new_gradient = self._accumulates = self._holds_inf = False
         self._hooks: list[tuple[Any, Any]] = []
 
-    def hold(self, parameters: list[Tensor]) -> None:
+    def set_parameters(self, parameters: list[Tensor]) -> None:
         """Hold the gradients of these parameters. If they are others than before, the aggregator's state is cleared."""
         if len(parameters) == len(self.parameters) and all(map(is_, parameters, self.parameters)):
             return
         self.end_step()
-        self.parameters, self.leaves, self.state = parameters, [p.numel() for p in parameters], {}
-        kinds = {p.dtype for p in parameters} or {torch.float32}
-        wide = torch.float64 if torch.float64 in kinds else torch.float32
-        dtype = kinds.pop() if len(kinds) == 1 else wide
+        self.parameters, self.sizes, self.state = parameters, [p.numel() for p in parameters], {}
+        dtypes = {p.dtype for p in parameters} or {torch.float32}
+        wide = torch.float64 if torch.float64 in dtypes else torch.float32
+        dtype = dtypes.pop() if len(dtypes) == 1 else wide
         device = parameters[0].device if parameters else None
-        self.row = torch.zeros(padded(self.d, self.group.size()), dtype=dtype, device=device)
-        self.room = torch.empty_like(self.row)  # kept, because new memory is slow
+        self.send_buffer = torch.zeros(round_up_to_multiple(self.d, self.group.size()), dtype=dtype, device=device)
+        self.recv_buffer = torch.empty_like(self.send_buffer)  # reused, because new memory is slow
         self._has_new_gradient = True
         for _, handle in self._hooks:
             handle.remove()
-        hook = partial(_before_accumulation, weakref.ref(self))
+        hook = partial(_note_new_gradient, weakref.ref(self))
         with torch.enable_grad():  # a hook of the tensor would run in `torch.autograd.grad` too
             nodes = [get_gradient_edge(p).node for p in parameters if p.requires_grad]
         self._hooks = [(node, node.register_prehook(hook)) for node in nodes]
@@ -85,9 +91,9 @@ class Slot:
     @property
     def d(self) -> int:
         """Number of coordinates of the gradient."""
-        return sum(self.leaves)
+        return sum(self.sizes)
 
-    def aggregate(self, sound: bool, scale: float, always: bool = False) -> StepAudit | None:
+    def aggregate(self, is_usable: bool, scale: float, always: bool = False) -> StepAudit | None:
         """Replace the gradients by the aggregate, which is then pending. Every rank must call this.
 
         Returns None, and does nothing, if no rank has a new gradient; unless `always` is set. If no rank has a usable
@@ -95,8 +101,9 @@ class Slot:
         """
         start, n = time.perf_counter(), self.group.size()
         has_gradient = [p.grad is not None for p in self.parameters]
-        flags = [always or self._has_new_gradient, self._accumulates, *(sound and has for has in has_gradient)]
-        table = from_all(torch.tensor(flags, dtype=torch.uint8).to(self.row.device), self.group).cpu().bool()
+        flags = [always or self._has_new_gradient, self._accumulates, *(is_usable and has for has in has_gradient)]
+        status = torch.tensor(flags, dtype=torch.uint8).to(self.send_buffer.device)
+        table = all_gather_rows(status, self.group).cpu().bool()
         self._has_new_gradient = self._accumulates = False
         if not table[:, 0].any():
             return None
@@ -104,142 +111,141 @@ class Slot:
             self.end_step()
         present = table[:, 2:]  # (n, parameters)
         absent = frozenset((~present.any(1)).nonzero().flatten().tolist())
-        self.scale, self.unwanted, self._had_gradient = scale, False, has_gradient
-        self._fill(absent=self.group.rank() in absent)
+        self.scale, self.is_unwanted, self._had_gradient = scale, False, has_gradient
+        self._fill_send_buffer(is_absent=self.group.rank() in absent)
         aggregate = partial(self._aggregate, extras=self.state, absent=absent)
-        exchange = sharded if self.sharded else gathered
+        exchange = aggregate_sharded if self.is_sharded else aggregate_gathered
+        sizes = self.sizes if self._by_layer else self.d
         try:
             if len(absent) == n:
                 raise RowsError("no rank has a gradient")
-            result = exchange(aggregate, self.row, self.room, self.leaves if self._by_layer else self.d, self.group)
+            result = exchange(aggregate, self.send_buffer, self.recv_buffer, sizes, self.group)
         except RowsError:
             self.pending, self._next_state = StepAudit.of_none(n), self.state
-            self.write_inf()
+            self.fill_grads_with_inf()
             return self.pending
         self._next_state, self._holds_inf = result.state, False
         if scale != 1.0:
-            self.room *= scale
-        self._write(present.any(0).tolist())
+            self.recv_buffer *= scale
+        self._write_grads(present.any(0).tolist())
         self.pending = StepAudit.of(result, time.perf_counter() - start)
         return self.pending
 
-    def write_inf(self) -> None:
+    def fill_grads_with_inf(self) -> None:
         """Set the gradients to Inf, by which a GradScaler skips the step."""
-        self.room.fill_(torch.inf)
+        self.recv_buffer.fill_(torch.inf)
         self._holds_inf = any(p.grad is not None for p in self.parameters)
-        self._write([p.grad is not None for p in self.parameters])
+        self._write_grads([p.grad is not None for p in self.parameters])
 
-    def is_agreed(self, sound: bool) -> bool:
-        """Return whether all ranks are sound, and still have the same gradients. Every rank must call this."""
+    def is_equal_on_all_ranks(self, is_usable: bool) -> bool:
+        """Return whether the gradients of all ranks are usable, and still equal. Every rank must call this."""
         sums = [p.grad.sum(dtype=torch.float32) for p in self.parameters if p.grad is not None]
         checksum = float(torch.stack(sums).cpu().double().sum()) if sums else 0.0
-        changed = self._has_new_gradient or not sound or math.isfinite(checksum) == self._holds_inf
+        changed = self._has_new_gradient or not is_usable or math.isfinite(checksum) == self._holds_inf
         status = torch.tensor([checksum if math.isfinite(checksum) else 0.0, changed], dtype=torch.float64)
-        table = from_all(status.view(torch.int64).to(self.row.device), self.group)
+        table = all_gather_rows(status.view(torch.int64).to(self.send_buffer.device), self.group)
         return bool((table[:, 0] == table[0, 0]).all() and not table[:, 1].any())
 
     def end_step(self) -> None:
         """Count the pending aggregate, and keep the aggregator's state after it. An unwanted one is forgotten."""
-        if self.pending is not None and not self.unwanted:
+        if self.pending is not None and not self.is_unwanted:
             self.state = self._next_state
             self._on_step(self.pending)
         self.pending, self._next_state, self._written = None, {}, []
 
-    def undo(self) -> None:
+    def discard_pending_aggregate(self) -> None:
         """Forget the pending aggregate. This rank gets its own gradient back, unless the program has changed it."""
-        self._restore()
-        self.unwanted = True
+        self._restore_local_grads()
+        self.is_unwanted = True
         self.end_step()
 
-    def _places(self, flat: Tensor) -> list[Tensor]:
-        parts = flat[: self.d].split_with_sizes(self.leaves)
+    def _view_as_parameters(self, flat: Tensor) -> list[Tensor]:
+        parts = flat[: self.d].split_with_sizes(self.sizes)
         return [part.view(p.shape) for p, part in zip(self.parameters, parts, strict=True)]
 
-    def _fill(self, absent: bool) -> None:
-        """Copy the gradients into the row, with 0 for missing ones. If this rank is absent, fill the row with NaN."""
-        if absent:
-            self.row.fill_(torch.nan)
+    def _fill_send_buffer(self, is_absent: bool) -> None:
+        """Copy the gradients, with 0 for missing ones. An absent rank sends NaN."""
+        if is_absent:
+            self.send_buffer.fill_(torch.nan)
             return
-        for p, place in zip(self.parameters, self._places(self.row), strict=True):
+        for p, view in zip(self.parameters, self._view_as_parameters(self.send_buffer), strict=True):
             if p.grad is None:
-                place.zero_()
+                view.zero_()
             else:
-                place.copy_(p.grad.detach())
+                view.copy_(p.grad.detach())
         if self.scale != 1.0:
-            self.row /= self.scale
+            self.send_buffer /= self.scale
 
-    def _write(self, wanted: Sequence[bool]) -> None:
-        """Copy the aggregate into the gradients of the wanted parameters, which have one on at least one rank."""
-        for p, place, want in zip(self.parameters, self._places(self.room), wanted, strict=True):
-            if want and p.grad is None:
-                p.grad = place.to(p.dtype, copy=True)
-            elif want and p.grad is not None:
-                p.grad.detach().copy_(place)
+    def _write_grads(self, mask: Sequence[bool]) -> None:
+        """Copy the aggregate into the gradients of the parameters in `mask`, which have one on at least one rank."""
+        for p, view, should_write in zip(
+            self.parameters, self._view_as_parameters(self.recv_buffer), mask, strict=True
+        ):
+            if should_write and p.grad is None:
+                p.grad = view.to(p.dtype, copy=True)
+            elif should_write and p.grad is not None:
+                p.grad.detach().copy_(view)
         self._written = [p.grad is not None for p in self.parameters]
 
-    def _restore(self) -> bool:
+    def _restore_local_grads(self) -> bool:
         """Give this rank its own gradient back if the gradients are still the aggregate, and return whether so."""
         written, self._written = self._written, []
         if written != [p.grad is not None for p in self.parameters]:
             return False
         # By value: DDP may move a gradient to another tensor, and a change through `.data` leaves no version.
-        pairs = zip(self.parameters, self._places(self.room), strict=True)
-        if not all(p.grad is None or torch.equal(p.grad, place.to(p.grad.dtype)) for p, place in pairs):
+        pairs = zip(self.parameters, self._view_as_parameters(self.recv_buffer), strict=True)
+        if not all(p.grad is None or torch.equal(p.grad, view.to(p.grad.dtype)) for p, view in pairs):
             return False
-        if not self.room[: self.d].any():  # the same as after `zero_grad`
+        if not self.recv_buffer[: self.d].any():  # the same as after `zero_grad`
             return False
-        for p, place, had in zip(self.parameters, self._places(self.row), self._had_gradient, strict=True):
-            if had and p.grad is not None:
-                p.grad.detach().copy_(place if self.scale == 1.0 else place * self.scale)
+        for p, view, had_gradient in zip(
+            self.parameters, self._view_as_parameters(self.send_buffer), self._had_gradient, strict=True
+        ):
+            if had_gradient and p.grad is not None:
+                p.grad.detach().copy_(view if self.scale == 1.0 else view * self.scale)
             else:
                 p.grad = None
         return True
 
-    def save(self) -> dict[str, Any]:
-        """Return the aggregator's state on the CPU. Every rank must call this.
+    def state_dict(self) -> dict[str, Any]:
+        """Return the aggregator's state on the CPU, complete on rank 0 only. Every rank must call this."""
+        state = self.state if self.pending is None or self.is_unwanted else self._next_state
+        return {k: self._gather_state_entry(v) if k in self.vector_names else v for k, v in state.items()}
 
-        Sharded entries are complete on rank 0 only.
-        """
-        state = self.state if self.pending is None or self.unwanted else self._next_state
-        return {name: self._whole(value) if name in self.vectors else value for name, value in state.items()}
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load the `state_dict` of rank 0. Raises SpecError for another gradient or number of ranks."""
+        self.state = {k: self._shard_state_entry(k, v) if k in self.vector_names else v for k, v in state.items()}
 
-    def load(self, state: Mapping[str, Any]) -> None:
-        """Load a state that `save` returned on rank 0.
-
-        Raises SpecError if it does not fit the gradient or the number of ranks.
-        """
-        self.state = {k: self._part(k, value) if k in self.vectors else value for k, value in state.items()}
-
-    def _whole(self, value: Any) -> Any:
+    def _gather_state_entry(self, value: Any) -> Any:
         if isinstance(value, list):  # one vector per rank
-            return [self._whole(each) for each in value]
-        if value is None or not self.sharded:
+            return [self._gather_state_entry(vector) for vector in value]
+        if value is None or not self.is_sharded:
             return None if value is None else value.cpu()
         n = self.group.size()
-        mine = value.new_zeros(self.row.numel() // n)
-        mine[: value.numel()] = value
-        parts = [torch.empty_like(mine) for _ in range(n)] if self.group.rank() == 0 else None
-        dist.gather(mine, parts, dist.get_global_rank(self.group, 0), self.group)
+        local = value.new_zeros(self.send_buffer.numel() // n)
+        local[: value.numel()] = value
+        parts = [torch.empty_like(local) for _ in range(n)] if self.group.rank() == 0 else None
+        dist.gather(local, parts, dist.get_global_rank(self.group, 0), self.group)
         return value.cpu() if parts is None else torch.cat(parts)[: self.d].cpu()
 
-    def _part(self, name: str, value: Any) -> Any:
+    def _shard_state_entry(self, name: str, value: Any) -> Any:
         n, rank = self.group.size(), self.group.rank()
         if isinstance(value, list):
             if len(value) != n:
                 raise SpecError(f"the checkpoint has {name} of {len(value)} ranks, and now there are {n}")
-            return [self._part(name, each) for each in value]
+            return [self._shard_state_entry(name, vector) for vector in value]
         if value is None:
             return None
         if value.numel() != self.d:
             raise SpecError(f"the checkpoint's {name} has {value.numel()} coordinates, the gradient {self.d}")
-        if self.sharded:
-            start = rank * (self.row.numel() // n)
-            value = value[start : start + held(self.d, n, rank)]
-        return value.to(self.row.device, copy=True)
+        if self.is_sharded:
+            start = rank * (self.send_buffer.numel() // n)
+            value = value[start : start + compute_shard_size(self.d, n, rank)]
+        return value.to(self.send_buffer.device, copy=True)
 
 
-def _before_accumulation(reference: weakref.ref[Slot], _: Any) -> None:
-    """Note that a slot gets a new gradient. Autograd calls this before it adds to the gradient of a parameter."""
-    slot = reference()
-    if slot is not None and not slot._has_new_gradient:
-        slot._has_new_gradient, slot._accumulates = True, slot._restore()
+def _note_new_gradient(buffer_ref: weakref.ref[GradientBuffer], _: Any) -> None:
+    """Autograd calls this before it adds to the gradient of a parameter."""
+    buffer = buffer_ref()
+    if buffer is not None and not buffer._has_new_gradient:
+        buffer._has_new_gradient, buffer._accumulates = True, buffer._restore_local_grads()

@@ -17,11 +17,11 @@ _WATCHES: WeakSet[ScalerWatch] = WeakSet()
 
 
 class ScalerWatch:
-    """Tells which scaler has scaled a loss since the last reduction."""
+    """Records which scaler has scaled a loss since the last reduction."""
 
     def __init__(self) -> None:
         self.scaler: Any = None
-        _wrap_scale()
+        _patch_grad_scaler()
         _WATCHES.add(self)
 
     def pop_scale(self) -> float | None:
@@ -38,12 +38,12 @@ def note_scaler(scaler: Any) -> None:
 
 
 @cache
-def _wrap_scale() -> None:
+def _patch_grad_scaler() -> None:
     scale = GradScaler.scale
 
     @wraps(scale)
-    def noted_scale(self: GradScaler, outputs: Any) -> Any:
+    def note_and_scale(self: GradScaler, outputs: Any) -> Any:
         note_scaler(self)
         return scale(self, outputs)
 
-    GradScaler.scale = noted_scale  # type: ignore[method-assign]
+    GradScaler.scale = note_and_scale  # type: ignore[method-assign]

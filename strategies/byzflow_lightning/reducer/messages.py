@@ -9,44 +9,41 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from byzflow_lightning.reducer.collectives import from_all
+from byzflow_lightning.reducer.collectives import all_gather_rows
 
-FIRST_BYTES = 1 << 10  # of the first transfer, which is usually enough
-FREE_BYTES = 1 << 20  # that any rank may send
-MAX_SIZE_RATIO = 100  # of a longer message to the longest one that f ranks cannot have made up
+FIRST_TRANSFER_BYTES = 1 << 10  # usually enough
+MIN_LIMIT_BYTES = 1 << 20  # any rank may send this much
+MAX_SIZE_RATIO = 100  # of a longer message to the longest one that f ranks cannot have forged
 LENGTH_BYTES = 8
 DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
 
 
-def exchange_messages(message: Any, kind: Any, f: int, group: dist.ProcessGroup, device: torch.device) -> list[Any]:
-    """Return the message of each rank, or None where it is too long or not of the type `kind`.
-
-    Every rank must call this.
-    """
+def exchange_messages(message: Any, schema: Any, f: int, group: dist.ProcessGroup, device: torch.device) -> list[Any]:
+    """Return each rank's message, or None if it is too long or not of the type `schema`. Every rank must call this."""
     payload = msgspec.msgpack.encode(message)
     data = len(payload).to_bytes(LENGTH_BYTES, "little") + payload
-    received = _gather_bytes(data, FIRST_BYTES, group, device)
+    received = _gather_bytes(data, FIRST_TRANSFER_BYTES, group, device)
     sizes = [LENGTH_BYTES + int.from_bytes(row[:LENGTH_BYTES], "little") for row in received]
-    limit = max(FREE_BYTES, MAX_SIZE_RATIO * sorted(sizes)[max(0, len(sizes) - 1 - f)])
+    limit = max(MIN_LIMIT_BYTES, MAX_SIZE_RATIO * sorted(sizes)[max(0, len(sizes) - 1 - f)])
     sizes = [size if size <= limit else 0 for size in sizes]
-    if max(sizes) > FIRST_BYTES:
+    if max(sizes) > FIRST_TRANSFER_BYTES:
         received = _gather_bytes(data, max(sizes), group, device)
-    return [_decode(row[LENGTH_BYTES:size], kind) for row, size in zip(received, sizes, strict=True)]
+    return [_decode_or_none(row[LENGTH_BYTES:size], schema) for row, size in zip(received, sizes, strict=True)]
 
 
 def _gather_bytes(data: bytes, size: int, group: dist.ProcessGroup, device: torch.device) -> list[bytes]:
     row = torch.frombuffer(bytearray(data[:size].ljust(size, b"\0")), dtype=torch.uint8).to(device)
-    return [row.tobytes() for row in from_all(row, group).cpu().numpy()]
+    return [row.tobytes() for row in all_gather_rows(row, group).cpu().numpy()]
 
 
-def _decode(data: bytes, kind: Any) -> Any:
+def _decode_or_none(data: bytes, schema: Any) -> Any:
     try:
-        return msgspec.msgpack.decode(data, type=kind)
+        return msgspec.msgpack.decode(data, type=schema)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
         return None
 
 
-def as_bytes(tensor: Tensor) -> Tensor:
+def view_as_bytes(tensor: Tensor) -> Tensor:
     """Return the elements of a tensor as flat uint8."""
     flat = tensor.detach().reshape(-1)
     return (flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)

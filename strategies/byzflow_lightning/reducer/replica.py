@@ -1,4 +1,4 @@
-"""A model that DistributedDataParallel replicates, with byzflow in the place of its reduction."""
+"""A model that DistributedDataParallel replicates, with a robust reduction instead of the mean."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from byzflow.errors import SpecError
-from byzflow_lightning.reducer.buffers import Buffers
+from byzflow_lightning.reducer.buffers import BufferAgreement
 from byzflow_lightning.reducer.overlap import Overlap
 
 
-def find_replicated(model: nn.Module) -> list[tuple[DistributedDataParallel, nn.Module]]:
+def find_ddp_modules(model: nn.Module) -> list[tuple[DistributedDataParallel, nn.Module]]:
     """Return each DistributedDataParallel within a model, with the module that it replicates.
 
     They may be inside the wrappers of `torch.compile` or Fabric, or be made by `replicate`.
     """
     composable = sys.modules.get("torch.distributed._composable.replicate")
     pairs = []
-    for module in wrapped_by_fabric(model).modules():
+    for module in unwrap_fabric_module(model).modules():
         if isinstance(module, DistributedDataParallel):
             pairs.append((module, module.module))
         elif composable is not None and isinstance(module, composable.DDP):
@@ -34,8 +34,7 @@ def find_replicated(model: nn.Module) -> list[tuple[DistributedDataParallel, nn.
     return pairs
 
 
-def wrapped_by_fabric(model: nn.Module) -> nn.Module:
-    """Return the module that a wrapper of Fabric runs, or the model itself."""
+def unwrap_fabric_module(model: nn.Module) -> nn.Module:
     inner = model._modules.get("_forward_module")
     return model if inner is None else inner
 
@@ -53,12 +52,12 @@ class Replica:
         module: nn.Module,
         f: int,
         overlap: Overlap | None,
-        is_sound: Callable[[], bool],
+        is_gradient_usable: Callable[[], bool],
         on_backward: Callable[[Replica, bool], None],
     ) -> None:
         """Replace DDP's reduction of gradients and its broadcast of buffers. Every rank must call this."""
         try:  # without annotations: torch reads them, and not as strings
-            ddp.register_comm_hook(None, lambda _, bucket: self._hook(bucket))
+            ddp.register_comm_hook(None, lambda _, bucket: self._reduce_bucket(bucket))
         except RuntimeError:
             hint = "attach one reducer once, and register no other hook"
             raise SpecError(f"the model has a communication hook already: {hint}") from None
@@ -67,30 +66,30 @@ class Replica:
         self.parameters: list[Tensor] = list(ddp.parameters())
         self.ids = set(map(id, self.parameters))
         self.frozen = [p for p in self.parameters if not p.requires_grad]  # DDP reduces all others
-        self._is_sound, self._on_backward = is_sound, on_backward
+        self._is_gradient_usable, self._on_backward = is_gradient_usable, on_backward
         broadcasts = ddp.module is module and ddp.broadcast_buffers
         shared = broadcasts or (ddp.module is not module and f > 0)
-        self.buffers = Buffers(module, f, self.group, shared, ddp.parameters_to_ignore)
+        self.buffers = BufferAgreement(module, f, self.group, shared, ddp.parameters_to_ignore)
         ddp.broadcast_buffers = False
         self._buffers_due = False
         if broadcasts and next(module.buffers(), None) is not None:
             disable: Any = torch.compiler.disable
-            ddp.register_forward_pre_hook(disable(lambda model, _: self._before_forward(model)))
+            ddp.register_forward_pre_hook(disable(lambda model, _: self._sync_buffers_before_forward(model)))
 
-    def trained(self) -> list[Tensor]:
+    def list_trained_parameters(self) -> list[Tensor]:
         """Return the parameters that are trained now, or were so before."""
         self.frozen = [p for p in self.frozen if not p.requires_grad]
         frozen = set(map(id, self.frozen))
         return [p for p in self.parameters if id(p) not in frozen]
 
-    def _before_forward(self, ddp: DistributedDataParallel) -> None:
+    def _sync_buffers_before_forward(self, ddp: DistributedDataParallel) -> None:
         """Agree on the buffers when DDP would broadcast them. Not so in evaluation, where ranks may differ."""
         if ddp is self.ddp() and torch.is_grad_enabled() and self.buffers.shared:
             if self._buffers_due:
-                self.buffers.agree()
+                self.buffers.agree_on_values()
             self._buffers_due = ddp.require_backward_grad_sync
 
-    def _hook(self, bucket: Any) -> torch.futures.Future[Tensor]:
+    def _reduce_bucket(self, bucket: Any) -> torch.futures.Future[Tensor]:
         if bucket.index() == 0:
             ddp = self.ddp()
             if ddp is not None and ddp._join_config.enable:
@@ -101,9 +100,9 @@ class Replica:
         self._on_backward(self, bucket.is_last())
         buffer = bucket.buffer()
         if self.overlap is not None:
-            if not self._is_sound():
-                buffer.fill_(torch.nan)  # costs nothing where all is well
-            return self.overlap.hook(bucket)
+            if not self._is_gradient_usable():
+                buffer.fill_(torch.nan)  # costs nothing while all gradients are usable
+            return self.overlap.send_bucket(bucket)
         devices = [buffer.device] if buffer.device.type == "cuda" else None
         future: torch.futures.Future[Tensor] = torch.futures.Future(devices=devices)
         future.set_result(buffer)

@@ -21,14 +21,14 @@ from byzflow.common import formats
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, NotEnoughSenders, RowsError, SpecError
 from byzflow_lightning.deprecated import DeprecatedRobustReducer
-from byzflow_lightning.reducer.buffers import Buffers
-from byzflow_lightning.reducer.checks import check_layers, check_model, check_optimizers, check_reduced
-from byzflow_lightning.reducer.collectives import Trust, gathered, sharded
+from byzflow_lightning.reducer.buffers import BufferAgreement
+from byzflow_lightning.reducer.checks import check_all_parameters_reduced, check_layers, check_model, check_optimizers
+from byzflow_lightning.reducer.collectives import Trust, aggregate_gathered, aggregate_sharded
 from byzflow_lightning.reducer.fsdp import is_sharded
-from byzflow_lightning.reducer.gradient_buffer import Slot, trained
+from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.overlap import Overlap
-from byzflow_lightning.reducer.replica import Replica, find_replicated, wrapped_by_fabric
+from byzflow_lightning.reducer.replica import Replica, find_ddp_modules, unwrap_fabric_module
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
 from byzflow_lightning.reducer.step_audit import Record, StepAudit
 from byzflow_lightning.reducer.step_guard import StepGuard
@@ -110,11 +110,11 @@ class RobustReducer(DeprecatedRobustReducer):
         self._saved_by = ""
         self._model: DistributedDataParallel | None = None
         self._replicas: list[Replica] = []
-        self._buffers: list[Buffers] = []
+        self._buffers: list[BufferAgreement] = []
         self._shards: ShardReducer | None = None  # of the last model that FSDP shards
-        self._slots: dict[Optimizer, Slot] = {}
-        self._model_slots: dict[Replica, Slot] = {}  # for the parameters of no known optimizer
-        self._last_slot: Slot | None = None  # that `reduce` was called for
+        self._slots: dict[Optimizer, GradientBuffer] = {}
+        self._model_slots: dict[Replica, GradientBuffer] = {}  # for the parameters of no known optimizer
+        self._last_slot: GradientBuffer | None = None  # that `reduce` was called for
         self._active: list[Replica | ShardReducer] = []  # models that communicate in this backward pass
 
     @property
@@ -127,7 +127,7 @@ class RobustReducer(DeprecatedRobustReducer):
     @property
     def record(self) -> Record:
         """The counts of all reductions, by rank."""
-        pending = [slot.pending for slot in self._all_slots() if slot.pending is not None and not slot.unwanted]
+        pending = [slot.pending for slot in self._all_slots() if slot.pending is not None and not slot.is_unwanted]
         record = deepcopy(self._record) if pending else self._record  # another backward pass may replace them
         for audit in pending:
             record.add(audit)
@@ -151,8 +151,8 @@ class RobustReducer(DeprecatedRobustReducer):
         time. A rank then has one weight for the whole model, whatever its optimizers are. It has no effect with a
         GradScaler or trust="gather", or if the aggregator keeps a state or is `layerwise`. FSDP always does so.
         """
-        model = wrapped_by_fabric(model)
-        replicated = find_replicated(model)
+        model = unwrap_fabric_module(model)
+        replicated = find_ddp_modules(model)
         if not replicated and not is_sharded(model):
             kind = type(getattr(model, "_orig_mod", model)).__name__
             raise SpecError(f"{kind} is not distributed: wrap it in DistributedDataParallel, or shard it by FSDP")
@@ -165,7 +165,7 @@ class RobustReducer(DeprecatedRobustReducer):
             return
         for ddp, _ in replicated:
             check_model(ddp)
-        check_reduced(model, [p for ddp, _ in replicated for p in ddp.parameters()])
+        check_all_parameters_reduced(model, [p for ddp, _ in replicated for p in ddp.parameters()])
         for ddp, module in replicated:
             group = ddp.process_group
             self.f = self.withstands(group.size())
@@ -190,7 +190,7 @@ class RobustReducer(DeprecatedRobustReducer):
         if self._remembers:
             raise SpecError(f"{self.aggregator} remembers earlier steps, which is not possible with FSDP: take another")
         aggregate = partial(self._aggregate, extras={})
-        shards.start(aggregate, str(self.aggregator), self.f, lambda: self.sound, self._on_backward)
+        shards.replace_reduction(aggregate, str(self.aggregator), self.f, lambda: self.sound, self._on_backward)
         self._shards, self._buffers = shards, [shards.buffers]
         if dist.get_rank() == 0:
             log.warning("FSDP: ranks that compute wrong are harmless, but not ranks that hand out wrong parameters")
@@ -211,19 +211,19 @@ class RobustReducer(DeprecatedRobustReducer):
 
     def on_after_setup(self, fabric: Any, module: Any) -> None:
         """Attach to a model that Fabric has set up."""
-        model = wrapped_by_fabric(module)
-        if not find_replicated(model) and not is_sharded(model):
+        model = unwrap_fabric_module(module)
+        if not find_ddp_modules(model) and not is_sharded(model):
             raise SpecError(f"robust reduction needs Fabric(strategy='ddp'), got {type(model).__name__} as the model")
         self.attach(model)
 
-    def slot(self, optimizer: Optimizer) -> Slot:
+    def slot(self, optimizer: Optimizer) -> GradientBuffer:
         """Return the buffers for an optimizer's gradient, with the aggregator's state.
 
         From then on its parameters are aggregated apart from the others, in the optimizer's order.
         """
         optimizer = _plain(optimizer)
         if optimizer not in self._slots:
-            parameters = trained(optimizer)
+            parameters = list_trainable_parameters(optimizer)
             ids = list(map(id, parameters))
             groups = [replica.group for replica in self._replicas if not replica.ids.isdisjoint(ids)]
             slot = self._new_slot(groups[0] if groups else self.model.process_group, parameters, self._waiting)
@@ -239,14 +239,14 @@ class RobustReducer(DeprecatedRobustReducer):
             for optimizer in optimizers:
                 self.slot(optimizer)
 
-    def _new_slot(self, group: dist.ProcessGroup, parameters: list[Tensor], memories: list[Any]) -> Slot:
-        slot = Slot(self.aggregator, self._aggregate, self._count, self.trust, self._layers, group)
-        slot.hold(parameters)
+    def _new_slot(self, group: dist.ProcessGroup, parameters: list[Tensor], memories: list[Any]) -> GradientBuffer:
+        slot = GradientBuffer(self.aggregator, self._aggregate, self._count, self.trust, self._layers, group)
+        slot.set_parameters(parameters)
         if memories:
-            slot.load(memories.pop(0))
+            slot.load_state_dict(memories.pop(0))
         return slot
 
-    def _all_slots(self) -> list[Slot]:
+    def _all_slots(self) -> list[GradientBuffer]:
         return [*self._slots.values(), *self._model_slots.values()]
 
     def _count(self, audit: StepAudit) -> None:
@@ -280,15 +280,15 @@ class RobustReducer(DeprecatedRobustReducer):
         self._aggregate_slots(late)
         for model in models:
             if isinstance(model, ShardReducer):
-                self.audit = model.finish()
+                self.audit = model.collect_audit()
                 self._count(self.audit)
                 if self.audit.skipped:  # until the step: a later pass would add to an incomplete gradient
-                    self._guard.block(model.model.parameters())
+                    self._guard.block_updates(model.model.parameters())
             elif model.overlap is not None:
                 self.audit = model.overlap.audit
                 self._count(self.audit)
-                (self._guard.block if self.audit.skipped else self._guard.unblock)(model.parameters)
-            model.buffers.agree(self.sound, self.audit.skipped)
+                (self._guard.block_updates if self.audit.skipped else self._guard.unblock_updates)(model.parameters)
+            model.buffers.agree_on_values(self.sound, self.audit.skipped)
         self.sound = True
 
     def _aggregate_slots(self, replicas: list[Replica], done: Collection[Tensor] = ()) -> None:
@@ -296,11 +296,11 @@ class RobustReducer(DeprecatedRobustReducer):
         if not replicas:
             return
         remaining = set().union(*(replica.ids for replica in replicas)) - set(map(id, done))
-        candidates = [(slot, trained(optimizer)) for optimizer, slot in self._slots.items()]
+        candidates = [(slot, list_trainable_parameters(optimizer)) for optimizer, slot in self._slots.items()]
         candidates.sort(key=lambda pair: (-len(pair[1]), pair[0] is not self._last_slot))  # they may share parameters
         known = {id(p) for optimizer in self._slots for group in optimizer.param_groups for p in group["params"]}
         for replica in replicas:
-            if rest := [p for p in replica.trained() if id(p) not in known]:
+            if rest := [p for p in replica.list_trained_parameters() if id(p) not in known]:
                 if replica not in self._model_slots:
                     self._model_slots[replica] = self._new_slot(replica.group, rest, self._waiting_models)
                 candidates.append((self._model_slots[replica], rest))
@@ -308,11 +308,11 @@ class RobustReducer(DeprecatedRobustReducer):
                 self._model_slots.pop(replica, None)
         for slot, parameters in candidates:
             if not remaining.isdisjoint(map(id, parameters)):
-                slot.hold(parameters)
+                slot.set_parameters(parameters)
                 if self._aggregate_slot(slot, self._loss_scale or self._own_scale, always=bool(done)):
                     remaining.difference_update(map(id, parameters))
 
-    def _aggregate_slot(self, slot: Slot, scale: float, always: bool) -> bool:
+    def _aggregate_slot(self, slot: GradientBuffer, scale: float, always: bool) -> bool:
         """Aggregate the gradient of a slot, and return whether there was a new one."""
         audit = slot.aggregate(self.sound, scale, always)
         if audit is None:
@@ -321,8 +321,10 @@ class RobustReducer(DeprecatedRobustReducer):
         has_scaler = self._loss_scale is not None
         # Where more than f ranks overflow, the scale may be too large; below 1 it is not the scale.
         if has_scaler and scale > 1 and len(audit.rejected) > self.withstands(slot.group.size()):
-            slot.write_inf()  # every rank's scaler skips the step and lowers the scale
-        (self._guard.block if audit.skipped and not has_scaler else self._guard.unblock)(slot.parameters)
+            slot.fill_grads_with_inf()  # every rank's scaler skips the step and lowers the scale
+        (self._guard.block_updates if audit.skipped and not has_scaler else self._guard.unblock_updates)(
+            slot.parameters
+        )
         return True
 
     def _aggregate(self, rows: Any, extras: Mapping[str, Any], absent: Collection[int] = ()) -> Aggregation:
@@ -330,7 +332,7 @@ class RobustReducer(DeprecatedRobustReducer):
         explains = self._audits and (self.weigh or self.aggregator.kind == "span")
         return aggregate_round(self.aggregator, rows, absent=absent, f=self.f, audit=explains, extras=extras)
 
-    def buffers(self) -> list[Buffers]:
+    def buffers(self) -> list[BufferAgreement]:
         """Return the buffers of the model that was attached last, for agreements outside of a backward pass."""
         return self._buffers
 
@@ -347,7 +349,7 @@ class RobustReducer(DeprecatedRobustReducer):
         """
         optimizer = _plain(optimizer)
         check_optimizers([optimizer])
-        ids = set(map(id, trained(optimizer)))
+        ids = set(map(id, list_trainable_parameters(optimizer)))
         replicas = [replica for replica in self._replicas if not ids.isdisjoint(replica.ids)]
         if self._shards is not None and not replicas:
             if scale != 1.0:
@@ -361,7 +363,7 @@ class RobustReducer(DeprecatedRobustReducer):
             self.audit = StepAudit.of_none(dist.get_world_size())  # by an earlier pass
         return self.audit
 
-    def _end_step(self, slot: Slot, optimizer: Optimizer, replicas: list[Replica], scale: float) -> None:
+    def _end_step(self, slot: GradientBuffer, optimizer: Optimizer, replicas: list[Replica], scale: float) -> None:
         """Make sure that the gradients of a slot are an aggregate, and count it."""
         assert self._scalers is not None
         self._loss_scale = self._scalers.pop_scale() or self._loss_scale  # of passes that did not communicate
@@ -369,22 +371,22 @@ class RobustReducer(DeprecatedRobustReducer):
             self._own_scale = scale
         elif scale == 1.0:
             scale = self._loss_scale
-        slot.hold(trained(optimizer))
-        if slot.pending is None or slot.scale != scale or not slot.is_agreed(self.sound):
+        slot.set_parameters(list_trainable_parameters(optimizer))
+        if slot.pending is None or slot.scale != scale or not slot.is_equal_on_all_ranks(self.sound):
             ids = set(map(id, slot.parameters))
             others = [
                 each for each in self._all_slots() if each.pending and not ids.isdisjoint(map(id, each.parameters))
             ]
             for other in others:
-                other.undo()
+                other.discard_pending_aggregate()
             self._aggregate_slot(slot, scale, always=True)
             if any(other is not slot for other in others):
                 done = [p for each in self._all_slots() if each.pending for p in each.parameters]
                 self._aggregate_slots(replicas, done)
             for replica in replicas:
-                replica.buffers.agree(self.sound, self.audit.skipped)
+                replica.buffers.agree_on_values(self.sound, self.audit.skipped)
         for other in self._all_slots():
-            other.unwanted = other is not slot  # as the gradient that a generator's loss leaves in a discriminator
+            other.is_unwanted = other is not slot  # as the gradient that a generator's loss leaves in a discriminator
         self.audit, self._last_slot = slot.pending or self.audit, slot
         slot.end_step()
 
@@ -398,9 +400,9 @@ class RobustReducer(DeprecatedRobustReducer):
         state = {
             "format": formats.LIGHTNING,
             "aggregator": str(self.aggregator),
-            "memories": [slot.save() for slot in self._slots.values()] + self._waiting,
+            "memories": [slot.state_dict() for slot in self._slots.values()] + self._waiting,
         }
-        by_model = [slot.save() for slot in self._model_slots.values()] + self._waiting_models
+        by_model = [slot.state_dict() for slot in self._model_slots.values()] + self._waiting_models
         return state | {"model_memories": by_model} if any(by_model) else state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -434,9 +436,9 @@ class RobustReducer(DeprecatedRobustReducer):
         aggregate = partial(self._aggregate, extras={})
         try:
             if self.trust == "shard":
-                result = sharded(aggregate, row, row.clone(), [len(row)] if self._layers else len(row), group)
+                result = aggregate_sharded(aggregate, row, row.clone(), [len(row)] if self._layers else len(row), group)
             else:
-                result = gathered(aggregate, row, row.clone(), len(row), group)
+                result = aggregate_gathered(aggregate, row, row.clone(), len(row), group)
         except RowsError as error:
             raise SpecError(f"{error}; trust='gather' has whole gradients on every rank") from None
         except ByzflowError as error:

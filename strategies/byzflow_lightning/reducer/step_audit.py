@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 
 from byzflow import Aggregation
 
-IGNORED = 0.9
+MIN_IGNORED_SHARE = 0.9
 """Share of steps with weight 0 from which a rank is reported, if at most f ranks reach it."""
-ENOUGH = 10  # steps with weights that a report needs
-SHOWN = 8  # ranks whose weights a line tells
-NOTHING = 0.01  # of an equal share: a smaller weight counts as 0
+MIN_WEIGHED_STEPS = 10  # before a rank is reported
+MAX_LISTED_RANKS = 8
+MIN_RELATIVE_WEIGHT = 0.01  # of an equal share: a smaller weight counts as 0
 
 
 @dataclass(frozen=True)
@@ -54,10 +54,9 @@ class StepAudit:
             return "no rank has a usable gradient, because of NaN, Inf or no loss: the step changes nothing"
         if not self.rejected:
             return f"{self.aggregator} over all ranks"
-        who = (
-            f"{'ranks' if self.rejected[1:] else 'rank'} {', '.join(map(str, self.rejected))} without a usable gradient"
-        )
-        return who + (f"; too few are left for f, so that {self.votes} count as zeros" if self.votes else "")
+        ranks = f"{'ranks' if self.rejected[1:] else 'rank'} {', '.join(map(str, self.rejected))}"
+        votes = f"; too few are left for f, so that {self.votes} count as zeros" if self.votes else ""
+        return f"{ranks} without a usable gradient{votes}"
 
 
 @dataclass
@@ -85,8 +84,8 @@ class Record:
         for rank, weight in enumerate(audit.weights):
             mean = self.weights.get(rank, 0.0)
             self.weights[rank] = mean + (weight - mean) / self.weighed
-        least = NOTHING / max(1, len(audit.weights))
-        self.ignored.update(r for r, weight in enumerate(audit.weights) if weight < least and r not in audit.rejected)
+        limit = MIN_RELATIVE_WEIGHT / max(1, len(audit.weights))
+        self.ignored.update(r for r, weight in enumerate(audit.weights) if weight < limit and r not in audit.rejected)
 
     def suspects(self, f: int) -> dict[int, float]:
         """Return the ranks whose gradients the aggregator mostly ignores, each with its share of steps.
@@ -94,25 +93,23 @@ class Record:
         If there are more than f such ranks, return {}. For example, an aggregator that selects one gradient ignores all
         others, which says nothing against them.
         """
-        if self.weighed < ENOUGH:
+        if self.weighed < MIN_WEIGHED_STEPS:
             return {}
         shares = {rank: count / self.weighed for rank, count in self.ignored.items()}
-        found = {rank: share for rank, share in sorted(shares.items()) if share >= IGNORED}
-        return found if len(found) <= f else {}
+        suspects = {rank: share for rank, share in sorted(shares.items()) if share >= MIN_IGNORED_SHARE}
+        return suspects if len(suspects) <= f else {}
 
     def least_weights(self) -> str:
         """Return the ranks of least mean weight as one line, or "" if the weights are equal or not known."""
-        ranked = sorted(self.weights.items(), key=lambda each: each[1])
+        ranked = sorted(self.weights.items(), key=lambda pair: pair[1])
         if not ranked or math.isclose(ranked[0][1], ranked[-1][1]):
             return ""
-        told = ", ".join(f"rank {rank} {weight:.3f}" for rank, weight in ranked[:SHOWN])
-        return f"mean weights in {self.weighed} steps, the least first: {told}"
+        listed = ", ".join(f"rank {rank} {weight:.3f}" for rank, weight in ranked[:MAX_LISTED_RANKS])
+        return f"mean weights in {self.weighed} steps, the least first: {listed}"
 
     def line(self, f: int) -> str:
         """Return a summary by rank, or "" if there is nothing to report."""
-        told = [f"rank {r} had weight 0 in {share:.0%} of the steps" for r, share in self.suspects(f).items()]
-        told += [
-            f"rank {r} was rejected in {count} of {self.steps} steps" for r, count in sorted(self.rejected.items())
-        ]
-        told += [f"{self.skipped} steps changed nothing"] if self.skipped else []
-        return "; ".join(told)
+        parts = [f"rank {r} had weight 0 in {share:.0%} of the steps" for r, share in self.suspects(f).items()]
+        parts += [f"rank {r} was rejected in {k} of {self.steps} steps" for r, k in sorted(self.rejected.items())]
+        parts += [f"{self.skipped} steps changed nothing"] if self.skipped else []
+        return "; ".join(parts)

@@ -1,4 +1,4 @@
-"""Keep optimizers from stepping by gradients that no rank could provide."""
+"""Keep optimizers from stepping when no rank has a usable gradient."""
 
 from __future__ import annotations
 
@@ -23,15 +23,14 @@ class StepGuard:
     def __init__(self) -> None:
         self.blocked: dict[int, Tensor] = {}
 
-    def block(self, parameters: Iterable[Tensor]) -> None:
+    def block_updates(self, parameters: Iterable[Tensor]) -> None:
         """Let the next step leave these parameters alone."""
         self.blocked.update((id(p), p) for p in parameters)
         _GUARDS.add(self)
         if not _HOOKS:  # for all optimizers: a loop need not show its own to the reducer
-            _HOOKS.append(register_optimizer_step_pre_hook(_before_step))
+            _HOOKS.append(register_optimizer_step_pre_hook(_clear_blocked_gradients))
 
-    def unblock(self, parameters: Iterable[Tensor]) -> None:
-        """Let these parameters step again."""
+    def unblock_updates(self, parameters: Iterable[Tensor]) -> None:
         for p in parameters if self.blocked else ():
             self.blocked.pop(id(p), None)
 
@@ -45,6 +44,6 @@ class StepGuard:
         return len(self.blocked) < count
 
 
-def _before_step(optimizer: Optimizer, *_: Any) -> None:
+def _clear_blocked_gradients(optimizer: Optimizer, *_: Any) -> None:
     for guard in _GUARDS:
         guard.clear_gradients(optimizer)

@@ -18,7 +18,7 @@ from byzflow.operators import Attack, Operator
 Row = dict[str, Tensor]
 
 
-class Contest:
+class AttackStep:
     """Aggregation of the workers' vectors under an attack.
 
     `state` holds the state of `attack` and `aggregator`, and is empty at the start. The attack gets all inputs that it
@@ -30,21 +30,21 @@ class Contest:
         self.aggregator, self.attack, self.f = aggregator, attack, f
         self.state: dict[str, dict[str, Any]] = {}
         self.milliseconds = 0.0  # of the last step
-        made_up = [{"": row} for row in torch.eye(n) + 1]
+        trial_rows = [{"": row} for row in torch.eye(n) + 1]
         try:
-            self.aggregate(made_up[:f], made_up[f:], audit=True)
+            self.aggregate(trial_rows[:f], trial_rows[f:], audit=True)
         except ByzflowError as error:
             raise SpecError(f"{aggregator}, attacked by {attack or 'nobody'}, does not run: {error}") from None
         self.state = {}
 
-    def aggregate(self, own: Sequence[Row], honest: Sequence[Row], audit: bool) -> Aggregation:
+    def aggregate(self, byzantine: Sequence[Row], honest: Sequence[Row], audit: bool) -> Aggregation:
         """Return the aggregate of the Byzantine and the honest workers' vectors, with weights if `audit` is True.
 
-        Without an attack, the Byzantine workers send `own`; an attack may start from it. Raises RowsError if no vector
-        can be used.
+        Without an attack, the Byzantine workers send their own vectors, `byzantine`. An attack may start from them.
+        Raises RowsError if no vector can be used.
         """
         start = time.perf_counter()
-        sent = list(own) if self.attack is None else self._attacked(self.attack, own, honest)
+        sent = list(byzantine) if self.attack is None else self._run_attack(self.attack, byzantine, honest)
         state = self.state.get("aggregator")
         aggregation = aggregate_round(self.aggregator, [*sent, *honest], f=self.f, audit=audit, extras=state)
         self.state["aggregator"] = dict(aggregation.state)
@@ -53,33 +53,34 @@ class Contest:
         self.milliseconds = 1000 * (time.perf_counter() - start)
         return aggregation
 
-    def _attacked(self, attack: Attack, own: Sequence[Row], honest: Sequence[Row]) -> list[Row]:
+    def _run_attack(self, attack: Attack, byzantine: Sequence[Row], honest: Sequence[Row]) -> list[Row]:
         """Return the attackers' vectors: NaN, which is rejected, if too few honest vectors are usable."""
-        known = {"against": self.aggregator, "against_state": self.state.get("aggregator"), "own": list(own) or None}
-        given: dict[str, Any] = {name: value for name, value in known.items() if name in attack.accepts}
+        state, own = self.state.get("aggregator"), list(byzantine) or None
+        available = {"against": self.aggregator, "against_state": state, "own": own}
+        inputs: dict[str, Any] = {name: value for name, value in available.items() if name in attack.accepts}
         state = self.state.setdefault("attack", {})
         try:
-            made = attack.explain(honest, **given, **state)
+            result = attack.explain(honest, **inputs, **state)
         except (NonFiniteRows, NotEnoughSenders):
-            return self.f * [{name: torch.full_like(each, torch.nan) for name, each in honest[0].items()}]
-        state.update(made.state)
-        return list(made.value)
+            return self.f * [{name: torch.full_like(tensor, torch.nan) for name, tensor in honest[0].items()}]
+        state.update(result.state)
+        return list(result.value)
 
-    def save(self, zero: Row) -> dict[str, Any]:
+    def state_dict(self, zero: Row) -> dict[str, Any]:
         """Return the state as tensors, lists and numbers, with `zero` in place of vectors that do not exist yet."""
         return {
-            home: {
-                name: [zero if each is None else each for each in value] if isinstance(value, PerRow) else value
+            role: {
+                name: [zero if vector is None else vector for vector in value] if isinstance(value, PerRow) else value
                 for name, value in state.items()
             }
-            for home, state in self.state.items()
+            for role, state in self.state.items()
         }
 
-    def load(self, state: Mapping[str, Mapping[str, Any]]) -> None:
-        """Load a state that `save` returned. Raises SpecError if it holds entries that the operator does not know."""
+    def load_state_dict(self, state: Mapping[str, Mapping[str, Any]]) -> None:
+        """Load a `state_dict`. Raises SpecError if it holds entries that the operator does not know."""
         operators = {"aggregator": self.aggregator, "attack": self.attack}
-        for home, remembered in state.items():
-            operator = operators.get(home)
-            if unknown := remembered.keys() - (operator.accepts if operator is not None else set()):
-                raise SpecError(f"the checkpoint holds {', '.join(sorted(unknown))}, unknown to {home} {operator}")
-        self.state = {home: dict(each) for home, each in state.items() if operators.get(home) is not None}
+        for role, entries in state.items():
+            operator = operators.get(role)
+            if unknown := entries.keys() - (operator.accepts if operator is not None else set()):
+                raise SpecError(f"the checkpoint holds {', '.join(sorted(unknown))}, unknown to {role} {operator}")
+        self.state = {role: dict(entries) for role, entries in state.items() if operators.get(role) is not None}

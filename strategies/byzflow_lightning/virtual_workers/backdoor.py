@@ -16,26 +16,26 @@ class Trigger:
     """The trigger of an attack, in batches (x, y). Its value is the largest of the attackers' data so far."""
 
     def __init__(self, attack: Attack) -> None:
-        self._attack, self._most = attack, -math.inf
+        self._attack, self._max_value = attack, -math.inf
 
     def poison(self, batch: Any) -> tuple[Tensor, Tensor]:
         """Return an attacker's batch. Raises SpecError for a batch that is no pair of tensors."""
-        x, y = _pair(batch)
-        self._most = max(self._most, float(x.max()))
-        return self._attack.poisoned(x, y, self._most)
+        x, y = _unpack_pair(batch)
+        self._max_value = max(self._max_value, float(x.max()))
+        return self._attack.poisoned(x, y, self._max_value)
 
     @torch.no_grad()
-    def log(self, module: Any, batch: Any) -> None:
+    def log_attack_success(self, module: Any, batch: Any) -> None:
         """Log the share of samples with the trigger that get the attacker's label, as `attack_success`."""
-        if self._most == -math.inf:
+        if self._max_value == -math.inf:
             return  # Lightning's check before the training
-        x, wanted = self._attack.aim(*_pair(batch), self._most)
+        x, targets = self._attack.aim(*_unpack_pair(batch), self._max_value)
         if len(x):
-            success = (module(x).argmax(1) == wanted).float().mean()
+            success = (module(x).argmax(1) == targets).float().mean()
             module.log("attack_success", success, on_step=False, on_epoch=True, batch_size=len(x))
 
 
-def _pair(batch: Any) -> tuple[Tensor, Tensor]:
-    if isinstance(batch, list | tuple) and len(batch) == 2 and all(isinstance(each, Tensor) for each in batch):
+def _unpack_pair(batch: Any) -> tuple[Tensor, Tensor]:
+    if isinstance(batch, list | tuple) and len(batch) == 2 and all(isinstance(part, Tensor) for part in batch):
         return batch[0], batch[1]
     raise SpecError("backdoor needs batches (x, y) of two tensors: for others, pass poison=, a function of the batch")

@@ -18,12 +18,23 @@ from byzflow.learning.training import loss_of
 from byzflow.operators import Attack, Operator
 from byzflow_lightning import batches
 from byzflow_lightning.packages import Callback
-from byzflow_lightning.virtual_workers.attack_step import Contest
+from byzflow_lightning.virtual_workers.attack_step import AttackStep
 from byzflow_lightning.virtual_workers.backdoor import Trigger
-from byzflow_lightning.virtual_workers.checks import check_batches, check_training, read_aggregator, read_attack
+from byzflow_lightning.virtual_workers.checks import (
+    check_batch_size,
+    check_training,
+    resolve_aggregator,
+    resolve_attack,
+)
 from byzflow_lightning.virtual_workers.momenta import Momenta
-from byzflow_lightning.virtual_workers.rank_states import copied, of_all_ranks
-from byzflow_lightning.virtual_workers.worker_step import Journal, Step, gradients, loss_with, same_buffers, trainable
+from byzflow_lightning.virtual_workers.rank_states import all_gather_state, copy_to_device
+from byzflow_lightning.virtual_workers.worker_step import (
+    WorkerLogs,
+    compute_gradients,
+    get_trainable_parameters,
+    make_loss_with_gradients,
+    preserve_buffers,
+)
 
 
 class VirtualWorkers(Callback):
@@ -103,77 +114,78 @@ class VirtualWorkers(Callback):
         if not 0 <= momentum < 1:
             raise SpecError(f"momentum must be at least 0 and below 1, got {momentum}")
         self.n, self.f, self.beta, self.poison, self.split = n, f, momentum, poison, split
-        self.aggregator = read_aggregator(aggregator, n, f)
-        self.attack = read_attack(attack, n - f, f) if attack is not None and f else None
-        planted = self.attack is not None and self.attack.poisons and poison is None
-        self._trigger = Trigger(self.attack) if self.attack is not None and planted else None
+        self.aggregator = resolve_aggregator(aggregator, n, f)
+        self.attack = resolve_attack(attack, n - f, f) if attack is not None and f else None
+        uses_trigger = self.attack is not None and self.attack.poisons and poison is None
+        self._trigger = Trigger(self.attack) if self.attack is not None and uses_trigger else None
         if self._trigger is not None:
             poison = self.poison = self._trigger.poison
         byzantine = f if self.attack is not None or poison is not None else 0
         self.honest = range(byzantine, n)
         # Byzantine workers compute gradients only for attacks that start from them, or if there is no attack.
-        self.computing = range(n) if self.attack is None or _looks_at_own(self.attack, poison) else self.honest
-        self._begin()
-        self._restore: Callable[[], None] | None = None
-        self._stepped = False
+        self.computing = (
+            range(n) if self.attack is None or _needs_byzantine_gradients(self.attack, poison) else self.honest
+        )
+        self._reset_state()
+        self._restore_step: Callable[[], None] | None = None
+        self._has_stepped = False
         self._device = torch.device("cpu")
 
     def __repr__(self) -> str:
         attack = "" if self.attack is None else f", attack={str(self.attack)!r}"
         return f"VirtualWorkers(n={self.n}, f={self.f}{attack}, aggregator={str(self.aggregator)!r})"
 
-    def _begin(self) -> None:
+    def _reset_state(self) -> None:
         self.aggregation: Aggregation | None = None
         self._momenta = Momenta(len(self.computing), self.beta)
-        self._contest = Contest(self.aggregator, self.attack, self.n, self.f)
-        self._loaded: dict[str, Any] | None = None
+        self._attack_step = AttackStep(self.aggregator, self.attack, self.n, self.f)
+        self._checkpoint: dict[str, Any] | None = None
 
     # Lightning's hooks
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Forget the last run, as Lightning forgets its optimizers. A checkpoint is loaded after this."""
         if stage == "fit":
-            self._begin()
+            self._reset_state()
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         """Reject unsupported settings, and replace `training_step`."""
         check_training(trainer, pl_module)
         self._device = pl_module.device
-        self._resume(trainer.global_rank, trainer.world_size)
-        step: Step = pl_module.training_step
-        own = vars(pl_module).get("training_step")  # for example a compiled one
+        self._restore_rank_state(trainer.global_rank, trainer.world_size)
+        step = pl_module.training_step
+        instance_step = vars(pl_module).get("training_step")  # for example a compiled one
 
-        def restore() -> None:
+        def restore_step() -> None:
             vars(pl_module).pop("training_step", None)
-            if own is not None:
-                pl_module.training_step = own
+            if instance_step is not None:
+                pl_module.training_step = instance_step
 
         @wraps(step)
-        def together(batch: Any, *rest: Any) -> Any:
-            return self._step(trainer, pl_module, step, batch, rest)
+        def run_workers(batch: Any, *rest: Any) -> Any:
+            return self._run_workers(trainer, pl_module, step, batch, rest)
 
-        self._restore = restore
-        pl_module.training_step = together
+        self._restore_step = restore_step
+        pl_module.training_step = run_workers
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Check the batch size before the first step."""
         if self.split is batches.split:
-            check_batches(trainer.train_dataloader, self.n)
+            check_batch_size(trainer.train_dataloader, self.n)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        """Begin a new step."""
-        self._stepped = False
+        self._has_stepped = False
 
-    def on_validation_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, *place: Any) -> None:
+    def on_validation_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, *indices: Any) -> None:
         """Measure how often the trigger of a backdoor works."""
         if self._trigger is not None:
-            self._trigger.log(pl_module, batch)
+            self._trigger.log_attack_success(pl_module, batch)
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Restore the module's own `training_step`."""
-        if self._restore is not None:
-            self._restore()
-            self._restore = None
+        if self._restore_step is not None:
+            self._restore_step()
+            self._restore_step = None
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Do the same after an error, because Lightning then calls no teardown."""
@@ -182,113 +194,112 @@ class VirtualWorkers(Callback):
     def state_dict(self) -> dict[str, Any]:
         """Return the momenta and the operators' states by rank, as tensors and numbers. Every rank must call this."""
         zero = {name: torch.zeros_like(rows[0]) for name, rows in self._momenta.rows.items()}
-        mine = {"momenta": self._momenta.rows if self.beta else {}, **self._contest.save(zero)}
-        ranks = of_all_ranks(mine, self._device)
-        ranks = [copied(each, torch.device("cpu")) for each in ranks]
+        local = {"momenta": self._momenta.rows if self.beta else {}, **self._attack_step.state_dict(zero)}
+        ranks = all_gather_state(local, self._device)
+        ranks = [copy_to_device(state, torch.device("cpu")) for state in ranks]
         return {"format": formats.LIGHTNING, "n": self.n, "momentum": self.beta, "ranks": ranks}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state that `state_dict` returned. In the first format, "operator" was the aggregator."""
         formats.check("the state of VirtualWorkers", state_dict.get("format", 0), formats.LIGHTNING)
         ranks = [{"aggregator" if k == "operator" else k: v for k, v in rank.items()} for rank in state_dict["ranks"]]
-        self._loaded = {**state_dict, "ranks": ranks}
+        self._checkpoint = {**state_dict, "ranks": ranks}
 
     # One step
 
-    def _step(self, trainer: Any, module: Any, step: Step, batch: Any, rest: Sequence[Any]) -> Any:
+    def _run_workers(self, trainer: Any, module: Any, step: Callable[..., Any], batch: Any, rest: Sequence[Any]) -> Any:
         """Run the step of all workers, and return their loss, whose gradients are the aggregate."""
-        if self._stepped:
+        if self._has_stepped:
             raise SpecError("VirtualWorkers gives one gradient a step: this optimizer calls its closure again")
-        self._stepped = True
-        parameters, scaler = trainable(module), getattr(trainer.precision_plugin, "scaler", None)
+        self._has_stepped = True
+        parameters, scaler = get_trainable_parameters(module), getattr(trainer.precision_plugin, "scaler", None)
         if self.split is batches.split and batches.size(batch) < self.n:
-            return _no_change(trainer, parameters)
+            return _make_empty_step_output(trainer, parameters)
         parts = list(self.split(batch, self.n))
         if len(parts) != self.n:
             raise SpecError(f"split must give a batch for each of n={self.n} workers, got {len(parts)}")
-        if self._momenta.fit(parameters):
-            self._contest.state = {}  # its vectors do not fit the new parameters
+        if self._momenta.begin_step(parameters):
+            self._attack_step.state = {}  # its vectors do not fit the new parameters
         losses: list[Tensor] = []
         output: Any = None
         used: set[str] = set()
-        journal = Journal(module)
-        for place, worker in enumerate(self.computing):
-            lies = worker not in self.honest
-            part = self.poison(parts[worker]) if lies and self.poison is not None else parts[worker]
-            with journal.open(counts=not lies), same_buffers(module) if lies else nullcontext():
+        logs = WorkerLogs(module)
+        for index, worker in enumerate(self.computing):
+            is_byzantine = worker not in self.honest
+            part = self.poison(parts[worker]) if is_byzantine and self.poison is not None else parts[worker]
+            buffers = preserve_buffers(module) if is_byzantine else nullcontext()
+            with logs.capture_logs(should_record=not is_byzantine), buffers:
                 torch.clear_autocast_cache()  # it belongs to the graph of the worker before
-                answer = step(part, *rest)
-                loss = loss_of(answer)
-                found = None if loss is None else gradients(loss, parameters, scaler)
-            self._momenta.add(place, found)
-            if found is not None:
-                used |= {name for name, each in found.items() if each is not None}
-            if loss is not None and not lies:
+                worker_output = step(part, *rest)
+                loss = loss_of(worker_output)
+                grads = None if loss is None else compute_gradients(loss, parameters, scaler)
+            self._momenta.add_gradient(index, grads)
+            if grads is not None:
+                used |= {name for name, grad in grads.items() if grad is not None}
+            if loss is not None and not is_byzantine:
                 losses.append(loss.detach())
-                output = answer
-            del answer, loss, found
-        journal.close()
+                output = worker_output
+            del worker_output, loss, grads
+        logs.log_combined_values()
         if not losses:
-            return _no_change(trainer, parameters)
-        if scaler is not None and any(self.computing[place] in self.honest for place in self._momenta.broken):
-            value = {name: torch.full_like(each, torch.nan) for name, each in parameters.items()}
+            return _make_empty_step_output(trainer, parameters)
+        if scaler is not None and any(self.computing[index] in self.honest for index in self._momenta.rejected):
+            value = {name: torch.full_like(p, torch.nan) for name, p in parameters.items()}
         else:
-            rows = {worker: self._momenta.row(place) for place, worker in enumerate(self.computing)}
-            own = [row for worker, row in rows.items() if worker not in self.honest]
+            rows = {worker: self._momenta.get_vector(index) for index, worker in enumerate(self.computing)}
+            byzantine = [row for worker, row in rows.items() if worker not in self.honest]
             with torch.no_grad(), torch.autocast(self._device.type, enabled=False):
                 honest = [rows[worker] for worker in self.honest]
                 try:
-                    self.aggregation = self._contest.aggregate(own, honest, _logs(trainer))
+                    self.aggregation = self._attack_step.aggregate(byzantine, honest, _should_log_step(trainer))
                 except RowsError:  # no worker has a usable gradient
-                    return _no_change(trainer, parameters)
+                    return _make_empty_step_output(trainer, parameters)
             value = self.aggregation.value
-            self._tell(module, self.aggregation, _logs(trainer))
+            self._log_aggregation(module, self.aggregation, _should_log_step(trainer))
         names = [name for name in parameters if name in used]
-        combined = loss_with(
-            torch.stack(losses).mean(), [value[name] for name in names], [parameters[name] for name in names]
-        )
+        aggregate, inputs = [value[name] for name in names], [parameters[name] for name in names]
+        combined = make_loss_with_gradients(torch.stack(losses).mean(), aggregate, inputs)
         return {**output, "loss": combined} if isinstance(output, Mapping) else combined
 
-    def _tell(self, module: Any, aggregation: Aggregation, audit: bool) -> None:
+    def _log_aggregation(self, module: Any, aggregation: Aggregation, audit: bool) -> None:
         """Log the number of rejected workers; in steps with an audit, also the weights and the duration."""
         module.log("rejected", float(len(aggregation.rejected)), prog_bar=True)
         if not audit:
             return
-        told = {"aggregation_ms": self._contest.milliseconds}
+        metrics = {"aggregation_ms": self._attack_step.milliseconds}
         if aggregation.weights is not None:
             weights = aggregation.weights.tolist()
-            told |= {f"weight/{worker}": weight for worker, weight in enumerate(weights)}
+            metrics |= {f"weight/{worker}": weight for worker, weight in enumerate(weights)}
             module.log("byzantine_weight", sum(weights[: self.honest.start]), prog_bar=True)
-        module.log_dict({f"virtual_workers/{name}": number for name, number in told.items()})
+        module.log_dict({f"virtual_workers/{name}": number for name, number in metrics.items()})
 
-    def _resume(self, rank: int, ranks: int) -> None:
+    def _restore_rank_state(self, rank: int, world_size: int) -> None:
         """Restore this rank's part of a checkpoint, if one is loaded."""
-        if self._loaded is None:
+        if self._checkpoint is None:
             return
-        saved = (self._loaded["n"], self._loaded["momentum"], len(self._loaded["ranks"]))
-        if saved != (self.n, self.beta, ranks):
+        saved = (self._checkpoint["n"], self._checkpoint["momentum"], len(self._checkpoint["ranks"]))
+        if saved != (self.n, self.beta, world_size):
             raise SpecError(
-                "the checkpoint is of n={}, momentum={} on {} ranks, ".format(*saved)
-                + f"this run has n={self.n}, momentum={self.beta} on {ranks}: resume with the same"
+                "the checkpoint has n={}, momentum={} on {} ranks, ".format(*saved)
+                + f"this run has n={self.n}, momentum={self.beta} on {world_size}: resume with the same"
             )
-        state = copied(self._loaded["ranks"][rank], self._device)
+        state = copy_to_device(self._checkpoint["ranks"][rank], self._device)
         momenta: dict[str, Tensor] = state.pop("momenta")
         if any(len(rows) != len(self.computing) for rows in momenta.values()):
             raise SpecError("the checkpoint's momenta are of another attack or poison: resume with the same")
-        self._contest.load(state)
-        self._momenta.rows, self._loaded = momenta, None
+        self._attack_step.load_state_dict(state)
+        self._momenta.rows, self._checkpoint = momenta, None
 
 
-def _no_change(trainer: Any, parameters: Mapping[str, nn.Parameter]) -> Tensor | None:
+def _make_empty_step_output(trainer: Any, parameters: Mapping[str, nn.Parameter]) -> Tensor | None:
     """Return the result of `training_step` for a step that changes nothing."""
     if trainer.world_size == 1:
         return None
-    zeros = [torch.zeros_like(each) for each in parameters.values()]  # DDP needs a loss in every step
-    return loss_with(zeros[0].new_zeros(()), zeros, list(parameters.values()))
+    zeros = [torch.zeros_like(p) for p in parameters.values()]  # DDP needs a loss in every step
+    return make_loss_with_gradients(zeros[0].new_zeros(()), zeros, list(parameters.values()))
 
 
-def _logs(trainer: Any) -> bool:
-    """Return whether loggers record this step."""
+def _should_log_step(trainer: Any) -> bool:
     every: int = trainer.log_every_n_steps
     return every > 0 and (trainer.global_step + 1) % every == 0
 
@@ -298,6 +309,5 @@ def split_loaders(batch: Any, n: int) -> list[Any]:
     return list(batch.values()) if isinstance(batch, dict) else list(batch)
 
 
-def _looks_at_own(attack: Attack, poison: Any) -> bool:
-    """Return whether the attack may start from the attackers' own gradients."""
+def _needs_byzantine_gradients(attack: Attack, poison: Any) -> bool:
     return poison is not None or attack.knowledge != "omniscient" or type(attack).run is not Attack.run

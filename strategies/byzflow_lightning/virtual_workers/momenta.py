@@ -7,7 +7,8 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor, nn
 
-from byzflow_lightning.virtual_workers.worker_step import Gradients, finite, row_dtype
+from byzflow.common.numerics import is_finite
+from byzflow_lightning.virtual_workers.worker_step import Gradients, get_accumulation_dtype
 
 
 class Momenta:
@@ -20,40 +21,39 @@ class Momenta:
     def __init__(self, count: int, beta: float) -> None:
         self.count, self.beta = count, beta
         self.rows: dict[str, Tensor] = {}
-        self.broken: set[int] = set()
+        self.rejected: set[int] = set()
 
-    def fit(self, parameters: Mapping[str, nn.Parameter]) -> bool:
-        """Begin a step with these parameters, and return whether any came or went since the last step.
-
-        The momenta of new parameters are 0.
-        """
-        self.broken.clear()
+    def begin_step(self, parameters: Mapping[str, nn.Parameter]) -> bool:
+        """Begin a step, and return whether the parameters have changed since the last one. New ones have momentum 0."""
+        self.rejected.clear()
         if self.rows.keys() == parameters.keys():
             return False
         old = self.rows
-        self.rows = {
-            name: old[name]
-            if name in old
-            else torch.zeros((self.count, *each.shape), dtype=row_dtype(each), device=each.device)
-            for name, each in parameters.items()
-        }
+        self.rows = {name: old[name] if name in old else self._make_zero_rows(p) for name, p in parameters.items()}
         return bool(old)
 
-    def add(self, worker: int, found: Gradients | None) -> None:
+    def _make_zero_rows(self, parameter: Tensor) -> Tensor:
+        return torch.zeros(
+            (self.count, *parameter.shape), dtype=get_accumulation_dtype(parameter), device=parameter.device
+        )
+
+    def add_gradient(self, worker: int, grads: Gradients | None) -> None:
         """Add one worker's gradient to its momentum.
 
         If the gradient is None or holds NaN or Inf, the momentum stays unchanged and the worker sends NaN in this step.
         """
-        if found is None or not finite(found):
-            self.broken.add(worker)
+        if grads is None or not all(grad is None or is_finite(grad) for grad in grads.values()):
+            self.rejected.add_gradient(worker)
             return
         for name, rows in self.rows.items():
-            row, gradient = rows[worker], found[name]
+            row, gradient = rows[worker], grads[name]
             row.mul_(self.beta) if self.beta else row.zero_()
             if gradient is not None:
                 row.add_(gradient, alpha=1 - self.beta)
 
-    def row(self, worker: int) -> dict[str, Tensor]:
+    def get_vector(self, worker: int) -> dict[str, Tensor]:
         """Return the vector that the worker sends in this step, by parameter: NaN if the gradient is not usable."""
-        own = {name: rows[worker] for name, rows in self.rows.items()}
-        return {name: torch.full_like(each, torch.nan) for name, each in own.items()} if worker in self.broken else own
+        vector = {name: rows[worker] for name, rows in self.rows.items()}
+        return (
+            {name: torch.full_like(m, torch.nan) for name, m in vector.items()} if worker in self.rejected else vector
+        )

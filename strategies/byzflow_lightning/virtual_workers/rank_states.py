@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 
-def of_all_ranks(value: Any, device: torch.device) -> list[Any]:
+def all_gather_state(value: Any, device: torch.device) -> list[Any]:
     """Return the values of all ranks, by rank. Every rank must call this.
 
     `value` holds tensors and numbers in mappings and lists, with the same structure on every rank. In a single process,
@@ -20,25 +20,24 @@ def of_all_ranks(value: Any, device: torch.device) -> list[Any]:
         return [value]
     ranks = range(dist.get_world_size())
     if isinstance(value, Mapping):
-        parts = {name: of_all_ranks(each, device) for name, each in value.items()}
+        parts = {name: all_gather_state(child, device) for name, child in value.items()}
         return [{name: part[rank] for name, part in parts.items()} for rank in ranks]
     if isinstance(value, list):
-        entries = [of_all_ranks(each, device) for each in value]
+        entries = [all_gather_state(child, device) for child in value]
         return [[entry[rank] for entry in entries] for rank in ranks]
     if isinstance(value, Tensor):
-        mine = value.to(device).contiguous()
-        found = [torch.empty_like(mine) for _ in ranks]
-        dist.all_gather(found, mine)
-        return [each.to(value.device) for each in found]
+        local = value.to(device).contiguous()
+        gathered = [torch.empty_like(local) for _ in ranks]
+        dist.all_gather(gathered, local)
+        return [tensor.to(value.device) for tensor in gathered]
     if isinstance(value, bool | int | float):
-        return [type(value)(each.item()) for each in of_all_ranks(torch.tensor(value), device)]
+        return [type(value)(tensor.item()) for tensor in all_gather_state(torch.tensor(value), device)]
     return [value for _ in ranks]
 
 
-def copied(value: Any, device: torch.device) -> Any:
-    """Return the value with copies of its tensors on a device."""
+def copy_to_device(value: Any, device: torch.device) -> Any:
     if isinstance(value, Mapping):
-        return {name: copied(each, device) for name, each in value.items()}
+        return {name: copy_to_device(child, device) for name, child in value.items()}
     if isinstance(value, list):
-        return [copied(each, device) for each in value]
+        return [copy_to_device(child, device) for child in value]
     return value.to(device, copy=True) if isinstance(value, Tensor) else value

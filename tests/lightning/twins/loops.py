@@ -24,8 +24,8 @@ from torch.utils.checkpoint import checkpoint
 import byzflow
 from byzflow.errors import ByzflowError
 from byzflow_lightning import RankWatch, RobustReducer
-from byzflow_lightning.reducer.buffers import Buffers
-from byzflow_lightning.reducer.collectives import from_all
+from byzflow_lightning.reducer.buffers import BufferAgreement
+from byzflow_lightning.reducer.collectives import all_gather_rows
 from tests.lightning.model import CLASSES, FEATURES, blobs
 from tests.lightning.ranks import silence
 from tests.lightning.run import rank, world
@@ -241,7 +241,7 @@ def reduced_steps():
                         for p in getattr(network, layer).parameters():
                             p.grad.fill_(5.0)
                 reducer.reduce(optimizer)
-                rows = from_all(gradient_of(getattr(own, layer)), dist.group.WORLD)
+                rows = all_gather_rows(gradient_of(getattr(own, layer)), dist.group.WORLD)
                 expected = byzflow.parse(spec, f=1).explain(rows, **states[layer])
                 states[layer] = expected.state
                 gaps[spec] = max(gaps[spec], float((gradient_of(getattr(module, layer)) - expected.value).abs().max()))
@@ -301,11 +301,11 @@ def agreed_buffers():
     lies = {"codes": honest["codes"] + 50, "counts": -honest["counts"], "flags": ~honest["flags"], "mask": -mask}
     for name, value in honest.items():
         module.register_buffer(name, torch.zeros_like(value))
-    buffers, owners = Buffers(module, 1, dist.group.WORLD, shared=True), {}
+    buffers, owners = BufferAgreement(module, 1, dist.group.WORLD, shared=True), {}
     for case, values in {"peace": honest, "lies": honest | lies if rank() == 0 else honest}.items():
         for name, value in values.items():
             setattr(module, name, value.clone())
-        buffers.agree()
+        buffers.agree_on_values()
         everyone = of_all_ranks((values, dict(module.named_buffers())))
         owners[case] = {
             name: next(
