@@ -16,7 +16,7 @@ import lightning.pytorch as pl
 import torch
 
 from byzflow_lightning import RobustDDP
-from byzflow_lightning.reducer import checks as refusals
+from byzflow_lightning.ddp import checks
 from tests.lightning import hull, modules, steering, uses
 from tests.lightning.model import Attacker, Manual, Net
 from tests.lightning.ranks import silence
@@ -52,7 +52,7 @@ FEW = ("plain", "ragged accumulation", "batch norm")  # for two ranks
 
 
 def never(trainer: Any) -> bool:
-    """In the place of `refusals.can_overlap`."""
+    """In the place of `checks.can_overlap`."""
     return False
 
 
@@ -68,7 +68,7 @@ def matrix(features: Iterable[str]) -> dict[str, Any]:
             if (mechanism == "within" and name in AFTER) or (mechanism == "gather" and name not in FEW):
                 continue
             module = fresh(make)
-            with mock.patch.object(refusals, "can_overlap", refusals.can_overlap if mechanism == "within" else never):
+            with mock.patch.object(checks, "can_overlap", checks.can_overlap if mechanism == "within" else never):
                 fit(module, ddp, options(), RobustDDP("mean", **how))
             found[f"{name} / {mechanism}"] = {
                 "difference": float((flat(module) - expected).abs().max()),
@@ -96,7 +96,7 @@ def protection() -> dict[str, Any]:
     ):
         module, robust = fresh(lambda attack=attack: Attacker(attack, lr=0.05)), RobustDDP(aggregator, **how)
         own = attack != "flipped loss"  # it changes its gradient after the backward pass
-        with mock.patch.object(refusals, "can_overlap", never if own else refusals.can_overlap):
+        with mock.patch.object(checks, "can_overlap", never if own else checks.can_overlap):
             fit(module, {}, {"max_epochs": 3}, robust)
         found[f"{attack} / {aggregator}"] = {
             "accuracy": module.accuracy(),

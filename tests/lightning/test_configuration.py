@@ -15,7 +15,8 @@ from torch import nn
 import byzflow_lightning
 from byzflow.errors import ByzflowError, SpecError
 from byzflow_lightning import RobustDDP, RobustReducer
-from byzflow_lightning.reducer.checks import check_model, check_optimizers, check_strategy
+from byzflow_lightning.ddp.checks import check_strategy
+from byzflow_lightning.reducer.checks import check_model, check_optimizers
 
 
 @pytest.mark.parametrize(

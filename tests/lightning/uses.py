@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from byzflow.errors import ByzflowError
 from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy, RobustReducer
-from byzflow_lightning.reducer import checks as refusals
+from byzflow_lightning.ddp import checks
 from byzflow_lightning.reducer import collectives as exchange
 from tests.lightning.model import Attacker, Net, blobs
 from tests.lightning.run import QUIET, fit, flat, fresh, half, identical, rank, shared_folder, world
@@ -64,7 +64,7 @@ def everything() -> dict[str, Any]:
 
 def after() -> Any:
     """Aggregate after the backward pass, so that what happens to gradients there counts."""
-    return mock.patch.object(refusals, "can_overlap", return_value=False)
+    return mock.patch.object(checks, "can_overlap", return_value=False)
 
 
 @contextmanager

@@ -6,8 +6,12 @@ from typing import Any
 
 from byzflow import Operator
 from byzflow.common.deprecation import accept_old_arguments
-from byzflow_lightning.ddp.strategy import MAX_ERRORS, check_max_errors, make_robust
+from byzflow.errors import SpecError
+from byzflow_lightning.ddp.checks import check_strategy
+from byzflow_lightning.ddp.strategy import MAX_ERRORS, RobustRanks
+from byzflow_lightning.ddp.subclasses import convert_strategy
 from byzflow_lightning.packages import Callback
+from byzflow_lightning.reducer.checks import check_positive_int
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
@@ -31,14 +35,19 @@ class RobustDDP(Callback):
         max_errors: int = MAX_ERRORS,
     ) -> None:
         super().__init__()
-        check_max_errors(max_errors)
+        check_positive_int("max_errors", max_errors)
         self.reducer = RobustReducer(aggregator, f, trust=trust, audit=audit)
         self.max_errors = max_errors
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Make the strategy robust before it is used."""
-        make_robust(trainer.strategy, self.reducer, self.max_errors)
-        trainer.strategy.connect(pl_module)
+        strategy = trainer.strategy
+        check_strategy(strategy)
+        if getattr(strategy, "reducer", self.reducer) is not self.reducer:
+            raise SpecError("the training is robust twice: remove a RobustDDP, or the RobustDDPStrategy")
+        convert_strategy(strategy, RobustRanks)
+        strategy.reducer, strategy.max_errors = self.reducer, self.max_errors
+        strategy.connect(pl_module)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state of the first format. In later checkpoints the strategy keeps it, and not this callback."""

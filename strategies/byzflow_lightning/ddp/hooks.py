@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import update_wrapper
 from typing import Any
 
@@ -21,7 +22,7 @@ class Hook:
         original = self.instance_method
         if original is None:
             method = getattr(type(self.owner), self.name)
-            original = _do_nothing if method is None else method.__get__(self.owner)
+            original = do_nothing if method is None else method.__get__(self.owner)
         return original(*args, **kwargs) if self.wrapper is None else self.wrapper(original, *args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -42,5 +43,17 @@ def unwrap_methods(owner: Any) -> None:
                 vars(owner)[name] = hook.instance_method
 
 
-def _do_nothing(*_: Any) -> None:
-    """Replace a hook that a class has set to None."""
+@contextmanager
+def replace_method(owner: Any, name: str, replacement: Method) -> Iterator[None]:
+    previous = vars(owner).get(name)
+    vars(owner)[name] = replacement
+    try:
+        yield
+    finally:
+        del vars(owner)[name]
+        if previous is not None:
+            vars(owner)[name] = previous
+
+
+def do_nothing(*_: Any, **__: Any) -> None:
+    """Replace a method that is switched off, such as a hook that a class has set to None."""

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from logging import getLogger
 from typing import Any
 
+from byzflow.errors import SpecError
+from byzflow_lightning.ddp.run_agreement import RunAgreement
+from byzflow_lightning.reducer.agreement import combine_robustly
+
+log = getLogger("byzflow_lightning")
 MAX_FAILED_BATCHES = 100  # in a row, of a loader without a length
 
 
@@ -68,9 +74,26 @@ class SizedLoader(EvenLoader):
         return length
 
 
-def count_batches(loader: Any) -> int:
-    """Return the number of batches of a loader, or -1 if it has no length."""
+def wrap_loader(loader: Any, run: RunAgreement, is_sharded: bool) -> Any:
+    """Return the loader for the Trainer's current stage. Every rank must call this."""
+    trainer = run.trainer
     try:
-        return len(loader)
+        length = len(loader)
     except (TypeError, NotImplementedError):
-        return -1
+        length = -1
+    if trainer.predicting and not is_sharded:
+        return loader
+    lengths, is_evaluating = run.gather_counts(length), trainer.evaluating or trainer.sanity_checking
+    if trainer.predicting:
+        if len(set(lengths)) > 1:
+            raise SpecError(f"with FSDP, all ranks must predict as many batches, got {lengths}: pad the data")
+        return loader
+    if is_evaluating and not is_sharded:  # a rank without any batch would skip the hooks
+        return EvenLoader(loader, None, bool) if length < 0 else SizedLoader(loader, length or int(any(lengths)), bool)
+    f = 0 if is_evaluating else run.f
+    if max(lengths) < 0:
+        return EvenLoader(loader, None, lambda has_batch: sum(count > 0 for count in run.gather_counts(has_batch)) > f)
+    steps = int(combine_robustly(lengths, len(lengths), f, "max"))
+    if trainer.is_global_zero and len(set(lengths)) > 1:
+        log.warning("ranks have %s batches: all make %d steps, without a gradient where data lack", lengths, steps)
+    return SizedLoader(loader, steps, bool)

@@ -1,4 +1,4 @@
-"""Checks that reject unsupported strategies, models and optimizers before training starts."""
+"""Checks that reject unsupported models and optimizers before training starts."""
 
 from __future__ import annotations
 
@@ -10,33 +10,11 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from byzflow.errors import SpecError
-from byzflow_lightning.reducer.gradient_buffer import list_trainable_parameters
-
-SUPPORTED_STRATEGIES = {"DDPStrategy", "FSDPStrategy", "ModelParallelStrategy"}
-UNSUPPORTED_REASONS = {
-    "DeepSpeedStrategy": "DeepSpeed reduces gradients itself",
-    "XLAStrategy": "XLA reduces gradients itself",
-    "XLAFSDPStrategy": "XLA reduces gradients itself",
-}
 
 
 def check_positive_int(name: str, value: Any) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
         raise SpecError(f"{name} must be an int >= 1, got {value!r}")
-
-
-def check_strategy(strategy: Any) -> None:
-    """Raise SpecError unless the strategy is plain DistributedDataParallel or FSDP."""
-    class_names = [name.__name__ for name in type(strategy).__mro__]
-    for name in class_names:
-        if name in UNSUPPORTED_REASONS:
-            reason = UNSUPPORTED_REASONS[name]
-            raise SpecError(f"RobustDDP does not work with {class_names[0]}: {reason}; use Trainer(strategy='ddp')")
-    if not SUPPORTED_STRATEGIES.intersection(class_names):
-        hint = "use Trainer(strategy='ddp', devices=...), or VirtualWorkers to simulate workers in one process"
-        raise SpecError(f"RobustDDP does not work with {class_names[0]}: {hint}")
-    if getattr(strategy, "_ddp_comm_hook", None) is not None:
-        raise SpecError("RobustDDP replaces DDP's communication hook: remove ddp_comm_hook")
 
 
 def check_model(model: DistributedDataParallel) -> None:
@@ -86,22 +64,8 @@ def check_layers(model: nn.Module) -> None:
 def check_optimizers(optimizers: Iterable[torch.optim.Optimizer]) -> None:
     """Raise SpecError for optimizers that decide by one rank's loss or communicate themselves."""
     for optimizer in optimizers:
-        class_names = [name.__name__ for name in type(optimizer).__mro__]
+        class_names = [base.__name__ for base in type(optimizer).__mro__]
         if "LBFGS" in class_names:
             raise SpecError("LBFGS decides by each rank's own loss, so replicas diverge: use a first-order optimizer")
         if "ZeroRedundancyOptimizer" in class_names or "PostLocalSGDOptimizer" in class_names:
             raise SpecError(f"{class_names[0]} communicates itself: use the plain optimizer")
-
-
-def can_overlap(trainer: Any) -> bool:
-    """Return whether gradients may be aggregated during the backward pass.
-
-    This needs automatic optimization, one optimizer for all parameters, and no loss scale.
-    """
-    optimized_ids = {id(p) for optimizer in trainer.optimizers for p in list_trainable_parameters(optimizer)}
-    return (
-        trainer.lightning_module.automatic_optimization
-        and len(trainer.optimizers) == 1
-        and optimized_ids == {id(p) for p in trainer.lightning_module.parameters() if p.requires_grad}
-        and getattr(trainer.precision_plugin, "scaler", None) is None
-    )

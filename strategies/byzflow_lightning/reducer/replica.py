@@ -93,7 +93,7 @@ class Replica:
         if bucket.index() == 0:
             ddp = self.ddp()
             if ddp is not None and ddp._join_config.enable:
-                hint = "give all ranks as many batches, and set reducer.sound = False for a repeated one"
+                hint = "give all ranks as many batches, and set has_usable_gradient = False for a repeated one"
                 raise SpecError(f"robust reduction does not work within DDP's join(): {hint}")
             if any(p.requires_grad for p in self.frozen):  # DDP's buckets lack them
                 self.overlap = None

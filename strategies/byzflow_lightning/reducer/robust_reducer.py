@@ -11,19 +11,19 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.participation import aggregate_round, aggregator_for
-from byzflow.common import formats
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, NotEnoughSenders, RowsError, SpecError
 from byzflow_lightning.deprecated import DeprecatedRobustReducer
 from byzflow_lightning.reducer.buffers import BufferAgreement
 from byzflow_lightning.reducer.checks import check_all_parameters_reduced, check_layers, check_model, check_optimizers
 from byzflow_lightning.reducer.collectives import Trust, aggregate_gathered, aggregate_sharded
+from byzflow_lightning.reducer.deferred import DeferredReduction
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
@@ -34,7 +34,7 @@ from byzflow_lightning.reducer.step_audit import Record, StepAudit
 from byzflow_lightning.reducer.step_guard import StepGuard
 
 log = getLogger("byzflow_lightning")
-NO_SCALE_WITH_FSDP = "with FSDP, robust reduction knows no loss scale: train in bfloat16"
+NO_SCALE_WITH_FSDP = "with FSDP, robust reduction supports no loss scale: train in bfloat16"
 
 
 class RobustReducer(DeprecatedRobustReducer):
@@ -56,22 +56,22 @@ class RobustReducer(DeprecatedRobustReducer):
     ----------
     aggregator : a spec such as "nnm | trimmed_mean", or an operator; by default "arc | caf".
     f : ranks that may be malicious or broken.
-    trust : "shard" (each rank aggregates its share of the coordinates and is believed) or "gather" (each rank
-        gets all gradients and believes nobody; n times the memory and the bytes).
-    audit : whether to find each rank's weight. False saves the time; then the record knows rejected ranks alone.
+    trust : "shard" (each rank aggregates its share of the coordinates and is trusted) or "gather" (each rank
+        gets all gradients and trusts no other; n times the memory and the bytes).
+    audit : whether to compute each rank's weight. False saves the time; then the record has rejected ranks alone.
 
     Attributes
     ----------
     f : as declared; else, once attached, as many as the aggregator withstands.
     audit : the `StepAudit` of the last reduction.
     record : the `Record` of all reductions, by rank.
-    sound : False if this rank's gradient must not count, whatever it is; set it before `backward`. It is True
-        again after each reduction.
-    weigh : whether to find each rank's weight, also if that takes another pass over the gradients.
+    has_usable_gradient : False if this rank's gradient must not count, whatever it is; set it before `backward`. It
+        is True again after each reduction. `sound` is an alias.
+    weigh : whether to compute each rank's weight, also if that takes another pass over the gradients.
 
     Raises
     ------
-    SpecError : the aggregator does not read, protects nobody, or cannot run in this way.
+    SpecError : the aggregator is invalid, withstands no malicious rank, or cannot run in this way.
     NotEnoughSenders : in `attach`: too few ranks for the aggregator.
     """
 
@@ -89,33 +89,25 @@ class RobustReducer(DeprecatedRobustReducer):
             raise SpecError(f"trust must be 'shard' or 'gather', got {trust!r}")
         if self.aggregator.vector_names and self.aggregator.kind == "rows":
             raise SpecError(f"{self.aggregator} looks at parameters one by one, and so cannot remember vectors here")
-        # whether the aggregator sees the parameters one by one
-        self._layers = self.aggregator.kind == "rows" or getattr(self.aggregator.parts[-1], "by_leaf", False)
-        if self._layers and self.aggregator.vector_names:
+        self._by_layer = self.aggregator.kind == "rows" or getattr(self.aggregator.parts[-1], "by_leaf", False)
+        if self._by_layer and self.aggregator.vector_names:
             log.warning("%s remembers flat vectors, so it takes the whole gradient as one layer", self.aggregator)
-            self._layers = False
+            self._by_layer = False
         self.f = self.aggregator.made_for if f is None else f
         self.trust = trust
         self.audit = StepAudit(str(self.aggregator))
-        self.sound = self.weigh = True
-        self._audits = audit
-        self._remembers: frozenset[str] = frozenset()
+        self.has_usable_gradient = self.weigh = True
+        self._should_audit = audit
+        self._state_keys: frozenset[str] = frozenset()
         self._record = Record()
         self._guard = StepGuard()
         self._scalers: ScalerWatch | None = None
-        self._loss_scale: float | None = None  # of a GradScaler in the last backward pass
-        self._own_scale = 1.0  # that `reduce` got last, where there is no GradScaler
-        self._waiting: list[Any] = []  # memories of a checkpoint, for the optimizers to come
-        self._waiting_models: list[Any] = []  # the same for models whose optimizers the reducer never saw
-        self._saved_by = ""
+        self._deferred = DeferredReduction(self, self._make_gradient_buffer, self._guard)
         self._model: DistributedDataParallel | None = None
         self._replicas: list[Replica] = []
-        self._buffers: list[BufferAgreement] = []
         self._shards: ShardReducer | None = None  # of the last model that FSDP shards
-        self._slots: dict[Optimizer, GradientBuffer] = {}
-        self._model_slots: dict[Replica, GradientBuffer] = {}  # for the parameters of no known optimizer
-        self._last_slot: GradientBuffer | None = None  # that `reduce` was called for
-        self._active: list[Replica | ShardReducer] = []  # models that communicate in this backward pass
+        self._active_models: list[Replica | ShardReducer] = []  # that communicate in this backward pass
+        self.buffer_agreements: list[BufferAgreement] = []  # of the model that was attached last
 
     @property
     def model(self) -> DistributedDataParallel:
@@ -127,7 +119,7 @@ class RobustReducer(DeprecatedRobustReducer):
     @property
     def record(self) -> Record:
         """The counts of all reductions, by rank."""
-        pending = [slot.pending for slot in self._all_slots() if slot.pending is not None and not slot.is_unwanted]
+        pending = [b.pending for b in self._deferred.buffers if b.pending is not None and not b.is_unwanted]
         record = deepcopy(self._record) if pending else self._record  # another backward pass may replace them
         for audit in pending:
             record.add(audit)
@@ -135,8 +127,8 @@ class RobustReducer(DeprecatedRobustReducer):
 
     @record.setter
     def record(self, record: Record) -> None:
-        for slot in self._all_slots():
-            slot.end_step()
+        for buffer in self._deferred.buffers:
+            buffer.end_step()
         self._record = record
 
     # Before training
@@ -145,7 +137,7 @@ class RobustReducer(DeprecatedRobustReducer):
         """Replace the reduction of DDP or FSDP, after a trial of the aggregator. Every rank must call this.
 
         The model may be compiled, or wrapped by Fabric or Accelerate. Raises SpecError unless DDP or FSDP reduces all
-        of its gradients in a way that is known to work.
+        of its gradients in a supported way.
 
         With `overlap`, gradients are exchanged during the backward pass and not at its end, which takes less memory and
         time. A rank then has one weight for the whole model, whatever its optimizers are. It has no effect with a
@@ -159,9 +151,9 @@ class RobustReducer(DeprecatedRobustReducer):
         for module in [module for _, module in replicated] or [model]:
             check_layers(module)
         self._forget_models(set(map(id, model.parameters())))
-        self._scalers, self._loss_scale = ScalerWatch(), None
+        self._scalers = ScalerWatch()
         if is_sharded(model):
-            self._attach_shards(model)
+            self._attach_fsdp(model)
             return
         for ddp, _ in replicated:
             check_model(ddp)
@@ -169,42 +161,39 @@ class RobustReducer(DeprecatedRobustReducer):
         for ddp, module in replicated:
             group = ddp.process_group
             self.f = self.withstands(group.size())
-            self._try(group, next(ddp.parameters()).device)
-            overlaps = overlap and not self._remembers and not self._layers and self.trust == "shard"
-            hook = Overlap(partial(self._aggregate, extras={}), group) if overlaps else None
-            self._replicas.append(Replica(ddp, module, self.f, hook, lambda: self.sound, self._on_backward))
-            self._buffers.append(self._replicas[-1].buffers)
+            self._run_trial(group, next(ddp.parameters()).device)
+            overlaps = overlap and not self._state_keys and not self._by_layer and self.trust == "shard"
+            hook = Overlap(self._aggregate_rows, group) if overlaps else None
+            replica = Replica(ddp, module, self.f, hook, lambda: self.has_usable_gradient, self._note_backward)
+            self._replicas.append(replica)
+            self.buffer_agreements.append(replica.buffers)
             self._model = ddp
-        for memory in (*self._waiting, *self._waiting_models):
-            self._check_memory(memory)
+        self._deferred.checkpoint.check_state_keys(self.aggregator, self._state_keys)
 
-    def _attach_shards(self, model: nn.Module) -> None:
-        """Replace the reduction of FSDP."""
+    def _attach_fsdp(self, model: nn.Module) -> None:
         shards = ShardReducer(model)
         if self.trust == "gather":
-            raise SpecError("trust='gather' needs whole gradients on each rank, and FSDP keeps shards: leave it out")
-        if self._layers:
-            raise SpecError(f"{self.aggregator} needs single parameters, and FSDP reduces modules: take the default")
+            raise SpecError("trust='gather' needs whole gradients on each rank, and FSDP keeps shards: remove trust")
+        if self._by_layer:
+            raise SpecError(f"{self.aggregator} needs single parameters, and FSDP reduces modules: use the default")
         self.f = self.withstands(shards.group.size())
-        self._try(shards.group, next(model.parameters()).device)
-        if self._remembers:
-            raise SpecError(f"{self.aggregator} remembers earlier steps, which is not possible with FSDP: take another")
-        aggregate = partial(self._aggregate, extras={})
-        shards.replace_reduction(aggregate, str(self.aggregator), self.f, lambda: self.sound, self._on_backward)
-        self._shards, self._buffers = shards, [shards.buffers]
+        self._run_trial(shards.group, next(model.parameters()).device)
+        if self._state_keys:
+            raise SpecError(f"{self.aggregator} remembers earlier steps, which FSDP does not support: use another")
+        name, aggregate = str(self.aggregator), self._aggregate_rows
+        shards.replace_reduction(aggregate, name, self.f, lambda: self.has_usable_gradient, self._note_backward)
+        self._shards, self.buffer_agreements = shards, [shards.buffers]
         if dist.get_rank() == 0:
-            log.warning("FSDP: ranks that compute wrong are harmless, but not ranks that hand out wrong parameters")
+            log.warning("FSDP: ranks with wrong gradients are harmless, but not ranks that send wrong parameters")
 
-    def _forget_models(self, ids: set[int]) -> None:
+    def _forget_models(self, parameter_ids: set[int]) -> None:
         """Forget the aggregator's state, the models that are gone, and those with any of these parameters."""
-        for slot in self._all_slots():
-            slot.end_step()
-        self._slots, self._model_slots, self._last_slot = {}, {}, None
-        self._model, self._active, self._buffers = None, [], []
-        self._replicas = [each for each in self._replicas if each.ddp() is not None and ids.isdisjoint(each.ids)]
+        self._deferred.clear_buffers()
+        self._model, self._active_models, self.buffer_agreements = None, [], []
+        self._replicas = [r for r in self._replicas if r.ddp() is not None and parameter_ids.isdisjoint(r.ids)]
 
     def withstands(self, n: int) -> int:
-        """Return f as given, or else the number of ranks out of n that the aggregator withstands."""
+        """Return the declared f, or else the number of ranks out of n that the aggregator withstands."""
         if self.f is not None:
             return self.f
         return max(0, math.ceil((self.aggregator.bounds(n, 0, None).breakdown or 0) * n) - 1)
@@ -216,45 +205,34 @@ class RobustReducer(DeprecatedRobustReducer):
             raise SpecError(f"robust reduction needs Fabric(strategy='ddp'), got {type(model).__name__} as the model")
         self.attach(model)
 
-    def slot(self, optimizer: Optimizer) -> GradientBuffer:
-        """Return the buffers for an optimizer's gradient, with the aggregator's state.
+    def get_gradient_buffer(self, optimizer: Optimizer) -> GradientBuffer:
+        """Return the buffer for an optimizer's gradient, with the aggregator's state.
 
         From then on its parameters are aggregated apart from the others, in the optimizer's order.
         """
-        optimizer = _plain(optimizer)
-        if optimizer not in self._slots:
-            parameters = list_trainable_parameters(optimizer)
-            ids = list(map(id, parameters))
-            groups = [replica.group for replica in self._replicas if not replica.ids.isdisjoint(ids)]
-            slot = self._new_slot(groups[0] if groups else self.model.process_group, parameters, self._waiting)
-            for other in self._model_slots.values():
-                if not slot.state and list(map(id, other.parameters)) == ids:
-                    slot.state = other.state
-            self._slots[optimizer] = slot
-        return self._slots[optimizer]
+        optimizer = _unwrap_optimizer(optimizer)
+        if optimizer not in self._deferred.by_optimizer:
+            self._deferred.add_optimizer(optimizer, self._replicas)
+        return self._deferred.by_optimizer[optimizer]
 
-    def load_slots(self, optimizers: Iterable[Optimizer]) -> None:
+    def load_gradient_buffers(self, optimizers: Iterable[Optimizer]) -> None:
         """Load the aggregator's state from a checkpoint now, so that an error is raised before the first step."""
         if any(replica.overlap is None for replica in self._replicas):
             for optimizer in optimizers:
-                self.slot(optimizer)
+                self.get_gradient_buffer(optimizer)
 
-    def _new_slot(self, group: dist.ProcessGroup, parameters: list[Tensor], memories: list[Any]) -> GradientBuffer:
-        slot = GradientBuffer(self.aggregator, self._aggregate, self._count, self.trust, self._layers, group)
-        slot.set_parameters(parameters)
-        if memories:
-            slot.load_state_dict(memories.pop(0))
-        return slot
+    slot, load_slots = get_gradient_buffer, load_gradient_buffers
 
-    def _all_slots(self) -> list[GradientBuffer]:
-        return [*self._slots.values(), *self._model_slots.values()]
+    def _make_gradient_buffer(self, group: dist.ProcessGroup) -> GradientBuffer:
+        aggregate = self._aggregate_rows
+        return GradientBuffer(self.aggregator, aggregate, self._record_audit, self.trust, self._by_layer, group)
 
-    def _count(self, audit: StepAudit) -> None:
+    def _record_audit(self, audit: StepAudit) -> None:
         self._record.add(audit)
 
     # Each backward pass that communicates
 
-    def _on_backward(self, model: Replica | ShardReducer, is_last: bool) -> None:
+    def _note_backward(self, model: Replica | ShardReducer, is_last: bool) -> None:
         """Note that a model communicates in the running backward pass, and have `_end_backward` called at its end."""
         assert self._scalers is not None
         if self._scalers.scaler is not None:
@@ -263,147 +241,74 @@ class RobustReducer(DeprecatedRobustReducer):
             model.overlap = None
         if not is_last:
             return
-        if model not in self._active:
-            self._active.append(model)
+        if model not in self._active_models:
+            self._active_models.append(model)
         # Queued from a callback, it runs after those by which DDP and FSDP write the gradients.
         engine = torch.autograd.Variable._execution_engine
         engine.queue_callback(partial(engine.queue_callback, self._end_backward))
 
     def _end_backward(self) -> None:
         """Aggregate the gradients that are still this rank's own, count the step, and agree on the buffers."""
-        models, self._active = self._active, []
+        models, self._active_models = self._active_models, []
         if not models:
             return
         assert self._scalers is not None
-        self._loss_scale = self._scalers.pop_scale()
-        late = [model for model in models if isinstance(model, Replica) and model.overlap is None]
-        self._aggregate_slots(late)
+        self._deferred.loss_scale = self._scalers.pop_scale()
+        self._deferred.aggregate_new_gradients([m for m in models if isinstance(m, Replica) and m.overlap is None])
         for model in models:
             if isinstance(model, ShardReducer):
                 self.audit = model.collect_audit()
-                self._count(self.audit)
+                self._record_audit(self.audit)
                 if self.audit.skipped:  # until the step: a later pass would add to an incomplete gradient
-                    self._guard.block_updates(model.model.parameters())
+                    self._guard.set_blocked(model.model.parameters(), True)
             elif model.overlap is not None:
                 self.audit = model.overlap.audit
-                self._count(self.audit)
-                (self._guard.block_updates if self.audit.skipped else self._guard.unblock_updates)(model.parameters)
-            model.buffers.agree_on_values(self.sound, self.audit.skipped)
-        self.sound = True
+                self._record_audit(self.audit)
+                self._guard.set_blocked(model.parameters, self.audit.skipped)
+            model.buffers.agree_on_values(self.has_usable_gradient, self.audit.skipped)
+        self.has_usable_gradient = True
 
-    def _aggregate_slots(self, replicas: list[Replica], done: Collection[Tensor] = ()) -> None:
-        """Aggregate the new gradients of models, except those that are `done`: each known optimizer's, and the rest."""
-        if not replicas:
-            return
-        remaining = set().union(*(replica.ids for replica in replicas)) - set(map(id, done))
-        candidates = [(slot, list_trainable_parameters(optimizer)) for optimizer, slot in self._slots.items()]
-        candidates.sort(key=lambda pair: (-len(pair[1]), pair[0] is not self._last_slot))  # they may share parameters
-        known = {id(p) for optimizer in self._slots for group in optimizer.param_groups for p in group["params"]}
-        for replica in replicas:
-            if rest := [p for p in replica.list_trained_parameters() if id(p) not in known]:
-                if replica not in self._model_slots:
-                    self._model_slots[replica] = self._new_slot(replica.group, rest, self._waiting_models)
-                candidates.append((self._model_slots[replica], rest))
-            else:
-                self._model_slots.pop(replica, None)
-        for slot, parameters in candidates:
-            if not remaining.isdisjoint(map(id, parameters)):
-                slot.set_parameters(parameters)
-                if self._aggregate_slot(slot, self._loss_scale or self._own_scale, always=bool(done)):
-                    remaining.difference_update(map(id, parameters))
+    def _aggregate_rows(self, rows: Any, extras: Any = None, absent: Collection[int] = ()) -> Aggregation:
+        """Aggregate one row per rank; with the audit where it is requested or costs nothing."""
+        audit = self._should_audit and (self.weigh or self.aggregator.kind == "span")
+        return aggregate_round(self.aggregator, rows, absent=absent, f=self.f, audit=audit, extras=extras)
 
-    def _aggregate_slot(self, slot: GradientBuffer, scale: float, always: bool) -> bool:
-        """Aggregate the gradient of a slot, and return whether there was a new one."""
-        audit = slot.aggregate(self.sound, scale, always)
-        if audit is None:
-            return False
-        self.audit = audit
-        has_scaler = self._loss_scale is not None
-        # Where more than f ranks overflow, the scale may be too large; below 1 it is not the scale.
-        if has_scaler and scale > 1 and len(audit.rejected) > self.withstands(slot.group.size()):
-            slot.fill_grads_with_inf()  # every rank's scaler skips the step and lowers the scale
-        (self._guard.block_updates if audit.skipped and not has_scaler else self._guard.unblock_updates)(
-            slot.parameters
-        )
-        return True
-
-    def _aggregate(self, rows: Any, extras: Mapping[str, Any], absent: Collection[int] = ()) -> Aggregation:
-        """Aggregate one row per rank; with the audit where it is wanted or costs nothing."""
-        explains = self._audits and (self.weigh or self.aggregator.kind == "span")
-        return aggregate_round(self.aggregator, rows, absent=absent, f=self.f, audit=explains, extras=extras)
-
-    def buffers(self) -> list[BufferAgreement]:
-        """Return the buffers of the model that was attached last, for agreements outside of a backward pass."""
-        return self._buffers
-
-    # Each step, if the loop likes
+    # Each step, optionally
 
     def reduce(self, optimizer: Optimizer, scale: float = 1.0) -> StepAudit:
         """End the step of an optimizer, and return its audit. A loop need not call this; if one rank does, all must.
 
         `backward` has aggregated the gradients already. With DDP and without `overlap`, this aggregates them again if
-        they differ between the ranks by now, or if a rank is no longer `sound`. `scale` is the loss scale by which they
-        are still multiplied; that of a GradScaler is known anyway.
+        they differ between the ranks by now, or if a rank has cleared `has_usable_gradient`. `scale` is the loss scale
+        by which they are still multiplied; that of a GradScaler is detected anyway.
 
         If no rank has a usable gradient, all gradients become None; with a loss scale they stay Inf.
         """
-        optimizer = _plain(optimizer)
+        optimizer = _unwrap_optimizer(optimizer)
         check_optimizers([optimizer])
-        ids = set(map(id, list_trainable_parameters(optimizer)))
-        replicas = [replica for replica in self._replicas if not ids.isdisjoint(replica.ids)]
+        parameter_ids = set(map(id, list_trainable_parameters(optimizer)))
+        replicas = [replica for replica in self._replicas if not parameter_ids.isdisjoint(replica.ids)]
         if self._shards is not None and not replicas:
             if scale != 1.0:
                 raise SpecError(NO_SCALE_WITH_FSDP)
-        elif not _overlap_covers(replicas, ids):
+        elif not _is_covered_by_overlap(replicas, parameter_ids):
             for replica in replicas:
                 replica.overlap = None
-            self._end_step(self.slot(optimizer), optimizer, replicas, scale)
-        self.sound = True
+            self.get_gradient_buffer(optimizer)
+            assert self._scalers is not None
+            self._deferred.loss_scale = self._scalers.pop_scale() or self._deferred.loss_scale  # of no_sync passes too
+            self._deferred.end_optimizer_step(optimizer, replicas, scale)
+        self.has_usable_gradient = True
         if scale == 1.0 and self._guard.clear_gradients(optimizer) and not self.audit.skipped:
             self.audit = StepAudit.of_none(dist.get_world_size())  # by an earlier pass
         return self.audit
 
-    def _end_step(self, slot: GradientBuffer, optimizer: Optimizer, replicas: list[Replica], scale: float) -> None:
-        """Make sure that the gradients of a slot are an aggregate, and count it."""
-        assert self._scalers is not None
-        self._loss_scale = self._scalers.pop_scale() or self._loss_scale  # of passes that did not communicate
-        if self._loss_scale is None:
-            self._own_scale = scale
-        elif scale == 1.0:
-            scale = self._loss_scale
-        slot.set_parameters(list_trainable_parameters(optimizer))
-        if slot.pending is None or slot.scale != scale or not slot.is_equal_on_all_ranks(self.sound):
-            ids = set(map(id, slot.parameters))
-            others = [
-                each for each in self._all_slots() if each.pending and not ids.isdisjoint(map(id, each.parameters))
-            ]
-            for other in others:
-                other.discard_pending_aggregate()
-            self._aggregate_slot(slot, scale, always=True)
-            if any(other is not slot for other in others):
-                done = [p for each in self._all_slots() if each.pending for p in each.parameters]
-                self._aggregate_slots(replicas, done)
-            for replica in replicas:
-                replica.buffers.agree_on_values(self.sound, self.audit.skipped)
-        for other in self._all_slots():
-            other.is_unwanted = other is not slot  # as the gradient that a generator's loss leaves in a discriminator
-        self.audit, self._last_slot = slot.pending or self.audit, slot
-        slot.end_step()
-
     # Checkpoints
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the aggregator's state, complete on rank 0, as tensors, lists and numbers.
-
-        Every rank must call this.
-        """
-        state = {
-            "format": formats.LIGHTNING,
-            "aggregator": str(self.aggregator),
-            "memories": [slot.state_dict() for slot in self._slots.values()] + self._waiting,
-        }
-        by_model = [slot.state_dict() for slot in self._model_slots.values()] + self._waiting_models
-        return state | {"model_memories": by_model} if any(by_model) else state
+        """Return the aggregator's state as tensors, lists and numbers, complete on rank 0. All ranks must call this."""
+        buffers = self._deferred.by_optimizer.values(), self._deferred.by_model.values()
+        return self._deferred.checkpoint.make_state_dict(self.aggregator, *buffers)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load a state that `state_dict` returned, before the first step.
@@ -411,48 +316,34 @@ class RobustReducer(DeprecatedRobustReducer):
         The aggregator may be another one if both keep the same kind of state, or none. Otherwise SpecError is raised
         when training starts.
         """
-        formats.check("the state of the aggregator", state.get("format", 0), formats.LIGHTNING)
-        self._waiting, self._saved_by = list(state["memories"]), state["aggregator"]
-        self._waiting_models = list(state.get("model_memories", ()))
+        self._deferred.checkpoint.load_state_dict(state)
 
-    def _check_memory(self, memory: Mapping[str, Any]) -> None:
-        """Raise SpecError if this aggregator does not keep the same kind of state."""
-        if memory and memory.keys() != self._remembers:
-            what = ", ".join(sorted(memory.keys() ^ self._remembers))
-            raise SpecError(
-                f"the checkpoint is of {self._saved_by}, and {self.aggregator} does not remember the same ({what}): "
-                "resume with the same aggregator, or load the weights alone"
-            )
-
-    def _try(self, group: dist.ProcessGroup, device: torch.device) -> None:
-        """Reduce made-up gradients, so that errors of the first step are raised here, on all ranks."""
+    def _run_trial(self, group: dist.ProcessGroup, device: torch.device) -> None:
+        """Reduce dummy gradients, so that errors of the first step are raised here, on all ranks."""
         n = group.size()
         try:
             self.aggregator.check(n)
         except NotEnoughSenders as error:
-            why = f"{error.why}: each rank is one; start more processes, or lower f"
-            raise NotEnoughSenders(error.operator, error.needed, error.given, why) from None
+            reason = f"{error.why}: each rank is one; start more processes, or lower f"
+            raise NotEnoughSenders(error.operator, error.needed, error.given, reason) from None
         row = torch.linspace(1, 2, 8 * n, device=device) * (group.rank() + 1)
-        aggregate = partial(self._aggregate, extras={})
+        reduce_rows = aggregate_sharded if self.trust == "shard" else aggregate_gathered
+        sizes = [len(row)] if self._by_layer else len(row)
         try:
-            if self.trust == "shard":
-                result = aggregate_sharded(aggregate, row, row.clone(), [len(row)] if self._layers else len(row), group)
-            else:
-                result = aggregate_gathered(aggregate, row, row.clone(), len(row), group)
+            result = reduce_rows(self._aggregate_rows, row, row.clone(), sizes, group)
         except RowsError as error:
             raise SpecError(f"{error}; trust='gather' has whole gradients on every rank") from None
         except ByzflowError as error:
             raise SpecError(f"{self.aggregator} cannot reduce gradients: {error}") from None
-        self._remembers = frozenset(result.state)
+        self._state_keys = frozenset(result.state)
 
 
-def _plain(optimizer: Any) -> Optimizer:
+def _unwrap_optimizer(optimizer: Any) -> Optimizer:
     """Return the optimizer within a wrapper of Lightning, Fabric or Accelerate."""
     plain: Optimizer = getattr(optimizer, "optimizer", optimizer)
     return plain
 
 
-def _overlap_covers(replicas: list[Replica], ids: set[int]) -> bool:
-    """Return whether these parameters are all aggregated during the backward pass."""
+def _is_covered_by_overlap(replicas: list[Replica], parameter_ids: set[int]) -> bool:
     overlapped = [replica.ids for replica in replicas if replica.overlap is not None]
-    return bool(overlapped) and ids <= set().union(*overlapped)
+    return bool(overlapped) and parameter_ids <= set().union(*overlapped)

@@ -23,16 +23,16 @@ class StepGuard:
     def __init__(self) -> None:
         self.blocked: dict[int, Tensor] = {}
 
-    def block_updates(self, parameters: Iterable[Tensor]) -> None:
-        """Let the next step leave these parameters alone."""
-        self.blocked.update((id(p), p) for p in parameters)
-        _GUARDS.add(self)
-        if not _HOOKS:  # for all optimizers: a loop need not show its own to the reducer
-            _HOOKS.append(register_optimizer_step_pre_hook(_clear_blocked_gradients))
-
-    def unblock_updates(self, parameters: Iterable[Tensor]) -> None:
-        for p in parameters if self.blocked else ():
-            self.blocked.pop(id(p), None)
+    def set_blocked(self, parameters: Iterable[Tensor], is_blocked: bool) -> None:
+        """Decide whether the next step leaves these parameters alone."""
+        if is_blocked:
+            self.blocked.update((id(p), p) for p in parameters)
+            _GUARDS.add(self)
+            if not _HOOKS:  # for all optimizers: a loop need not show its own to the reducer
+                _HOOKS.append(register_optimizer_step_pre_hook(_clear_blocked_gradients))
+        elif self.blocked:
+            for p in parameters:
+                self.blocked.pop(id(p), None)
 
     def clear_gradients(self, optimizer: Optimizer) -> bool:
         """Set the blocked gradients of an optimizer to None, unblock them, and return whether there were any."""

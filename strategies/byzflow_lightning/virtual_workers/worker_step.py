@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
+
+from byzflow_lightning.ddp.hooks import do_nothing, replace_method
 
 Gradients = dict[str, Tensor | None]
 
@@ -77,17 +79,9 @@ class WorkerLogs:
         self.module = module
         self.entries: dict[str, tuple[list[Any], dict[str, Any]]] = {}
 
-    @contextmanager
-    def capture_logs(self, should_record: bool) -> Iterator[None]:
+    def capture_logs(self, should_record: bool) -> AbstractContextManager[None]:
         """Collect the values that the module logs in this block, or else discard them."""
-        previous = vars(self.module).get("log")
-        vars(self.module)["log"] = self._record_value if should_record else _discard_log
-        try:
-            yield
-        finally:
-            del vars(self.module)["log"]
-            if previous is not None:
-                vars(self.module)["log"] = previous
+        return replace_method(self.module, "log", self._record_value if should_record else do_nothing)
 
     def _record_value(self, name: str, value: Any, prog_bar: bool = False, **options: Any) -> None:
         values, _ = self.entries.setdefault(name, ([], {"prog_bar": prog_bar, **options}))
@@ -103,7 +97,3 @@ class WorkerLogs:
             if isinstance(values[0], Tensor | int | float):
                 values = [combine(torch.stack([torch.as_tensor(value, dtype=torch.float32) for value in values]))]
             self.module.log(name, values[-1], **options)  # a metric object has counted all values itself
-
-
-def _discard_log(*args: Any, **kwargs: Any) -> None:
-    """Do nothing, in place of `LightningModule.log`."""

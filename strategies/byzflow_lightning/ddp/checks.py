@@ -1,0 +1,39 @@
+"""Checks of a Trainer's strategy and optimizers before training starts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from byzflow.errors import SpecError
+from byzflow_lightning.reducer.gradient_buffer import list_trainable_parameters
+
+SUPPORTED_STRATEGIES = {"DDPStrategy", "FSDPStrategy", "ModelParallelStrategy"}
+SELF_REDUCING_STRATEGIES = {"DeepSpeedStrategy": "DeepSpeed", "XLAStrategy": "XLA", "XLAFSDPStrategy": "XLA"}
+
+
+def check_strategy(strategy: Any) -> None:
+    """Raise SpecError unless the strategy is plain DistributedDataParallel or FSDP."""
+    class_names = [base.__name__ for base in type(strategy).__mro__]
+    for name in class_names:
+        if library := SELF_REDUCING_STRATEGIES.get(name):
+            reason = f"{library} reduces gradients itself"
+            raise SpecError(f"RobustDDP does not work with {class_names[0]}: {reason}; use Trainer(strategy='ddp')")
+    if not SUPPORTED_STRATEGIES.intersection(class_names):
+        hint = "use Trainer(strategy='ddp', devices=...), or VirtualWorkers to simulate workers in one process"
+        raise SpecError(f"RobustDDP does not work with {class_names[0]}: {hint}")
+    if getattr(strategy, "_ddp_comm_hook", None) is not None:
+        raise SpecError("RobustDDP replaces DDP's communication hook: remove ddp_comm_hook")
+
+
+def can_overlap(trainer: Any) -> bool:
+    """Return whether gradients may be aggregated during the backward pass.
+
+    This needs automatic optimization, one optimizer for all parameters, and no loss scale.
+    """
+    optimized_ids = {id(p) for optimizer in trainer.optimizers for p in list_trainable_parameters(optimizer)}
+    return (
+        trainer.lightning_module.automatic_optimization
+        and len(trainer.optimizers) == 1
+        and optimized_ids == {id(p) for p in trainer.lightning_module.parameters() if p.requires_grad}
+        and getattr(trainer.precision_plugin, "scaler", None) is None
+    )

@@ -1,0 +1,138 @@
+"""Handling of a batch, step or backward pass that fails on this rank, so that it continues with the others."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from logging import getLogger
+from traceback import clear_frames
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from byzflow.errors import ByzflowError
+from byzflow_lightning.ddp.failed_backward import BackwardTracker
+from byzflow_lightning.ddp.hooks import Method
+from byzflow_lightning.ddp.loaders import MissingBatch
+from byzflow_lightning.ddp.run_agreement import RunAgreement
+
+log = getLogger("byzflow_lightning")
+
+
+class FailureHandler:
+    """Runs the steps of one run of a Trainer. If it `is_sharded`, as with FSDP, each step needs all ranks."""
+
+    def __init__(self, strategy: Any, run: RunAgreement, tracker: BackwardTracker | None, is_sharded: bool) -> None:
+        self._strategy, self._module, self._tracker = strategy, strategy.lightning_module, tracker
+        self.run, self.is_sharded = run, is_sharded
+        self._last_batches: dict[Any, Any] = {}  # by stage
+        self.missing_batch: MissingBatch | None = None  # why the batch of this step is not a new one
+        self._error: Exception | None = None  # since the last step of an optimizer
+        self._failed_steps = self._skipped_steps = 0  # in a row: with an error here, and without any rank's gradient
+        self._failed_evaluations = 0
+        self._returned_none = False  # as training_step may
+
+    def move_or_repeat_batch(self, move: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        stage = self._module.trainer.state.stage
+        if not isinstance(batch, MissingBatch):
+            try:
+                batch = self._last_batches[stage] = move(batch, *args, **kwargs)
+            except Exception as error:
+                batch = MissingBatch.from_error(error)
+        self.missing_batch = batch if isinstance(batch, MissingBatch) else None
+        return self._last_batches.get(stage, batch)
+
+    def run_training_step(self, step: Method, *args: Any, **kwargs: Any) -> Any:
+        """Return the loss of a step, or else one that lets this rank join the backward pass without counting."""
+        if self.is_sharded or not self._module.automatic_optimization:
+            return self._run_collective_training_step(step, *args, **kwargs)
+        try:
+            if self.missing_batch is not None:
+                raise self.missing_batch
+            output = step(*args, **kwargs)
+            self._returned_none = output is None
+            if output is not None:
+                return output
+        except StopIteration:
+            raise
+        except Exception as error:
+            self._count_training_error(error)
+        self._strategy.reducer.has_usable_gradient = False
+        return torch.stack([p.sum() for p in self._module.parameters() if p.requires_grad]).sum() * 0.0
+
+    def _run_collective_training_step(self, step: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        """Run a step that communicates within itself, so that an error must end the run."""
+        if isinstance(batch, MissingBatch):
+            raise batch.__cause__ or batch
+        if self.missing_batch is not None:
+            self._count_training_error(self.missing_batch)
+        with nullcontext() if self.missing_batch is None else self.run.exclude_from_metrics():
+            output = step(batch, *args, **kwargs)
+        if output is None and self._module.automatic_optimization:
+            raise ByzflowError("training_step returned None: with FSDP, each rank must always return a loss")
+        return output
+
+    def run_backward(self, backward: Method, loss: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+        reducer, earlier_failures = self._strategy.reducer, self._failed_steps
+        was_usable = reducer.has_usable_gradient and self.missing_batch is None
+        if self._tracker is not None:
+            self._tracker.begin_backward()
+        try:
+            loss = backward(loss, *args, **kwargs)
+        except Exception as error:
+            if self._tracker is None or isinstance(error, ByzflowError | dist.DistError):
+                raise
+            self._count_training_error(error)
+            reducer.has_usable_gradient = False
+            self._tracker.fill_missing_gradients(loss)
+        if was_usable and earlier_failures == self._failed_steps:
+            self._failed_steps = 0
+        return loss
+
+    def _count_training_error(self, error: Exception) -> None:
+        """Log the error, and end the run after too many in a row."""
+        clear_frames(error.__traceback__)  # which hold the activations
+        self.run.note_failure()
+        if isinstance(error, MissingBatch) and isinstance(error.__cause__, Exception):
+            error = error.__cause__
+        self._error, self._failed_steps = error, self._failed_steps + 1
+        if self._failed_steps > self._strategy.max_errors and not isinstance(error, MissingBatch):  # data may end
+            log.error("rank %d ends the run after %d errors in a row", self._strategy.global_rank, self._failed_steps)
+            raise error
+        if self._failed_steps.bit_count() == 1:  # the 1st, 2nd, 4th ... in a row
+            log.warning("rank %d has no gradient: %r", self._strategy.global_rank, error)
+
+    def raise_if_all_ranks_fail(self, is_step_skipped: bool, loss_scale: float) -> None:
+        error, self._error = self._error, None
+        if is_step_skipped and error is not None:
+            raise error  # no rank has a gradient, so the error is in the program
+        count = self._skipped_steps = self._skipped_steps + 1 if is_step_skipped and loss_scale <= 1 else 0
+        is_due = count and count % self._strategy.max_errors == 0
+        if is_due and self.run.gather_counts(self._returned_none).count(0) > self.run.f:  # f ranks cannot end the run
+            reason = "the loss or the gradient is NaN or Inf"
+            raise ByzflowError(f"no rank had a usable gradient in {count} steps in a row: {reason}")
+
+    def run_evaluation_step(self, step: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        missing, self.missing_batch, output = self.missing_batch, None, None
+        if self.is_sharded:  # an error ends the run: the other ranks wait for this one
+            if isinstance(batch, MissingBatch):
+                raise batch.__cause__ or batch
+            with nullcontext() if missing is None else self.run.exclude_from_metrics():
+                return step(batch, *args, **kwargs)
+        error = missing and missing.__cause__
+        if missing is None:
+            try:
+                output = step(batch, *args, **kwargs)
+            except StopIteration:
+                raise
+            except Exception as step_error:
+                error = step_error
+        if isinstance(error, Exception):
+            self.run.note_failure(error)
+            self._failed_evaluations += 1
+            if self._failed_evaluations.bit_count() == 1:
+                log.warning("rank %d has no metrics of a batch: %r", self._strategy.global_rank, error)
+        elif missing is not None:
+            self.run.note_failure()
+        self.run.agree_on_evaluation_step()
+        return output

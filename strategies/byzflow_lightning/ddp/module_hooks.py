@@ -1,0 +1,52 @@
+"""Wrappers of a LightningModule's hooks, by which the ranks agree on metrics before callbacks read them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from byzflow_lightning.ddp.failed_steps import FailureHandler
+from byzflow_lightning.ddp.hooks import Method, wrap_method
+from byzflow_lightning.ddp.loaders import MissingBatch
+from byzflow_lightning.ddp.reports import AuditLogger
+
+
+class ModuleHooks:
+    """Wraps the hooks until `unwrap_methods(module)`. They agree on nothing until `failures` is set."""
+
+    failures: FailureHandler | None = None
+
+    def __init__(self, module: Any, reducer: Any, audit_logger: AuditLogger) -> None:
+        self._module, self._reducer, self._audit_logger = module, reducer, audit_logger
+        for name in ("on_train_epoch_end", "on_validation_epoch_end", "on_test_epoch_end"):
+            wrap_method(module, name, self._run_epoch_end_hook)
+        wrap_method(module, "on_train_batch_end", self._run_batch_end_hook)
+        wrap_method(module, "_on_before_batch_transfer", _run_unless_batch_is_missing)
+
+    def _run_batch_end_hook(self, hook: Method, *args: Any, **kwargs: Any) -> None:
+        if self.failures is not None:
+            self.failures.missing_batch = None
+        hook(*args, **kwargs)
+        if self.failures is not None:
+            self.failures.run.agree_on_metrics(on_step=True)
+            self.failures.run.clear_estimates()
+
+    def _run_epoch_end_hook(self, hook: Method) -> None:
+        if self.failures is None:
+            hook()
+            return
+        self.failures.run.agree_on_metrics(on_step=False)
+        hook()
+        self.failures.run.agree_on_metrics(on_step=False)
+        self.failures.run.clear_estimates()
+        if self._module.trainer.training:
+            self.agree_on_buffers()
+            self._audit_logger.log_epoch_summary(self.failures.run.f)
+
+    def agree_on_buffers(self) -> None:
+        """Agree on buffers that have changed since the backward pass, before they are evaluated or saved."""
+        for buffers in self._reducer.buffer_agreements if self._module.trainer.state.fn == "fit" else ():
+            buffers.agree_on_values()
+
+
+def _run_unless_batch_is_missing(hook: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
+    return batch if isinstance(batch, MissingBatch) else hook(batch, *args, **kwargs)

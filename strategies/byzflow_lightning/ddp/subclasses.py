@@ -1,0 +1,58 @@
+"""Subclasses of each Lightning package's strategy and launcher, and the conversion of existing objects to them."""
+
+from __future__ import annotations
+
+import sys
+from abc import ABC
+from importlib import import_module
+from typing import Any
+
+from byzflow_lightning.packages import INSTALLED_PACKAGES
+
+_SUBCLASSES: dict[type, type] = {}  # by Lightning's class
+
+
+def _define_subclass(name: str, mixin: type, base: type, package: str) -> type:
+    """Define it in the module of the mixin, where spawned ranks look it up."""
+    subclass = _SUBCLASSES[base] = type(name, (mixin, base), {"__doc__": mixin.__doc__})
+    subclass.__module__, subclass.__qualname__ = mixin.__module__, f"{name}_{package.partition('.')[0]}"
+    setattr(sys.modules[mixin.__module__], subclass.__qualname__, subclass)
+    return subclass
+
+
+def register_strategy_class(mixin: type, package: str) -> type:
+    """Return the package's DDPStrategy with the mixin, and register it as "robust_ddp" and its variants."""
+    strategies = import_module(f"{package}.strategies")
+    subclass = _define_subclass("RobustDDPStrategy", mixin, strategies.DDPStrategy, package)
+    description = "DDP that withstands one malicious or broken rank"
+    for name, method in (("robust_ddp", "popen"), ("robust_ddp_spawn", "spawn"), ("robust_ddp_notebook", "fork")):
+        strategies.StrategyRegistry.register(name, subclass, description, override=True, f=1, start_method=method)
+    return subclass
+
+
+def convert_strategy(strategy: Any, mixin: type) -> None:
+    """Add the mixin to the class of an existing strategy, such as FSDP's or a user's own."""
+    if not isinstance(strategy, mixin):
+        base = type(strategy)
+        strategy.__class__ = _SUBCLASSES.get(base) or type(f"Robust{base.__name__}", (mixin, base), {})
+
+
+def convert_launcher(launcher: Any) -> None:
+    """Let a launcher that spawns the ranks return the reducer's record, as Lightning does with metrics."""
+    if subclass := _SUBCLASSES.get(type(launcher)):
+        launcher.__class__ = subclass
+
+
+class _RecordLauncherMixin(ABC):  # noqa: B024  # the first base of launchers too: else none could be converted
+    def get_extra_results(self, trainer: Any) -> dict[str, Any]:
+        extra: dict[str, Any] = super().get_extra_results(trainer)  # type: ignore[misc]
+        return extra | {"byzflow_record": trainer.strategy.reducer.record}
+
+    def update_main_process_results(self, trainer: Any, extra: dict[str, Any]) -> None:
+        trainer.strategy.reducer.record = extra.pop("byzflow_record")
+        super().update_main_process_results(trainer, extra)  # type: ignore[misc]
+
+
+for package in INSTALLED_PACKAGES:
+    launchers = import_module(f"{package}.strategies.launchers.multiprocessing")
+    _define_subclass("Launcher", _RecordLauncherMixin, launchers._MultiProcessingLauncher, package)
