@@ -23,17 +23,12 @@ def split(batch: Any, n: int) -> list[Any]:
     """
     batch_size = size(batch)
     if batch_size < n:
-        raise SpecError(
-            f"a batch of {batch_size} samples cannot be shared by n={n} workers: give it n samples at least"
-        )
+        raise SpecError(f"a batch of {batch_size} samples cannot be shared by n={n} workers: give it n or more")
     return [_slice_batch(batch, a, b, batch_size) for a, b in pairwise(i * batch_size // n for i in range(n + 1))]
 
 
 def size(batch: Any) -> int:
-    """Return the number of samples: the first dimension, which all tensors of the batch must share.
-
-    Raises SpecError if they do not, or if there is no tensor.
-    """
+    """Return the number of samples: the first dimension of all tensors. Raises SpecError unless there is just one."""
     sizes = {len(array) for array in _iter_arrays(batch)}
     if len(sizes) != 1:
         contents = f"tensors of first dimensions {sorted(sizes)}" if sizes else "no tensor"

@@ -24,7 +24,7 @@ from byzflow.learning.trainer_needs import trainer_needs
 from byzflow.learning.training import is_lightning, make_optimizer
 from byzflow.operators import Operator
 from byzflow.topology.topology import Source
-from byzflow_lightning.flower.silent_trainers import SilentTrainerFactory, find_lightning_package
+from byzflow_lightning.flower.silent_trainers import TrainerFactory, find_lightning_package
 from byzflow_lightning.peers.paused_fit import is_datamodule
 from byzflow_lightning.peers.trainer_peer import FIT_FAILED, FitPlan, TrainerPeer, has_several_loaders
 
@@ -94,16 +94,14 @@ class GossipTraining(Federation):
         if trainer is not None and find_lightning_package(module) is None:
             raise SpecError(f"trainer needs a LightningModule, got a {type(module).__name__}: remove trainer")
         if trainer is not None or _needs_trainer(module, loaders):
-            self._plan = FitPlan(SilentTrainerFactory({} if trainer is None else trainer), steps)
+            self._plan = FitPlan(TrainerFactory({} if trainer is None else trainer), steps)
             options, device = self._plan.trainers.options, torch.device(getattr(module, "device", "cpu"))
             devices = [device.index] if device.index is not None and "accelerator" not in options else 1
             self._plan.trainers.options = {"accelerator": device.type, "devices": devices} | options
             settings.setdefault("begin", "copy")  # layers that `setup` builds get other random numbers on each peer
         node_class, plan = (Peer, steps) if self._plan is None else (TrainerPeer, self._plan)
-        peers: list[Any] = [
-            VirtualNode(node_class, k, "train-eval", args=(module, loader, plan, test, k))
-            for k, loader in enumerate(loaders)
-        ]
+        arguments = [(module, loader, plan, test, k) for k, loader in enumerate(loaders)]
+        peers: list[Any] = [VirtualNode(node_class, k, "train-eval", args=args) for k, args in enumerate(arguments)]
         super().__init__(dict(enumerate([*peers, *attackers])), topology, aggregator, f, **settings)
         self._stopped_peers: set[Any] = set()
         if self._plan is not None:

@@ -56,7 +56,7 @@ def send(model: nn.Module, gradient: Tensor, accident: str, reducer: RobustReduc
     parts = gradient.split_with_sizes([p.numel() for p in model.parameters()])
     for p, part in zip(model.parameters(), parts, strict=True):
         p.grad = None if accident == "absent" else part.view(p.shape) + bad
-    reducer.sound = accident != "nan loss"
+    reducer.sound = accident != "nan loss"  # the alias of has_usable_gradient
 
 
 def main(arguments: list[str]) -> None:

@@ -42,6 +42,6 @@ def test_the_trigger_works_with_the_mean_alone() -> None:
     assert robust["accuracy"] > 0.8
 
 
-def test_other_batches_need_a_function_of_the_users() -> None:
+def test_batches_that_are_no_pairs_need_a_poison_function() -> None:
     with pytest.raises(SpecError, match=r"backdoor needs batches \(x, y\) of two tensors: .* pass poison="):
         fit(make_module(), DataLoader(TensorDataset(X, Y, Y), 60), VirtualWorkers(6, 1, "backdoor"))

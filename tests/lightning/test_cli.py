@@ -70,7 +70,9 @@ trainer:
     ],
     ids=["classes", "specs"],
 )
-def test_from_yaml(package: str, strategy: str, aggregator: str, attack: str, built: list[str], tmp_path: Path) -> None:
+def test_lightning_cli_builds_callbacks_and_strategy_from_yaml(
+    package: str, strategy: str, aggregator: str, attack: str, built: list[str], tmp_path: Path
+) -> None:
     config = CONFIG.format(strategy=strategy, aggregator=aggregator, attack=attack)
     (tmp_path / "config.yaml").write_text(config)
     (tmp_path / "train.py").write_text(TRAIN.format(package=package))

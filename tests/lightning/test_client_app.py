@@ -120,7 +120,7 @@ def test_it_evaluates_without_training(folder: Path) -> None:
     assert not reply.content.array_records
 
 
-def test_the_optimizers_memory_outlives_the_round_if_asked() -> None:
+def test_keep_optimizer_carries_state_between_rounds() -> None:
     start = validating().state_dict()
     ends = {}
     for keep in (False, True):
@@ -137,7 +137,7 @@ def test_the_optimizers_memory_outlives_the_round_if_asked() -> None:
     assert any(not torch.equal(value, straight[name]) for name, value in ends[False].items())
 
 
-def test_an_optimizer_that_remembers_lists_is_refused() -> None:
+def test_keep_optimizer_rejects_lists_in_the_state() -> None:
     module = make_module(optimizer=torch.optim.LBFGS)
     app = client_app(module=lambda context: module, datamodule=lambda context: data(), keep_optimizer=True)
     reply = ask(app, module.state_dict())
@@ -210,7 +210,7 @@ def flipped(batch: Any) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("attack", "poison"), [("sign_flip(scale=30)", None), ("label-flip", flipped), ("nan", None)])
-def test_liars_among_honest_clients_in_a_robust_round(attack: str, poison: Any) -> None:
+def test_malicious_clients_in_a_robust_round(attack: str, poison: Any) -> None:
     app = client_app(
         module=lambda context: validating(),
         datamodule=lambda context: data(int(context.node_config["partition-id"]) % 3),
@@ -239,14 +239,14 @@ def test_liars_among_honest_clients_in_a_robust_round(attack: str, poison: Any) 
         ({"attack": "label_flip"}, "label_flip needs client_app"),
     ],
 )
-def test_options_that_do_not_read(options: dict[str, Any], message: str) -> None:
+def test_invalid_options_raise(options: dict[str, Any], message: str) -> None:
     with pytest.raises(SpecError, match=message):
         client_app(module=lambda context: None, datamodule=lambda context: None, **options)
 
 
-def test_a_module_that_is_none() -> None:
+def test_a_plain_torch_module_is_rejected() -> None:
     app = client_app(module=lambda context: network(), datamodule=lambda context: data())
-    assert "must give a LightningModule, got Sequential" in ask(app, network().state_dict()).error.reason
+    assert "must return a LightningModule, got Sequential" in ask(app, network().state_dict()).error.reason
 
 
 def test_virtual_workers_inside_a_client() -> None:

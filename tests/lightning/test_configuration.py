@@ -35,12 +35,12 @@ from byzflow_lightning.reducer.checks import check_model, check_optimizers
         (None, {}, "give f, or an aggregator: f is the most participants of one round"),
     ],
 )
-def test_bad_arguments_are_told_at_once(operator: str, options: dict[str, Any], message: str) -> None:
+def test_invalid_arguments_raise_at_construction(operator: str, options: dict[str, Any], message: str) -> None:
     with pytest.raises(ByzflowError, match=message):
         RobustDDP(operator, **options)
 
 
-def test_f_is_enough() -> None:
+def test_f_alone_selects_the_default_aggregator() -> None:
     assert repr(RobustDDP(f=1)) == "RobustDDP('arc(f=1) | caf(f=1)', f=1)"
     assert str(RobustReducer(f=0).aggregator) == "mean"
 
@@ -50,7 +50,7 @@ def test_a_callback_in_the_place_of_the_strategy_is_named() -> None:
         lightning.pytorch.Trainer(strategy=RobustDDP(f=1), logger=False)  # type: ignore[arg-type]
 
 
-def test_a_missing_package_is_named_with_its_cure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_flower_names_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "flwr", None)
     monkeypatch.setitem(sys.modules, "flwr.app", None)
     monkeypatch.delitem(sys.modules, "byzflow_lightning.flower.client", raising=False)
@@ -97,13 +97,13 @@ def model(**parts: nn.Module) -> Any:
         (SimpleNamespace(module=nn.Linear(2, 2), parameters_to_ignore={"bias"}), "bias is ignored by DDP"),
     ],
 )
-def test_models_past_the_rule_are_refused(wrong: Any, message: str) -> None:
+def test_models_that_bypass_the_aggregator_are_refused(wrong: Any, message: str) -> None:
     check_model(model(fine=nn.BatchNorm1d(3)))
     with pytest.raises(SpecError, match=message):
         check_model(wrong)
 
 
-def test_optimisers_that_part_are_refused() -> None:
+def test_optimizers_that_make_replicas_diverge_are_refused() -> None:
     parameters = [nn.Parameter(torch.zeros(2))]
     check_optimizers([torch.optim.AdamW(parameters)])
     with pytest.raises(SpecError, match="LBFGS"):

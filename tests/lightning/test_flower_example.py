@@ -23,7 +23,7 @@ IGNORED = shutil.ignore_patterns(".*", "__pycache__")
 
 
 @pytest.mark.slow
-def test_it_learns_while_three_of_ten_lie(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_it_learns_with_three_of_ten_clients_malicious(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.syspath_prepend(EXAMPLE)
     monkeypatch.chdir(tmp_path)
     with warnings.catch_warnings():

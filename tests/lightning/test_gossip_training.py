@@ -76,7 +76,7 @@ def test_the_index_of_a_batch_may_have_any_name_and_a_fault_of_all_peers_ends_th
             GossipTraining(module, loaders(3), f=0).train(rounds=2)
 
 
-def test_wrong_settings_are_told_at_once() -> None:
+def test_invalid_settings_raise_at_construction() -> None:
     with pytest.raises(SpecError, match="has no training_step"):
         GossipTraining(nn.Linear(2, 2), loaders(3), f=0)
     with pytest.raises(SpecError, match="a star has a server"):
@@ -96,7 +96,7 @@ def test_wrong_settings_are_told_at_once() -> None:
         GossipTraining(make_module(), loaders(3), f=0, steps=0)
     with pytest.raises(SpecError, match=r"got its class: write Module\(\)|got its class: write \w+\(\)"):
         GossipTraining(type(make_module()), loaders(3), f=0)  # type: ignore[arg-type]
-    with pytest.raises(SpecError, match=r'attackers is a list such as \[AttackNode\("dissensus"\)\], got'):
+    with pytest.raises(SpecError, match=r'attackers must be a list such as \[AttackNode\("dissensus"\)\], got'):
         GossipTraining(make_module(), loaders(3), f=1, attackers=["dissensus"])  # type: ignore[list-item]
 
 

@@ -239,7 +239,7 @@ def test_a_checkpoint_of_peers_without_trainers_opens_with_its_counters(stop, tm
 
 
 @pytest.mark.slow
-def test_peers_in_a_process_train_as_here(tmp_path):
+def test_peers_in_subprocesses_train_as_local_ones(tmp_path):
     supervision = Supervision(backend="process:", workers=1, period=0, start_timeout=300)
     checkpoint = Checkpoint(model=tmp_path / "model.safetensors")
     history = GossipTraining(WarmsUp(), [batches()] * 2, f=0, supervision=supervision, checkpoint=checkpoint).train(7)
@@ -265,7 +265,7 @@ def test_bad_batches_cost_their_step_alone():
     assert all(values["momentum_buffer"].isfinite().all() for values in state.values())
 
 
-def test_what_cannot_be_kept_is_refused(tmp_path):
+def test_unsupported_modules_and_trainers_raise(tmp_path):
     class SavesObject(Plain):
         def on_save_checkpoint(self, checkpoint):
             checkpoint["vocabulary"] = object()

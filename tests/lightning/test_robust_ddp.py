@@ -38,7 +38,7 @@ def test_an_attacker_is_named_though_its_gradients_are_finite(four: Found) -> No
     assert four["uses"]["logged"]["said"][-1].startswith("mean weights in 10 steps, the least first: rank 3 0.000, ")
 
 
-def test_a_watch_tells_that_a_training_was_too_short(four: Found) -> None:
+def test_rank_watch_warns_of_a_training_that_was_too_short(four: Found) -> None:
     (line,) = four["uses"]["watched"]
     assert line.endswith("in 2 comparisons, but most faults take 20: train longer, or take RankWatch(every=1)")
 
@@ -87,7 +87,7 @@ def test_large_gradients_need_no_new_torch(four: Found) -> None:
 
 
 @pytest.mark.parametrize("precision", ["32", "16"])
-def test_a_step_without_a_sound_gradient_changes_nothing(four: Found, precision: str) -> None:
+def test_a_step_without_a_usable_gradient_changes_nothing(four: Found, precision: str) -> None:
     found = four["uses"]["skipped"][precision]
     assert not found["moved"]
     assert found["skipped"] == 5
@@ -114,7 +114,7 @@ def test_only_gathering_survives_a_rank_that_falsifies_its_share(four: Found) ->
     assert found["gather"]["accuracy"] > 0.9
 
 
-def test_what_is_logged(four: Found) -> None:
+def test_audit_metrics_reach_the_logger(four: Found) -> None:
     found = four["uses"]["logged"]
     assert {
         "robust/rejected",
@@ -128,16 +128,16 @@ def test_what_is_logged(four: Found) -> None:
     assert without == 0
 
 
-def test_a_rule_with_a_memory_resumes_exactly(four: Found) -> None:
+def test_a_stateful_aggregator_resumes_exactly(four: Found) -> None:
     assert len(four["uses"]["resumed"]) == 4
     for name, found in four["uses"]["resumed"].items():
         assert found == {"exact": True, "went on": True, "identical": True, "remembers": True}, name
     assert four["uses"]["other_world"] == ("SpecError: the checkpoint has momentum of 5 ranks, and now there are 4")
 
 
-def test_another_aggregator_goes_on_where_neither_remembers_anything(four: Found) -> None:
+def test_resuming_with_another_aggregator_needs_the_same_kind_of_state(four: Found) -> None:
     found = four["uses"]["other_aggregator"]
-    assert found.pop("momentum | median -> nnm | trimmed_mean").startswith("the checkpoint is of momentum | median")
+    assert found.pop("momentum | median -> nnm | trimmed_mean").startswith("the checkpoint was saved with momentum |")
     assert set(found.values()) == {"10 steps"}
 
 
@@ -191,22 +191,22 @@ def test_a_bad_rank_steers_no_callback(four: Found) -> None:
         assert found == {key: value for key, value in expected.items() if key != "accuracy"}, name
 
 
-def test_parameters_that_thaw_are_aggregated(four: Found) -> None:
+def test_unfrozen_parameters_are_aggregated(four: Found) -> None:
     assert four["uses"]["unfrozen"] == {"identical": True, "moved": True}
 
 
-def test_rules_on_whole_gradients_run_where_those_are(four: Found) -> None:
+def test_aggregators_of_whole_gradients_run_with_trust_gather(four: Found) -> None:
     assert four["uses"]["layerwise"]["identical"]
     for case, gap in four["uses"]["layerwise"]["gaps"].items():
         assert gap < 1e-4, case
 
 
-def test_fabric_does_the_same(four: Found) -> None:
+def test_the_reducer_works_with_fabric(four: Found) -> None:
     assert four["uses"]["fabric"]["difference"] <= 1e-6
     assert four["uses"]["fabric"]["identical"]
 
 
-def test_pytorch_lightning_takes_it_too(four: Found) -> None:
+def test_the_pytorch_lightning_package_works_too(four: Found) -> None:
     assert four["uses"]["other_namespace"] == {"identical": True, "steps": 5, "aggregator": "median(f=1)"}
 
 
@@ -219,11 +219,11 @@ def test_pytorch_lightning_takes_it_too(four: Found) -> None:
         ("lbfgs", "SpecError: LBFGS decides by each rank's own loss"),
         ("sparse", "SpecError: table gives sparse gradients"),
         ("twice", "SpecError: the training is robust twice"),
-        ("own hook", "SpecError: RobustDDP takes the place of DDP's communication hook"),
+        ("own hook", "SpecError: RobustDDP replaces DDP's communication hook"),
         ("one device", "SpecError: RobustDDP does not work with SingleDeviceStrategy"),
     ],
 )
-def test_refused_before_training(four: Found, what: str, message: str) -> None:
+def test_unsupported_settings_raise_before_training(four: Found, what: str, message: str) -> None:
     assert four["uses"]["refused"][what].startswith(message)
     assert "\n" not in four["uses"]["refused"][what]
 

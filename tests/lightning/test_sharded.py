@@ -116,7 +116,7 @@ def rows(n: int, steps: int, seed: int = 0) -> list[torch.Tensor]:
     return [shared + torch.randn(n, 40, generator=draw) for _ in range(steps)]
 
 
-def test_sound_ranks_are_not_named() -> None:
+def test_healthy_ranks_are_not_named() -> None:
     for seed in range(3):
         comparison = Comparison(4)
         for each in rows(4, 300, seed):
@@ -134,10 +134,10 @@ def test_overflows_that_any_rank_has_are_no_fault() -> None:
         any_rank.add_steps(lengths)
         one_rank.add_steps(torch.tensor([[1, torch.nan if step % 5 == 0 else 1, 1, 1]]))
     assert any_rank.suspects == {}
-    assert one_rank.suspects == {1: "NaN, Inf or a jump in 20 steps, where most others were sound"}
+    assert one_rank.suspects == {1: "NaN, Inf or a jump in 20 steps, where most others were healthy"}
 
 
-def test_equal_gradients_and_lost_trainings_name_nobody() -> None:
+def test_equal_gradients_and_diverged_trainings_name_no_rank() -> None:
     comparison = Comparison(3)
     for value in (0.0, 1.0, torch.nan):
         for _ in range(40):
@@ -146,7 +146,7 @@ def test_equal_gradients_and_lost_trainings_name_nobody() -> None:
     assert comparison.suspects == {}
 
 
-def test_chance_is_counted_exactly() -> None:
+def test_false_alarm_probability_is_exact() -> None:
     assert not is_beyond_chance(9, 9, 8)  # 8**-9 is 7e-9
     assert is_beyond_chance(10, 10, 8)
     assert not is_beyond_chance(80, 640, 8)

@@ -28,7 +28,7 @@ class Line(pl.LightningModule):
 
 
 @pytest.mark.slow
-def test_the_record_of_spawned_ranks_comes_home(tmp_path: Path) -> None:
+def test_the_record_of_spawned_ranks_reaches_the_main_process(tmp_path: Path) -> None:
     data = torch.utils.data.TensorDataset(torch.randn(24, 2))
     trainer = pl.Trainer(
         accelerator="cpu",

@@ -63,7 +63,7 @@ def test_a_loop_without_reduce_resumes_with_the_aggregators_state(loops):
     assert loops["resumes_without_reduce"] == [True, False]
 
 
-def test_buffers_are_those_of_rank_0_unless_it_lies(loops):
+def test_buffers_are_those_of_rank_0_unless_it_is_an_outlier(loops):
     assert set(loops["agreed_buffers"]["peace"].values()) == {0}
     owners = loops["agreed_buffers"]["lies"]
     assert {owners[name] for name in ("codes", "counts", "flags", "mask")} == {1}
@@ -81,10 +81,10 @@ def test_a_watch_among_fabrics_callbacks_sees_all_models(loops):
         ("compiled alone", "Network is not distributed"),
         ("twice", "the model has a communication hook already"),
         ("join", "robust reduction does not work within DDP's join()"),
-        ("scaler with FSDP", "with FSDP, robust reduction knows no loss scale"),
+        ("scaler with FSDP", "with FSDP, robust reduction supports no loss scale"),
     ],
 )
-def test_what_cannot_be_kept_equal_is_refused(loops, case, message):
+def test_setups_whose_replicas_would_diverge_are_refused(loops, case, message):
     assert loops["refusals"][case].startswith(message)
 
 
@@ -93,12 +93,12 @@ def evaluation(on_ranks):
     return on_ranks(3, "twins.evaluation")
 
 
-def test_sums_counts_and_scores_are_exact_in_peace_with_the_default(evaluation):
+def test_sums_counts_and_scores_are_exact_without_an_attack(evaluation):
     assert list(evaluation["in_peace"].values()) == [[]] * 4
 
 
 @pytest.mark.parametrize("feed", FEEDS)
-def test_a_lying_rank_neither_stops_the_run_nor_chooses_its_checkpoint(evaluation, feed):
+def test_a_malicious_rank_neither_stops_the_run_nor_chooses_its_checkpoint(evaluation, feed):
     """The confusion matrix beside the monitored metric counts all samples, unless that metric comes from it."""
     assert evaluation["steered"][feed] == {
         "epochs": 4,

@@ -129,7 +129,7 @@ def test_16_mixed_scales_and_skips_as_ordinary_training_does() -> None:
     assert scales[0] == scales[1] < 2.0**22
 
 
-def test_a_nan_from_a_liar_does_not_stop_training_in_16_mixed() -> None:
+def test_a_nan_from_an_attacker_does_not_stop_training_in_16_mixed() -> None:
     workers = VirtualWorkers(6, 2, "nan", "trimmed_mean")
     module = make_module()
     trainer = fit(module, loader(), workers, **half_precision(PACKAGES[0], 1024.0))
@@ -284,7 +284,7 @@ def test_no_attack_or_nobody_to_attack(f: int) -> None:
     assert distance(*modules) == 0
 
 
-def test_layers_that_thaw_begin_with_no_momentum() -> None:
+def test_unfrozen_layers_begin_with_no_momentum() -> None:
     class Thaw(type(without_lies()).__mro__[1]):  # type: ignore[misc]
         def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
             if trainer.current_epoch == 1:
@@ -373,24 +373,24 @@ def test_batches_of_every_kind_are_cut() -> None:
 @pytest.mark.parametrize(
     ("batch", "message"),
     [
-        (torch.ones(3), r"a batch of 3 samples cannot be shared by n=4 workers: give it n samples at least"),
-        ([torch.ones(8), torch.ones(9)], r"first dimensions \[8, 9\] cannot be told apart: pass split="),
-        ([1.0], r"with no tensor cannot be told apart"),
+        (torch.ones(3), r"a batch of 3 samples cannot be shared by n=4 workers"),
+        ([torch.ones(8), torch.ones(9)], r"first dimensions \[8, 9\]: pass split="),
+        ([1.0], r"with no tensor"),
         ([torch.ones(8), {1}], r"a batch with a set in it cannot be split: pass split="),
     ],
 )
-def test_a_batch_that_cannot_be_shared_out(batch: Any, message: str) -> None:
+def test_a_batch_that_cannot_be_split_raises(batch: Any, message: str) -> None:
     with pytest.raises(SpecError, match=message):
         batches.split(batch, 4)
 
 
-def test_a_last_batch_that_is_too_small_is_left_out_as_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_last_batch_that_is_too_small_is_skipped_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     modules = [make_module(), make_module()]
     fit(modules[0], loader(batch_size=29), VirtualWorkers(4))
-    assert "the last batch of each epoch has 2 samples for n=4 workers, and is left out" in caplog.text
+    assert "the last batch of each epoch has 2 samples for n=4 workers, and is skipped" in caplog.text
     fit(modules[1], loader(batch_size=29, drop_last=True), VirtualWorkers(4))
     assert distance(*modules) == 0
-    with pytest.raises(SpecError, match="a batch of 3 samples cannot be shared by n=4 workers: give the loader"):
+    with pytest.raises(SpecError, match=r"a batch of 3 samples cannot be shared by n=4 workers.*batch_size"):
         fit(make_module(step=lambda *_: pytest.fail("it trained")), loader(batch_size=3), VirtualWorkers(4))
 
 
@@ -453,7 +453,7 @@ def test_training_that_would_be_wrong_is_refused_before_it_starts() -> None:
         check_training(trainer, make_module())
 
 
-def test_an_optimizer_that_asks_twice_is_refused() -> None:
+def test_an_optimizer_that_calls_its_closure_twice_is_refused() -> None:
     class Twice(torch.optim.SGD):
         def step(self, closure: Any = None) -> Any:
             closure()

@@ -33,7 +33,7 @@ def told(folder: Path) -> Told:
 
 
 @pytest.mark.parametrize("case", ["plain", "accumulation", "clipping", "static graph", "unused"])
-def test_without_lies_it_is_ddp(told: Told, case: str) -> None:
+def test_without_an_attack_it_equals_ddp(told: Told, case: str) -> None:
     for each in told:
         assert each[case]["from ddp"] < 1e-6
         assert each[case]["apart"] == 0

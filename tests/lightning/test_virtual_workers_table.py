@@ -36,7 +36,7 @@ def test_momentum_rescues_the_trimmed_mean_under_foe(example: ModuleType) -> Non
 
 
 @pytest.mark.slow
-def test_the_table(example: ModuleType) -> None:
+def test_accuracy_table_of_attacks_and_aggregators(example: ModuleType) -> None:
     """The cells on which the page's sentences rest."""
     assert accuracy(example, "mean", None, 0.9) > 0.85
     assert accuracy(example, "mean", "foe(tau=3)", 0.9) < 0.2  # no momentum helps the mean

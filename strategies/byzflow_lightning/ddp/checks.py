@@ -12,7 +12,6 @@ SELF_REDUCING_STRATEGIES = {"DeepSpeedStrategy": "DeepSpeed", "XLAStrategy": "XL
 
 
 def check_strategy(strategy: Any) -> None:
-    """Raise SpecError unless the strategy is plain DistributedDataParallel or FSDP."""
     class_names = [base.__name__ for base in type(strategy).__mro__]
     for name in class_names:
         if library := SELF_REDUCING_STRATEGIES.get(name):
@@ -26,10 +25,7 @@ def check_strategy(strategy: Any) -> None:
 
 
 def can_overlap(trainer: Any) -> bool:
-    """Return whether gradients may be aggregated during the backward pass.
-
-    This needs automatic optimization, one optimizer for all parameters, and no loss scale.
-    """
+    """Return whether gradients may be aggregated during the backward pass."""
     optimized_ids = {id(p) for optimizer in trainer.optimizers for p in list_trainable_parameters(optimizer)}
     return (
         trainer.lightning_module.automatic_optimization

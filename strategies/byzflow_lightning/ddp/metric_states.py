@@ -25,8 +25,7 @@ from byzflow_lightning.ddp import hooks
 from byzflow_lightning.reducer.agreement import Agreement, Topic, mark_plausible
 from byzflow_lightning.reducer.messages import DTYPES, exchange_messages, view_as_bytes
 
-State = dict[str, list[Tensor]]
-"""The state of a metric on one rank. An entry that is a tensor is a list of one."""
+State = dict[str, list[Tensor]]  # of a metric on one rank; an entry that is a tensor is a list of one
 EncodedTensor = tuple[str, list[int], bytes]
 MAX_ESTIMATED_ELEMENTS = 1024  # of a result whose elements may be logged one by one
 
@@ -35,8 +34,7 @@ class Estimate(NamedTuple):
     """One rank's estimate of a number that was computed over all ranks."""
 
     value: float
-    is_score: bool
-    """Whether the number does not grow with the samples, as an accuracy."""
+    is_score: bool  # whether the number does not grow with the samples, as an accuracy
 
 
 class MetricStates:
@@ -64,7 +62,6 @@ class MetricStates:
             metric.sync_on_compute = metric._to_sync = metric.dist_sync_on_step = False
 
     def release(self) -> None:
-        """Let the metrics communicate by themselves again."""
         for metric in self.metrics.values():
             hooks.unwrap_methods(metric)
         for metric, on_compute, on_step in self._unsynced:
@@ -98,9 +95,8 @@ class MetricStates:
             with warnings.catch_warnings():  # such as of a class that this rank has not seen
                 warnings.simplefilter("ignore")
                 keeps_samples = any(isinstance(default, list) for default in metric._defaults.values())
-                estimate = _try_compute_merged(
-                    metric, compute, [local] * (1 if is_score and keeps_samples else len(pooled))
-                )
+                copies = 1 if is_score and keeps_samples else len(pooled)
+                estimate = _try_compute_merged(metric, compute, [local] * copies)
         result = None if self.estimates_only and estimate is not None else _try_compute_merged(metric, compute, pooled)
         if result is None:  # another rank's state must not end the run
             result = _compute_merged(metric, compute, pooled) if estimate is None else estimate
@@ -145,7 +141,6 @@ def _encode_tensor(tensor: Tensor) -> EncodedTensor:
 
 
 def _decode_state(message: dict[str, list[EncodedTensor]] | None, metric: Any) -> State | None:
-    """Return the state in a message, or None if it is invalid for this metric."""
     if message is None or not message.keys() <= metric._reductions.keys():
         return None
     if any(len(parts) != 1 for key, parts in message.items() if not isinstance(metric._defaults[key], list)):

@@ -19,8 +19,7 @@ from torch import Tensor
 from byzflow_lightning.ddp.metric_states import MetricStates
 from byzflow_lightning.reducer.agreement import Numbers, combine_robustly, has_outlier, mark_plausible, sum_robustly
 
-REDUCTIONS = ("own", "mean", "sum", "max", "min")
-"""How a logged value is combined: as its `reduce_fx` with `sync_dist=True`, else "own"."""
+REDUCTIONS = ("own", "mean", "sum", "max", "min")  # a value's `reduce_fx` with `sync_dist=True`, else "own"
 
 
 def mark_synced(value: Tensor, *_: Any, **__: Any) -> Tensor:
@@ -51,7 +50,6 @@ class LoggedMetrics:
             results.log = partial(self._log_without_sync, type(results).log.__get__(results))
 
     def release(self) -> None:
-        """Let metrics that are logged later communicate by themselves."""
         for results in self._list_result_collections():
             vars(results).pop("log", None)
 
@@ -151,7 +149,6 @@ class LoggedMetrics:
         return trimmed(values, reduction=reduction)
 
     def _find_monitored_names(self) -> set[str]:
-        """Return the names of the metrics that callbacks and schedulers monitor in a training."""
         if not self.f or self.trainer.state.fn != "fit":
             return set()
         controllers = (*self.trainer.callbacks, *self.trainer.lr_scheduler_configs)

@@ -38,7 +38,6 @@ class AuditLogger:
             module._current_fx_name = caller
 
     def log_epoch_summary(self, f: int) -> None:
-        """Log which ranks were rejected or ignored so far."""
         trainer = self.module.trainer
         if trainer.is_global_zero and (line := self.reducer.record.line(f)):
             log.warning("epoch %d: so far %s", trainer.current_epoch, line)

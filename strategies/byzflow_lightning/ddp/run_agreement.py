@@ -28,7 +28,6 @@ class RunAgreement:
         self._evaluation_error: Exception | None = None  # since the last agreement
 
     def release(self) -> None:
-        """Let metrics communicate by themselves again."""
         self._logged.release()
         self._states.release()
 

@@ -141,7 +141,6 @@ class TrainingMetrics(Callback):
     on_validation_end = on_validation_batch_end
 
     def collect_metrics(self, trainer: Any) -> dict[str, Any]:
-        """Return the last value of each metric that the training logged."""
         if self.keep_validation:
             return dict(trainer.callback_metrics)
         metrics = {name: v for name, v in trainer.callback_metrics.items() if name not in self._validation_names}

@@ -19,7 +19,7 @@ from byzflow_flower.robust.replies import only_record
 from byzflow_lightning import batches
 from byzflow_lightning.flower import optimizer_state
 from byzflow_lightning.flower.callbacks import LoadArrays, LoadOptimizers, ProximalTerm, SampleCounter, TrainingMetrics
-from byzflow_lightning.flower.silent_trainers import SilentTrainerFactory, seed_random_state, silence
+from byzflow_lightning.flower.silent_trainers import TrainerFactory, seed_random_state, silence
 
 BufferPolicy = Literal["send", "received", "local"]
 Config = dict[str, Any]
@@ -93,12 +93,10 @@ def client_app(
     attack_mods = [] if attack is None else [byzantine(_resolve_attack_mod(attack, poison), f)]
     app = ClientApp(mods=[*mods, *([_reply_with_deltas] if deltas else []), *attack_mods])
 
-    def get_trainers(context: Context, config: Config) -> SilentTrainerFactory:
+    def get_trainers(context: Context, config: Config) -> TrainerFactory:
         return fixed_trainers or _make_cpu_trainers(make_options(context, config) if make_options else {})
 
-    def prepare_module(
-        message: Message, context: Context, trainers: SilentTrainerFactory
-    ) -> tuple[Any, Any, SampleCounter]:
+    def prepare_module(message: Message, context: Context, trainers: TrainerFactory) -> tuple[Any, Any, SampleCounter]:
         """Return the module with the received arrays (and this node's own buffers), its Trainer, and their counter."""
         net = make_module(context, _read_config(message))
         local_trainer = trainers.make_trainer(net)
@@ -176,9 +174,9 @@ def _adapt_factory(name: str, function: Callable[..., Any]) -> Callable[[Context
     return lambda context, config: function(context)
 
 
-def _make_cpu_trainers(options: Mapping[str, Any]) -> SilentTrainerFactory:
+def _make_cpu_trainers(options: Mapping[str, Any]) -> TrainerFactory:
     """Return Trainers on the CPU that train for one epoch, unless the options say otherwise."""
-    trainers = SilentTrainerFactory(options)
+    trainers = TrainerFactory(options)
     trainers.options.setdefault("accelerator", "cpu")
     kinds = {kind.__name__ for callback in trainers.options["callbacks"] for kind in type(callback).__mro__}
     has_length = (
@@ -257,5 +255,4 @@ def _read_config(message: Message) -> Config:
 
 
 def _get_round_and_partition(config: Config, context: Context) -> tuple[int, int]:
-    """Return the round and the partition, each 0 if it is missing."""
     return int(config.get("server-round", 0)), int(context.node_config.get("partition-id", 0))

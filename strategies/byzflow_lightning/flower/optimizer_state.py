@@ -14,10 +14,7 @@ from byzflow.errors import SpecError
 
 
 def save_optimizer_states(optimizers: Sequence[Optimizer]) -> ArrayRecord:
-    """Return the state of the optimizers as arrays named optimizer/parameter/kind/name.
-
-    Raises SpecError if the state holds anything but tensors and numbers.
-    """
+    """Return the states as arrays named optimizer/parameter/kind/name. They may hold tensors and numbers only."""
     arrays: dict[str, Tensor] = {}
     for k, optimizer in enumerate(optimizers):
         for parameter, state in optimizer.state_dict()["state"].items():

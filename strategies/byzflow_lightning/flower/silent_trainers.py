@@ -24,7 +24,7 @@ LOGGER_NAMES = ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "l
 SILENT_OPTIONS: Mapping[str, Any] = {"logger": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
 
 
-class SilentTrainerFactory:
+class TrainerFactory:
     """Trainers with the same arguments, one for each use.
 
     They are copies, because a new Trainer searches all installed packages, which is slow. They write and print nothing,
@@ -48,10 +48,7 @@ class SilentTrainerFactory:
         self._templates: dict[str, Any] = {}
 
     def make_trainer(self, module: Any) -> Any:
-        """Return a Trainer from the package of the LightningModule, with copies of the callbacks.
-
-        Raises ArgumentError if `module` is no LightningModule.
-        """
+        """Return a Trainer from the package of the LightningModule, with copies of the callbacks."""
         package = find_lightning_package(module)
         if package is None:
             raise ArgumentError(f"module must return a LightningModule, got {type(module).__name__}")
@@ -78,9 +75,8 @@ class SilentTrainerFactory:
 def discard_output(trainer: Any, module: Any) -> None:
     """Let a Trainer write no logs and checkpoints, because another Trainer with the same arguments writes them."""
     if trainer.loggers:
-        trainer.logger = _make_discarding_logger(
-            import_module(str(find_lightning_package(module))), trainer.default_root_dir
-        )
+        lightning = import_module(str(find_lightning_package(module)))
+        trainer.logger = _make_discarding_logger(lightning, trainer.default_root_dir)
     trainer.strategy.save_checkpoint = trainer.strategy.remove_checkpoint = lambda *arguments, **keywords: None
     for callback in trainer.checkpoint_callbacks:
         if getattr(callback, "save_last", None) == "link":

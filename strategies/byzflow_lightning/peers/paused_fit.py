@@ -12,7 +12,7 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from queue import SimpleQueue
 from typing import Any, Literal
 
@@ -77,9 +77,8 @@ class PausedFit:
         if state is not None:
             trainer.strategy.load_checkpoint = lambda *path, **options: state["checkpoint"]
             arguments["ckpt_path"] = "checkpoint of the federation"
-        self._thread = threading.Thread(
-            target=self._run_fit, args=(module, arguments), name="byzflow-peer", daemon=True
-        )
+        run_fit = partial(self._run_fit, module, arguments)
+        self._thread = threading.Thread(target=run_fit, name="byzflow-peer", daemon=True)
         self._run_thread_until_pause(None)
 
     def train(self, steps: int) -> None:
@@ -345,10 +344,8 @@ def _make_limit_property(name: str) -> property:
                     fit_loop.max_epochs = math.ceil(fit_loop.max_steps / steps_per_epoch)
             if (fit_loop.max_epochs if name == "max_epochs" else fit_loop.max_steps) == -1:
                 key = "max_epochs" if name == "max_epochs" else "max_steps"
-                raise SpecError(
-                    f"the module reads trainer.{name}, but this run has no length: pass "
-                    f"GossipTraining(trainer={{{key!r}: ...}})"
-                )
+                hint = f"pass GossipTraining(trainer={{{key!r}: ...}})"
+                raise SpecError(f"the module reads trainer.{name}, but this run has no length: {hint}")
         return getattr(super(_TrainerMixin, trainer), name)
 
     return property(read)
@@ -365,12 +362,10 @@ def _make_mixin_subclass(base: type, mixin: type) -> type:
 
 
 def is_datamodule(data: Any) -> bool:
-    """Return whether this is a LightningDataModule of either package."""
     return any(kind.__name__ == "LightningDataModule" for kind in type(data).__mro__)
 
 
 def find_loader_generators(loaders: Any) -> list[torch.Generator]:
-    """Return the generators that a loader, or a list or dict of loaders, has of its own."""
     if isinstance(loaders, Mapping | list | tuple):
         parts = loaders.values() if isinstance(loaders, Mapping) else loaders
         return [generator for part in parts for generator in find_loader_generators(part)]

@@ -45,14 +45,11 @@ def encode_state_tree(value: Any, path: str = "checkpoint") -> Any:
             kind = next(name for name, base in SEQUENCE_TYPES.items() if isinstance(value, base))
             items = {str(i): encode_state_tree(item, f"{path}[{i}]") for i, item in enumerate(value)}
             return {"type": kind, "items": items, "maxlen": getattr(value, "maxlen", None)}
-    raise CheckpointError(
-        f"{path} is a {type(value).__name__}, which cannot be saved without pickle: store tensors, numbers and texts "
-        "there, in lists and dicts"
-    )
+    hint = "store tensors, numbers and texts there, in lists and dicts"
+    raise CheckpointError(f"{path} is a {type(value).__name__}, which cannot be saved without pickle: {hint}")
 
 
 def decode_state_tree(tree: Any) -> Any:
-    """Return a copy of the value that `encode_state_tree` got."""
     if not isinstance(tree, Mapping):
         return tree.clone() if isinstance(tree, Tensor) else tree.copy() if isinstance(tree, np.ndarray) else tree
     kind = tree["type"]

@@ -19,7 +19,7 @@ from byzflow.errors import DataError, ModelError, SpecError, one_line
 from byzflow.federation.nodes import LearnerNode
 from byzflow.learning.learner import Learner
 from byzflow.learning.model_vector import check_finite
-from byzflow_lightning.flower.silent_trainers import SilentTrainerFactory, discard_output, silence
+from byzflow_lightning.flower.silent_trainers import TrainerFactory, discard_output, silence
 from byzflow_lightning.peers.paused_fit import PausedFit, find_loader_generators, is_datamodule
 from byzflow_lightning.peers.state_tree import decode_state_tree, encode_state_tree
 
@@ -31,13 +31,10 @@ PAIR_BATCH_SIZE = 64  # as a `Learner` cuts two tensors (x, y)
 class FitPlan:
     """The settings that the Trainers of all peers share."""
 
-    trainers: SilentTrainerFactory
-    steps: int
-    """Steps of a round."""
-    rounds: int | None = None
-    """Rounds of the whole run, if they are set before it starts."""
-    saves_state: bool = False
-    """Whether the run has checkpoints, or restarts peers."""
+    trainers: TrainerFactory
+    steps: int  # of a round
+    rounds: int | None = None  # of the whole run, if they are set before it starts
+    saves_state: bool = False  # whether the run has checkpoints, or restarts peers
 
 
 class TrainerPeer(LearnerNode):
@@ -62,10 +59,8 @@ class TrainerPeer(LearnerNode):
         with silence():
             trainer = plan.trainers.make_trainer(module)
         if type(trainer.strategy).__name__ != "SingleDeviceStrategy":
-            raise SpecError(
-                f"a peer trains on one device, got {type(trainer.strategy).__name__}: remove strategy, devices and "
-                "num_nodes from trainer"
-            )
+            hint = "remove strategy, devices and num_nodes from trainer"
+            raise SpecError(f"a peer trains on one device, got {type(trainer.strategy).__name__}: {hint}")
         if self._seed:  # the seed is the peer's number, and only the first one writes, as rank 0 does in DDP
             discard_output(trainer, module)
         planned_steps = plan.rounds and plan.rounds * plan.steps
@@ -122,7 +117,6 @@ class TrainerPeer(LearnerNode):
             parameter.copy_(part.view(parameter.shape))
 
     def set_lr(self, lr: float) -> None:
-        """Set the step size of all optimizers."""
         for optimizer in self._fit.trainer.optimizers:
             for group in optimizer.param_groups:
                 group["lr"] = lr
@@ -145,7 +139,6 @@ class TrainerPeer(LearnerNode):
             self._write_parameters(original)
 
     def digest(self) -> str:
-        """Return the SHA-256 of the model, which is the same for equal models."""
         return digest(dict(self.learner.module.named_parameters()))
 
     def evaluate(self) -> dict[str, float]:
@@ -207,11 +200,9 @@ class TrainerPeer(LearnerNode):
             epoch, position = epoch + 1, 0
         batches, epochs = loops["epoch_loop.batch_progress"], loops["epoch_progress"]
         optimizer = loops["epoch_loop.automatic_optimization.optim_progress"]["optimizer"]["step"]
-        for counters, count in (
-            *((progress["total"], steps) for progress in (batches, optimizer)),
-            *((progress["current"], position) for progress in (batches, optimizer)),
-        ):
-            counters.update(dict.fromkeys(counters, count))
+        for progress in (batches, optimizer):
+            for name, count in (("total", steps), ("current", position)):
+                progress[name].update(dict.fromkeys(progress[name], count))
         for counters in epochs.values():
             begun = epoch + bool(position)
             counters.update(dict.fromkeys(counters, epoch), ready=begun, started=begun)
@@ -234,7 +225,6 @@ class _BatchList:
 
 
 def has_several_loaders(data: Any) -> bool:
-    """Return whether this is a list or dict of loaders, whose batches a Trainer combines."""
     is_list = isinstance(data, list | tuple) and any(isinstance(part, DataLoader) for part in data)
     return is_list or isinstance(data, Mapping) or type(data).__name__ == "CombinedLoader"
 
@@ -252,7 +242,6 @@ def _make_loader(data: Any) -> Any:
 
 
 def _move_test_data(test: Any, parameter: Tensor, trainer: Any) -> Any:
-    """Return the test data with the device and the floating dtype of the model."""
 
     def convert_pair(pair: Any) -> Any:
         return trainer.precision_plugin.convert_input(tuple(part.to(parameter.device) for part in pair))

@@ -14,8 +14,7 @@ from byzflow.aggregation.participation import aggregator_for, votes_for_no_chang
 from byzflow_lightning.reducer.messages import exchange_messages
 
 Numbers = dict[str, float]
-MAX_MAGNITUDE_RATIO = 1000.0
-"""How much larger than those of the others a rank's sum or count may be."""
+MAX_MAGNITUDE_RATIO = 1000.0  # of a rank's sum or count to those of the others
 MAX_SPREAD_RATIO, MAX_RELATIVE_GAP = 10.0, 0.5
 """A rank's mean is an outlier if its gap to the median exceeds both: in spreads of the others, and in medians."""
 
@@ -23,12 +22,9 @@ MAX_SPREAD_RATIO, MAX_RELATIVE_GAP = 10.0, 0.5
 class Topic(IntEnum):
     """The subject of a rank's message. A lower topic is settled first, while ranks with a higher one wait."""
 
-    METRIC = 0
-    """The state of a metric of torchmetrics, which this rank computes."""
-    EVALUATION_STEP = 1
-    """Values of a validation or test step. Ranks may make different numbers of them."""
-    ALL = 2
-    """Anything at a point that every rank reaches."""
+    METRIC = 0  # the state of a metric of torchmetrics, which this rank computes
+    EVALUATION_STEP = 1  # values of a validation or test step; ranks may make different numbers of them
+    ALL = 2  # anything at a point that every rank reaches
 
 
 class Agreement:

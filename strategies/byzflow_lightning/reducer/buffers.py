@@ -24,10 +24,10 @@ from byzflow.rows import Shifted
 from byzflow_lightning.reducer.collectives import all_gather_rows
 from byzflow_lightning.reducer.messages import DTYPES, exchange_messages, view_as_bytes
 
-Layout = tuple[str, tuple[int, ...]]
-"""The dtype and the shape of a buffer."""
-MAX_RADIUS_RATIO = 2.0
-"""How much farther from the others a rank's buffer may be than those of most ranks are."""
+Layout = tuple[str, tuple[int, ...]]  # dtype and shape
+Tensors = dict[str, Tensor]
+RanksByName = dict[str, list[int]]
+MAX_RADIUS_RATIO = 2.0  # how much farther from the others a rank's buffer may be than those of most ranks are
 
 
 class BufferAgreement:
@@ -102,9 +102,7 @@ class BufferAgreement:
                 layouts[name] = layout
         return layouts
 
-    def _gather_buffers(
-        self, local: dict[str, Tensor], layouts: dict[str, Layout]
-    ) -> tuple[dict[str, Tensor], dict[str, list[int]]]:
+    def _gather_buffers(self, local: Tensors, layouts: dict[str, Layout]) -> tuple[Tensors, RanksByName]:
         """Return each buffer as (n, *shape), and the ranks that have it in that shape."""
         matches = [name in local and _get_layout(local[name]) == layout for name, layout in layouts.items()]
         sizes = [math.prod(shape) * DTYPES[dtype].itemsize for dtype, shape in layouts.values()]
@@ -123,17 +121,13 @@ class BufferAgreement:
         ranks = [[rank for rank, match in enumerate(column) if match] for column in flags.T.tolist()]
         return rows, dict(zip(layouts, ranks, strict=True))
 
-    def _compute_medians(self, rows: dict[str, Tensor], usable: dict[str, list[int]]) -> dict[str, Tensor]:
+    def _compute_medians(self, rows: Tensors, usable: RanksByName) -> Tensors:
         """Return the medians of the running statistics. Those with the same usable ranks take one call."""
         batches: dict[tuple[int, ...], list[str]] = {}
         for name in rows:
             last = self._last.get(name)
-            if (
-                self.f
-                and name in self._statistics
-                and last is not None
-                and _get_layout(last) == _get_layout(rows[name][0])
-            ):
+            has_last = last is not None and _get_layout(last) == _get_layout(rows[name][0])
+            if self.f and name in self._statistics and has_last:
                 batches.setdefault(tuple(usable[name]), []).append(name)
         medians = {}
         for ranks, names in batches.items():
@@ -147,9 +141,7 @@ class BufferAgreement:
                 medians[name] = median.view(rows[name].shape[1:]).to(rows[name].dtype)
         return medians
 
-    def _select_rank_values(
-        self, rows: dict[str, Tensor], usable: dict[str, list[int]], order: list[int]
-    ) -> dict[str, Tensor]:
+    def _select_rank_values(self, rows: Tensors, usable: RanksByName, order: list[int]) -> Tensors:
         """Return one rank's value of each buffer. It is the same rank where possible, since buffers belong together."""
         central = {name: self._find_central_ranks(rows[name], usable[name], self._last.get(name)) for name in rows}
         counts = Counter(rank for ranks in central.values() for rank in ranks)

@@ -40,7 +40,6 @@ def check_model(model: DistributedDataParallel) -> None:
 
 
 def check_all_parameters_reduced(model: nn.Module, reduced: Iterable[torch.Tensor]) -> None:
-    """Raise SpecError if a model trains a parameter that is not among those that DDP or FSDP reduces."""
     ids = set(map(id, reduced))
     for name, parameter in model.named_parameters():
         if parameter.requires_grad and id(parameter) not in ids:
@@ -49,7 +48,6 @@ def check_all_parameters_reduced(model: nn.Module, reduced: Iterable[torch.Tenso
 
 
 def check_layers(model: nn.Module) -> None:
-    """Raise SpecError for layers whose gradients cannot be aggregated, with DDP or FSDP."""
     for name, module in model.named_modules():
         if isinstance(module, nn.SyncBatchNorm):
             hint = "one rank's NaN or false value reaches all; set sync_batchnorm=False"

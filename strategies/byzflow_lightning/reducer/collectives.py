@@ -28,7 +28,6 @@ Aggregate = Callable[[Any], Aggregation]
 
 
 def round_up_to_multiple(d: int, n: int) -> int:
-    """Return the smallest positive multiple of n that is at least d."""
     return max(1, -(-d // n)) * n
 
 
@@ -56,9 +55,8 @@ def aggregate_sharded(
         local[:count] = result.value
     else:
         counts = _count_layer_coordinates(sizes, rank * len(local), len(local))
-        result = aggregate(
-            make_sharded_rows([part.split_with_sizes(counts) for part in parts[:, : sum(counts)]], group)
-        )
+        layers = [part.split_with_sizes(counts) for part in parts[:, : sum(counts)]]
+        result = aggregate(make_sharded_rows(layers, group))
         local[: sum(counts)] = torch.cat(result.value)
     for work in start_all_gather(recv_buffer, local, group):
         work.wait()
@@ -66,7 +64,6 @@ def aggregate_sharded(
 
 
 def _count_layer_coordinates(sizes: Sequence[int], start: int, width: int) -> list[int]:
-    """Return how many coordinates of each layer are among the `width` from `start` on."""
     ends = [min(max(end - start, 0), width) for end in accumulate(sizes, initial=0)]
     return [end - begin for begin, end in pairwise(ends)]
 

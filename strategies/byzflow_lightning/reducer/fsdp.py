@@ -17,14 +17,12 @@ FSDP_MODULES = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
 
 
 def find_fsdp_modules(model: nn.Module, class_name: str) -> list[Any]:
-    """Return the modules of the class FullyShardedDataParallel or FSDPModule."""
     fsdp_modules = [sys.modules.get(path) for path in FSDP_MODULES]
     classes = tuple(getattr(fsdp, class_name) for fsdp in fsdp_modules if hasattr(fsdp, class_name))
     return [module for module in model.modules() if isinstance(module, classes)]
 
 
 def is_sharded(model: nn.Module) -> bool:
-    """Return whether FSDP has wrapped the model, or a part of it."""
     return bool(find_fsdp_modules(model, "FSDPModule") or find_fsdp_modules(model, "FullyShardedDataParallel"))
 
 

@@ -18,14 +18,7 @@ from torch.optim import Optimizer
 
 from byzflow import Aggregation, Operator
 from byzflow.errors import RowsError, SpecError
-from byzflow_lightning.reducer.collectives import (
-    Trust,
-    aggregate_gathered,
-    aggregate_sharded,
-    all_gather_rows,
-    compute_shard_size,
-    round_up_to_multiple,
-)
+from byzflow_lightning.reducer import collectives
 from byzflow_lightning.reducer.step_audit import StepAudit
 
 
@@ -48,7 +41,7 @@ class GradientBuffer:
         aggregator: Operator,
         aggregate: Callable[..., Aggregation],
         on_step: Callable[[StepAudit], None],
-        trust: Trust,
+        trust: collectives.Trust,
         by_layer: bool,
         group: dist.ProcessGroup,
     ) -> None:
@@ -78,7 +71,8 @@ class GradientBuffer:
         wide = torch.float64 if torch.float64 in dtypes else torch.float32
         dtype = dtypes.pop() if len(dtypes) == 1 else wide
         device = parameters[0].device if parameters else None
-        self.send_buffer = torch.zeros(round_up_to_multiple(self.d, self.group.size()), dtype=dtype, device=device)
+        padded_size = collectives.round_up_to_multiple(self.d, self.group.size())
+        self.send_buffer = torch.zeros(padded_size, dtype=dtype, device=device)
         self.recv_buffer = torch.empty_like(self.send_buffer)  # reused, because new memory is slow
         self._has_new_gradient = True
         for _, handle in self._hooks:
@@ -103,7 +97,7 @@ class GradientBuffer:
         has_gradient = [p.grad is not None for p in self.parameters]
         flags = [always or self._has_new_gradient, self._accumulates, *(is_usable and has for has in has_gradient)]
         status = torch.tensor(flags, dtype=torch.uint8).to(self.send_buffer.device)
-        table = all_gather_rows(status, self.group).cpu().bool()
+        table = collectives.all_gather_rows(status, self.group).cpu().bool()
         self._has_new_gradient = self._accumulates = False
         if not table[:, 0].any():
             return None
@@ -114,7 +108,7 @@ class GradientBuffer:
         self.scale, self.is_unwanted, self._had_gradient = scale, False, has_gradient
         self._fill_send_buffer(is_absent=self.group.rank() in absent)
         aggregate = partial(self._aggregate, extras=self.state, absent=absent)
-        exchange = aggregate_sharded if self.is_sharded else aggregate_gathered
+        exchange = collectives.aggregate_sharded if self.is_sharded else collectives.aggregate_gathered
         sizes = self.sizes if self._by_layer else self.d
         try:
             if len(absent) == n:
@@ -143,7 +137,7 @@ class GradientBuffer:
         checksum = float(torch.stack(sums).cpu().double().sum()) if sums else 0.0
         changed = self._has_new_gradient or not is_usable or math.isfinite(checksum) == self._holds_inf
         status = torch.tensor([checksum if math.isfinite(checksum) else 0.0, changed], dtype=torch.float64)
-        table = all_gather_rows(status.view(torch.int64).to(self.send_buffer.device), self.group)
+        table = collectives.all_gather_rows(status.view(torch.int64).to(self.send_buffer.device), self.group)
         return bool((table[:, 0] == table[0, 0]).all() and not table[:, 1].any())
 
     def end_step(self) -> None:
@@ -178,9 +172,8 @@ class GradientBuffer:
 
     def _write_grads(self, mask: Sequence[bool]) -> None:
         """Copy the aggregate into the gradients of the parameters in `mask`, which have one on at least one rank."""
-        for p, view, should_write in zip(
-            self.parameters, self._view_as_parameters(self.recv_buffer), mask, strict=True
-        ):
+        views = self._view_as_parameters(self.recv_buffer)
+        for p, view, should_write in zip(self.parameters, views, mask, strict=True):
             if should_write and p.grad is None:
                 p.grad = view.to(p.dtype, copy=True)
             elif should_write and p.grad is not None:
@@ -198,9 +191,8 @@ class GradientBuffer:
             return False
         if not self.recv_buffer[: self.d].any():  # the same as after `zero_grad`
             return False
-        for p, view, had_gradient in zip(
-            self.parameters, self._view_as_parameters(self.send_buffer), self._had_gradient, strict=True
-        ):
+        views = self._view_as_parameters(self.send_buffer)
+        for p, view, had_gradient in zip(self.parameters, views, self._had_gradient, strict=True):
             if had_gradient and p.grad is not None:
                 p.grad.detach().copy_(view if self.scale == 1.0 else view * self.scale)
             else:
@@ -240,7 +232,7 @@ class GradientBuffer:
             raise SpecError(f"the checkpoint's {name} has {value.numel()} coordinates, the gradient {self.d}")
         if self.is_sharded:
             start = rank * (self.send_buffer.numel() // n)
-            value = value[start : start + compute_shard_size(self.d, n, rank)]
+            value = value[start : start + collectives.compute_shard_size(self.d, n, rank)]
         return value.to(self.send_buffer.device, copy=True)
 
 

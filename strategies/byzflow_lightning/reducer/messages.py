@@ -44,6 +44,5 @@ def _decode_or_none(data: bytes, schema: Any) -> Any:
 
 
 def view_as_bytes(tensor: Tensor) -> Tensor:
-    """Return the elements of a tensor as flat uint8."""
     flat = tensor.detach().reshape(-1)
     return (flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)

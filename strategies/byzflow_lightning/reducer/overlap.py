@@ -16,13 +16,7 @@ from torch import Tensor
 
 from byzflow import Aggregation
 from byzflow.errors import RowsError
-from byzflow_lightning.reducer.collectives import (
-    Aggregate,
-    compute_shard_size,
-    make_sharded_rows,
-    round_up_to_multiple,
-    start_all_gather,
-)
+from byzflow_lightning.reducer import collectives
 from byzflow_lightning.reducer.step_audit import StepAudit
 
 
@@ -38,7 +32,7 @@ class SentBucket:
 class Overlap:
     """Communication hook for DDP, with one asynchronous all_to_all per bucket and one aggregation for all buckets."""
 
-    def __init__(self, aggregate: Aggregate, group: dist.ProcessGroup) -> None:
+    def __init__(self, aggregate: collectives.Aggregate, group: dist.ProcessGroup) -> None:
         self.aggregate, self.group = aggregate, group
         self.audit = StepAudit("")
         self._sent: list[SentBucket] = []
@@ -48,8 +42,8 @@ class Overlap:
         """Start to send a bucket. After the last one, aggregate, and complete the futures of all buckets."""
         buffer, n = bucket.buffer(), self.group.size()
         row = buffer
-        if round_up_to_multiple(buffer.numel(), n) != buffer.numel():
-            row = buffer.new_zeros(round_up_to_multiple(buffer.numel(), n))
+        if (size := collectives.round_up_to_multiple(buffer.numel(), n)) != buffer.numel():
+            row = buffer.new_zeros(size)
             row[: buffer.numel()] = buffer
         recv_buffer = self._recv_buffers.get(bucket.index())
         if recv_buffer is None or recv_buffer.shape != row.shape or recv_buffer.dtype != row.dtype:
@@ -81,14 +75,14 @@ class Overlap:
     def _aggregate_buckets(self, buckets: list[SentBucket]) -> Aggregation:
         """Aggregate this rank's part of all buckets, and gather the result into the buckets."""
         n, rank = self.group.size(), self.group.rank()
-        sizes = [compute_shard_size(bucket.buffer.numel(), n, rank) for bucket in buckets]
+        sizes = [collectives.compute_shard_size(bucket.buffer.numel(), n, rank) for bucket in buckets]
         rows = [{str(b): bucket.received[i, : sizes[b]] for b, bucket in enumerate(buckets)} for i in range(n)]
-        aggregation = self.aggregate(make_sharded_rows(rows, self.group))
+        aggregation = self.aggregate(collectives.make_sharded_rows(rows, self.group))
         works = []
         for b, bucket in enumerate(buckets):
             local = bucket.row.view(n, -1)[rank]
             local[: sizes[b]] = aggregation.value[str(b)]
-            works += start_all_gather(bucket.row, local, self.group)
+            works += collectives.start_all_gather(bucket.row, local, self.group)
         for work in works:
             work.wait()
         for bucket in buckets:

@@ -17,10 +17,7 @@ from byzflow_lightning.reducer.overlap import Overlap
 
 
 def find_ddp_modules(model: nn.Module) -> list[tuple[DistributedDataParallel, nn.Module]]:
-    """Return each DistributedDataParallel within a model, with the module that it replicates.
-
-    They may be inside the wrappers of `torch.compile` or Fabric, or be made by `replicate`.
-    """
+    """Return each DDP with its module, also within wrappers of `torch.compile` or Fabric, or made by `replicate`."""
     composable = sys.modules.get("torch.distributed._composable.replicate")
     pairs = []
     for module in unwrap_fabric_module(model).modules():

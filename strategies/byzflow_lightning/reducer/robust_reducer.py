@@ -339,8 +339,7 @@ class RobustReducer(DeprecatedRobustReducer):
 
 
 def _unwrap_optimizer(optimizer: Any) -> Optimizer:
-    """Return the optimizer within a wrapper of Lightning, Fabric or Accelerate."""
-    plain: Optimizer = getattr(optimizer, "optimizer", optimizer)
+    plain: Optimizer = getattr(optimizer, "optimizer", optimizer)  # wrapped by Lightning, Fabric or Accelerate
     return plain
 
 

@@ -46,9 +46,8 @@ class ShardReducer:
                 if (kind := module.sharding_strategy.name) not in ("FULL_SHARD", "SHARD_GRAD_OP"):
                     raise SpecError(f"robust FSDP does not work with {kind}: use FULL_SHARD, DDP or fully_shard")
             ignored = {id(p) for module in modules for p in module._ignored_params}
-            check_all_parameters_reduced(
-                model, [p for module in modules for p in module.parameters() if id(p) not in ignored]
-            )
+            reduced = [p for module in modules for p in module.parameters() if id(p) not in ignored]
+            check_all_parameters_reduced(model, reduced)
             inner = {id(part) for module in modules for part in module.modules() if part is not module}
             self._fsdp1_modules = [module for module in modules if id(module) not in inner]
             self.group = self._fsdp1_modules[0].process_group

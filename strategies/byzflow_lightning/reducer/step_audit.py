@@ -8,8 +8,7 @@ from dataclasses import dataclass, field
 
 from byzflow import Aggregation
 
-MIN_IGNORED_SHARE = 0.9
-"""Share of steps with weight 0 from which a rank is reported, if at most f ranks reach it."""
+MIN_IGNORED_SHARE = 0.9  # of steps with weight 0, from which a rank is reported if at most f ranks reach it
 MIN_WEIGHED_STEPS = 10  # before a rank is reported
 MAX_LISTED_RANKS = 8
 MIN_RELATIVE_WEIGHT = 0.01  # of an equal share: a smaller weight counts as 0

@@ -24,7 +24,6 @@ class StepGuard:
         self.blocked: dict[int, Tensor] = {}
 
     def set_blocked(self, parameters: Iterable[Tensor], is_blocked: bool) -> None:
-        """Decide whether the next step leaves these parameters alone."""
         if is_blocked:
             self.blocked.update((id(p), p) for p in parameters)
             _GUARDS.add(self)

@@ -55,8 +55,8 @@ class AttackStep:
 
     def _run_attack(self, attack: Attack, byzantine: Sequence[Row], honest: Sequence[Row]) -> list[Row]:
         """Return the attackers' vectors: NaN, which is rejected, if too few honest vectors are usable."""
-        state, own = self.state.get("aggregator"), list(byzantine) or None
-        available = {"against": self.aggregator, "against_state": state, "own": own}
+        against_state, vectors = self.state.get("aggregator"), list(byzantine) or None
+        available = {"against": self.aggregator, "against_state": against_state, "own": vectors}
         inputs: dict[str, Any] = {name: value for name, value in available.items() if name in attack.accepts}
         state = self.state.setdefault("attack", {})
         try:

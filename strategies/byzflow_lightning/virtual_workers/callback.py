@@ -18,23 +18,11 @@ from byzflow.learning.training import loss_of
 from byzflow.operators import Attack, Operator
 from byzflow_lightning import batches
 from byzflow_lightning.packages import Callback
+from byzflow_lightning.virtual_workers import checks, worker_step
 from byzflow_lightning.virtual_workers.attack_step import AttackStep
 from byzflow_lightning.virtual_workers.backdoor import Trigger
-from byzflow_lightning.virtual_workers.checks import (
-    check_batch_size,
-    check_training,
-    resolve_aggregator,
-    resolve_attack,
-)
 from byzflow_lightning.virtual_workers.momenta import Momenta
 from byzflow_lightning.virtual_workers.rank_states import all_gather_state, copy_to_device
-from byzflow_lightning.virtual_workers.worker_step import (
-    WorkerLogs,
-    compute_gradients,
-    get_trainable_parameters,
-    make_loss_with_gradients,
-    preserve_buffers,
-)
 
 
 class VirtualWorkers(Callback):
@@ -114,8 +102,8 @@ class VirtualWorkers(Callback):
         if not 0 <= momentum < 1:
             raise SpecError(f"momentum must be at least 0 and below 1, got {momentum}")
         self.n, self.f, self.beta, self.poison, self.split = n, f, momentum, poison, split
-        self.aggregator = resolve_aggregator(aggregator, n, f)
-        self.attack = resolve_attack(attack, n - f, f) if attack is not None and f else None
+        self.aggregator = checks.resolve_aggregator(aggregator, n, f)
+        self.attack = checks.resolve_attack(attack, n - f, f) if attack is not None and f else None
         uses_trigger = self.attack is not None and self.attack.poisons and poison is None
         self._trigger = Trigger(self.attack) if self.attack is not None and uses_trigger else None
         if self._trigger is not None:
@@ -123,9 +111,8 @@ class VirtualWorkers(Callback):
         byzantine = f if self.attack is not None or poison is not None else 0
         self.honest = range(byzantine, n)
         # Byzantine workers compute gradients only for attacks that start from them, or if there is no attack.
-        self.computing = (
-            range(n) if self.attack is None or _needs_byzantine_gradients(self.attack, poison) else self.honest
-        )
+        needs_all_workers = self.attack is None or _needs_byzantine_gradients(self.attack, poison)
+        self.computing = range(n) if needs_all_workers else self.honest
         self._reset_state()
         self._restore_step: Callable[[], None] | None = None
         self._has_stepped = False
@@ -150,7 +137,7 @@ class VirtualWorkers(Callback):
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         """Reject unsupported settings, and replace `training_step`."""
-        check_training(trainer, pl_module)
+        checks.check_training(trainer, pl_module)
         self._device = pl_module.device
         self._restore_rank_state(trainer.global_rank, trainer.world_size)
         step = pl_module.training_step
@@ -169,9 +156,8 @@ class VirtualWorkers(Callback):
         pl_module.training_step = run_workers
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        """Check the batch size before the first step."""
         if self.split is batches.split:
-            check_batch_size(trainer.train_dataloader, self.n)
+            checks.check_batch_size(trainer.train_dataloader, self.n)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         self._has_stepped = False
@@ -212,7 +198,8 @@ class VirtualWorkers(Callback):
         if self._has_stepped:
             raise SpecError("VirtualWorkers gives one gradient a step: this optimizer calls its closure again")
         self._has_stepped = True
-        parameters, scaler = get_trainable_parameters(module), getattr(trainer.precision_plugin, "scaler", None)
+        parameters = worker_step.get_trainable_parameters(module)
+        scaler = getattr(trainer.precision_plugin, "scaler", None)
         if self.split is batches.split and batches.size(batch) < self.n:
             return _make_empty_step_output(trainer, parameters)
         parts = list(self.split(batch, self.n))
@@ -223,16 +210,16 @@ class VirtualWorkers(Callback):
         losses: list[Tensor] = []
         output: Any = None
         used: set[str] = set()
-        logs = WorkerLogs(module)
+        logs = worker_step.WorkerLogs(module)
         for index, worker in enumerate(self.computing):
             is_byzantine = worker not in self.honest
             part = self.poison(parts[worker]) if is_byzantine and self.poison is not None else parts[worker]
-            buffers = preserve_buffers(module) if is_byzantine else nullcontext()
+            buffers = worker_step.preserve_buffers(module) if is_byzantine else nullcontext()
             with logs.capture_logs(should_record=not is_byzantine), buffers:
                 torch.clear_autocast_cache()  # it belongs to the graph of the worker before
                 worker_output = step(part, *rest)
                 loss = loss_of(worker_output)
-                grads = None if loss is None else compute_gradients(loss, parameters, scaler)
+                grads = None if loss is None else worker_step.compute_gradients(loss, parameters, scaler)
             self._momenta.add_gradient(index, grads)
             if grads is not None:
                 used |= {name for name, grad in grads.items() if grad is not None}
@@ -258,11 +245,10 @@ class VirtualWorkers(Callback):
             self._log_aggregation(module, self.aggregation, _should_log_step(trainer))
         names = [name for name in parameters if name in used]
         aggregate, inputs = [value[name] for name in names], [parameters[name] for name in names]
-        combined = make_loss_with_gradients(torch.stack(losses).mean(), aggregate, inputs)
+        combined = worker_step.make_loss_with_gradients(torch.stack(losses).mean(), aggregate, inputs)
         return {**output, "loss": combined} if isinstance(output, Mapping) else combined
 
     def _log_aggregation(self, module: Any, aggregation: Aggregation, audit: bool) -> None:
-        """Log the number of rejected workers; in steps with an audit, also the weights and the duration."""
         module.log("rejected", float(len(aggregation.rejected)), prog_bar=True)
         if not audit:
             return
@@ -274,15 +260,13 @@ class VirtualWorkers(Callback):
         module.log_dict({f"virtual_workers/{name}": number for name, number in metrics.items()})
 
     def _restore_rank_state(self, rank: int, world_size: int) -> None:
-        """Restore this rank's part of a checkpoint, if one is loaded."""
         if self._checkpoint is None:
             return
         saved = (self._checkpoint["n"], self._checkpoint["momentum"], len(self._checkpoint["ranks"]))
         if saved != (self.n, self.beta, world_size):
-            raise SpecError(
-                "the checkpoint has n={}, momentum={} on {} ranks, ".format(*saved)
-                + f"this run has n={self.n}, momentum={self.beta} on {world_size}: resume with the same"
-            )
+            settings = "n={}, momentum={} on {} ranks"
+            before, now = settings.format(*saved), settings.format(self.n, self.beta, world_size)
+            raise SpecError(f"the checkpoint has {before}, this run has {now}: resume with the same")
         state = copy_to_device(self._checkpoint["ranks"][rank], self._device)
         momenta: dict[str, Tensor] = state.pop("momenta")
         if any(len(rows) != len(self.computing) for rows in momenta.values()):
@@ -292,11 +276,10 @@ class VirtualWorkers(Callback):
 
 
 def _make_empty_step_output(trainer: Any, parameters: Mapping[str, nn.Parameter]) -> Tensor | None:
-    """Return the result of `training_step` for a step that changes nothing."""
     if trainer.world_size == 1:
         return None
     zeros = [torch.zeros_like(p) for p in parameters.values()]  # DDP needs a loss in every step
-    return make_loss_with_gradients(zeros[0].new_zeros(()), zeros, list(parameters.values()))
+    return worker_step.make_loss_with_gradients(zeros[0].new_zeros(()), zeros, list(parameters.values()))
 
 
 def _should_log_step(trainer: Any) -> bool:

@@ -17,7 +17,6 @@ SHARDED = ("FSDPStrategy", "ModelParallelStrategy", "DeepSpeedStrategy", "XLAStr
 
 
 def check_training(trainer: Any, module: Any) -> None:
-    """Raise SpecError for manual optimization, LBFGS and sharded models."""
     if not module.automatic_optimization:
         raise SpecError("VirtualWorkers needs automatic optimization, got a module with manual optimization")
     for optimizer in trainer.optimizers:
@@ -29,14 +28,11 @@ def check_training(trainer: Any, module: Any) -> None:
 
 
 def check_batch_size(loader: Any, n: int) -> None:
-    """Raise SpecError if batches have fewer than n samples. If only the last one has, log a warning."""
     size, sampler = getattr(loader, "batch_size", None), getattr(loader, "sampler", None)
     if size is None or not isinstance(sampler, Sized):
         return
     if size < n:
-        raise SpecError(
-            f"a batch of {size} samples cannot be shared by n={n} workers: give the loader a batch_size >= n"
-        )
+        raise SpecError(f"a batch of {size} samples cannot be shared by n={n} workers: set batch_size >= n")
     last = len(sampler) % size
     if 0 < last < n and not loader.drop_last:
         log.warning("the last batch of each epoch has %d samples for n=%d workers, and is skipped", last, n)

@@ -33,17 +33,13 @@ class Momenta:
         return bool(old)
 
     def _make_zero_rows(self, parameter: Tensor) -> Tensor:
-        return torch.zeros(
-            (self.count, *parameter.shape), dtype=get_accumulation_dtype(parameter), device=parameter.device
-        )
+        dtype = get_accumulation_dtype(parameter)
+        return torch.zeros((self.count, *parameter.shape), dtype=dtype, device=parameter.device)
 
     def add_gradient(self, worker: int, grads: Gradients | None) -> None:
-        """Add one worker's gradient to its momentum.
-
-        If the gradient is None or holds NaN or Inf, the momentum stays unchanged and the worker sends NaN in this step.
-        """
+        """Update a worker's momentum. With None, NaN or Inf it does not change, and the worker is rejected."""
         if grads is None or not all(grad is None or is_finite(grad) for grad in grads.values()):
-            self.rejected.add_gradient(worker)
+            self.rejected.add(worker)
             return
         for name, rows in self.rows.items():
             row, gradient = rows[worker], grads[name]
@@ -53,7 +49,6 @@ class Momenta:
 
     def get_vector(self, worker: int) -> dict[str, Tensor]:
         """Return the vector that the worker sends in this step, by parameter: NaN if the gradient is not usable."""
-        vector = {name: rows[worker] for name, rows in self.rows.items()}
-        return (
-            {name: torch.full_like(m, torch.nan) for name, m in vector.items()} if worker in self.rejected else vector
-        )
+        if worker in self.rejected:
+            return {name: torch.full_like(rows[worker], torch.nan) for name, rows in self.rows.items()}
+        return {name: rows[worker] for name, rows in self.rows.items()}

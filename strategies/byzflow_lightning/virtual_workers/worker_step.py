@@ -37,7 +37,6 @@ def compute_gradients(loss: Tensor, parameters: Mapping[str, nn.Parameter], scal
 
 
 def get_accumulation_dtype(tensor: Tensor) -> torch.dtype:
-    """Return the dtype for a tensor's gradients when they are stored or compared: float32 or wider."""
     return torch.promote_types(tensor.dtype, torch.float32)
 
 
@@ -90,10 +89,8 @@ class WorkerLogs:
     def log_combined_values(self) -> None:
         for name, (values, options) in self.entries.items():
             reduction = options.get("reduce_fx", "mean")
-            function_name = (
-                {"avg": "mean"}.get(reduction, reduction) if isinstance(reduction, str) else reduction.__name__
-            )
-            combine = getattr(torch, function_name)
+            function_name = reduction if isinstance(reduction, str) else reduction.__name__
+            combine = getattr(torch, "mean" if reduction == "avg" else function_name)
             if isinstance(values[0], Tensor | int | float):
                 values = [combine(torch.stack([torch.as_tensor(value, dtype=torch.float32) for value in values]))]
             self.module.log(name, values[-1], **options)  # a metric object has counted all values itself

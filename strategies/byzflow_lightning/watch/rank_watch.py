@@ -67,7 +67,8 @@ class RankWatch(Callback):
         if not dist.is_initialized():
             hint = "start more, as with Trainer(strategy='ddp', devices=4), or call init_process_group before"
             raise ByzflowError(f"RankWatch compares 3 ranks or more, and this is one process: {hint}")
-        self._group: Any = dist.group.WORLD if group is None else group
+        world: Any = dist.group.WORLD
+        self._group: Any = world if group is None else group
         n = int(self._group.size())
         if n < 3:
             raise SpecError(f"RankWatch needs 3 ranks or more, got {n}: of two, either may be the faulty one")
@@ -80,9 +81,8 @@ class RankWatch(Callback):
         self._begin_backward([])
         self._watch_model(model)
         name = torch.frombuffer(bytearray(encode_device_name(self._device)), dtype=torch.uint8).to(self._device)
-        self._names = [
-            bytes(row).decode(errors="replace").strip() for row in all_gather_rows(name, self._group).tolist()
-        ]
+        names = all_gather_rows(name, self._group).tolist()
+        self._names = [bytes(row).decode(errors="replace").strip() for row in names]
 
     def detach(self) -> None:
         """Stop watching the gradients."""
@@ -124,7 +124,6 @@ class RankWatch(Callback):
     # Each backward pass
 
     def _watch_model(self, model: nn.Module) -> None:
-        """Look at each gradient that this rank computes, before DDP or FSDP gets it."""
         if sharded := find_fsdp_modules(model, "FSDPModule"):
             get_device_mesh(model)
             for module in sharded:
@@ -138,9 +137,8 @@ class RankWatch(Callback):
     def _watch_unsharded(self, module: nn.Module, _: Any) -> None:
         """Watch the whole parameters that FSDP2 has just gathered. It reuses them in later passes."""
         watched_ids = set(map(id, self._parameters))
-        self._watch_parameters(
-            p for p in module.parameters() if not hasattr(p, "device_mesh") and id(p) not in watched_ids
-        )
+        unsharded = (p for p in module.parameters() if not hasattr(p, "device_mesh"))
+        self._watch_parameters(p for p in unsharded if id(p) not in watched_ids)
 
     def _watch_parameters(self, parameters: Iterable[Tensor]) -> None:
         for parameter in parameters:
@@ -170,7 +168,6 @@ class RankWatch(Callback):
             self._samples[index] = some(gradient, self._passes).to(self._device, torch.float32)
 
     def _end_backward(self) -> None:
-        """Exchange the recorded gradients."""
         norms = [*self._norms, self._norm]
         self._compare_gathered()  # of the previous exchange: a GPU has finished it by now
         if self._passes % self.every == 0:
