@@ -1,38 +1,4 @@
-"""Nodes that train together, around a server or over any graph without one.
-
-For users:
-
-    federation                    nodes, a graph and an aggregator, run round by round
-    nodes                         honest nodes, Byzantine nodes, and the model of a server
-    clusters                      groups that mix in each round, and with each other every few rounds
-    supervision                   heartbeats and restarts of workers
-    round_report                  the report of a round, and the files for reports
-
-A round:
-
-    programs                      the programs of server, worker and peer
-    node_context                  the methods that a program may use
-    rounds                        sampled nodes, the round barrier, virtual time
-    aggregation                   the aggregator of one node
-    adversary                     the attackers, and the vectors that an omniscient one sees
-
-Messages:
-
-    messages                      node ids, and the messages of one round
-    network, tcp_network          mailboxes, and delivery within one process and between processes
-    protocol                      the contract of all nodes, and the checks of a message
-
-A run:
-
-    members, membership           the nodes as their owner sees them; nodes that join and leave
-    lifecycle                     the state that all of these share, and the nodes' programs from start to end
-    observer                      metrics and digests after each round
-    validation                    checks of the settings
-    checkpoint                    files from which a run resumes
-    node_process, process_roles   one node of a run whose nodes are processes: server, worker or peer
-    deployment, agreement         the settings of such a run, and how its nodes agree on the description of their data
-    model_file, model_writer      the file of the trained model, with the last round or the best one
-"""
+"""Nodes that train together, around a server or over any graph without one."""
 
 from __future__ import annotations
 

@@ -18,16 +18,16 @@ import torch
 from torch import Tensor
 
 from byzflow.aggregation.participation import aggregator_for
+from byzflow.common.numerics import is_finite
 from byzflow.errors import SpecError
 from byzflow.federation.network.messages import Heard, NodeId
-from byzflow.federation.rounds.aggregation import NodeAggregator, fits
+from byzflow.federation.rounds.aggregation import NodeAggregator, is_valid_vector
 from byzflow.federation.rounds.node_context import NodeContext
-from byzflow.learning.model_vector import is_finite
 from byzflow.ranks import middle
 from byzflow.topology.topology import Topology
 
-SETTING = "clusters"
-BETWEEN = "between"
+GROUPS_SETTING = "clusters"
+HEAD_STAGE = "between"
 """The name of the stage in which heads mix, which has its own aggregator."""
 
 
@@ -67,7 +67,7 @@ class Clusters:
         if name.strip() != "cluster":
             return None
         if colon and not count.strip().isdecimal():
-            raise SpecError(f"write cluster or cluster:3, the number of clusters, got {spec[:60]!r}")
+            raise SpecError(f"expected cluster or cluster:3, with the number of clusters, got {spec[:60]!r}")
         return cls(count=int(count) if colon else None)
 
     def initial(self, nodes: Sequence[NodeId]) -> tuple[tuple[NodeId, ...], ...]:
@@ -75,14 +75,14 @@ class Clusters:
         if self.groups is None:
             count = max(1, round((len(nodes) / 2) ** 0.5)) if self.count is None else self.count
             if count > len(nodes):
-                raise SpecError(f"{count} clusters of {len(nodes)} nodes: take at most one a node")
-            bounds = [round(place * len(nodes) / count) for place in range(count + 1)]
+                raise SpecError(f"{count} clusters of {len(nodes)} nodes: there can be at most one for each node")
+            bounds = [round(index * len(nodes) / count) for index in range(count + 1)]
             return tuple(tuple(nodes[a:b]) for a, b in pairwise(bounds))
-        given = [node for group in self.groups for node in group]
-        if sorted(map(str, given)) != sorted(map(str, nodes)) or not all(self.groups):
-            odd = sorted({str(node) for node in given} ^ {str(node) for node in nodes})
+        listed = [node for group in self.groups for node in group]
+        if sorted(map(str, listed)) != sorted(map(str, nodes)) or not all(self.groups):
+            unmatched = sorted({str(node) for node in listed} ^ {str(node) for node in nodes})
             raise SpecError(
-                f"groups name each node once, and none is empty; unknown or left out: {', '.join(odd) or '-'}"
+                f"groups name each node once, and none is empty; unknown or left out: {', '.join(unmatched) or '-'}"
             )
         return tuple(map(tuple, self.groups))
 
@@ -96,67 +96,65 @@ class Groups:
     """One for each cluster, in the same order."""
     period: int
 
-    def mates(self, node: NodeId) -> frozenset[NodeId]:
-        """Return the other nodes of a node's cluster."""
+    def find_mates(self, node: NodeId) -> frozenset[NodeId]:
         return frozenset(other for group in self.members if node in group for other in group if other != node)
 
-    def head(self, node: NodeId) -> NodeId | None:
+    def find_head(self, node: NodeId) -> NodeId | None:
         """Return the head of a node's cluster; None for a node that joined in this round."""
         return next((head for group, head in zip(self.members, self.heads, strict=True) if node in group), None)
 
-    def mix(self, t: int) -> bool:
-        """Return whether the heads mix in round t."""
+    def should_mix_heads(self, t: int) -> bool:
         return len(self.heads) > 1 and (t + 1) % self.period == 0
 
     def graph(self, nodes: Sequence[NodeId], version: int = 0) -> Topology:
         """Return the graph that joins all nodes of a cluster with each other, and all heads with each other."""
         edges = {pair for group in self.members for pair in combinations(group, 2)} | set(combinations(self.heads, 2))
-        place: Mapping[NodeId, int] = {node: k for k, node in enumerate(nodes)}
-        ordered = {(a, b) if place[a] < place[b] else (b, a) for a, b in edges}
+        index: Mapping[NodeId, int] = {node: k for k, node in enumerate(nodes)}
+        ordered = {(a, b) if index[a] < index[b] else (b, a) for a, b in edges}
         return Topology(tuple(nodes), tuple(ordered), version=version)
 
 
 async def cluster(node: NodeContext) -> None:
     """Train, and mix within the cluster. Every `period` rounds heads mix, and their clusters adopt the result."""
     while (t := await node.turn()) is not None:
-        groups: Groups = node.run.settings[SETTING]
-        mates = groups.mates(node.id)
-        receivers = [each for each in node.receivers(t) if each in mates]
+        groups: Groups = node.run.settings[GROUPS_SETTING]
+        mates = groups.find_mates(node.id)
+        receivers = [peer for peer in node.receivers(t) if peer in mates]
         own = await node.train(t) if node.contributes else None
         if node.contributes:
             await node.send(receivers, "half", own, t)
-        heard = await node.recv("half", t, [each for each in node.senders(t) if each in mates])
+        heard = await node.recv("half", t, [peer for peer in node.senders(t) if peer in mates])
         model = await node.aggregate(t, heard, own)
-        if groups.mix(t):
-            around = node.run.at(t).in_neighbours(node.id)
+        if groups.should_mix_heads(t):
+            neighbours = node.run.at(t).in_neighbours(node.id)
             if node.id in groups.heads:
-                others = [each for each in groups.heads if each in around]
+                others = [peer for peer in groups.heads if peer in neighbours]
                 await node.send(others, "head", model, t)
-                told: Heard = await node.recv("head", t, others, quorum=0)
-                model = await node.aggregate(t, told, model, BETWEEN)
+                received: Heard = await node.recv("head", t, others, quorum=0)
+                model = await node.aggregate(t, received, model, HEAD_STAGE)
                 await node.send(receivers, "mixed", model, t)
-            elif (head := groups.head(node.id)) in around:
-                told = await node.recv("mixed", t, [head], quorum=0)
-                handed = told.values.get(head)
-                if handed is not None and fits(handed, model):
-                    model = handed if model is None else handed.to(model)
+            elif (head := groups.find_head(node.id)) in neighbours:
+                received = await node.recv("mixed", t, [head], quorum=0)
+                mixed = received.values.get(head)
+                if mixed is not None and is_valid_vector(mixed, model):
+                    model = mixed if model is None else mixed.to(model)
         await node.adopt(model, t)
 
 
-PASSES = 10
+MAX_MEDOID_MOVES = 10
 
 
-def cosine_distances(vectors: Mapping[NodeId, Any]) -> tuple[list[NodeId], Tensor]:
+def compute_cosine_distances(vectors: Mapping[NodeId, Any]) -> tuple[list[NodeId], Tensor]:
     """Return the nodes with usable vectors, and the distances (n, n) between them: 1 - cosine, float64, from 0 to 2.
 
     A vector is usable if it is finite and has the most common shape. Directions start from the coordinate-wise median
     of all vectors. A vector that equals the median has distance 1 to all others.
     """
-    shapes = [each.shape for each in vectors.values() if isinstance(each, Tensor)]
+    shapes = [vector.shape for vector in vectors.values() if isinstance(vector, Tensor)]
     usual = max(set(shapes), key=shapes.count, default=None)
-    rows = {node: each.detach().double().flatten() for node, each in vectors.items()
-            if isinstance(each, Tensor) and each.shape == usual}  # fmt: skip
-    rows = {node: each for node, each in rows.items() if is_finite(each)}
+    rows = {node: vector.detach().double().flatten() for node, vector in vectors.items()
+            if isinstance(vector, Tensor) and vector.shape == usual}  # fmt: skip
+    rows = {node: vector for node, vector in rows.items() if is_finite(vector)}
     if not rows:
         return [], torch.zeros(0, 0, dtype=torch.float64)
     x = torch.stack(list(rows.values()))
@@ -166,48 +164,48 @@ def cosine_distances(vectors: Mapping[NodeId, Any]) -> tuple[list[NodeId], Tenso
     return list(rows), (1 - unit @ unit.T).clamp(0, 2).fill_diagonal_(0)
 
 
-def medoid(distance: Tensor, places: Sequence[int]) -> int:
-    """Return the place that is nearest to the nearer half of these places; the first one in a tie."""
-    among = distance[list(places)][:, list(places)]
-    near = among.sort(1).values[:, : len(places) // 2 + 1].sum(1)
-    return places[int(near.argmin())]
+def find_medoid(distance: Tensor, indices: Sequence[int]) -> int:
+    """Return the index that is nearest to the nearer half of these indices; the first one in a tie."""
+    among = distance[list(indices)][:, list(indices)]
+    near = among.sort(1).values[:, : len(indices) // 2 + 1].sum(1)
+    return indices[int(near.argmin())]
 
 
-def groups_of(distance: Tensor, count: int, least: int) -> list[list[int]]:
-    """Return up to `count` groups of at least `least` places each, around medoids.
+def group_by_medoids(distance: Tensor, count: int, min_size: int) -> list[list[int]]:
+    """Return up to `count` groups of at least `min_size` indices each, around medoids.
 
-    A medoid has `least` - 1 others near it. So fewer attackers than `least`, however similar, form no group of their
+    A medoid has `min_size` - 1 others near it. So fewer attackers than that, however similar, form no group of their
     own. The result is deterministic, and has at least one group. Medoids move at most 10 times.
     """
     n = len(distance)
-    least = max(1, min(least, n))
-    crowd = distance.sort(1).values[:, :least].sum(1)
-    dense = crowd <= crowd.median() + 1e-12
-    medoids = [int(crowd.argmin())]
-    while len(medoids) < min(count, n // least):
-        apart = distance[:, medoids].min(1).values.masked_fill(~dense, -1.0)
-        if float(apart.max()) <= 0:
+    min_size = max(1, min(min_size, n))
+    spread = distance.sort(1).values[:, :min_size].sum(1)
+    dense = spread <= spread.median() + 1e-12
+    medoids = [int(spread.argmin())]
+    while len(medoids) < min(count, n // min_size):
+        gaps = distance[:, medoids].min(1).values.masked_fill(~dense, -1.0)
+        if float(gaps.max()) <= 0:
             break
-        medoids.append(int(apart.argmax()))
-    for _ in range(PASSES):
-        groups = _assigned(distance, medoids)
-        moved = [medoid(distance, group) for group in groups]
+        medoids.append(int(gaps.argmax()))
+    for _ in range(MAX_MEDOID_MOVES):
+        groups = _assign_to_medoids(distance, medoids)
+        moved = [find_medoid(distance, group) for group in groups]
         if moved == medoids:
             break
         medoids = moved
-    while len(medoids) > 1 and min(map(len, groups)) < least:
-        smallest = min(range(len(groups)), key=lambda place: len(groups[place]))
+    while len(medoids) > 1 and min(map(len, groups)) < min_size:
+        smallest = min(range(len(groups)), key=lambda index: len(groups[index]))
         medoids.pop(smallest)
-        groups = _assigned(distance, medoids)
+        groups = _assign_to_medoids(distance, medoids)
     return groups
 
 
-def _assigned(distance: Tensor, medoids: list[int]) -> list[list[int]]:
-    """Return the group of each medoid: the medoid itself, and the places that are nearest to it."""
+def _assign_to_medoids(distance: Tensor, medoids: list[int]) -> list[list[int]]:
+    """Return the group of each medoid: the medoid itself, and the indices that are nearest to it."""
     nearest = distance[:, medoids].argmin(1).tolist()
-    for group, place in enumerate(medoids):
-        nearest[place] = group
-    return [[place for place, group in enumerate(nearest) if group == number] for number in range(len(medoids))]
+    for group, index in enumerate(medoids):
+        nearest[index] = group
+    return [[index for index, group in enumerate(nearest) if group == number] for number in range(len(medoids))]
 
 
 class Grouping:
@@ -218,52 +216,50 @@ class Grouping:
         self.plan, self._f = plan, f
         self._trainers = frozenset(trainers)
         members = plan.initial(nodes)
-        self.groups = Groups(members, tuple(map(self._first, members)), plan.period)
+        self.groups = Groups(members, tuple(map(self._find_first_trainer, members)), plan.period)
         self._sent: dict[NodeId, Any] = {}
 
-    def between(self) -> NodeAggregator:
-        """Return a new aggregator for the heads' models."""
+    def make_head_aggregator(self) -> NodeAggregator:
         return NodeAggregator(aggregator_for(self.plan.between, own=True), neutral="own")
 
-    def note(self, heard: Heard) -> None:
-        """Remember the vectors that a node received within its cluster."""
+    def record_vectors(self, heard: Heard) -> None:
         self._sent |= heard.values
 
-    def after(self, round: int, nodes: Sequence[NodeId]) -> bool:
+    def update_after_round(self, round: int, nodes: Sequence[NodeId]) -> bool:
         """Update groups and heads after a round, for the nodes that are left. Return whether anything changed."""
-        before, there = self.groups, set(nodes)
+        before, present = self.groups, set(nodes)
         sent = {node: self._sent[node] for node in nodes if node in self._sent}
         regroup = self.plan.every > 0 and (round + 1) % self.plan.every == 0
-        kept = [group for each in before.members if (group := [node for node in each if node in there])]
-        members = self._placed(kept, nodes)
-        if regroup or before.mix(round + 1):
-            known, distance = cosine_distances(sent)
-            place = {node: k for k, node in enumerate(known)}
-            if regroup and len(known) > 1:
-                found = groups_of(distance, self.plan.count or len(before.members), 2 * self._f + 1)
-                members = self._placed([[known[k] for k in group] for group in found], nodes)
-            heads = tuple(self._head(group, place, distance) for group in members)
+        remaining = [group for old in before.members if (group := [node for node in old if node in present])]
+        members = self._complete_groups(remaining, nodes)
+        if regroup or before.should_mix_heads(round + 1):
+            usable, distance = compute_cosine_distances(sent)
+            index = {node: k for k, node in enumerate(usable)}
+            if regroup and len(usable) > 1:
+                groups = group_by_medoids(distance, self.plan.count or len(before.members), 2 * self._f + 1)
+                members = self._complete_groups([[usable[k] for k in group] for group in groups], nodes)
+            heads = tuple(self._choose_head(group, index, distance) for group in members)
         else:
-            heads = tuple(
-                next((head for head in before.heads if head in group), self._first(group)) for group in members
-            )
+            heads = tuple(self._keep_head(group, before) for group in members)
         self._sent = {}
         self.groups = Groups(members, heads, self.plan.period)
         return self.groups != before
 
-    def _placed(self, found: list[list[NodeId]], nodes: Sequence[NodeId]) -> tuple[tuple[NodeId, ...], ...]:
+    def _complete_groups(self, groups: list[list[NodeId]], nodes: Sequence[NodeId]) -> tuple[tuple[NodeId, ...], ...]:
         """Return the groups in the order of the nodes. A node without a group joins the smallest one."""
         for node in nodes:
-            if not any(node in group for group in found):
-                min(found, key=len).append(node)
-        order = {node: place for place, node in enumerate(nodes)}
-        return tuple(
-            sorted((tuple(sorted(group, key=order.__getitem__)) for group in found), key=lambda g: order[g[0]])
-        )
+            if not any(node in group for group in groups):
+                min(groups, key=len).append(node)
+        order = {node: index for index, node in enumerate(nodes)}
+        ordered = (tuple(sorted(group, key=order.__getitem__)) for group in groups)
+        return tuple(sorted(ordered, key=lambda group: order[group[0]]))
 
-    def _head(self, group: Sequence[NodeId], place: dict[NodeId, int], distance: Any) -> NodeId:
-        fit = [place[node] for node in group if node in place and node in self._trainers]
-        return list(place)[medoid(distance, fit)] if fit else self._first(group)
+    def _keep_head(self, group: Sequence[NodeId], before: Groups) -> NodeId:
+        return next((head for head in before.heads if head in group), self._find_first_trainer(group))
 
-    def _first(self, group: Sequence[NodeId]) -> NodeId:
+    def _choose_head(self, group: Sequence[NodeId], index: dict[NodeId, int], distance: Any) -> NodeId:
+        candidates = [index[node] for node in group if node in index and node in self._trainers]
+        return list(index)[find_medoid(distance, candidates)] if candidates else self._find_first_trainer(group)
+
+    def _find_first_trainer(self, group: Sequence[NodeId]) -> NodeId:
         return next((node for node in group if node in self._trainers), group[0])

@@ -20,7 +20,7 @@ OLD_ARGUMENTS = {
     "checkpoint": {"checkpoint": "folder", "checkpoint_every": "every", "resume": "resume"},
     "reports": {name: name for name in ["evaluate_every", "compare_digests", "sinks", "ledger"]},
 }
-"""Argument of `Federation` -> the old arguments that it has taken in, each with its name there."""
+"""Argument of `Federation` -> the old arguments that it replaces, each with the name of its field."""
 
 
 def accept_flat_arguments(init: Function) -> Function:

@@ -14,30 +14,31 @@ from byzflow.aggregation.participation import Neutral, aggregator_for
 from byzflow.aggregation.state import load, save, understood
 from byzflow.errors import FederationError, NotWritten, Stopped, one_line
 from byzflow.federation import programs
-from byzflow.federation.clusters import BETWEEN, SETTING, Clusters, Grouping, cluster
+from byzflow.federation.clusters import GROUPS_SETTING, HEAD_STAGE, Clusters, Grouping, cluster
 from byzflow.federation.deprecated import DeprecatedFederation, accept_flat_arguments
-from byzflow.federation.network.local import AHEAD, LocalNetwork
+from byzflow.federation.network.local import MAX_ROUNDS_AHEAD, LocalNetwork
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.round_report import History, Ledgers, Reports, RoundReport, check_recordable
 from byzflow.federation.rounds.adversary import Adversary, check_misconduct
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import STEPS, NodeContext, Participant, can
 from byzflow.federation.rounds.schedule import Rounds, Run
-from byzflow.federation.runtime.checkpoint import Checkpoint, collect, restore
-from byzflow.federation.runtime.lifecycle import GRACE, Lifecycle, Program, RunState
-from byzflow.federation.runtime.lockstep import Lockstep, SteppedContext, check_lockstep
-from byzflow.federation.runtime.members import Member, VirtualNode, Workers, numbered
-from byzflow.federation.runtime.membership import Membership, begin_alike
+from byzflow.federation.runtime.checkpoint import Checkpoint, collect_checkpoint, restore_checkpoint
+from byzflow.federation.runtime.lifecycle import STOP_GRACE_S, Lifecycle, Program, RunState
+from byzflow.federation.runtime.lockstep import Lockstep, check_lockstep
+from byzflow.federation.runtime.lockstep_context import SteppedContext
+from byzflow.federation.runtime.members import Member, VirtualNode, Workers, index_nodes_by_id
+from byzflow.federation.runtime.membership import Membership, align_initial_models
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.observer import Observer
 from byzflow.federation.runtime.supervision import Supervision
 from byzflow.federation.runtime.validation import (
-    believed,
+    cap_sample_claims,
     check_declared_sizes,
-    check_heard,
+    check_enough_senders,
     check_names,
     check_nodes,
-    check_numbers,
+    check_ranges,
     check_server,
 )
 from byzflow.operators import Operator
@@ -46,7 +47,7 @@ from byzflow.topology.varying import Varying
 
 log = getLogger("byzflow")
 
-BEHIND = 16  # rounds that a worker of a star may be late before it is lost
+MAX_WORKER_LAG_ROUNDS = 16  # a worker of a star that is later than this is lost
 
 
 class Federation(DeprecatedFederation):
@@ -110,57 +111,57 @@ class Federation(DeprecatedFederation):
         checkpoint: Checkpoint = Checkpoint(),
         reports: Reports = Reports(),
     ) -> None:
-        given = dict(nodes) if isinstance(nodes, Mapping) else numbered(nodes)
-        check_names(given, adversary.nodes, roles or {})
+        nodes_by_id = dict(nodes) if isinstance(nodes, Mapping) else index_nodes_by_id(nodes)
+        check_names(nodes_by_id, adversary.nodes, roles or {})
         backend = supervision.backend
-        if backend is not None and not any(isinstance(node, VirtualNode) for node in given.values()):
-            raise FederationError(f"backend={backend!r} is where a VirtualNode is made, and none of the nodes is one")
-        self._workers = None if backend is None else Workers(backend, supervision.workers or len(given))
+        if backend is not None and not any(isinstance(node, VirtualNode) for node in nodes_by_id.values()):
+            raise FederationError(f"backend={backend!r} applies only to a VirtualNode, and none of the nodes is one")
+        self._workers = None if backend is None else Workers(backend, supervision.workers or len(nodes_by_id))
         members = {
-            id: Member.of(id, node, (roles or {}).get(id, ""), id in adversary.nodes, self._workers)
-            for id, node in given.items()
+            id: Member.from_node(id, node, (roles or {}).get(id, ""), id in adversary.nodes, self._workers)
+            for id, node in nodes_by_id.items()
         }
         self.centre = SERVER if isinstance(topology, str) and topology == "star" else None
         self._adversary, self._program, self._weights = adversary, program, dict(rounds.weights)
-        if strangers := [str(id) for id in self._weights if id not in given]:
-            raise FederationError(f"weights are of nodes that are not there: {', '.join(strangers)}")
+        if unknown := [str(id) for id in self._weights if id not in nodes_by_id]:
+            raise FederationError(f"weights are set for nodes that are not there: {', '.join(unknown)}")
         if exchange not in ("gradients", "updates", None):
-            raise FederationError(f"exchange is 'gradients' or 'updates', got {exchange!r}")
+            raise FederationError(f"exchange must be 'gradients' or 'updates', got {exchange!r}")
         operator = aggregator_for(aggregator, f, own=self.centre is None)
         f = operator.declared if f is None else f
         honest = [member for member in members.values() if not member.byzantine]
-        able = all(each.virtual is None and can(each.node, STEPS["updates"][0]) for each in honest if each.trains())
-        hostile = bool(f) or len(honest) < len(members)
+        can_update = all(m.virtual is None and can(m.node, "local_update") for m in honest if m.is_trainer())
+        prefers_updates = can_update and (bool(f) or len(honest) < len(members))
         if self.centre and exchange is None:
-            began = checkpoint.exchange() if hostile and able and not f else ""
-            exchange = "updates" if hostile and able and began != "gradients" else "gradients"
+            stored = checkpoint.exchange() if prefers_updates and not f else ""
+            exchange = "updates" if prefers_updates and stored != "gradients" else "gradients"
         self.exchange = "models" if self.centre is None else exchange or "gradients"
         if begin not in ("check", "copy", "own"):
-            raise FederationError(f"begin is 'check', 'copy' or 'own', got {begin!r}")
+            raise FederationError(f"begin must be 'check', 'copy' or 'own', got {begin!r}")
         self._begin = begin
         check_nodes(members.values(), STEPS[self.exchange][0])
-        ids = tuple(given)
+        ids = tuple(nodes_by_id)
         plan = Clusters.read(topology) if isinstance(topology, str) else topology
-        trainers = [member.id for member in members.values() if member.trains()]
+        trainers = [member.id for member in members.values() if member.is_trainer()]
         self.grouping = Grouping(plan, ids, trainers, f) if isinstance(plan, Clusters) else None
         graph = (
             Topology((SERVER, *ids), tuple((SERVER, id) for id in ids))
             if self.centre
             else graph_of(self.grouping.groups.graph(ids) if self.grouping else topology, ids, seed)
         )
-        network = LocalNetwork(graph, BEHIND if self.centre else AHEAD)
-        settings = {} if self.grouping is None else {SETTING: self.grouping.groups}
-        known = f, self.centre, rounds, seed, str(operator), settings, self.exchange
-        run = Run(lambda: network.topology, frozenset(trainers), *known, bits=bits)
+        network = LocalNetwork(graph, MAX_WORKER_LAG_ROUNDS if self.centre else MAX_ROUNDS_AHEAD)
+        settings = {} if self.grouping is None else {GROUPS_SETTING: self.grouping.groups}
+        run = Run(lambda: network.topology, frozenset(trainers), f, self.centre, rounds, seed, bits=bits)
+        run.aggregator, run.settings, run.exchange = str(operator), settings, self.exchange
         takes_server = self.centre is not None and SERVER in operator.vector_names
         run.server_trains = takes_server and can(server, STEPS[self.exchange][0])
-        check_numbers(run)
+        check_ranges(run)
         check_server(operator, server, run)
         if protection := check_declared_sizes(operator, run, reports.sites):
             log.warning("%s", protection)
         check_misconduct(adversary.misconduct, run)
         if self.grouping is None:
-            check_heard(operator, run, [member.id for member in honest])
+            check_enough_senders(operator, run, [member.id for member in honest])
         self.ledgers = None if reports.ledger is None else Ledgers(reports.ledger, [SERVER] if self.centre else ids)
         if self.ledgers is not None:
             check_recordable(operator)
@@ -168,27 +169,22 @@ class Federation(DeprecatedFederation):
                 self.ledgers.check_unused()
         if rounds.simulated and (self.centre is not None or self.grouping is not None):
             names = " and ".join(rounds.simulated)
-            raise FederationError(f"only a graph without a server has {names}: leave it out, or take k_regular:4")
+            raise FederationError(f"only a graph without a server has {names}: remove it, or use k_regular:4")
         if rounds.staleness and checkpoint.folder is not None:
-            raise FederationError("a checkpoint has no models of earlier rounds: leave out staleness or the checkpoint")
+            raise FederationError("a checkpoint has no models of earlier rounds: remove staleness or the checkpoint")
         if rounds.lockstep:
             check_lockstep(members.values(), supervision, self.centre is None and self.grouping is None, self.ledgers)
         self.state = RunState(run, operator, members, network, supervision, server)
         self.sinks = tuple(reports.sinks)
-        self.observer = Observer(
-            self.state,
-            self.grouping,
-            reports.evaluate_every,
-            reports.compare_digests and self.centre is not None,
-            reports.audit,
-        )
-        if unknown := [str(id) for id in reports.sites if id not in given]:
+        compares_digests = reports.compare_digests and self.centre is not None
+        self.observer = Observer(self.state, self.grouping, reports.evaluate_every, compares_digests, reports.audit)
+        if unknown := [str(id) for id in reports.sites if id not in nodes_by_id]:
             raise FederationError(f"Reports(sites=...) names nodes that are not there: {', '.join(unknown)}")
         self.observer.site_names = dict(reports.sites)
-        self._checkpoint, self._unsaved = checkpoint, False
+        self._checkpoint, self._save_failed = checkpoint, False
         self._writer = None if checkpoint.model is None else ModelWriter(checkpoint.model, checkpoint, f)
-        kind = Lockstep if rounds.lockstep else Lifecycle
-        self._lifecycle = kind(self.state, self._context, self._program_of)
+        lifecycle_class = Lockstep if rounds.lockstep else Lifecycle
+        self._lifecycle = lifecycle_class(self.state, self._make_context, self._select_program)
         self._membership = Membership(self.state, self._lifecycle, self.observer)
         self._round_lock = asyncio.Lock()
 
@@ -224,18 +220,18 @@ class Federation(DeprecatedFederation):
 
     @topology.setter
     def topology(self, graph: Topology | Varying) -> None:
-        self._membership.change(graph)
+        self._membership.schedule_graph(graph)
         if not self._round_lock.locked():
-            self._membership.rewire()
+            self._membership.apply_scheduled_graph()
 
-    def _known(self, id: NodeId) -> Member:
+    def _get_member(self, id: NodeId) -> Member:
         if id not in self.members:
             raise FederationError(f"no node {id!r}; there are {', '.join(map(str, self.members))}")
         return self.members[id]
 
     def __getitem__(self, id: NodeId) -> Any:
         """Return a node. Raises FederationError with the known ids."""
-        return self._known(id).node
+        return self._get_member(id).node
 
     async def start(self) -> None:
         """Build the nodes, and start their programs. `run` calls it if needed."""
@@ -243,42 +239,42 @@ class Federation(DeprecatedFederation):
             return
         self._checkpoint.check()
         try:
-            await self.state.supervisor.build(self.members.values())
+            await self.state.supervisor.build_nodes(self.members.values())
             if self._lifecycle.ended:  # while the nodes were built
                 raise Stopped("the run was stopped before it began")
             if (saved := self._checkpoint.found()) is not None:
                 with understood(saved):
-                    self._lifecycle.remember(await restore(self.state, await asyncio.to_thread(load, saved)))
+                    content = await asyncio.to_thread(load, saved)
+                    self._lifecycle.set_aggregator_states(await restore_checkpoint(self.state, content))
             if self._checkpoint.resume and self.ledgers is not None:
                 self.ledgers.rewind(len(self.history))  # rounds after the checkpoint run again
             if not self.history and self._begin != "own":
-                await begin_alike(self.state, self._begin)
+                await align_initial_models(self.state, self._begin)
             if self._writer is not None:
                 if self.history:
                     self._writer.resume()
-                await self._trained()  # a model that cannot be saved ends the run before its first round
-            await self._believe(self.members.values())
+                await self._fetch_trained_model()  # a model that cannot be saved ends the run before its first round
+            await self._collect_sample_counts(self.members.values())
         except BaseException:
             await self.stop()
             raise
-        await self.state.supervisor.keep(self.members.values(), len(self.history))
+        await self.state.supervisor.snapshot_states(self.members.values(), len(self.history))
         for member in self.members.values():
             if member.here:
-                self._lifecycle.begin(member)
+                self._lifecycle.start_program(member)
         if self.centre:
-            self._lifecycle.begin(Member(SERVER, self.state.server))
+            self._lifecycle.start_program(Member(SERVER, self.state.server))
 
-    async def _believe(self, members: Iterable[Member]) -> None:
+    async def _collect_sample_counts(self, members: Iterable[Member]) -> None:
         """Set weights from the members' own claims, if `sample_cap` allows it. Weights from the user stay."""
         if (cap := self.state.run.rounds.sample_cap) is None:
             return
         claiming = [m for m in members if m.here and m.id not in self._weights and can(m.node, "samples")]
-        asked = (self.state.supervisor.ask(member, "samples", len(self.history) - 1) for member in claiming)
-        claims = dict(zip((member.id for member in claiming), await asyncio.gather(*asked), strict=True))
-        self._weights |= believed({id: claim for id, claim in claims.items() if claim is not None}, cap)
+        requests = (self.state.supervisor.call_method(member, "samples", len(self.history) - 1) for member in claiming)
+        claims = dict(zip((member.id for member in claiming), await asyncio.gather(*requests), strict=True))
+        self._weights |= cap_sample_claims({id: claim for id, claim in claims.items() if claim is not None}, cap)
 
-    def _context(self, member: Member) -> NodeContext:
-        """Return the context of a member's program."""
+    def _make_context(self, member: Member) -> NodeContext:
         state, rounds = self.state, self.state.run.rounds
         aggregates = member.id == SERVER or not self.centre
         aggregator = ledger = None
@@ -287,37 +283,34 @@ class Federation(DeprecatedFederation):
             aggregator = NodeAggregator(state.operator, state.run.f, neutral)
             aggregator.members, aggregator.sample_weights = state.members, self._weights
             aggregator.recorded, aggregator.sizes = self.ledgers is not None, rounds.sizes
-            ledger = None if self.ledgers is None else self.ledgers.of_node(member.id)
+            ledger = None if self.ledgers is None else self.ledgers.open_ledger(member.id)
         train, take = STEPS[self.exchange]
         receives = member.node is not None and (self._adversary.receives or not member.byzantine)
-        kind = SteppedContext if rounds.lockstep else NodeContext
-        return kind(
-            Participant(
-                member.id,
-                member.node,
-                train,
-                take if receives else None,
-                member.byzantine,
-                state.accomplices,
-                self._adversary.knowledge,
-                self._adversary.misconduct,
-            ),
+        participant = Participant(member.id, member.node, train, take if receives else None, member.byzantine)
+        participant.accomplices = state.accomplices
+        participant.knowledge, participant.misconduct = self._adversary.knowledge, self._adversary.misconduct
+        patience = rounds.patience
+        if not aggregates and patience is not None:
+            patience *= 2  # the server waits, too
+        context_class = SteppedContext if rounds.lockstep else NodeContext
+        return context_class(
+            participant,
             state.run,
             state.network,
             state.barrier,
-            aggregator,
-            state.adversary_view,
-            self.observer.hear,
-            rounds.patience if aggregates or rounds.patience is None else 2 * rounds.patience,  # the server waits, too
-            state.policy.pool,
-            {} if self.grouping is None else {BETWEEN: self.grouping.between()},
-            ledger,
-            state.policy.call_timeout,
-            audits=self.observer.audits,
-            again=member.mortal,
+            aggregator=aggregator,
+            adversary_view=state.adversary_view,
+            tell=self.observer.record_event,
+            patience=patience,
+            pool=state.policy.pool,
+            stages={} if self.grouping is None else {HEAD_STAGE: self.grouping.make_head_aggregator()},
+            ledger=ledger,
+            limit=state.policy.call_timeout,
+            audits=self.observer.needs_audit,
+            again=member.is_remote,
         )
 
-    def _program_of(self, id: NodeId) -> Program:
+    def _select_program(self, id: NodeId) -> Program:
         if self._program is not None:
             return self._program
         if self.centre:
@@ -328,40 +321,39 @@ class Federation(DeprecatedFederation):
 
     async def round(self) -> RoundReport:
         """Run one round, and return its report. Raises the error that ended the run, if there is one."""
-        self._open()
+        self._check_not_stopped()
         async with self._round_lock:
             await self.start()
-            await self._membership.settle()
-            await self._checked()
+            await self._membership.apply_pending_changes()
+            await self._raise_if_ended()
             number, began = len(self.history), time.perf_counter()
-            punctual = self.observer.punctual(number, self._lifecycle.tasks)
-            await self._lifecycle.round(number, punctual)
-            for late in self.observer.late(number):
+            awaited = self.observer.track_awaited_nodes(number, self._lifecycle.tasks)
+            await self._lifecycle.run_round(number, awaited)
+            for late in self.observer.pop_late_nodes(number):
                 if self.centre is None:  # a late peer skips finished rounds; a late worker takes every step
-                    self.network.mailbox(late).begin(number + 1)
-            await self._checked()
-            report = await self.observer.report(number, time.perf_counter() - began)
-            await self.state.supervisor.keep(self.members.values(), number + 1)
-            await self._checked()
+                    self.network.mailbox(late).begin_round(number + 1)
+            await self._raise_if_ended()
+            report = await self.observer.make_report(number, time.perf_counter() - began)
+            await self.state.supervisor.snapshot_states(self.members.values(), number + 1)
+            await self._raise_if_ended()
             self.history.append(report)
-            self.observer.insist(report)
-            self.observer.warn(report)
-            self._regroup(number)
-            await self._keep_best(report)
+            self.observer.raise_if_all_failed(report)
+            self.observer.warn_of_missing_nodes(report)
+            self._update_clusters(number)
+            await self._save_model_if_best(report)
             if self._checkpoint.due(number + 1) is not None:
                 await self._save_or_warn()
         for sink in self.sinks:
             sink(report)
         return report
 
-    def _regroup(self, number: int) -> None:
-        """Update the clusters after a round, if there are any."""
+    def _update_clusters(self, number: int) -> None:
         nodes = self.network.topology.nodes
-        if self.grouping is not None and self.grouping.after(number, nodes):
-            self.state.run.settings[SETTING] = self.grouping.groups
+        if self.grouping is not None and self.grouping.update_after_round(number, nodes):
+            self.state.run.settings[GROUPS_SETTING] = self.grouping.groups
             self.topology = self.grouping.groups.graph(nodes)
 
-    async def _checked(self) -> None:
+    async def _raise_if_ended(self) -> None:
         """Raise the error that ended the run, or Stopped if it was stopped."""
         if self._lifecycle.fault is not None:
             await self.stop()
@@ -381,17 +373,17 @@ class Federation(DeprecatedFederation):
                 raise FederationError("this federation was stopped; make another")
             if (sizes := self.state.run.rounds.sizes) is not None and id not in sizes:
                 raise FederationError(f"node {id!r} has no declared size: make a federation with all nodes and sizes")
-            await self._membership.add(Member.of(id, node, role, workers=self._workers), neighbours)
+            await self._membership.add(Member.from_node(id, node, role, workers=self._workers), neighbours)
 
     async def remove(self, id: NodeId) -> None:
         """Remove a node from the next round on. New edges join its neighbours where the graph would fall apart."""
         async with self._round_lock:
             await self._membership.remove(id)
 
-    def _open(self) -> None:
+    def _check_not_stopped(self) -> None:
         if self._lifecycle.ended:
-            why = "" if self._lifecycle.fault is None else f": {one_line(self._lifecycle.fault)}"
-            raise FederationError(f"this federation was stopped{why}; make another, or use `async with` and `run`")
+            reason = "" if self._lifecycle.fault is None else f": {one_line(self._lifecycle.fault)}"
+            raise FederationError(f"this federation was stopped{reason}; make another, or use `async with` and `run`")
 
     async def run(self, rounds: int) -> History:
         """Run this many further rounds, and return the history."""
@@ -401,32 +393,33 @@ class Federation(DeprecatedFederation):
             await self.save_model()
         return self.history
 
-    async def _keep_best(self, report: RoundReport) -> None:
+    async def _save_model_if_best(self, report: RoundReport) -> None:
         if self._writer is not None and self._writer.is_best(report):
             try:
-                await asyncio.to_thread(self._writer.write, (await self._trained())[1], len(self.history), report)
+                _, arrays = await self._fetch_trained_model()
+                await asyncio.to_thread(self._writer.write, arrays, len(self.history), report)
             except NotWritten as error:
                 log.warning("%s; the training goes on", error)
 
     async def _save_or_warn(self) -> None:
-        """Save the run. If the disk does not take it, a warning tells it once, and the training goes on."""
+        """Save the run. If the checkpoint cannot be written, warn once, and go on with the training."""
         try:
             await self.save()
         except NotWritten as error:
-            if not self._unsaved:
+            if not self._save_failed:
                 log.warning("%s; the training goes on", error)
-            self._unsaved = True
+            self._save_failed = True
         else:
-            self._unsaved = False
+            self._save_failed = False
 
     async def save(self) -> None:
         """Write the checkpoint now, and the model, if they have a place. Call it between two rounds.
 
-        Raises NotWritten if the disk does not take them.
+        Raises NotWritten if a file cannot be written.
         """
         if self._checkpoint.file is not None:
-            whole = await collect(self.state, self._lifecycle.memory())
-            await asyncio.to_thread(save, self._checkpoint.file, whole | {"metadata": self._checkpoint.metadata})
+            content = await collect_checkpoint(self.state, self._lifecycle.get_aggregator_states())
+            await asyncio.to_thread(save, self._checkpoint.file, content | {"metadata": self._checkpoint.metadata})
         await self.save_model()
 
     async def save_model(self) -> str:
@@ -436,47 +429,49 @@ class Federation(DeprecatedFederation):
         """
         if self._writer is None:
             return ""
-        node, arrays = await self._trained()
+        node, arrays = await self._fetch_trained_model()
         if not self._writer.has_best:
             await asyncio.to_thread(self._writer.write, arrays, len(self.history))
         return self._writer.summarize(None if self.centre else node)
 
-    async def _trained(self) -> tuple[NodeId, dict[str, Tensor]]:
+    async def _fetch_trained_model(self) -> tuple[NodeId, dict[str, Tensor]]:
         """Return the first honest node and its model's arrays. Raises FederationError if no node gives them."""
-        honest = [m for m in self.members.values() if m.here and not m.byzantine and can(m.node, "trained")]
-        supervisor = self.state.supervisor
+        members, supervisor = self.members.values(), self.state.supervisor
+        honest = [m for m in members if m.here and not m.byzantine and can(m.node, "trained")]
         for member in honest:
-            if (found := await supervisor.ask(member, "trained", len(self.history) - 1)) is not None:
-                return member.id, found
-        why = next((supervisor.events[m.id] for m in honest if m.id in supervisor.events), "")
-        raise FederationError(f"no honest node gives its model: {why or 'it needs a method trained(), as LearnerNode'}")
+            if (arrays := await supervisor.call_method(member, "trained", len(self.history) - 1)) is not None:
+                return member.id, arrays
+        reason = next((supervisor.events[m.id] for m in honest if m.id in supervisor.events), "")
+        raise FederationError(
+            f"no honest node gives its model: {reason or 'it needs a method trained(), as LearnerNode'}"
+        )
 
     def train(self, rounds: int) -> History:
         """Start, run this many rounds and stop. Call it once, outside of an event loop; inside, use `run`."""
-        self._open()
+        self._check_not_stopped()
 
-        async def whole() -> History:
+        async def run_and_stop() -> History:
             async with self:
                 return await self.run(rounds)
 
-        return asyncio.run(whole())
+        return asyncio.run(run_and_stop())
 
     async def stop(self) -> None:
         """End the programs of all nodes, and the workers that were started here. May be called twice."""
-        busy = await self._lifecycle.end()
+        busy = await self._lifecycle.stop_programs()
         await self.state.supervisor.close(self.members.values())
         if self.ledgers is not None:
             self.ledgers.close()
         if self._workers is not None:
             await self._workers.close()
         if busy:  # not for ever: a call on a worker that others started may never end
-            await asyncio.wait(busy, timeout=GRACE)
+            await asyncio.wait(busy, timeout=STOP_GRACE_S)
 
     async def __aenter__(self) -> Self:
         await self.start()
         return self
 
-    async def __aexit__(self, *raised: object) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.stop()
 
 

@@ -25,7 +25,7 @@ MAX_NAME_CHARS, MAX_PARAM_CHARS = 240, 500  # each version of MLflow takes so ma
 CONNECT_TIMEOUT_S = 10.0
 OPEN_TIMEOUT_S = 120.0  # includes the import of a package, and the creation of a database
 STALL_TIMEOUT_S = 30.0  # at the end of a run, for one batch
-HOST = "127.0.0.1"
+DEFAULT_HOST = "127.0.0.1"
 Status = Literal["FINISHED", "FAILED", "KILLED"]
 """How a run ended, in MLflow's words."""
 
@@ -39,7 +39,7 @@ class RoundMetrics(NamedTuple):
 
 
 class Monitor(ABC):
-    """One place that shows the metrics of each round. All methods of an instance run in one thread."""
+    """A destination that shows the metrics of each round. All methods of an instance run in one thread."""
 
     package: str
     """The package that it needs, as pip names it."""
@@ -47,11 +47,11 @@ class Monitor(ABC):
 
     @classmethod
     @abstractmethod
-    def check(cls, place: str) -> None:
-        """Raise SpecError for an invalid place."""
+    def check(cls, target: str) -> None:
+        """Raise SpecError for an invalid target: a port, a folder or a URI."""
 
     @abstractmethod
-    def __init__(self, place: str, settings: Mapping[str, Any], done: int) -> None:
+    def __init__(self, target: str, settings: Mapping[str, Any], done: int) -> None:
         """Open it for a run with these settings, of which `done` rounds are over."""
 
     @abstractmethod
@@ -86,27 +86,27 @@ class _Prometheus(Monitor):
     package, module = "prometheus-client", "prometheus_client"
 
     @classmethod
-    def check(cls, place: str) -> None:
-        if not 0 < _port(place) < 65536:
-            raise SpecError(f"prometheus:{place} needs a port, such as prometheus:9464 or prometheus:0.0.0.0:9464")
+    def check(cls, target: str) -> None:
+        if not 0 < _parse_port(target) < 65536:
+            raise SpecError(f"prometheus:{target} needs a port, such as prometheus:9464 or prometheus:0.0.0.0:9464")
 
-    def __init__(self, place: str, settings: Mapping[str, Any], done: int) -> None:
+    def __init__(self, target: str, settings: Mapping[str, Any], done: int) -> None:
         from prometheus_client import CollectorRegistry, start_http_server
 
         self._registry, self._metrics = CollectorRegistry(), dict[str, Any]()
         self._names = _ValidNames(lambda name: f"byzflow_{re.sub(r'[^a-zA-Z0-9_]', '_', name)}")
         try:
-            host = place.rpartition(":")[0].strip("[]") or HOST
-            self._server, self._thread = start_http_server(_port(place), host, self._registry)
+            host = target.rpartition(":")[0].strip("[]") or DEFAULT_HOST
+            self._server, self._thread = start_http_server(_parse_port(target), host, self._registry)
         except OSError as error:
-            raise SpecError(f"prometheus:{place}: {error.strerror or error}: take another port") from None
+            raise SpecError(f"prometheus:{target}: {error.strerror or error}: take another port") from None
 
     def write(self, rounds: Sequence[RoundMetrics]) -> None:
         from prometheus_client import Counter, Gauge
 
         for name, value in (item for round in rounds for item in round.values.items()):
             if name not in self._metrics:
-                kind, meaning = Counter if name in TRAFFIC else Gauge, MEANING.get(name, f"{name} on the test data")
+                kind, meaning = Counter if name in TRAFFIC else Gauge, METRIC_HELP.get(name, f"{name} on the test data")
                 self._metrics[name] = kind(self._names[name], meaning, registry=self._registry)
             metric = self._metrics[name]
             metric.inc(value) if name in TRAFFIC else metric.set(value)
@@ -123,14 +123,14 @@ class _TensorBoard(Monitor):
     package, module = "tensorboard", "tensorboard"
 
     @classmethod
-    def check(cls, place: str) -> None:
-        if not place:
+    def check(cls, target: str) -> None:
+        if not target:
             raise SpecError("tensorboard: needs a folder, such as tensorboard:runs/first")
 
-    def __init__(self, place: str, settings: Mapping[str, Any], done: int) -> None:
+    def __init__(self, target: str, settings: Mapping[str, Any], done: int) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
-        self._writer: Any = SummaryWriter(place, purge_step=done + 1 if done else None)
+        self._writer: Any = SummaryWriter(target, purge_step=done + 1 if done else None)
 
     def write(self, rounds: Sequence[RoundMetrics]) -> None:
         for round in rounds:
@@ -148,19 +148,19 @@ class _MLflow(Monitor):
     package, module = "mlflow", "mlflow"
 
     @classmethod
-    def check(cls, place: str) -> None:
-        """Accept any place: MLflow has many kinds."""
+    def check(cls, target: str) -> None:
+        """Accept any target: MLflow has many kinds."""
 
-    def __init__(self, place: str, settings: Mapping[str, Any], done: int) -> None:
+    def __init__(self, target: str, settings: Mapping[str, Any], done: int) -> None:
         import mlflow
 
         os.environ.setdefault("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true")  # it would stand among lines of JSON
-        if place:
-            mlflow.set_tracking_uri(place)
+        if target:
+            mlflow.set_tracking_uri(target)
         _check_reachable(mlflow.get_tracking_uri())
-        self._client, self._names = mlflow.MlflowClient(), _ValidNames(_mlflow_name)
+        self._client, self._names = mlflow.MlflowClient(), _ValidNames(_sanitize_mlflow_name)
         run = mlflow.start_run()  # it reads MLFLOW_EXPERIMENT_NAME and MLFLOW_RUN_ID
-        self._run_id, keys = run.info.run_id, _ValidNames(_mlflow_name)
+        self._run_id, keys = run.info.run_id, _ValidNames(_sanitize_mlflow_name)
         params = {keys[name]: str(value)[:MAX_PARAM_CHARS] for name, value in settings.items()}
         try:  # MLflow refuses another value for a parameter of a run that continues
             mlflow.log_params({name: value for name, value in params.items() if name not in run.data.params})
@@ -185,7 +185,7 @@ class _MLflow(Monitor):
         mlflow.end_run(status)
 
 
-def _mlflow_name(name: str) -> str:
+def _sanitize_mlflow_name(name: str) -> str:
     """Return a name that MLflow accepts. It must also be a relative path in normal form."""
     parts = re.sub(r"[^/\w.\- ]", "_", name).split("/")
     return "/".join(re.sub(r"^(\.|$)", "_", part) for part in parts)
@@ -208,7 +208,7 @@ def _check_reachable(uri: str) -> None:
 
 
 KINDS: Mapping[str, type[Monitor]] = {"prometheus": _Prometheus, "tensorboard": _TensorBoard, "mlflow": _MLflow}
-MEANING = {
+METRIC_HELP = {
     "round": "rounds that are done",
     "seconds": "seconds that the last round took",
     "connected": "nodes that took part in the last round",
@@ -220,14 +220,14 @@ MEANING = {
 }
 
 
-def check(places: Iterable[str]) -> None:
-    """Raise SpecError for monitors that cannot work: unknown, without a place, or without their package."""
+def check(specs: Iterable[str]) -> None:
+    """Raise SpecError for monitors that cannot work: unknown, without a target, or without their package."""
     kinds = []
-    for spec in places:
-        kind, _, place = spec.partition(":")
+    for spec in specs:
+        kind, _, target = spec.partition(":")
         if kind not in KINDS:
             raise SpecError(f"there is no monitor {kind!r}: {did_you_mean(kind, KINDS)}")
-        KINDS[kind].check(place)
+        KINDS[kind].check(target)
         if find_spec(KINDS[kind].module) is None:
             raise SpecError(f"{spec} needs {KINDS[kind].package}: pip install {KINDS[kind].package}")
         kinds.append(kind)
@@ -253,7 +253,6 @@ class _MonitorThread(Thread):
         self._opened.result()
 
     def put(self, round: RoundMetrics) -> None:
-        """Queue a round, without waiting."""
         if len(self._queue) >= MAX_QUEUED_ROUNDS:
             self._warn(f"is {MAX_QUEUED_ROUNDS:,} rounds behind, and lacks round {round.step}; the run goes on")
             return
@@ -261,7 +260,6 @@ class _MonitorThread(Thread):
         self._wake.set()
 
     def finish(self, status: Status) -> None:
-        """Let the thread close the monitor after the queued rounds."""
         self._status = status
         self._wake.set()
 
@@ -276,9 +274,9 @@ class _MonitorThread(Thread):
 
     def run(self) -> None:
         """Serve the monitor until `finish`."""
-        kind, _, place = self._spec.partition(":")
+        kind, _, target = self._spec.partition(":")
         try:
-            monitor = KINDS[kind](place, self._settings, self._done)
+            monitor = KINDS[kind](target, self._settings, self._done)
         except Exception as error:
             failure = SpecError(f"{self._label} cannot be opened: {one_line(error)}")
             self._opened.set_exception(error if isinstance(error, SpecError) else failure)
@@ -320,8 +318,8 @@ class Monitors:
     with Monitors(["prometheus:9464", "tensorboard:runs/first", "mlflow:http://10.0.0.5:5000"]) as sink: ...
 
     The end of the block tells MLflow whether the run finished, failed or was stopped. `settings` are those of the run,
-    for MLflow. `done` rounds are over already. Raises SpecError as `check`, and for a monitor that cannot be opened,
-    such as a port that is taken.
+    for MLflow. `done` rounds are over already. Raises SpecError for an invalid monitor, and for one that cannot be
+    opened, such as a port that is taken.
     """
 
     def __init__(self, places: Sequence[str], settings: Mapping[str, Any] | None = None, done: int = 0) -> None:
@@ -333,11 +331,10 @@ class Monitors:
                 thread.start()
                 thread.wait_until_open()
         except BaseException as error:
-            self.close(_status_after(error))
+            self.close(_infer_run_status(error))
             raise
 
     def __call__(self, report: RoundReport) -> None:
-        """Send a round."""
         round = RoundMetrics(report.round + 1, time.time(), metrics_of(report))
         for thread in self._threads:
             thread.put(round)
@@ -346,7 +343,7 @@ class Monitors:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self.close(_status_after(error))
+        self.close(_infer_run_status(error))
 
     def close(self, status: Status = "FINISHED") -> None:
         """Close all monitors, after the last rounds have reached those that answer."""
@@ -357,7 +354,7 @@ class Monitors:
             thread.wait_until_closed()
 
 
-def _status_after(error: BaseException | None) -> Status:
+def _infer_run_status(error: BaseException | None) -> Status:
     """Return the status of a run that ended with this exception. Ctrl-C and SIGTERM give KILLED."""
     if isinstance(error, SystemExit):  # a command turns the cause into its exit code
         error = (error.__context__ or error) if error.code else None
@@ -366,7 +363,7 @@ def _status_after(error: BaseException | None) -> Status:
     return "KILLED" if type(error) is CutShort or not isinstance(error, Exception) else "FAILED"
 
 
-def _port(place: str) -> int:
+def _parse_port(target: str) -> int:
     """Return the port of "HOST:PORT" or "PORT"; 0 if it is none."""
-    port = place.rpartition(":")[2]
+    port = target.rpartition(":")[2]
     return int(port) if re.fullmatch(r"[0-9]{1,5}", port) else 0

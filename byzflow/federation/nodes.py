@@ -58,13 +58,11 @@ class HonestNode(Node):
 
     def get_parameters(self) -> Tensor:
         """Return a copy of the model as a flat vector (d,)."""
-        raise FederationError(f"{type(self).__name__} needs get_parameters() to take part in gossip, or to rejoin")
+        raise FederationError(f"{type(self).__name__} needs get_parameters() for gossip, or to rejoin")
 
     def set_parameters(self, vector: Tensor) -> None:
         """Set the model to a flat vector (d,)."""
-        raise FederationError(
-            f"{type(self).__name__} needs set_parameters(vector) to take part in gossip, or to rejoin"
-        )
+        raise FederationError(f"{type(self).__name__} needs set_parameters(vector) for gossip, or to rejoin")
 
     def samples(self) -> float:
         """Return the number of samples from which the node learns; 1 unless a subclass knows it."""
@@ -147,13 +145,13 @@ class ByzantineNode(Node):
 
     def state(self) -> dict[str, Any]:
         """Return the state of its learner; empty without one."""
-        gives = getattr(self.learner, "state", None)
-        return {} if gives is None else {"learner": gives()}
+        get_state = getattr(self.learner, "state", None)
+        return {} if get_state is None else {"learner": get_state()}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a state that `state` returned."""
-        if (takes := getattr(self.learner, "load_state", None)) is not None:
-            takes(state["learner"])
+        if (load_state := getattr(self.learner, "load_state", None)) is not None:
+            load_state(state["learner"])
 
 
 class AttackNode(ByzantineNode):
@@ -167,37 +165,37 @@ class AttackNode(ByzantineNode):
         """Set the attack and the learner that it is made from. Raises SpecError if `attack` is not an attack."""
         parse_attack(attack, own=learner is None)
         self.attack, self.learner = attack, learner
-        self._against, self._step = "", "honest_gradient_for_next_batch"
-        self._lies = 0
+        self._aggregator, self._step_method = "", "honest_gradient_for_next_batch"
+        self._attack_calls = 0
 
     def attack_against(self, aggregator: str, step: str) -> list[str]:
         """Set the aggregator in use, and the method by which honest nodes make their vectors.
 
         Returns the needs of the attack: "vectors" of honest nodes; in gossip also the receiver's "weights" and
-        "fiedler". An attack without needs tells all receivers the same.
+        "fiedler". An attack without needs sends all receivers the same vector.
         """
-        self._against, self._step = aggregator, step
+        self._aggregator, self._step_method = aggregator, step
         if self.learner is not None:
             return []
-        known = parse_attack(self.attack, own=self._gossips).accepts if self._gossips else frozenset()
-        fitted = ["weights"] if known & {"weights", "against"} else []
-        return ["vectors", *fitted, *known & {"fiedler"}]
+        accepted = parse_attack(self.attack, own=self._is_gossip).accepts if self._is_gossip else frozenset()
+        needs_weights = ["weights"] if accepted & {"weights", "against"} else []
+        return ["vectors", *needs_weights, *accepted & {"fiedler"}]
 
     @property
     def steady(self) -> bool:
         """Whether equal attackers that see the same vectors make the same rows."""
-        return self.learner is None and "round" not in parse_attack(self.attack, own=self._gossips).accepts
+        return self.learner is None and "round" not in parse_attack(self.attack, own=self._is_gossip).accepts
 
     @property
-    def _gossips(self) -> bool:
-        return self._step == "half_step"
+    def _is_gossip(self) -> bool:
+        return self._step_method == "half_step"
 
     def byzantine_gradient(self, x: Tensor, y: Tensor, honest_grads: Sequence[Tensor] | None = None) -> Tensor:
         """Return the attack (d,) that is made from these honest vectors alone."""
-        made = self.lie(list(honest_grads or ()), 0, 1)
-        if made is None:
+        vector = self.lie(list(honest_grads or ()), 0, 1)
+        if vector is None:
             raise FederationError("an attack needs at least one honest vector, or a learner of its own")
-        return made
+        return vector
 
     def lie(
         self, honest: Sequence[Tensor], place: int, f: int, about: Mapping[str, Sequence[float]] | None = None
@@ -208,28 +206,28 @@ class AttackNode(ByzantineNode):
         the receiver's own half step comes first.
         """
         if self.learner is not None:
-            honest, place, f = [getattr(self.learner, self._step)()], 0, 1
+            honest, place, f = [getattr(self.learner, self._step_method)()], 0, 1
         if not honest:
             return None
         rows = self.lies(honest, f, about)
-        lie: Tensor = rows[place if len(rows) > place else 0]
-        return lie
+        vector: Tensor = rows[place if len(rows) > place else 0]
+        return vector
 
     def lies(self, honest: Sequence[Tensor], f: int, about: Mapping[str, Sequence[float]] | None = None) -> Any:
         """Return the f rows of the attack; see `lie`."""
-        operator, about = parse_attack(self.attack, f, own=self._gossips), about or {}
+        operator, about = parse_attack(self.attack, f, own=self._is_gossip), about or {}
         extras: dict[str, Any] = {"own": list(honest)[:f]} if operator.knowledge != "omniscient" else {}
         if "round" in operator.accepts:
-            extras["round"] = self._lies  # new noise each time
-            self._lies += 1
+            extras["round"] = self._attack_calls  # new noise each time
+            self._attack_calls += 1
         extras |= {name: about[name] for name in about if name in operator.accepts}
-        if self._gossips and self.learner is not None and "received" in operator.accepts:
-            extras["received"] = self.learner.get_parameters()  # a boost is one of the change, not of the whole model
-        if "against" in operator.accepts and self._against:
-            extras["against"] = self._against
-            if "weights" in about and "weights" in parse(self._against).accepts:
-                theirs = [(1 - sum(about["weights"])) / operator.f] * operator.f
-                extras["against_state"] = {"weights": [*about["weights"], *theirs]}
+        if self._is_gossip and self.learner is not None and "received" in operator.accepts:
+            extras["received"] = self.learner.get_parameters()  # a boost scales the change, not the whole model
+        if "against" in operator.accepts and self._aggregator:
+            extras["against"] = self._aggregator
+            if "weights" in about and "weights" in parse(self._aggregator).accepts:
+                own_weights = [(1 - sum(about["weights"])) / operator.f] * operator.f
+                extras["against_state"] = {"weights": [*about["weights"], *own_weights]}
         return operator(list(honest), **extras)
 
     half_lie = lie
@@ -253,12 +251,12 @@ class AttackNode(ByzantineNode):
 
     def state(self) -> dict[str, Any]:
         """Return the state from which the node can continue."""
-        return super().state() | {"lies": self._lies}
+        return super().state() | {"lies": self._attack_calls}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a state that `state` returned."""
         super().load_state(state)
-        self._lies = state["lies"]
+        self._attack_calls = state["lies"]
 
 
 class PoisonedNode(AttackNode):
@@ -270,7 +268,7 @@ class PoisonedNode(AttackNode):
     """
 
     def __init__(self, learner: HonestNode) -> None:
-        super().__init__("mimic", learner)  # of the one vector that it knows, its learner's
+        super().__init__("mimic", learner)  # it copies the only vector that it knows, its learner's
 
 
 class LearnerNode(HonestNode):
@@ -311,12 +309,12 @@ class LearnerNode(HonestNode):
             raise SpecError(f"worker_momentum must be >= 0 and < 1, got {worker_momentum!r}")
         self._worker_momentum = worker_momentum
         self.together: Together | None = None
-        """The learners in this process with which it computes its steps, if it shall."""
+        """The learners in this process with which it computes its steps in one batch; None to compute alone."""
         self._server_step = OptimizerStep(server_lr, server_momentum)
         self._server_velocity: Tensor | None = None
 
     def samples(self) -> float:
-        """Return the number of samples in its data; 1 if the data does not tell it."""
+        """Return the number of samples in its data; 1 if that is unknown."""
         return float(self.learner.batches.samples or 1)
 
     def next_batch(self) -> Any:
@@ -409,11 +407,11 @@ class LearnerNode(HonestNode):
 
     def evaluate(self) -> dict[str, float]:
         """Return the metrics on the test data, the score on the validation data, and an attack's success."""
-        return self._evaluate(brief=False)
+        return self._compute_metrics(brief=False)
 
     def evaluate_briefly(self) -> dict[str, float]:
         """Return the same as `evaluate` in less time: without recalls, and without AUC unless it is the score."""
-        return self._evaluate(brief=True)
+        return self._compute_metrics(brief=True)
 
     def evaluate_site(self) -> dict[str, float]:
         """Return the metrics on `site_test` and the number of its "samples"; nothing without such samples."""
@@ -421,7 +419,7 @@ class LearnerNode(HonestNode):
             return {}
         return {SAMPLES: samples, **self.learner.evaluate(self.site_test)}
 
-    def _evaluate(self, brief: bool) -> dict[str, float]:
+    def _compute_metrics(self, brief: bool) -> dict[str, float]:
         metrics = {} if self.test is None else self.learner.evaluate(self.test, brief=brief)
         if self.validation is not None:
             score = self.learner.task.score_name
@@ -440,8 +438,8 @@ class LearnerNode(HonestNode):
 
         Raises ModelError and DataError, as a `Learner` does.
         """
-        velocity, like = state.get("server_velocity"), self.learner.model.get()
-        if velocity is not None and not (isinstance(velocity, Tensor) and velocity.shape == like.shape):
-            raise ModelError(f"the state's server_velocity is not one of the model's {len(like)} numbers")
+        velocity, model = state.get("server_velocity"), self.learner.model.get()
+        if velocity is not None and not (isinstance(velocity, Tensor) and velocity.shape == model.shape):
+            raise ModelError(f"invalid server_velocity in the state: expected the model's {len(model)} numbers")
         self.learner.load_state({name: value for name, value in state.items() if name != "server_velocity"})
-        self._server_velocity = None if velocity is None else velocity.to(like, copy=True)
+        self._server_velocity = None if velocity is None else velocity.to(model, copy=True)

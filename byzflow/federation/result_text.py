@@ -43,13 +43,13 @@ def format_metric(name: str, value: float) -> str:
 
 def format_metrics(metrics: Mapping[str, float]) -> str:
     """Return metrics as one line, of many recalls only the lowest."""
-    shown = without_recalls(metrics) | _lowest_recalls(metrics)
+    shown = without_recalls(metrics) | _select_lowest_recalls(metrics)
     return ", ".join(f"{name} {format_metric(name, value)}" for name, value in shown.items())
 
 
 def recall_lines(metrics: Mapping[str, float]) -> list[str]:
     """Return a line with the recall of each class, and a hint if the accuracy hides that rare classes are missed."""
-    recalls = _lowest_recalls(metrics)
+    recalls = _select_lowest_recalls(metrics)
     if not recalls:
         return []
     classes = sum(name.startswith(RECALL) for name in metrics)
@@ -57,8 +57,8 @@ def recall_lines(metrics: Mapping[str, float]) -> list[str]:
     lines = [f"{title}: " + ", ".join(f'"{name[len(RECALL) :]}" {value:.4g}' for name, value in recalls.items())]
     if hides_rare_classes(metrics):
         worst = min(recalls, key=recalls.__getitem__)
-        found = f'the model finds {recalls[worst]:.0%} of class "{worst[len(RECALL) :]}"'
-        lines.append(f"{found}, which accuracy hides: give it more weight by training.class_weights")
+        finding = f'the model finds {recalls[worst]:.0%} of class "{worst[len(RECALL) :]}"'
+        lines.append(f"{finding}, which accuracy hides: give it more weight by training.class_weights")
     return lines
 
 
@@ -82,7 +82,7 @@ def site_table(sites: Mapping[str, Mapping[str, float]]) -> list[str]:
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows] if sites else []
 
 
-def _lowest_recalls(metrics: Mapping[str, float]) -> dict[str, float]:
+def _select_lowest_recalls(metrics: Mapping[str, float]) -> dict[str, float]:
     recalls = {name: value for name, value in metrics.items() if name.startswith(RECALL)}
     names = recalls if len(recalls) <= MAX_RECALLS else sorted(recalls, key=recalls.__getitem__)[:MAX_RECALLS]
     return {name: recalls[name] for name in names}

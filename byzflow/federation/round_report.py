@@ -22,17 +22,17 @@ import torch
 
 from byzflow.common import formats
 from byzflow.common.metric_names import of_site, without_recalls
+from byzflow.common.name_lists import join_names
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.network.messages import NodeId
-from byzflow.federation.rounds.aggregation import NOT_FINITE, Outcome, fits
+from byzflow.federation.rounds.aggregation import NOT_FINITE, Outcome, is_valid_vector
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.ledger import INPUTS, Ledger
 from byzflow.operators import Operator
 
 log = getLogger("byzflow")
-NAMES = 10  # nodes that are away or missing, and that a line tells
-SHOWN = 32
-"""Nodes of a graph up to which a report has the weights of each one."""
+NAMES = 10  # away or missing nodes in one line
+MAX_NODES_WITH_WEIGHTS = 32  # in a larger graph, a report lacks the weights of each single node
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class RoundReport:
     refused: Mapping[NodeId, Mapping[str, int]] = field(default_factory=dict)
     """The number of messages that were refused in this round, by sender and reason."""
     moved: Mapping[NodeId, Mapping[NodeId, float]] = field(default_factory=dict)
-    """The weights that each honest node gave, in a graph of at most SHOWN nodes, if the aggregator has weights."""
+    """The weights that each honest node gave, in a graph of at most 32 nodes, if the aggregator has weights."""
     apart: float | None = None
     """The mean distance of the honest models from their mean, in evaluated rounds without a server."""
     byzantine: tuple[NodeId, ...] = ()
@@ -97,21 +97,23 @@ class RoundReport:
         **more: Any,
     ) -> Self:
         """Return the report of a round from the events of its nodes, without the aggregations of Byzantine ones."""
-        by_node = {each.node: each.outcome for each in told if each.outcome is not None and each.node not in byzantine}
-        outcomes = [each.outcome for each in told if each.outcome is not None and each.node not in byzantine]
-        alone = 1 < len(by_node) <= SHOWN and "" not in by_node  # that is one outcome for many nodes, in lock-step
+        honest = [(event.node, event.outcome) for event in told if event.outcome and event.node not in byzantine]
+        by_node, outcomes = dict(honest), [outcome for _, outcome in honest]
+        is_per_node = 1 < len(by_node) <= MAX_NODES_WITH_WEIGHTS and "" not in by_node  # "": many nodes, in lock-step
         return cls(
             number,
             seconds,
             connected,
-            weights=outcomes[0].weights if len(outcomes) == 1 else _means(outcomes),
+            weights=outcomes[0].weights if len(outcomes) == 1 else _average_weights(outcomes),
             rejected={sender: why for outcome in outcomes for sender, why in outcome.rejected.items()},
             missing=tuple(sorted({sender for outcome in outcomes for sender in outcome.missing}, key=in_order)),
-            errors={each.node: each.error for each in told if each.error},
+            errors={event.node: event.error for event in told if event.error},
             problem=next((outcome.problem for outcome in outcomes if outcome.problem), ""),
             votes=max((outcome.votes for outcome in outcomes), default=0),
-            moved={node: o.weights for node, o in by_node.items() if o.weights} if alone else {},
-            apart=_apart([outcome.value for outcome in by_node.values()]) if more.get("metrics") else None,
+            moved={node: o.weights for node, o in by_node.items() if o.weights} if is_per_node else {},
+            apart=_compute_consensus_distance([outcome.value for outcome in by_node.values()])
+            if more.get("metrics")
+            else None,
             byzantine=tuple(byzantine),
             time=datetime.now(UTC).isoformat(timespec="seconds"),
             **more,
@@ -138,28 +140,25 @@ class RoundReport:
         An attack or an honest node that raises does, and a round without a step. A model that left the range of its
         numbers does not: that is a result.
         """
-        told = {**self.rejected, **self.errors}
-        if any(NOT_FINITE in why for node, why in told.items() if node not in byzantine):
+        reasons = {**self.rejected, **self.errors}
+        if any(NOT_FINITE in why for node, why in reasons.items() if node not in byzantine):
             return ""
-        found = next((f"node {node} failed: {why}" for node, why in self.errors.items()), self.problem)
-        return found and f"round {self.round + 1}: {found}"
+        fault = next((f"node {node} failed: {why}" for node, why in self.errors.items()), self.problem)
+        return fault and f"round {self.round + 1}: {fault}"
 
     def line(self) -> str:
         """Return the round as one line of text."""
-        parts = [
-            f"round {self.round + 1}",
-            *(f"{name} {value:.4g}" for name, value in without_recalls(self.metrics).items()),
-        ]
+        parts = [f"round {self.round + 1}"]
+        parts += [f"{name} {value:.4g}" for name, value in without_recalls(self.metrics).items()]
         parts += [f"medians of {len(self.sites)} sites"] if self.from_sites and self.metrics else []
         parts += [] if self.virtual_seconds is None else [f"{self.virtual_seconds:.4g} virtual s"]
         parts.append(f"{len(self.connected)} connected")
-        parts += [f"{who} rejected: {why}" for who, why in self.rejected.items()]
-        parts += [f"{who} failed: {why}" for who, why in self.errors.items()]
-        parts += [f"{who} {what}" for who, what in self.events.items()]
-        for what, nodes in (("away", self.away), ("missing", self.missing)):
-            told = [f"{who} ({self.absent[who]})" if who in self.absent else f"{who}" for who in nodes]
-            more = f" and {len(told) - NAMES} more" if len(told) > NAMES else ""
-            parts += [f"{what}: {', '.join(told[:NAMES])}{more}"] if told else []
+        parts += [f"{node} rejected: {reason}" for node, reason in self.rejected.items()]
+        parts += [f"{node} failed: {error}" for node, error in self.errors.items()]
+        parts += [f"{node} {event}" for node, event in self.events.items()]
+        for label, nodes in (("away", self.away), ("missing", self.missing)):
+            names = [f"{node} ({self.absent[node]})" if node in self.absent else f"{node}" for node in nodes]
+            parts += [f"{label}: {join_names(names, NAMES)}"] if names else []
         if len(self.digests) > 1:
             parts.append("models differ")
         if self.votes:
@@ -169,16 +168,15 @@ class RoundReport:
         return " | ".join(parts)
 
 
-def _means(outcomes: Iterable[Outcome]) -> dict[NodeId, float]:
-    """Return the mean weight of each sender, over the nodes that heard it."""
+def _average_weights(outcomes: Iterable[Outcome]) -> dict[NodeId, float]:
     total: dict[NodeId, float] = defaultdict(float)
-    heard: dict[NodeId, float] = defaultdict(float)
+    receivers: dict[NodeId, float] = defaultdict(float)
     for outcome in outcomes:
         for sender, weight in outcome.weights.items():
             count = outcome.receivers.get(sender, 1)
             total[sender] += count * weight
-            heard[sender] += count
-    return {sender: total[sender] / heard[sender] for sender in total}
+            receivers[sender] += count
+    return {sender: total[sender] / receivers[sender] for sender in total}
 
 
 def in_order(node: NodeId) -> tuple[bool, NodeId]:
@@ -186,14 +184,14 @@ def in_order(node: NodeId) -> tuple[bool, NodeId]:
     return isinstance(node, str), node
 
 
-def _apart(models: Sequence[Any]) -> float | None:
+def _compute_consensus_distance(models: Sequence[Any]) -> float | None:
     """Return the mean distance of models from their mean; None for fewer than two, or if they are not alike."""
-    if len(models) < 2 or not all(fits(model, models[0]) for model in models):
+    if len(models) < 2 or not all(is_valid_vector(model, models[0]) for model in models):
         return None
-    middle = torch.zeros(models[0].shape, dtype=torch.float64)
+    mean = torch.zeros(models[0].shape, dtype=torch.float64)
     for model in models:
-        middle += model.cpu() / len(models)
-    return fmean(float((model.cpu() - middle).norm()) for model in models)
+        mean += model.cpu() / len(models)
+    return fmean(float((model.cpu() - mean).norm()) for model in models)
 
 
 Sink = Callable[[RoundReport], None]
@@ -243,40 +241,38 @@ class Ledgers:
         self._open: dict[NodeId, Ledger] = {}
 
     def file(self, node: NodeId) -> Path:
-        """Return the path of a node's ledger."""
         return self.folder / f"{quote(str(node), safe='')}.jsonl"
 
     def check_unused(self) -> None:
         """Raise FederationError if there are rounds of an earlier run, because a ledger holds each round once."""
         for file in map(self.file, self.nodes):
             if file.exists() and file.stat().st_size:
-                raise FederationError(f"{file} holds rounds of an earlier run: resume that one, or take another folder")
+                raise FederationError(f"{file} holds rounds of an earlier run: resume that one, or use another folder")
 
     def rewind(self, done: int) -> None:
         """Keep only the first `done` rounds of an earlier run, after which this run continues."""
         for node in self.nodes:
             if self.file(node).exists():
-                self.of_node(node).rewind(done)
+                self.open_ledger(node).rewind(done)
 
-    def of_node(self, node: NodeId) -> Ledger:
+    def open_ledger(self, node: NodeId) -> Ledger:
         """Return the ledger of a node; the first call opens it."""
         if node not in self._open:
             self._open[node] = Ledger(self.file(node), str(node), self.folder / INPUTS)
         return self._open[node]
 
     def close(self) -> None:
-        """Close all ledgers."""
         for ledger in self._open.values():
             ledger.close()
         self._open.clear()
 
 
-def check_recordable(rule: Operator) -> None:
+def check_recordable(operator: Operator) -> None:
     """Raise FederationError for an aggregator whose rounds cannot be computed one by one."""
-    if rule.vector_names:
+    if operator.vector_names:
         raise FederationError(
-            f"{rule} remembers {', '.join(sorted(rule.vector_names))} from round to round, so a ledger's "
-            "rounds could not be checked one by one: leave ledger out, or take a rule without a memory"
+            f"{operator} remembers {', '.join(sorted(operator.vector_names))} from round to round, so a ledger's "
+            "rounds could not be checked one by one: remove ledger, or use an aggregator without a memory"
         )
 
 
@@ -319,21 +315,21 @@ class RoundFile:
         self.check(path)
         self._settings = dict(settings or {})
         table = Path(path).suffix.lower() == ".csv"
-        self.path, self._full = Path(path), False
-        self._file = _opened(self.path, done, _csv_round if table else _json_round)
+        self.path, self._write_failed = Path(path), False
+        self._file = _open_for_append(self.path, done, _parse_csv_round if table else _parse_json_round)
         columns = ("round", "seconds", *COUNTS, *metrics, "time")
         if table and self._file.tell():  # an earlier release, or other metrics, made the file's columns
-            with Path(path).open(encoding="utf-8", newline="") as begun:
-                rows = csv.DictReader(begun)
+            with Path(path).open(encoding="utf-8", newline="") as existing:
+                rows = csv.DictReader(existing)
                 columns = tuple(rows.fieldnames or ())
                 extend = extend and not any(row.get("loss") or row.get("accuracy") for row in rows)
         self._extend = extend and self.path.is_file()
         self._columns = columns if table else None
         if table and not self._file.tell():
             try:
-                self._append(",".join(columns))
+                self._append_line(",".join(columns))
             except OSError as error:
-                raise _unwritable(self.path, error) from None
+                raise _make_write_error(self.path, error) from None
 
     @staticmethod
     def check(path: str | Path) -> None:
@@ -344,7 +340,7 @@ class RoundFile:
     def __call__(self, report: RoundReport) -> None:
         """Write the round at once, so that it is saved if the next round fails.
 
-        On a full disk, the file lacks the round, a warning tells it, and the run goes on.
+        On a full disk, the file lacks the round, a warning is logged, and the run goes on.
         """
         if self._columns is None:
             more = {"settings": self._settings} if self._settings and not self._file.tell() else {}
@@ -358,14 +354,14 @@ class RoundFile:
             writer.writerow(metrics_of(report) | {"time": report.time})
             line = row.getvalue()
         try:
-            self._append(line)
+            self._append_line(line)
         except OSError as error:
-            if not self._full:
+            if not self._write_failed:
                 why = error.strerror or error
                 log.warning("%s lacks round %d and later ones: %s; the run goes on", self.path, report.round + 1, why)
-            self._full = True
+            self._write_failed = True
         else:
-            self._full = False
+            self._write_failed = False
 
     def _add_columns(self, names: Sequence[str]) -> None:
         """Replace the table by one with these further columns, up to MAX_COLUMNS. On a full disk it stays as it is."""
@@ -392,12 +388,12 @@ class RoundFile:
         else:
             self._columns = (*self._columns, *names)
 
-    def _append(self, line: str) -> None:
+    def _append_line(self, line: str) -> None:
         """Append a whole line, or raise OSError and append nothing."""
-        end, left = self._file.seek(0, SEEK_END), memoryview(f"{line}\n".encode())
+        end, remaining = self._file.seek(0, SEEK_END), memoryview(f"{line}\n".encode())
         try:
-            while left:
-                left = left[self._file.write(left) :]
+            while remaining:
+                remaining = remaining[self._file.write(remaining) :]
         except OSError:
             with suppress(OSError):
                 self._file.truncate(end)
@@ -408,32 +404,30 @@ class RoundFile:
         self._file.close()
 
 
-def _opened(path: Path, done: int, round_of: Callable[[bytes], int]) -> FileIO:
+def _open_for_append(path: Path, done: int, parse_round: Callable[[bytes], int]) -> FileIO:
     """Return the file, open for appending. It keeps only the complete lines of rounds before `done`."""
     try:
         if done and path.exists():
             with path.open("rb+") as file:
-                file.truncate(
-                    sum(map(len, takewhile(lambda line: line.endswith(b"\n") and round_of(line) < done, file)))
-                )
+                lines = takewhile(lambda line: line.endswith(b"\n") and parse_round(line) < done, file)
+                file.truncate(sum(map(len, lines)))
         return path.open("ab" if done else "wb", buffering=0)  # a buffer would keep what a full disk does not take
     except OSError as error:
-        raise _unwritable(path, error) from None
+        raise _make_write_error(path, error) from None
     except (ValueError, KeyError, TypeError, msgspec.MsgspecError):
-        raise SpecError(f"{path} holds something else than the rounds of a run: take another file") from None
+        raise SpecError(f"{path} holds something else than the rounds of a run: use another file") from None
 
 
-def _unwritable(path: Path, error: OSError) -> SpecError:
+def _make_write_error(path: Path, error: OSError) -> SpecError:
     return SpecError(f"{path} cannot be written: {error.strerror or error}")
 
 
-def _csv_round(line: bytes) -> int:
+def _parse_csv_round(line: bytes) -> int:
     """Return the round, from 0, of a line of a table; -1 for the header."""
     first = line.partition(b",")[0]
     return -1 if first == b"round" else int(first) - 1
 
 
-def _json_round(line: bytes) -> int:
-    """Return the round, from 0, of a line of JSON."""
+def _parse_json_round(line: bytes) -> int:
     formats.check_line("metrics.file", line, formats.ROUNDS)
     return int(msgspec.json.decode(line)["round"])

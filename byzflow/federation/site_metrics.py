@@ -19,7 +19,7 @@ SAMPLES = "samples"
 MAX_SITES = 100
 """With more nodes, a run has no metrics of single sites."""
 MAX_VALUE = 1e30
-NEAR_ZERO = 0.25
+NEAR_ZERO_FRACTION = 0.25
 """A weight is near 0 below this part of the weight that the node would have in the mean."""
 MIN_WEIGHT_ROUNDS = 10
 IGNORED_HINT = "its updates differ from the others': check its data and labels, or it may be malicious"
@@ -28,13 +28,12 @@ SiteMetrics = Mapping[NodeId, Mapping[str, float]]
 
 def encode_metrics(metrics: Mapping[str, float], names: Collection[str]) -> list[float | None]:
     """Return the values of these names for a message; None for one that is missing or out of range."""
-    return [float(metrics[name]) if _is_valid(name, metrics.get(name)) else None for name in names]
+    return [float(metrics[name]) if _is_valid_metric(name, metrics.get(name)) else None for name in names]
 
 
-def _is_valid(name: str, value: Any) -> bool:
-    low, high = (
-        (-MAX_VALUE, 1) if name == "r2" else (0, 1) if is_share(name) else (0, 1e12 if name == SAMPLES else MAX_VALUE)
-    )
+def _is_valid_metric(name: str, value: Any) -> bool:
+    low = -MAX_VALUE if name == "r2" else 0
+    high = 1 if name == "r2" or is_share(name) else 1e12 if name == SAMPLES else MAX_VALUE
     return isinstance(value, int | float) and not isinstance(value, bool) and low <= value <= high
 
 
@@ -58,27 +57,28 @@ class SiteInbox:
         if not isinstance(values, list) or len(values) != len(self.names):
             return "malformed metrics"
         pairs = zip(self.names, values, strict=True)
-        return None if all(value is None or _is_valid(name, value) for name, value in pairs) else "metrics out of range"
+        is_valid = all(value is None or _is_valid_metric(name, value) for name, value in pairs)
+        return None if is_valid else "metrics out of range"
 
-    def put(self, node: NodeId, done: int, values: list[float | None] | None) -> None:
+    def put(self, node: NodeId, rounds_done: int, values: list[float | None] | None) -> None:
         """Keep a valid message, unless the report of its round is made. None says that the node will send none."""
         if values is None or not self.names:
             self._late.add(node)
             return
-        if done > self._taken:
-            self._claims.setdefault(done, {}).setdefault(node, values)
-        if done >= self._taken:
+        if rounds_done > self._taken:
+            self._claims.setdefault(rounds_done, {}).setdefault(node, values)
+        if rounds_done >= self._taken:
             self._late.discard(node)
 
-    def find_pending_sites(self, done: int, nodes: Collection[NodeId]) -> set[NodeId]:
+    def find_pending_sites(self, rounds_done: int, nodes: Collection[NodeId]) -> set[NodeId]:
         """Return the nodes that have not reported yet, except those whose last report is still missing."""
-        return {*nodes} - self._claims.get(done, {}).keys() - self._late
+        return {*nodes} - self._claims.get(rounds_done, {}).keys() - self._late
 
-    def take(self, done: int, nodes: Collection[NodeId]) -> dict[NodeId, dict[str, float]]:
+    def take(self, rounds_done: int, nodes: Collection[NodeId]) -> dict[NodeId, dict[str, float]]:
         """Return the metrics of the nodes that have some, and forget them and all earlier ones."""
-        self._late |= self.find_pending_sites(done, nodes)
-        claims, self._taken = self._claims.get(done, {}), done
-        self._claims = {later: values for later, values in self._claims.items() if later > done}
+        self._late |= self.find_pending_sites(rounds_done, nodes)
+        claims, self._taken = self._claims.get(rounds_done, {}), rounds_done
+        self._claims = {later: values for later, values in self._claims.items() if later > rounds_done}
         sites = {
             node: {name: value for name, value in zip(self.names, claims[node], strict=True) if value is not None}
             for node in sorted(claims, key=lambda node: (isinstance(node, str), node))
@@ -102,18 +102,16 @@ def is_improvement(sites: SiteMetrics, best: SiteMetrics, name: str, f: int) -> 
     mean. So f sites can neither accept a round that helps no honest site, nor reject one that helps them all. Medians
     of two rounds would allow both, as far as honest sites differ from each other.
     """
-    now, before = (
-        {
-            node: merit(name, metrics[name])
-            for node, metrics in each.items()
-            if math.isfinite(metrics.get(name, math.nan))
-        }
-        for each in (sites, best)
-    )
+    now, before = _compute_merits(sites, name), _compute_merits(best, name)
     if not before:
         return len(now) > 2 * f
     gains = sorted(now[node] - before[node] for node in now.keys() & before.keys())
     return len(gains) > 2 * f and fmean(gains[f : len(gains) - f]) > 0
+
+
+def _compute_merits(sites: SiteMetrics, name: str) -> dict[NodeId, float]:
+    values = {node: metrics.get(name, math.nan) for node, metrics in sites.items()}
+    return {node: merit(name, value) for node, value in values.items() if math.isfinite(value)}
 
 
 class WeightTracker:
@@ -145,9 +143,9 @@ class WeightTracker:
             if selects:
                 near_zero = len(sums) == sums.maxlen and share <= 0
             else:
-                near_zero = rounds >= MIN_WEIGHT_ROUNDS and share < NEAR_ZERO * expected
+                near_zero = rounds >= MIN_WEIGHT_ROUNDS and share < NEAR_ZERO_FRACTION * expected
             if near_zero:
                 self.ignored[node] = f"weight {share:.2g} in its last {rounds} rounds, instead of {expected:.2g}"
-            elif share > 2 * NEAR_ZERO * expected:  # a node at the limit is not told again and again
+            elif share > 2 * NEAR_ZERO_FRACTION * expected:  # a node at the limit is not reported again and again
                 self.ignored.pop(node, None)
         return [node for node in self.ignored if node not in before]

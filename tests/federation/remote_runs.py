@@ -17,7 +17,8 @@ from byzflow.config import schemas
 from byzflow.config.config import Config
 from byzflow.config.deployment import deploy
 from byzflow.config.typed_file import typed
-from byzflow.federation.processes.node_process import Deployment, Outcome
+from byzflow.federation.processes.deployment import Deployment
+from byzflow.federation.processes.node_process import Outcome
 from byzflow.federation.processes.process_roles import Server, Worker
 from byzflow.federation.round_report import RoundReport, Sink
 from byzflow.transport.keys import Keys

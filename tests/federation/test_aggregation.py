@@ -21,7 +21,7 @@ def heard(*rows: list[float] | object, missing: tuple[int, ...] = ()) -> Heard:
     return Heard(values, missing)
 
 
-def test_what_does_not_fit_is_rejected_by_name() -> None:
+def test_invalid_vectors_are_rejected_with_their_sender() -> None:
     rows = heard(
         [1.0, 1.0], [2.0, 2.0], [3.0, 3.0], [9.0], "words", [float("nan"), 0.0], torch.ones(2, dtype=torch.int64)
     )
@@ -37,7 +37,7 @@ def test_what_does_not_fit_is_rejected_by_name() -> None:
     assert outcome.weights[5] == 0
 
 
-def test_the_own_row_is_the_first_and_the_measure() -> None:
+def test_the_own_row_comes_first_and_sets_the_length() -> None:
     outcome = made("mean", own=True).aggregate(heard([3.0, 3.0], [1.0], [2.0]), own=("me", torch.tensor([1.0, 1.0])))
     assert outcome.value.tolist() == [2.0, 2.0]
     assert set(outcome.rejected) == {1, 2}
@@ -58,14 +58,14 @@ def test_too_few_rows_are_no_step_and_no_error() -> None:
     assert "no vector of this round" in made("mean").aggregate(heard()).problem
 
 
-def test_another_width_of_numbers_is_no_lie() -> None:
+def test_another_float_dtype_is_converted_and_not_rejected() -> None:
     rows = Heard({0: torch.ones(2), 1: torch.ones(2).double(), 2: torch.ones(2).half(), 3: torch.ones(2)})
     outcome = made("median", 1).aggregate(rows)
     assert outcome.value.dtype == torch.float32
     assert not outcome.rejected
 
 
-def test_malicious_nodes_alone_do_not_say_what_a_vector_looks_like() -> None:
+def test_f_nodes_alone_cannot_set_the_vector_length() -> None:
     outcome = made("median", 2).aggregate(heard([9.0], [9.0], [1.0, 2.0], missing=(3, 4, 5)))
     assert outcome.value is None
     assert "no more than f=2 nodes sent" in outcome.rejected[0]
@@ -88,7 +88,7 @@ def test_a_rule_with_a_memory_keeps_it_by_node() -> None:
     assert 0 < first < second <= 4
 
 
-def test_colluders_have_no_vote_on_what_a_vector_looks_like_once_there_was_one() -> None:
+def test_colluders_cannot_change_the_vector_length_after_the_first_result() -> None:
     aggregator = made("median")
     aggregator.aggregate(heard([1.0, 2.0], [1.0, 2.0], [1.0, 2.0]))
     outcome = aggregator.aggregate(heard([1.0, 2.0], [9.0], [9.0]))
@@ -96,7 +96,7 @@ def test_colluders_have_no_vote_on_what_a_vector_looks_like_once_there_was_one()
     assert set(outcome.rejected) == {1, 2}
 
 
-def test_silence_leaves_f_whole_where_the_own_row_stands_for_the_silent() -> None:
+def test_f_stays_when_the_own_row_replaces_silent_nodes() -> None:
     """Two liars, and an honest neighbour that is late: with a smaller f they would have the result."""
     me, liars = ("me", torch.tensor([1.0])), {8: torch.tensor([1e6]), 9: torch.tensor([1e6])}
     for late in ((1,), (1, 2)):
@@ -123,7 +123,7 @@ def test_a_rule_with_mixing_weights_gives_the_silent_ones_weight_to_the_own_row(
         assert sum(silent.weights.values()) == pytest.approx(1)
 
 
-def test_an_own_row_that_is_not_finite_is_no_liar() -> None:
+def test_a_non_finite_own_row_does_not_count_towards_f() -> None:
     me = ("me", torch.tensor([float("nan")]))
     outcome = made("trimmed_mean", 1, own=True).aggregate(heard([1.0], [2.0], [1e6]), me)
     assert outcome.value.item() == 2.0
@@ -135,7 +135,7 @@ def test_an_own_row_that_is_not_finite_is_no_liar() -> None:
 
 
 @pytest.mark.parametrize("odd", [torch.zeros(1).to_sparse(), torch.ones(1, device="meta")])
-def test_a_vector_that_is_stored_otherwise_costs_its_sender_alone(odd: torch.Tensor) -> None:
+def test_a_vector_with_another_layout_rejects_only_its_sender(odd: torch.Tensor) -> None:
     for own in (None, ("me", torch.tensor([2.0]))):
         outcome = made("trimmed_mean", 1, own=True).aggregate(heard([1.0], [2.0], [3.0], odd), own)
         assert outcome.value.item() == 2.0
@@ -153,7 +153,7 @@ def test_a_memory_forgets_nodes_that_left_long_ago() -> None:
     assert set(kept) == set(range(480, 500))  # those that are there, and as many that were there last
 
 
-def test_layers_that_an_aggregator_cannot_see_are_told_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_layerwise_aggregator_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(3):
         NodeAggregator(aggregator_for("arc | layerwise(rule=caf)", f=7))
     assert caplog.text.count("sees one layer") == 1

@@ -21,7 +21,7 @@ from byzflow.learning.models import make_model
 from tests.federation.mortal import Mortal
 
 
-def test_what_was_saved_comes_back(tmp_path):
+def test_a_saved_state_loads_unchanged(tmp_path):
     file = tmp_path / "sub" / "state.safetensors"
     state = {
         "node": {"vector": torch.randn(5), "buffer/mean": torch.tensor(3, dtype=torch.int64), "position": 2**70},
@@ -55,13 +55,13 @@ def test_what_was_saved_comes_back(tmp_path):
 
 
 @pytest.mark.parametrize("value", [object(), [1, 2], {3: 1}, {"$tensor": 1}])
-def test_what_cannot_be_saved_is_named(tmp_path, value):
+def test_the_error_names_a_value_that_cannot_be_saved(tmp_path, value):
     with pytest.raises(CheckpointError, match="here"):
         save(tmp_path / "state", {"here": value})
     assert not list(tmp_path.iterdir())
 
 
-def test_a_mapping_in_itself_ends(tmp_path):
+def test_saving_a_recursive_mapping_raises(tmp_path):
     state: dict = {}
     state["again"] = state
     with pytest.raises(CheckpointError, match="deep"):
@@ -161,13 +161,13 @@ def learners() -> list:
 
 @pytest.mark.parametrize("graph", ["star", "ring", "random_matchings"])
 @pytest.mark.parametrize("defence", ["momentum | centered_clipping(tau=1)", "median"])
-def test_three_rounds_and_three_after_a_break_are_six(tmp_path, graph, defence):
+def test_a_resumed_run_equals_an_uninterrupted_one(tmp_path, graph, defence):
     def end(federation):
         return [node.state() for node in map(federation.__getitem__, range(5))]
 
     whole = Federation(learners(), graph, defence)
     history = whole.train(6)
-    assert any(whole._lifecycle.memory().values()) == ("momentum" in defence)
+    assert any(whole._lifecycle.get_aggregator_states().values()) == ("momentum" in defence)
     Federation(learners(), graph, defence, checkpoint=Checkpoint(tmp_path)).train(3)
     later = Federation(learners(), graph, defence, checkpoint=Checkpoint(tmp_path, every=2, resume=True))
     assert later.train(3).metric("loss") == history.metric("loss")
@@ -202,7 +202,7 @@ def test_a_checkpoint_of_something_else_is_refused(tmp_path):
     for nodes, graph, defence, seed, why in [
         (3, "ring", "mean", 0, "aggregator 'median"),
         (3, "ring", "median", 1, "seed 0"),
-        (4, "ring", "median", 0, "other nodes: 3"),
+        (4, "ring", "median", 0, "other node ids.*: 3"),
         (3, [(0, 1), (1, 2)], "median", 0, "another graph"),
     ]:
         federation = Federation(
@@ -292,7 +292,7 @@ memory.save(sys.argv[1], {"x": torch.zeros(1000)})
 
 
 @pytest.mark.slow
-def test_what_a_killed_process_left_is_gone_after_the_next_checkpoint(tmp_path):
+def test_the_next_checkpoint_removes_files_of_a_killed_process(tmp_path):
     """Each kill left a file of full size for ever."""
     file = tmp_path / "state"
     for _ in range(2):
@@ -302,7 +302,7 @@ def test_what_a_killed_process_left_is_gone_after_the_next_checkpoint(tmp_path):
     assert [each.name for each in tmp_path.iterdir()] == ["state"]
 
 
-def test_a_file_without_what_a_run_needs_is_named(tmp_path):
+def test_the_error_names_an_incomplete_checkpoint(tmp_path):
     Federation([Mortal(0), Mortal(1), Mortal(2)], "ring", "median", checkpoint=Checkpoint(tmp_path)).train(1)
     file = tmp_path / "federation.safetensors"
     whole = load(file)

@@ -41,7 +41,7 @@ def test_workers_wait_for_a_server_that_was_stopped_and_it_loses_no_round(tmp_pa
         assert stopped.cancelled()
         async with asyncio.timeout(300):
             for worker in workers:
-                assert await worker._until(lambda worker=worker: not worker.network.lines, None)
+                assert await worker._wait_until(lambda worker=worker: not worker.network.lines, None)
                 assert worker._patience is not None
                 assert worker._patience.when() - asyncio.get_running_loop().time() > 3600  # not 20 s
         second = Server(made)
@@ -177,11 +177,11 @@ def test_a_full_disk_costs_checkpoints_and_no_run(
     assert model.exists()
 
 
-def test_a_folder_in_which_no_run_can_be_saved_is_said_before_the_first_round(tmp_path: Path) -> None:
+def test_an_unwritable_checkpoint_folder_fails_before_the_first_round(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     given = {"checkpoint": str(tmp_path / "file" / "kept")}
     ended = CliRunner().invoke(group, ["run", str(write(nodes(9000, federation=given), tmp_path / "run.json"))])
-    assert (ended.exit_code, "take a folder that you may write to" in ended.output) == (2, True), ended.output
+    assert (ended.exit_code, "a folder that you may write to" in ended.output) == (2, True), ended.output
 
 
 class CutsOff(Server):
@@ -190,7 +190,7 @@ class CutsOff(Server):
     async def step(self, vector: Any) -> None:
         await super().step(vector)
         if self.next == self.deployment.total:
-            self.network.end(2, "cut off")
+            self.network.disconnect(2, "cut off")
 
 
 def test_a_worker_that_is_cut_off_in_the_last_round_hears_of_the_end() -> None:
@@ -206,7 +206,7 @@ def test_a_worker_that_is_cut_off_in_the_last_round_hears_of_the_end() -> None:
 
 
 def test_a_worker_whose_server_is_gone_in_the_last_round_gives_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_roles, "LAST_ROUND", 0.1)
+    monkeypatch.setattr(process_roles, "LAST_ROUND_TIMEOUT_S", 0.1)
 
     async def main() -> None:
         made = setup(nodes(free_port(), honest=3, federation={"patience": 2.0}))
@@ -214,7 +214,7 @@ def test_a_worker_whose_server_is_gone_in_the_last_round_gives_up_soon(monkeypat
         async with asyncio.timeout(300):
             server = CutsOff(made)
             stopped = asyncio.create_task(server.run())
-            assert await server._until(lambda: server.next == 4 and 2 not in server.network.lines, None)
+            assert await server._wait_until(lambda: server.next == 4 and 2 not in server.network.lines, None)
             stopped.cancel()
             with pytest.raises(
                 CutShort, match=r"for 2 s: it was in round 4, the last one, so the run is probably over"

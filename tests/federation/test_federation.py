@@ -135,7 +135,7 @@ class Talker(Constant):
         return self.said[1]
 
 
-def test_metrics_and_digests_that_are_none_count_nowhere() -> None:
+def test_invalid_metrics_and_digests_are_ignored() -> None:
     liars = [
         Talker({"x": "many", 3: 1.0, "y": torch.ones(()), "z": 10**400}, ["a"]),
         Talker("fine", {}),
@@ -161,7 +161,7 @@ class FalseDonor(Keeper):
         return {"x": self.x + 100.0}
 
 
-def test_a_newcomer_is_given_no_model_but_the_one_that_most_have() -> None:
+def test_a_new_node_gets_only_the_majority_model() -> None:
     async def main() -> None:
         async with Federation([FalseDonor(1.0), *(Keeper(1.0) for _ in range(3))], f=0) as federation:
             await federation.run(2)
@@ -230,7 +230,7 @@ def test_an_attacker_with_data_of_its_own_attacks_its_own_vector() -> None:
     assert history[0].metrics["x"] == pytest.approx(2.0)  # the mean of 1 and -5
 
 
-def test_attackers_without_knowledge_see_nothing_and_tell_all_the_same() -> None:
+def test_blind_attackers_send_all_receivers_the_same_vector() -> None:
     knows = Knows()
     history = Federation([Constant(1.0), Constant(2.0), knows], f=0, adversary=Adversary(knowledge="own")).train(1)
     assert knows.seen == 0
@@ -247,11 +247,11 @@ def test_attackers_without_knowledge_see_nothing_and_tell_all_the_same() -> None
     Federation(nodes, "full", "mean", adversary=Adversary(knowledge="own")).train(1)
     assert learner.taken == 1
     assert [float(node.x[0]) for node in nodes[:3]] == [-0.25] * 3
-    with pytest.raises(FederationError, match="knowledge is 'omniscient' or 'own'"):
+    with pytest.raises(FederationError, match=r"knowledge .*'all'"):
         Federation([Constant(1.0)], f=0, adversary=Adversary(knowledge="all"))  # type: ignore[arg-type]
 
 
-def test_judges_receive_and_never_contribute() -> None:
+def test_evaluators_receive_and_never_contribute() -> None:
     nodes = {"a": Constant(1.0), "b": Constant(3.0), "judge": Constant(1000.0)}
     history = Federation(nodes, aggregator="mean", roles={"judge": "eval", "a": "train", "b": "train"}).train(2)
     assert [report.metrics["x"] for report in history] == [-2.0, -4.0]
@@ -296,7 +296,7 @@ def test_two_federations_run_side_by_side() -> None:
     asyncio.run(main())
 
 
-def test_states_and_mistakes() -> None:
+def test_calls_in_the_wrong_state_raise() -> None:
     federation = Federation({"a": Constant(1.0), "b": Constant(1.0)}, f=0)
     assert (federation.running, [*federation.members]) == (False, ["a", "b"])
     assert isinstance(federation["a"], Constant)
@@ -316,11 +316,11 @@ def test_states_and_mistakes() -> None:
         Federation([Constant(1.0)], aggregator="kurm")
     with pytest.raises(FederationError, match="'gradients' or 'updates'"):
         Federation([Constant(1.0)], exchange="weights", f=0)  # type: ignore[arg-type]
-    with pytest.raises(FederationError, match="node 1 is the class Constant: make one of it"):
+    with pytest.raises(FederationError, match="node 1 is the class Constant"):
         Federation([Constant(1.0), Constant], f=0)
     with pytest.raises(FederationError, match="node 0 cannot train: int has no honest_gradient_for_next_batch"):
         Federation([3], f=0)
-    with pytest.raises(FederationError, match="'process:' is where a VirtualNode is made, and none of the nodes is"):
+    with pytest.raises(FederationError, match=r"'process:' .* VirtualNode"):
         Federation([Constant(1.0)], supervision=Supervision(backend="process:"), f=0)
     model, data = make_model("softmax", (4,), 2), (torch.zeros(8, 4), torch.zeros(8, dtype=torch.int64))
     with pytest.raises(FederationError, match="nodes 0 and 1 share one model: give each its own"):
@@ -350,9 +350,7 @@ def test_states_and_mistakes() -> None:
         ({"adversary": Adversary([9])}, FederationError, "no node 9; there are 0, 1, 2, 3, 4, 5"),
     ],
 )
-def test_settings_that_cannot_work_are_told_at_once(
-    settings: dict[str, Any], error: type[Exception], match: str
-) -> None:
+def test_invalid_settings_raise_at_construction(settings: dict[str, Any], error: type[Exception], match: str) -> None:
     with pytest.raises(error, match=match):
         Federation([Constant(1.0) for _ in range(6)], **{"f": 0} | settings)
 
@@ -371,7 +369,7 @@ def test_values_out_of_their_range_are_refused(settings: dict[str, Any], match: 
         Rounds(**settings)
 
 
-def test_no_node_may_speak_as_the_supervisor() -> None:
+def test_the_supervisor_id_is_reserved() -> None:
     with pytest.raises(FederationError, match="no node may have the id 'supervisor'"):
         Federation({"supervisor": Constant(1.0), "b": Constant(1.0)}, f=0)
 
@@ -411,7 +409,7 @@ def learners(n: int, **settings: Any) -> list[LearnerNode]:
         ("k_regular:6", "gradients", "trimmed_mean", 2),
     ],
 )
-def test_learners_learn_among_liars(graph: str, exchange: Any, defence: str, f: int) -> None:
+def test_learners_learn_among_byzantine_nodes(graph: str, exchange: Any, defence: str, f: int) -> None:
     torch.manual_seed(0)
     nodes: list[Any] = [*learners(7, local_steps=3 if exchange == "updates" else 1)]
     nodes += [AttackNode("sign_flip(scale=4)") for _ in range(f)]

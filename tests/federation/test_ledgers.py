@@ -49,7 +49,7 @@ def test_a_changed_output_is_found_by_node_and_round(tmp_path: Path) -> None:
     assert [(fault["node"], fault["round"]) for fault in found["faults"]] == [("server", 1)]
 
 
-def test_names_of_nodes_are_no_paths(tmp_path: Path) -> None:
+def test_node_ids_are_quoted_in_file_names(tmp_path: Path) -> None:
     Federation(
         {"../a": Constant(1.0), "b/c": Constant(2.0)}, "full", "mean", reports=Reports(ledger=tmp_path / "kept")
     ).train(1)

@@ -83,18 +83,18 @@ def test_one_operation_serves_all_nodes(rule: str, monkeypatch: pytest.MonkeyPat
 
 def test_nodes_that_aggregate_one_after_the_other_hear_the_same_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
     """Thousands of nodes do, a few at a time, so that not all results need memory at once."""
-    monkeypatch.setattr("byzflow.federation.runtime.lockstep.RESULTS", 1)
-    monkeypatch.setattr("byzflow.federation.runtime.lockstep.FEWEST", 5)
+    monkeypatch.setattr("byzflow.federation.runtime.lockstep_batches.MAX_BATCH_NUMBERS", 1)
+    monkeypatch.setattr("byzflow.federation.runtime.lockstep_batches.MIN_BATCH_NODES", 5)
     check_same("random_regular:6", "ios", ("ipm", "sign_flip"))
 
 
 @pytest.mark.parametrize("attack", ["alie(z=1.5)", "nan", "ipm", "dissensus"])
-def test_attackers_tell_each_neighbour_the_same_lies(attack: str) -> None:
+def test_attack_vectors_equal_those_without_lockstep(attack: str) -> None:
     check_same("random_regular:6", "clipped_gossip", (attack, "gaussian"))
 
 
 @pytest.mark.parametrize("graph", ["random_regular_each:6", "small_world(k=6, beta=0.3)", "exponential"])
-def test_graphs_of_all_kinds(graph: str) -> None:
+def test_lockstep_runs_on_graphs_of_all_kinds(graph: str) -> None:
     check_same(graph, "cs_plus", rounds={"fraction": 0.9})
 
 
@@ -152,7 +152,7 @@ async def failing(node: NodeContext) -> None:
     raise ValueError("no more")
 
 
-def test_what_cannot_go_on_ends_the_run() -> None:
+def test_a_stuck_or_failing_program_ends_the_run() -> None:
     with pytest.raises(FederationError, match="awaits nothing but the steps of its own node"):
         trained(True, "full", "cs_plus", program=impatient)
     with pytest.raises(QuorumLost, match="0 of 11 sent 'half'; 10 are needed"):
@@ -165,7 +165,7 @@ def test_settings_that_do_not_fit_are_refused(tmp_path: Any) -> None:
     for graph in ("star", "cluster:2"):
         with pytest.raises(FederationError, match="needs a graph without a server"):
             trained(True, graph, "median")
-    with pytest.raises(FederationError, match="leave out lockstep or deadline"):
+    with pytest.raises(FederationError, match="lockstep or deadline=1"):
         Rounds(lockstep=True, deadline=1.0)
     with pytest.raises(FederationError, match="runs without"):
         trained(True, "full", "median", supervision=Supervision(pool=object()))  # type: ignore[arg-type]
@@ -199,7 +199,7 @@ def test_a_program_ends_with_the_run() -> None:
     assert ended == list(range(12))
 
 
-def test_a_file_can_ask_for_it(tmp_path: Any) -> None:
+def test_a_configuration_can_enable_lockstep(tmp_path: Any) -> None:
     (tmp_path / "run.toml").write_text("")
     changes = ["federation.lockstep=true", "nodes.count=6", "nodes.byzantine=1"]
     federation = build(load(tmp_path / "run.toml", changes), "k_regular:4")
@@ -216,8 +216,8 @@ def test_churn_and_loss_are_the_same_events_for_nodes_that_run_alone(rule: str) 
 def test_the_seed_decides_who_is_away_and_malicious_nodes_never_are() -> None:
     rounds = {"churn": 0.5, "loss": 0.3}
     runs = [trained(True, "full", "cs_plus", ("ipm",), rounds=rounds, seed=seed) for seed in (1, 1, 2)]
-    away = [[run.state.run.away(t) for t in range(20)] for run in runs]
-    lost = [[run.state.run.lost(0, t) for t in range(20)] for run in runs]
+    away = [[run.state.run.find_away_nodes(t) for t in range(20)] for run in runs]
+    lost = [[run.state.run.find_lost_senders(0, t) for t in range(20)] for run in runs]
     assert away[0] == away[1] != away[2]
     assert lost[0] == lost[1] != lost[2]
     assert runs[0][0].x.equal(runs[1][0].x)
@@ -228,7 +228,7 @@ def test_the_seed_decides_who_is_away_and_malicious_nodes_never_are() -> None:
 
 def test_a_node_that_is_away_keeps_its_model() -> None:
     federation = trained(True, "full", "cs_plus", rounds={"churn": 0.5}, count=1)
-    away = federation.state.run.away(0)
+    away = federation.state.run.find_away_nodes(0)
     assert 0 < len(away) < 12
     assert {k for k in range(12) if not federation[k].x.any()} == away
 
@@ -236,7 +236,7 @@ def test_a_node_that_is_away_keeps_its_model() -> None:
 @pytest.mark.parametrize("lockstep", [True, False])
 def test_a_report_tells_away_nodes_and_calls_no_lost_message_a_missing_node(lockstep: bool) -> None:
     federation = trained(lockstep, "full", "ios", rounds={"churn": 0.3, "loss": 0.3}, count=1)
-    report, away = federation.history[0], sorted(federation.state.run.away(0))
+    report, away = federation.history[0], sorted(federation.state.run.find_away_nodes(0))
     assert away
     assert (list(report.away), report.missing) == (away, ())
     assert {*report.connected} == {*range(12)} - {*away}
@@ -279,7 +279,7 @@ def seconds(seed: int = 0, **rounds: Any) -> list[float]:
     """The virtual time at the end of each of 30 rounds, in which 12 honest nodes and a malicious one take part."""
     federation = trained(True, "full", "cs_plus", ("ipm",), rounds=rounds, count=30, seed=seed, f=3)
     run = federation.state.run
-    late = [run.lost(node, t) for node in range(12) for t in range(27, 30)]
+    late = [run.find_lost_senders(node, t) for node in range(12) for t in range(27, 30)]
     assert any(late) == (run.rounds.deadline is not None)
     assert not any(12 in each for each in late), "malicious nodes are in time"
     return [report.virtual_seconds or 0.0 for report in federation.history]
@@ -313,7 +313,7 @@ def test_a_node_sends_its_models_one_after_the_other() -> None:
 
 def test_a_network_in_two_parts_stays_so_for_five_rounds_and_spares_malicious_nodes() -> None:
     run = trained(True, "full", "ios", ("ipm",), rounds={"cuts": 0.5}).state.run
-    parts = [[run.lost(node, t) for node in range(12)] for t in range(200)]
+    parts = [[run.find_lost_senders(node, t) for node in range(12)] for t in range(200)]
     assert all(parts[t] == parts[t - t % 5] for t in range(200))
     cut = [lost for lost in parts[::5] if any(lost)]
     assert 10 < len(cut) < 30
@@ -387,7 +387,7 @@ def test_with_staleness_a_vector_is_for_all_neighbours(lockstep: bool) -> None:
         trained(lockstep, "full", "ios", rounds=UNHURRIED, program=program)
 
 
-def test_too_many_malicious_neighbours_and_a_memory_of_updates_are_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_too_many_malicious_neighbours_and_a_memory_of_updates_warn(caplog: pytest.LogCaptureFixture) -> None:
     trained(True, "full", "momentum | ios", ("ipm", "ipm"), count=1)
     assert "node 0 has 2 malicious among its neighbours, more than f=1" in caplog.text
     assert "remembers updates, and in gossip nodes send models" in caplog.text
@@ -396,11 +396,11 @@ def test_too_many_malicious_neighbours_and_a_memory_of_updates_are_told(caplog: 
 def test_staleness_is_refused_where_it_means_nothing() -> None:
     with pytest.raises(FederationError, match="staleness is for gossip in which models arrive late: also set latency"):
         Rounds(staleness=2)
-    with pytest.raises(FederationError, match="with staleness, no node waits: leave out deadline=1"):
+    with pytest.raises(FederationError, match=r"staleness.*deadline=1"):
         Rounds(staleness=2, latency=0.5, deadline=1.0)
     with pytest.raises(FederationError, match="staleness must be >= 0 rounds, got -1"):
         Rounds(staleness=-1, latency=0.5)
-    with pytest.raises(FederationError, match="leave out staleness or the checkpoint"):
+    with pytest.raises(FederationError, match="staleness or the checkpoint"):
         trained(False, "full", "ios", rounds=UNHURRIED, checkpoint=Checkpoint("saved"))
 
 

@@ -14,14 +14,14 @@ import torch
 
 from byzflow.actors.mailbox import Message
 from byzflow.errors import MailboxFull, MessageTimeout, QuorumLost, Stopped
-from byzflow.federation.network.local import LOOSE, NodeMailbox, wait_until
+from byzflow.federation.network.local import LOOSE, NodeMailbox, compute_wait_end
 
 
 def half(sender: Any, value: Any = 1, round: int | None = 0, type: str = "half") -> Message:
     return Message(type, value, sender, round)
 
 
-def test_it_waits_for_all_that_live_and_gives_them_in_the_order_asked_for() -> None:
+def test_collect_waits_for_live_senders_and_keeps_their_order() -> None:
     async def main() -> None:
         box = NodeMailbox()
         waiting = asyncio.create_task(box.collect("half", 0, ["a", "b", "c"], quorum=1))
@@ -30,7 +30,7 @@ def test_it_waits_for_all_that_live_and_gives_them_in_the_order_asked_for() -> N
         box.deliver(half("a", 1))
         await asyncio.sleep(0)
         assert not waiting.done()
-        box.down("b")
+        box.mark_down("b")
         heard = await waiting
         assert list(heard.values.items()) == [("a", 1), ("c", 3)]
         assert heard.missing == ("b",)
@@ -45,7 +45,7 @@ def test_other_types_and_rounds_stay_in_their_place() -> None:
             assert box.deliver(each)
         assert (await box.collect("half", 0, ["a"], 1)).values == {"a": "now"}
         assert (await box.collect("step", 0, ["a"], 1)).values == {"a": "other"}
-        box.begin(1)
+        box.begin_round(1)
         assert (await box.collect("half", 1, ["a"], 1)).values == {"a": "later"}
 
     asyncio.run(main())
@@ -67,20 +67,20 @@ def test_the_deadline_ends_the_wait_only_with_the_quorum() -> None:
 def test_waiting_for_a_new_worker_costs_no_patience() -> None:
     async def main() -> None:
         box, other = NodeMailbox(), NodeMailbox()
-        box.replacing("b")
+        box.mark_replacing("b")
         waiting = asyncio.create_task(box.collect("half", 0, ["a", "b"], quorum=2, patience=0.05))
         for _ in range(3):  # each is as long as the patience
             with pytest.raises(QuorumLost):
                 await other.collect("half", 0, ["a", "b"], quorum=2, patience=0.05)
         assert not waiting.done()
-        box.replacing("b", over=True)
+        box.mark_replacing("b", over=True)
         with pytest.raises(QuorumLost, match="missing: a, b"):
             await waiting
 
     asyncio.run(main())
 
 
-def test_one_who_is_silent_ends_no_run_that_has_its_quorum() -> None:
+def test_a_silent_sender_ends_no_run_that_has_its_quorum() -> None:
     async def main() -> None:
         box = NodeMailbox()
         box.deliver(half("a"))
@@ -101,21 +101,21 @@ def test_one_who_is_silent_ends_no_run_that_has_its_quorum() -> None:
         ("4: less what the best one has cost", True, [9.0, 8.0], 3.0, 5.0),
     ],
 )
-def test_until_when_it_waits(case: str, enough: bool, costs: list[float], complete: float, until: float) -> None:
-    assert wait_until(4.0, enough, costs, complete, longest=10.0, patience=60.0) == until, case
+def test_compute_wait_end(case: str, enough: bool, costs: list[float], complete: float, until: float) -> None:
+    assert compute_wait_end(4.0, enough, costs, complete, max_wait=10.0, patience=60.0) == until, case
 
 
 def test_a_stuck_mailbox_says_for_whom_it_waits(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("byzflow.federation.network.local.STUCK", 0.0)
+    monkeypatch.setattr("byzflow.federation.network.local.FIRST_WAIT_WARNING_S", 0.0)
 
     async def main() -> None:
         box = NodeMailbox(owner="a")
         waiting = asyncio.create_task(box.collect("half", 3, ["b", "c"], quorum=2))
         await asyncio.sleep(0)
         box.deliver(half("c", round=3))
-        box.begin(3)
+        box.begin_round(3)
         assert repr(box) == "<mailbox of node a: waits for 'half' of round 3 from b, c>"
         box.deliver(half("c", round=3))
         await asyncio.sleep(0)
@@ -127,7 +127,7 @@ def test_a_stuck_mailbox_says_for_whom_it_waits(
     assert "waits for 'half' of round 3 from b, c" in caplog.text
 
 
-def test_who_has_nothing_to_say_is_not_waited_for() -> None:
+def test_a_sender_of_none_is_not_waited_for() -> None:
     async def main() -> None:
         box = NodeMailbox()
         box.deliver(half("a", None))
@@ -151,7 +151,7 @@ def test_who_has_nothing_to_say_is_not_waited_for() -> None:
 def test_refusals_are_counted_against_their_sender(message: Message, reason: str) -> None:
     async def main() -> None:
         box = NodeMailbox(lambda message: message.sender != "stranger", ahead=2)
-        box.begin(3)
+        box.begin_round(3)
         assert box.deliver(half("b", round=3))
         assert not box.deliver(message)
         assert box.refused == {message.sender: {reason: 1}}
@@ -252,7 +252,7 @@ def waited(rounds: int, f: int, times: Callable[[int], dict[str, float]]) -> tup
     async def main() -> tuple[float, Counter[str]]:
         loop, box, missing = asyncio.get_running_loop(), NodeMailbox(), Counter[str]()
         for round in range(rounds):
-            box.begin(round)
+            box.begin_round(round)
             senders = times(round)
             for sender, seconds in senders.items():
                 if seconds < math.inf:
@@ -278,23 +278,23 @@ def test_late_senders_make_rounds_ten_percent_longer_at_most(f: int, late: float
     assert not missing.keys() & HONEST.keys()
 
 
-def test_fast_liars_make_no_honest_sender_late_that_is_slow_once() -> None:
+def test_fast_attackers_do_not_exclude_an_honest_sender_that_is_slow_once() -> None:
     """A quorum of fast liars and half of the honest ones is there early, and the rest are waited for."""
     liars = {"x": 0.0, "y": 0.0}
     _, missing = waited(60, 2, lambda round: liars | HONEST | {"d": 9.0 if round == 30 else 1.0})
     assert not missing
 
 
-def test_one_that_was_late_again_and_again_counts_when_it_is_in_time() -> None:
+def test_a_repeatedly_late_sender_counts_when_it_is_in_time() -> None:
     _, missing = waited(100, 1, lambda round: HONEST | {"late": 9.0 if round < 50 else 1.0})
     assert 40 < missing["late"] < 50
 
 
-def test_without_a_deadline_all_that_speak_are_waited_for() -> None:
+def test_without_a_deadline_all_active_senders_are_waited_for() -> None:
     async def main() -> int:
         loop, box, heard = asyncio.get_running_loop(), NodeMailbox(), 0
         for round in range(50):
-            box.begin(round)
+            box.begin_round(round)
             box.deliver(half("a", round=round))
             loop.call_later(30, box.deliver, half("b", round=round))
             heard += len((await box.collect("half", round, ["a", "b"], 1, None, 60.0)).values)

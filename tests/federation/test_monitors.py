@@ -105,7 +105,7 @@ def test_real_mlflow_and_tensorboard_get_each_round_and_the_status(tmp_path: Pat
         ("mlflow:http://127.0.0.1:5000", r"needs mlflow: pip install mlflow"),
     ],
 )
-def test_a_wrong_monitor_is_said_before_the_run(
+def test_an_invalid_monitor_fails_before_the_run(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, place: str, message: str
 ) -> None:
     monkeypatch.setattr(monitors, "find_spec", lambda name: None)
@@ -121,7 +121,7 @@ def test_a_port_that_is_taken_is_an_error() -> None:
         Monitors([place])
 
 
-def test_a_monitor_that_fails_is_told_once_and_holds_up_nothing(
+def test_a_failing_monitor_warns_once_and_blocks_nothing(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     at_work, go_on = threading.Event(), threading.Event()

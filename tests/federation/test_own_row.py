@@ -57,14 +57,14 @@ def test_a_node_without_a_half_step_goes_on_from_its_model_not_from_its_first_ne
     assert 0 <= float(last.x[0]) <= 3.5
 
 
-def test_a_node_with_nothing_to_go_on_from_takes_no_step_and_says_so() -> None:
+def test_a_node_without_a_model_takes_no_step_and_reports_it() -> None:
     nodes = [Liar(), Valued(0), Valued(1), Valued(2), Modelless(3)]
     history = Federation(nodes, "full", "cs_plus", f=1, begin="own", rounds=Rounds(patience=5.0)).train(1)
     assert nodes[4].x.tolist() == [3.0, 3.0]  # type: ignore[attr-defined]
     assert "own vector" in history[0].problem
 
 
-def test_a_node_without_a_half_step_that_hears_few_is_not_led_by_the_liars_among_them() -> None:
+def test_attackers_do_not_lead_a_node_without_a_half_step_and_with_few_senders() -> None:
     nodes = [Liar(), Liar(), Valued(0), Broken(1), Broken(3)]
     Federation(nodes, "full", "trimmed_mean", f=2, begin="own", rounds=Rounds(quorum=3, patience=5.0)).train(2)
     assert all(0 <= float(node.x[0]) <= 3 for node in nodes[2:])  # type: ignore[attr-defined]
@@ -81,7 +81,7 @@ class Odd(Valued):
 @pytest.mark.parametrize(
     "made", [[3.0, 3.0], np.ones(2), torch.ones(1, 2), torch.ones(2).long(), torch.ones(2).to_sparse()]
 )
-def test_what_is_no_vector_costs_its_node_alone(rule: str, made: Any) -> None:
+def test_a_result_that_is_no_vector_affects_only_its_node(rule: str, made: Any) -> None:
     odd = Odd(3)
     odd.made = made  # type: ignore[attr-defined]
     history = Federation(
@@ -105,13 +105,13 @@ def test_a_heads_model_that_does_not_fit_leaves_its_members_to_their_own(lie: An
     assert [node.x.tolist() for node in nodes[1:4]] == [[1.0, 1.0]] * 3  # type: ignore[attr-defined]
 
 
-def test_liars_alone_are_no_federation() -> None:
+def test_a_federation_needs_an_honest_node() -> None:
     with pytest.raises(FederationError, match="no honest node"):
         Federation([Liar(), Liar()], "full", "mean")
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_who_comes_later_begins_with_no_liars_model(rule: str) -> None:
+def test_a_new_node_does_not_start_from_a_malicious_model(rule: str) -> None:
     async def main() -> Valued:
         new = Valued(0)
         async with Federation(

@@ -50,7 +50,7 @@ def traced(program: Any, id: Any, run: Run, answers: Mapping[str, Any]) -> list[
     async def main() -> None:
         context.barrier.join(id)
         task = asyncio.create_task(program(context))
-        await context.barrier.finished(0, [id])
+        await context.barrier.wait_until_finished(0, [id])
         await context.barrier.stop()
         await task
 
@@ -122,7 +122,7 @@ def test_edges_are_checked_at_both_ends_and_the_supervisor_reaches_all() -> None
     asyncio.run(main())
 
 
-def test_one_send_is_made_ready_once_however_many_hear_it() -> None:
+def test_a_value_is_serialised_once_for_all_receivers() -> None:
     async def main() -> None:
         network = LocalNetwork(topology("full", 9))
         await network.send(0, list(range(1, 9)), "half", "value", 0)
@@ -147,22 +147,22 @@ def test_another_graph_counts_at_once_for_both_ends() -> None:
 
 def test_rounds_begin_when_the_owner_lets_them() -> None:
     async def main() -> None:
-        pace = RoundBarrier()
-        pace.join("a")
+        barrier = RoundBarrier()
+        barrier.join("a")
         turns: list[int | None] = []
 
         async def run() -> None:
-            while (turn := await pace.turn("a")) is not None:
+            while (turn := await barrier.wait_for_turn("a")) is not None:
                 turns.append(turn)
             turns.append(None)
 
         task = asyncio.create_task(run())
         await asyncio.sleep(0)
         assert turns == []
-        await pace.allow(2)
-        await pace.finished(1, ["a"])
+        await barrier.allow_rounds(2)
+        await barrier.wait_until_finished(1, ["a"])
         assert turns == [0, 1]
-        await pace.stop()
+        await barrier.stop()
         await task
         assert turns == [0, 1, None]
 

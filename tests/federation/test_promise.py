@@ -133,7 +133,7 @@ def test_attacks_that_are_fitted_to_the_aggregator_take_place(attack: str) -> No
     assert set(report.weights) == set(range(9))
 
 
-def test_a_mistake_in_an_attack_ends_the_run_and_is_nobody_s_bad_luck() -> None:
+def test_an_invalid_attack_setting_ends_the_run() -> None:
     nodes: list[Any] = [Fixed([1.0, 2.0]) for _ in range(4)] + [AttackNode("rop(z=0.5)")]
     nodes[4].attack_against = None  # an attacker that is not told
     nodes[4].attack = "opt_alie"

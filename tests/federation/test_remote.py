@@ -15,7 +15,7 @@ import torch
 
 from byzflow.errors import FederationError, LinkClosed, QuorumLost, WireError
 from byzflow.federation.nodes import LearnerNode
-from byzflow.federation.processes.node_process import Deployment
+from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.process_roles import Server, Worker
 from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.transport.hub import Hub
@@ -144,14 +144,14 @@ def with_node(made: Deployment, node: Any) -> Deployment:
 
 
 class Stranger:
-    """A peer that says what it likes: `await Stranger.registered(server, 3)`."""
+    """A peer that says what it likes: `await Stranger.register(server, 3)`."""
 
     def __init__(self, hub: Hub, link: SocketLink) -> None:
         self.hub, self.link = hub, link
         self.heard: list[Frame] = []
 
     @classmethod
-    async def registered(cls, server: Server, node: Any, **other: Any) -> Stranger:
+    async def register(cls, server: Server, node: Any, **other: Any) -> Stranger:
         terms = server.deployment.contract
         hub = Hub(purpose=f"federation:{terms.run}", limits=Limits())
         link = await hub.dial(server.network.hub.url, "x", attempts=20)
@@ -212,7 +212,7 @@ def test_a_silent_worker_costs_one_deadline_a_round_and_is_named() -> None:
     """B7."""
 
     async def silent(server: Server) -> None:
-        stranger = await Stranger.registered(server, 3)
+        stranger = await Stranger.register(server, 3)
         await stranger.listen()
 
     server = with_stranger(silent)
@@ -234,13 +234,13 @@ def test_a_silent_worker_costs_one_deadline_a_round_and_is_named() -> None:
         ({"type": "update", "value": None, "run": "other"}, "of another run or model"),
         ({"type": "update", "value": None, "schema": "other"}, "of another run or model"),
         ({"type": "update", "value": None, "version": 3}, "by another version of the graph"),
-        ({"type": "update", "value": None, "round": -1}, "a round that is none"),
-        ({"type": "update", "value": None, "round": True}, "a round that is none"),
+        ({"type": "update", "value": None, "round": -1}, "invalid round number"),
+        ({"type": "update", "value": None, "round": True}, "invalid round number"),
         ({"type": "update", "value": None, "round": 10**6}, "too far ahead"),
         ({"type": "update", "value": None, "round": None}, "of no round"),  # else 64 models of it would stay here
     ],
 )
-def test_what_a_worker_must_not_send_is_refused_and_attributed(said: dict[str, Any], reason: str) -> None:
+def test_invalid_messages_are_refused_and_attributed(said: dict[str, Any], reason: str) -> None:
     """B9. The honest go on, and nobody waits for a vector that came and was refused."""
     said = dict(said)
     if said["value"] == "float64":
@@ -248,7 +248,7 @@ def test_what_a_worker_must_not_send_is_refused_and_attributed(said: dict[str, A
     type, value, round = said.pop("type"), said.pop("value"), said.pop("round", 0)
 
     async def act(server: Server) -> None:
-        stranger = await Stranger.registered(server, 3)
+        stranger = await Stranger.register(server, 3)
         await stranger.say(type, value, round, server, **said)
         await stranger.listen()
 
@@ -263,7 +263,7 @@ def test_a_late_vector_does_not_count_in_the_next_round() -> None:
     """B9."""
 
     async def late(server: Server) -> None:
-        stranger = await Stranger.registered(server, 3)
+        stranger = await Stranger.register(server, 3)
 
         async def answer(type: str, round: int) -> None:
             for late in (round - 1, round) if type == "step" and round else ():
@@ -278,7 +278,7 @@ def test_a_late_vector_does_not_count_in_the_next_round() -> None:
 
 def test_a_vector_of_nan_is_rejected_and_one_sent_twice_counts_once() -> None:
     async def act(server: Server) -> None:
-        stranger = await Stranger.registered(server, 3)
+        stranger = await Stranger.register(server, 3)
         for _ in range(2):
             await stranger.say("update", torch.full((330,), torch.nan), 1, server)
         await stranger.listen()
@@ -294,18 +294,18 @@ def test_a_second_registration_is_refused_and_blocks_nobody_and_a_dead_one_is_re
     async def act(server: Server) -> None:
         while 0 not in server.network.lines:
             await asyncio.sleep(0.01)
-        thief = await Stranger.registered(server, 0)
+        thief = await Stranger.register(server, 0)
         answer = await thief.answer()
         assert answer.kind == "busy"
         assert "registered already" in answer.body
-        stranger = await Stranger.registered(server, 3)
+        stranger = await Stranger.register(server, 3)
         assert (await stranger.answer()).kind == "registered"
-        carried = server.network.carried
+        carried = server.network.total_bytes
         await stranger.link.close()
         while 3 in server.network.lines:
             await asyncio.sleep(0.01)
-        assert all(now >= before > 0 for now, before in zip(server.network.carried, carried, strict=True))
-        again = await Stranger.registered(server, 3)
+        assert all(now >= before > 0 for now, before in zip(server.network.total_bytes, carried, strict=True))
+        again = await Stranger.register(server, 3)
         assert (await again.answer()).kind == "registered"
         await again.listen()
 
@@ -321,17 +321,17 @@ def test_a_second_registration_is_refused_and_blocks_nobody_and_a_dead_one_is_re
     [
         ({"node": 9}, "no node 9 in this run's file; there are 0, 1, 2, 3"),
         ({"node": "server"}, "no node 'server'"),
-        ({"node": True}, "does not read"),
+        ({"node": True}, "malformed registration"),
         ({"node": [1]}, "must be a registration"),
         ({"run": "other"}, "this is run 'byzflow', not 'other'"),
         ({"schema": "0" * 64}, "the models differ"),
         ({"terms": {"training.momentum": 0.5}}, "training.lr is None there, 0.05 here"),
-        ({"terms": {"x": torch.zeros(2)}}, "does not read"),
+        ({"terms": {"x": torch.zeros(2)}}, "malformed registration"),
     ],
 )
-def test_who_does_not_belong_to_the_run_is_not_let_in(other: dict[str, Any], reason: str) -> None:
+def test_a_node_of_another_run_cannot_register(other: dict[str, Any], reason: str) -> None:
     async def act(server: Server) -> None:
-        stranger = await Stranger.registered(server, **({"node": 3} | other))
+        stranger = await Stranger.register(server, **({"node": 3} | other))
         answer = await stranger.answer()
         assert answer.kind == "refused"
         assert reason in answer.body
@@ -356,7 +356,7 @@ def test_a_worker_with_another_file_ends_with_the_reason() -> None:
 
 def test_a_frame_longer_than_the_model_is_refused_before_it_is_read() -> None:
     async def act(server: Server) -> None:
-        stranger = await Stranger.registered(server, 3)
+        stranger = await Stranger.register(server, 3)
         await stranger.say("update", torch.zeros(10_000), 0, server)
         await stranger.listen()
 
@@ -369,7 +369,7 @@ def test_a_worker_that_asks_again_and_again_is_sent_the_model_once_a_round() -> 
     inits: list[int] = []
 
     async def act(server: Server) -> None:
-        stranger = await Stranger.registered(server, 3)
+        stranger = await Stranger.register(server, 3)
         for _ in range(50):
             await stranger.say("sync", None, 0, server)
 
@@ -383,7 +383,7 @@ def test_a_worker_that_asks_again_and_again_is_sent_the_model_once_a_round() -> 
     assert len(inits) <= 1 + 4
 
 
-def test_a_worker_whose_model_differs_is_told_of_and_sent_the_right_one() -> None:
+def test_a_worker_whose_model_differs_is_reported_and_sent_the_right_one() -> None:
     async def main() -> None:
         made = setup(nodes(free_port(), honest=3, federation={"rounds": 60}))
         said: list[str] = []

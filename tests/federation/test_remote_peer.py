@@ -95,11 +95,11 @@ def test_a_node_that_hears_that_others_are_done_jumps_to_the_last_round_at_most(
 
     async def main() -> None:
         peer = Peer(made, 0)
-        peer._live = lambda round, jumped=False: begun.append(round)  # type: ignore[method-assign]
+        peer._run_program_from = lambda round, jumped=False: begun.append(round)  # type: ignore[method-assign]
         peer._over = asyncio.get_running_loop().create_future()
-        peer.network.mailbox(0).begin(own)
+        peer.network.mailbox(0).begin_round(own)
         peer.network.rounds.update({1: 3, 2: 3, 3: 2})  # two of them are done
-        peer._vector_came(Message("half", torch.zeros(made.contract.numbers), 3, 2))
+        peer._handle_vector(Message("half", torch.zeros(made.contract.numbers), 3, 2))
 
     asyncio.run(main())
     assert begun == jumps
@@ -111,24 +111,24 @@ def test_a_node_that_jumps_has_the_vectors_that_came_before_it_knew_the_round() 
 
     async def main() -> Any:
         peer = Peer(made, 1)
-        peer._live = lambda round, jumped=False: None  # type: ignore[method-assign]
+        peer._run_program_from = lambda round, jumped=False: None  # type: ignore[method-assign]
         peer._over = asyncio.get_running_loop().create_future()
         for sender in (0, 2, 4):
-            peer.network.mailbox(1).up(sender)
+            peer.network.mailbox(1).mark_up(sender)
             for round in (1, 2, 3):
                 peer.network.rounds[sender] = round
-                peer._vector_came(Message("half", torch.full((made.contract.numbers,), float(sender)), sender, round))
+                peer._handle_vector(Message("half", torch.full((made.contract.numbers,), float(sender)), sender, round))
         return await peer.network.mailbox(1).collect("half", 3, [0, 2, 3, 4], quorum=3, patience=60.0)
 
     assert [*asyncio.run(main()).values] == [0, 2, 4]
 
 
-def test_it_learns_beside_an_attacker() -> None:
+def test_peers_learn_beside_an_attacker() -> None:
     outcomes = asyncio.run(together(peers_of(network(honest=4, byzantine=1, federation={"rounds": 15}))))
     assert min(each.metrics["accuracy"] for each in outcomes[:4]) > 0.8
 
 
-def test_one_that_is_killed_stops_nobody_and_started_again_it_catches_up() -> None:
+def test_a_killed_peer_stops_nobody_and_catches_up_after_a_restart() -> None:
     made = setup(network(honest=4, federation={"rounds": 120}, metrics={"every": 200}))
 
     async def main() -> None:
@@ -180,7 +180,7 @@ def test_a_silent_neighbour_is_waited_for_until_the_deadline_alone() -> None:
     asyncio.run(main())
 
 
-def test_who_is_no_neighbour_is_not_heard() -> None:
+def test_messages_of_a_non_neighbour_are_refused() -> None:
     made = setup(network(honest=4, federation={"topology": "ring", "quorum": 2, "rounds": 3}))
 
     async def main() -> Peer:
@@ -277,7 +277,7 @@ def test_a_process_that_delays_its_messages_makes_the_rounds_of_seven_others_a_t
 
 
 @pytest.mark.slow
-def test_one_that_delays_its_messages_does_not_hold_up_seven_others() -> None:
+def test_a_delaying_peer_does_not_hold_up_seven_others() -> None:
     """Each round took 90 % of the deadline."""
     given = {"rounds": 12, "deadline": DEADLINE, "program": f"{__name__}:one_delays"}
     peers = peers_of(network(honest=8, federation=given, metrics={"every": 100}))

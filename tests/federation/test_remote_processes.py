@@ -136,7 +136,7 @@ def test_a_restarted_server_ends_with_the_model_of_a_run_without_a_crash(tmp_pat
     assert digest == in_one_process(plain)
 
 
-def test_a_checkpoint_that_cannot_be_written_is_told_of_and_the_run_goes_on(tmp_path: Path) -> None:
+def test_an_unwritable_checkpoint_is_reported_and_the_run_goes_on(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
 
     def lose(report: RoundReport) -> None:
@@ -200,7 +200,7 @@ def test_a_slow_disk_stalls_no_link_and_the_file_is_the_round_s_state(
     assert [digest for report in server.history for digest in report.digests] == before[1:]  # one model in each round
     assert min(beats) >= 3
     assert not [line for line in said if "another model" in line]
-    state = memory.load(tmp_path / checkpoint.FILE)["server"]
+    state = memory.load(tmp_path / checkpoint.FILE_NAME)["server"]
     assert torch.equal(state["vector"], server.model.model.get())
     assert server.model.velocity is not None
     assert torch.equal(state["velocity"], server.model.velocity)
@@ -216,12 +216,12 @@ def test_a_server_that_finds_all_rounds_done_tells_its_workers(tmp_path: Path) -
     assert {each.rounds for each in outcomes} == {2}
 
 
-def test_a_checkpoint_of_another_run_is_not_gone_on_from(tmp_path: Path) -> None:
+def test_a_checkpoint_of_another_run_is_refused(tmp_path: Path) -> None:
     kept = {"rounds": 2, "checkpoint": str(tmp_path), "resume": True}
     asyncio.run(star(nodes(free_port(), federation=kept)))
     with pytest.raises(FederationError, match="the checkpoint was made with seed 0, this federation has 1"):
         Server(setup(nodes(free_port(), federation=kept | {"seed": 1})))
-    with pytest.raises(FederationError, match="is of another model"):
+    with pytest.raises(FederationError, match="another model"):
         Server(setup(nodes(free_port(), federation=kept, model={"name": "mlp"})))
     assert Server(setup(nodes(free_port(), federation=kept))).next == 2
     assert Server(setup(nodes(free_port(), federation=kept | {"resume": False}))).next == 0

@@ -61,7 +61,7 @@ def file(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_the_example_learns_though_three_of_ten_lie() -> None:
+def test_the_example_learns_with_three_of_ten_malicious() -> None:
     result = run(str(EXAMPLE), "--json", DIGESTS)
     assert result.exit_code == 0, result.output
     found = json.loads(result.stdout)
@@ -182,7 +182,7 @@ ROUND = '{"round": 0, "moved": {"a": {"b": 0.4}}, "apart": 1.5}\n'
         ("m.csv", "round\n1\n", "let metrics.file end in .jsonl"),
     ],
 )
-def test_a_file_without_rounds_for_a_picture_is_told(tmp_path: Path, name: str, text: str | None, told: str) -> None:
+def test_plotting_a_file_without_rounds_is_an_error(tmp_path: Path, name: str, text: str | None, told: str) -> None:
     if text is not None:
         (tmp_path / name).write_text(text)
     result = CliRunner().invoke(group, ["report", str(tmp_path / name), "--format", "html"])

@@ -61,7 +61,7 @@ def test_a_server_without_data_is_an_error_before_the_first_round() -> None:
         Federation(own, "star", "fltrust", f=1)
     with pytest.raises(SpecError, match=r"but object has no honest_gradient_for_next_batch"):
         Federation(own, "star", "fltrust", f=1, exchange="gradients", server=object())
-    with pytest.raises(SpecError, match=r"this graph has no server: take a star"):
+    with pytest.raises(SpecError, match=r"this graph has no server"):
         Federation(own, "ring", "fltrust", f=1)
 
 
@@ -84,5 +84,5 @@ def test_a_file_without_data_for_the_server_is_an_error() -> None:
         ByzflowError, match=r"data\.server_share: fltrust\(f=1\) needs an update of the server: give it"
     ):
         setup(file())
-    with pytest.raises(ByzflowError, match=r"aggregation\.aggregator: fltrust.* take the topology star"):
+    with pytest.raises(ByzflowError, match=r"aggregation\.aggregator: fltrust.* star"):
         in_one_process({**file(), "federation": {"topology": "full", "rounds": 1}})

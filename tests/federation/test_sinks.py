@@ -69,7 +69,7 @@ def test_a_full_disk_costs_rounds_and_no_run(tmp_path: Path, name: str, caplog: 
     assert len(file.read_text().splitlines()) == len(whole.splitlines()) + 1
 
 
-def test_a_file_of_another_kind_or_place_is_told(tmp_path: Path) -> None:
+def test_an_invalid_suffix_or_path_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match=r"must end in \.csv or \.jsonl"):
         RoundFile(tmp_path / "m.txt")
     with pytest.raises(SpecError, match="cannot be written"):
@@ -127,7 +127,7 @@ def test_the_summary_tells_who_moved_the_model_and_who_was_refused() -> None:
     json.dumps(found.as_dict())
 
 
-def test_a_summary_of_nothing_is_one() -> None:
+def test_an_empty_history_has_a_summary() -> None:
     found = summary(History())
     assert (found.rounds, found.honest_weight, found.digests_equal) == (0, None, None)
 

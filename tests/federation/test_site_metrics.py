@@ -74,7 +74,7 @@ def test_f_sites_decide_neither_the_median_nor_the_best_round():
     assert is_improvement({0: {"loss": 0.5}}, two, "loss", 0)
 
 
-def test_a_weight_near_0_is_told_once_unless_it_is_the_declared_one():
+def test_a_weight_near_0_is_reported_once_unless_it_is_declared():
     plain, declared, selecting = WeightTracker(), WeightTracker({0: 1000, 1: 1000, 2: 10}), WeightTracker()
     weights = {0: 0.5, 1: 0.495, 2: 0.005}
     assert [(round, new) for round in range(1, 40) if (new := plain.add(weights))] == [(10, [2])]

@@ -234,7 +234,7 @@ def test_below_min_nodes_the_run_stops_and_says_so(tmp_path: Any) -> None:
 
 
 @pytest.mark.slow
-def test_one_that_dies_again_and_again_is_lost(tmp_path: Any) -> None:
+def test_a_node_that_keeps_dying_is_lost(tmp_path: Any) -> None:
     async def main() -> None:
         moments = tuple(f"honest_gradient:{k}" for k in range(1, 9))
         for policy, restarts, why in [
@@ -403,13 +403,13 @@ def test_a_stop_while_the_nodes_are_built_leaves_none(tmp_path: Any) -> None:
     async def main() -> None:
         nodes = virtual(2, "thread:", tmp_path, {})
         federation = Federation(nodes, f=0)
-        build, may = federation.state.supervisor.build, asyncio.Event()
+        build, may = federation.state.supervisor.build_nodes, asyncio.Event()
 
         async def slow(members: Any) -> None:
             await may.wait()
             await build(members)
 
-        federation.state.supervisor.build = slow  # type: ignore[method-assign]
+        federation.state.supervisor.build_nodes = slow  # type: ignore[method-assign]
         starting = asyncio.create_task(federation.start())
         await asyncio.sleep(0)
         await federation.stop()

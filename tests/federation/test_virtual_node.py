@@ -40,7 +40,7 @@ class Broken:
         raise ValueError("no data")
 
 
-def test_ten_thousand_are_cheap():
+def test_ten_thousand_virtual_nodes_are_cheap():
     tracemalloc.start()
     nodes = [VirtualNode(Counted, k, kwargs={"start": k}) for k in range(10_000)]
     held = tracemalloc.get_traced_memory()[0]
@@ -49,7 +49,7 @@ def test_ten_thousand_are_cheap():
     assert not any(node.built for node in nodes)
 
 
-def test_it_is_built_once_by_concurrent_callers():
+def test_concurrent_callers_build_a_node_once():
     Counted.made = 0
 
     async def main():
@@ -74,7 +74,7 @@ def test_a_template_takes_what_its_signature_has():
     asyncio.run(main())
 
 
-def test_what_fails_can_be_tried_again():
+def test_a_failed_build_can_be_retried():
     async def main():
         node = VirtualNode(Broken, 0)
         for _ in range(2):
@@ -87,7 +87,7 @@ def test_what_fails_can_be_tried_again():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["thread:", "process:"])
-def test_a_worker_of_its_own(backend):
+def test_a_node_can_have_its_own_worker(backend):
     async def main():
         node = VirtualNode(Counted, 7, backend=backend)
         handle = await node.build()

@@ -45,7 +45,7 @@ def find_other_stage(contract: Contract, registration: Frame) -> Any:
 async def send_description(link: SocketLink, description: bytes) -> None:
     """Send the description, which may be larger than the model that sets the limits of the link."""
     link.limits = make_pending_contract("", {}).limits
-    await link.send(Frame(DESCRIPTION, 1, pack(description)))
+    await link.send(Frame(DESCRIPTION, 1, pack_bytes(description)))
     await asyncio.sleep(READ_PAUSE_S)
 
 
@@ -53,19 +53,18 @@ def read_description(frame: Frame) -> bytes:
     """Return the description in a frame. Raises LinkClosed for any other frame."""
     if frame.kind != DESCRIPTION or check_bytes(None, frame.body):
         raise LinkClosed("expected the description of the data")
-    return unpack(frame.body)
+    return unpack_bytes(frame.body)
 
 
 def check_bytes(contract: Contract | None, value: Any) -> str | None:
-    """Check the result of `pack`."""
+    """Return the fault of a value that is not a result of `pack_bytes`; None if it is one."""
     return None if isinstance(value, Tensor) and value.dtype is torch.uint8 and value.ndim == 1 else "no bytes"
 
 
-def pack(data: bytes) -> Tensor:
+def pack_bytes(data: bytes) -> Tensor:
     """Return bytes as an array, because the header of a frame is small."""
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
-def unpack(array: Tensor) -> bytes:
-    """Return the bytes of `pack`."""
+def unpack_bytes(array: Tensor) -> bytes:
     return array.numpy().tobytes()

@@ -11,30 +11,31 @@ from logging import getLogger
 from typing import Any
 
 from byzflow.actors.mailbox import Mailbox, Message
+from byzflow.common.name_lists import join_names
 from byzflow.errors import FederationError, MailboxFull, NotANeighbour, QuorumLost
 from byzflow.federation.network.messages import SUPERVISOR, Heard, NodeId
 from byzflow.topology.topology import Topology
 from byzflow.topology.varying import Varying
 
 log = getLogger("byzflow")
-AHEAD = 2  # rounds that a sender may be ahead
-STUCK = 60.0  # seconds of waiting after which a mailbox says for whom it waits, and after twice as long again
-LOOSE = 64  # messages outside of rounds that may wait for each sender
-PERIOD = 11  # deadlines in which late senders may cost one, so that rounds take at most 10 % longer
-KINDS = 32  # message types that each sender may use at a time
-SHOWN = 10  # nodes that a message names
+MAX_ROUNDS_AHEAD = 2  # rounds that a sender may be ahead
+FIRST_WAIT_WARNING_S = 60.0  # a mailbox then logs the senders that it waits for, and again after twice as long
+LOOSE = 64  # messages outside of rounds
+DELAY_MEMORY_DEADLINES = 11  # late senders may cost one deadline in so many, so rounds take at most 10 % longer
+MAX_TYPES_PER_SENDER = 32
+MAX_NAMED_NODES = 10
 
 
 @dataclass
 class _Delay:
     """The seconds that were spent on waiting for a sender alone, and the time at which they are forgotten."""
 
-    forgotten: float
+    expires_at: float
     seconds: float = 0.0
 
 
-def wait_until(
-    now: float, enough: bool, costs: Sequence[float], complete: float, longest: float, patience: float
+def compute_wait_end(
+    now: float, has_quorum: bool, delays: Sequence[float], complete_at: float, max_wait: float, patience: float
 ) -> float:
     """Return the time until which a mailbox waits for further messages of a round. At `now` or earlier the wait ends.
 
@@ -42,26 +43,25 @@ def wait_until(
 
     1. Too few values are there: until `patience`. Then the quorum is lost.
     2. No sender is silent: no longer.
-    3. Each silent sender has cost `longest` seconds lately: no longer.
-    4. Otherwise until `longest`, or earlier: `longest` after `complete`, when all but f had sent, less the seconds that
-       the best of the silent senders has cost lately.
+    3. Each silent sender has cost `max_wait` seconds lately: no longer.
+    4. Otherwise until `max_wait`, or earlier: `max_wait` after `complete_at`, less the smallest of the `delays`.
 
     Parameters
     ----------
-    enough : whether the quorum is there, or all have answered.
-    costs : for each silent sender, the seconds that were spent on it alone.
-    complete : when all but f had sent; inf if they have not.
-    longest : the deadline, or the patience if that is shorter.
+    has_quorum : whether the quorum is there, or all have answered.
+    delays : for each silent sender, the seconds that were lately spent on it alone.
+    complete_at : when all but f had sent; inf if they have not.
+    max_wait : the deadline, or the patience if that is shorter.
     """
-    if not enough:
+    if not has_quorum:
         return patience
-    if not costs or min(costs) >= longest:
+    if not delays or min(delays) >= max_wait:
         return now
-    return min(longest, complete + longest - min(costs))
+    return min(max_wait, complete_at + max_wait - min(delays))
 
 
 class NodeMailbox(Mailbox):
-    """A mailbox that also collects the messages of rounds. A sender that floods it fills only its own few places.
+    """A mailbox that also collects the messages of rounds. A sender that floods it fills only its own few slots.
 
     Parameters
     ----------
@@ -74,7 +74,7 @@ class NodeMailbox(Mailbox):
     def __init__(
         self,
         may_send: Callable[[Message], bool] = lambda message: True,
-        ahead: int = AHEAD,
+        ahead: int = MAX_ROUNDS_AHEAD,
         room: int | None = None,
         owner: NodeId = "",
     ) -> None:
@@ -86,76 +86,74 @@ class NodeMailbox(Mailbox):
         self._down: set[NodeId] = set()
         self._lost: set[NodeId] = set()
         self._replacing: set[NodeId] = set()
-        self._replaced = -math.inf  # when the last worker was replaced
+        self._replaced_at = -math.inf  # when the last worker was replaced
         self._delays: dict[NodeId, _Delay] = {}
         self._changed = asyncio.Event()
         self._owner, self._awaited = owner, dict[tuple[str, int], list[NodeId]]()
 
     def __repr__(self) -> str:
-        waits = [f"{kind!r} of round {t} from {_named(who)}" for (kind, t), who in self._awaited.items()]
+        awaited = self._awaited.items()
+        waits = [f"{type!r} of round {t} from {join_names(nodes, MAX_NAMED_NODES)}" for (type, t), nodes in awaited]
         return f"<mailbox of node {self._owner}: {'waits for ' + '; '.join(waits) if waits else 'waits for nobody'}>"
 
     def deliver(self, message: Message) -> bool:
         """Keep a message, or refuse it and count the reason. Return whether it was kept; a wrong one never raises."""
         sender, round = message.sender, message.round
-        reason = self._refusal(message, sender)
+        reason = self._find_refusal_reason(message, sender)
         if reason is None and round is None:
             try:
                 self.put(message)
             except MailboxFull:
                 reason = "too many messages"
         if reason is not None:
-            self.refuse(sender, reason)
+            self.count_refusal(sender, reason)
         if reason is not None or round is None:
             return reason is None
         self._rounds.setdefault((message.type, round), {})[sender] = message
         self._changed.set()
         return True
 
-    def near(self, round: int) -> bool:
-        """Return whether a message of this round may be kept now."""
+    def accepts_round(self, round: int) -> bool:
         return self.round <= round <= self.round + self._ahead
 
-    def refuse(self, sender: NodeId, reason: str) -> None:
-        """Count a refused message of this sender."""
+    def count_refusal(self, sender: NodeId, reason: str) -> None:
         self.refused.setdefault(sender, Counter())[reason] += 1
 
-    def begin(self, round: int) -> None:
+    def begin_round(self, round: int) -> None:
         """Begin a round: forget messages of earlier rounds, and refuse them from now on."""
         self.round = round
         for key in [key for key in self._rounds if key[1] < round]:
             del self._rounds[key]
 
-    def restart(self, round: int) -> None:
+    def restart_at_round(self, round: int) -> None:
         """Continue with this round, earlier or later, and forget the messages of all rounds."""
         self.round = round
         self._rounds.clear()
 
-    def holds(self, type: str, round: int) -> bool:
-        """Return whether a message of this type and round is waiting."""
+    def has_message(self, type: str, round: int) -> bool:
         return bool(self._rounds.get((type, round)))
 
-    def down(self, sender: NodeId) -> None:
+    def mark_down(self, sender: NodeId) -> None:
         """Stop waiting for this node."""
         self._down.add(sender)
         self._changed.set()
 
-    def lose(self, sender: NodeId) -> None:
+    def mark_lost(self, sender: NodeId) -> None:
         """Stop waiting for this node, and count it in no quorum."""
         self._lost.add(sender)
         self._changed.set()
 
-    def up(self, sender: NodeId) -> None:
+    def mark_up(self, sender: NodeId) -> None:
         """Wait for this node again, and count it in quorums."""
         self._down.discard(sender)
         self._lost.discard(sender)
         self._changed.set()
 
-    def replacing(self, sender: NodeId, over: bool = False) -> None:
+    def mark_replacing(self, sender: NodeId, over: bool = False) -> None:
         """Count no time of waiting while this node gets a new worker, until a call with `over`."""
         if over and sender in self._replacing:
             self._replacing.remove(sender)
-            self._replaced = asyncio.get_running_loop().time()
+            self._replaced_at = asyncio.get_running_loop().time()
         elif not over:
             self._replacing.add(sender)
         self._changed.set()
@@ -182,65 +180,63 @@ class NodeMailbox(Mailbox):
 
         The last `f` senders together make rounds at most 10 % longer. So the mailbox counts how long it waits for each
         sender after all but f have sent. Once this is a whole deadline, the sender only counts if it is in time, until
-        `PERIOD` * f deadlines are over. Without a deadline, this is so for senders that are silent until `patience`.
+        `DELAY_MEMORY_DEADLINES` * f deadlines are over. Without a deadline, this holds for senders that are silent
+        until `patience`.
 
         Raises QuorumLost after `patience` seconds without the quorum, and Stopped at the end of the run. The patience
         begins anew when a node has got a new worker.
         """
-        loop, last = asyncio.get_running_loop(), max(1, f)
+        loop, slowest = asyncio.get_running_loop(), max(1, f)
         began = loop.time()
-        came: dict[NodeId, float] = {}
-        complete = math.inf  # the time at which all but the last had sent
+        arrivals: dict[NodeId, float] = {}
+        complete_at = math.inf  # when all but the slowest had sent
         patience = math.inf if patience is None else patience
-        longest = patience if deadline is None else min(deadline, patience)
-        stuck = STUCK
-        self._delays = {sender: delay for sender, delay in self._delays.items() if delay.forgotten > began}
+        max_wait = patience if deadline is None else min(deadline, patience)
+        warn_at = FIRST_WAIT_WARNING_S
+        self._delays = {sender: delay for sender, delay in self._delays.items() if delay.expires_at > began}
         while True:
             self._changed.clear()
             self._check()
-            kept = self._rounds.get((type, round), {})
+            inbox = self._rounds.get((type, round), {})
             now = loop.time() - began
-            for sender in kept:
-                came.setdefault(sender, now)
-            if lost := [sender for sender in senders if sender in self._lost and sender not in kept]:
-                senders, quorum = [each for each in senders if each not in lost], quorum - len(lost)
-            present = [sender for sender in senders if sender in kept and kept[sender].value is not None]
-            silent = [sender for sender in senders if sender not in kept and sender not in self._down]
-            enough = len(present) >= quorum or all(sender in kept for sender in senders)
-            if enough and len(silent) <= last:
-                complete = min(complete, now)
-            costs = [self._delays[each].seconds if each in self._delays else 0.0 for each in silent]
-            paused = now if self._replacing else max(0.0, self._replaced - began)
-            end = wait_until(now, enough, costs, complete, longest, paused + patience)
-            if now >= end and enough:
+            for sender in inbox:
+                arrivals.setdefault(sender, now)
+            if lost := [sender for sender in senders if sender in self._lost and sender not in inbox]:
+                senders, quorum = [node for node in senders if node not in lost], quorum - len(lost)
+            present = [sender for sender in senders if sender in inbox and inbox[sender].value is not None]
+            silent = [sender for sender in senders if sender not in inbox and sender not in self._down]
+            has_quorum = len(present) >= quorum or all(sender in inbox for sender in senders)
+            if has_quorum and len(silent) <= slowest:
+                complete_at = min(complete_at, now)
+            delays = [self._delays[node].seconds if node in self._delays else 0.0 for node in silent]
+            paused = now if self._replacing else max(0.0, self._replaced_at - began)
+            end = compute_wait_end(now, has_quorum, delays, complete_at, max_wait, paused + patience)
+            if now >= end and has_quorum:
                 break
             if now >= end:
                 raise QuorumLost(
                     f"{len(present)} of {len(senders)} sent {type!r} for round {round} within {patience:g} s, "
                     f"{quorum} are needed; missing: {', '.join(str(s) for s in senders if s not in present)}"
                 )
-            self._awaited[type, round] = silent or [each for each in senders if each not in present]
-            if now >= stuck:
+            self._awaited[type, round] = silent or [node for node in senders if node not in present]
+            if now >= warn_at:
                 log.warning("%r for %.0f s", self, now)
-                stuck = 2 * now
+                warn_at = 2 * now
             try:
-                await self._wait(min(end, stuck) - now)
+                await self._wait_for_change(min(end, warn_at) - now)
             finally:
                 self._awaited.pop((type, round), None)
-        late = dict.fromkeys(silent, now - complete if complete < math.inf else now)
+        late = dict.fromkeys(silent, now - complete_at if complete_at < math.inf else now)
         if deadline is not None:
-            late |= {sender: came[sender] - complete for sender in senders if came.get(sender, 0.0) > complete}
+            late |= {node: arrivals[node] - complete_at for node in senders if arrivals.get(node, 0.0) > complete_at}
         for sender, seconds in late.items():
-            self._delays.setdefault(sender, _Delay(began + PERIOD * last * longest)).seconds += seconds
-        taken = self._rounds.pop((type, round), {})
-        return Heard(
-            {sender: taken[sender].value for sender in present},
-            tuple(sender for sender in senders if sender not in present),
-            tuple(silent),
-        )
+            expires_at = began + DELAY_MEMORY_DEADLINES * slowest * max_wait
+            self._delays.setdefault(sender, _Delay(expires_at)).seconds += seconds
+        messages = self._rounds.pop((type, round), {})
+        values = {sender: messages[sender].value for sender in present}
+        return Heard(values, tuple(sender for sender in senders if sender not in present), tuple(silent))
 
-    def _refusal(self, message: Message, sender: NodeId) -> str | None:
-        """Return why a message is refused; None if it is accepted."""
+    def _find_refusal_reason(self, message: Message, sender: NodeId) -> str | None:
         if not self._may_send(message):
             return "not a neighbour"
         if message.round is None:
@@ -251,20 +247,15 @@ class NodeMailbox(Mailbox):
             return "too far ahead"
         if sender in self._rounds.get((message.type, message.round), {}):
             return "sent twice"
-        kinds = {kind for (kind, _), kept in self._rounds.items() if sender in kept}
-        return "too many types" if len(kinds) >= KINDS and message.type not in kinds else None
+        types = {kind for (kind, _), inbox in self._rounds.items() if sender in inbox}
+        return "too many types" if len(types) >= MAX_TYPES_PER_SENDER and message.type not in types else None
 
-    async def _wait(self, seconds: float) -> None:
+    async def _wait_for_change(self, seconds: float) -> None:
         try:
             async with asyncio.timeout(None if seconds == math.inf else seconds):
                 await self._changed.wait()
         except TimeoutError:
             return
-
-
-def _named(nodes: Sequence[NodeId]) -> str:
-    more = f" and {len(nodes) - SHOWN} more" if len(nodes) > SHOWN else ""
-    return ", ".join(map(str, nodes[:SHOWN])) + more
 
 
 @dataclass
@@ -285,32 +276,30 @@ class LocalNetwork:
     messages reach every node.
     """
 
-    def __init__(self, topology: Topology | Varying, ahead: int = AHEAD) -> None:
+    def __init__(self, topology: Topology | Varying, ahead: int = MAX_ROUNDS_AHEAD) -> None:
         """Accept messages that are at most `ahead` rounds ahead of their receiver."""
         self._topology, self.ahead = topology, ahead
         self.traffic = Traffic()
         self._mailboxes: dict[NodeId, NodeMailbox] = {}
         self._lost: set[NodeId] = set()
-        self._heard: dict[tuple[NodeId, int], frozenset[NodeId]] = {}
+        self._in_neighbours: dict[tuple[NodeId, int], frozenset[NodeId]] = {}
 
     @property
     def topology(self) -> Topology | Varying:
-        """The graph. Its edges say which nodes may send to each other."""
         return self._topology
 
     @topology.setter
     def topology(self, graph: Topology | Varying) -> None:
         self._topology = graph
-        self._heard.clear()  # the old graph may have the same version
+        self._in_neighbours.clear()  # the old graph may have the same version
 
     def mailbox(self, node: NodeId) -> NodeMailbox:
         """Return the mailbox of a node; the first call makes it."""
         if node not in self._mailboxes:
-            mailbox = self._mailboxes[node] = NodeMailbox(
-                lambda message: self._joined(message, node), self.ahead, owner=node
-            )
+            mailbox = NodeMailbox(lambda message: self._is_from_neighbour(message, node), self.ahead, owner=node)
+            self._mailboxes[node] = mailbox
             for lost in self._lost:
-                mailbox.lose(lost)
+                mailbox.mark_lost(lost)
         return self._mailboxes[node]
 
     async def send(self, sender: NodeId, to: Sequence[NodeId], type: str, value: Any, round: int | None) -> None:
@@ -322,7 +311,7 @@ class LocalNetwork:
         for receiver in to:
             self.deliver(receiver, message)
 
-    async def room(self, sender: NodeId, receiver: NodeId, timeout: float | None = None) -> None:
+    async def wait_for_room(self, sender: NodeId, receiver: NodeId, timeout: float | None = None) -> None:
         """Wait until the receiver has room for a message outside of rounds. Raises MailboxFull, and Stopped."""
         await self.mailbox(receiver).until_room(sender, timeout)
 
@@ -333,12 +322,10 @@ class LocalNetwork:
     @staticmethod
     def check(graph: Topology, sender: NodeId, to: Sequence[NodeId]) -> None:
         """Raise NotANeighbour unless the graph joins the sender to all these nodes."""
-        known = dict.fromkeys(graph.neighbours(sender))
-        if strangers := [str(each) for each in to if each not in known]:
-            raise NotANeighbour(
-                f"{sender} may not send to {', '.join(strangers)}; "
-                f"its neighbours are {', '.join(map(str, known)) or 'none'}"
-            )
+        neighbours = dict.fromkeys(graph.neighbours(sender))
+        if unreachable := [str(node) for node in to if node not in neighbours]:
+            allowed = ", ".join(map(str, neighbours)) or "none"
+            raise NotANeighbour(f"{sender} may not send to {', '.join(unreachable)}; its neighbours are {allowed}")
 
     def deliver(self, receiver: NodeId, message: Message) -> bool:
         """Put a message into the receiver's mailbox, and return whether it was kept.
@@ -346,12 +333,12 @@ class LocalNetwork:
         The mailbox checks the sender again, because a Byzantine sender skips its own check.
         """
         self.traffic.sent += 1
-        kept = self.mailbox(receiver).deliver(message)
-        if kept:
+        accepted = self.mailbox(receiver).deliver(message)
+        if accepted:
             self.traffic.delivered += 1
         else:
             self.traffic.refused += 1
-        return kept
+        return accepted
 
     def supervise(self, type: str, value: Any, to: Sequence[NodeId] | None = None) -> None:
         """Send a message of the supervisor to these nodes, or to all. The edges of the graph do not limit it."""
@@ -360,41 +347,38 @@ class LocalNetwork:
                 raise FederationError(f"no node {node!r}; there are {', '.join(map(str, self.topology.nodes))}")
             self.deliver(node, Message(type, value, SUPERVISOR))
 
-    def down(self, node: NodeId) -> None:
-        """Let no node wait for this one."""
+    def mark_down(self, node: NodeId) -> None:
         for mailbox in self._mailboxes.values():
-            mailbox.down(node)
+            mailbox.mark_down(node)
 
-    def lose(self, node: NodeId) -> None:
-        """Let no node wait for this one, and no quorum count it."""
+    def mark_lost(self, node: NodeId) -> None:
         self._lost.add(node)
         for mailbox in self._mailboxes.values():
-            mailbox.lose(node)
+            mailbox.mark_lost(node)
 
-    def up(self, node: NodeId) -> None:
-        """Let the other nodes wait for this one again, and quorums count it."""
+    def mark_up(self, node: NodeId) -> None:
         self._lost.discard(node)
         for mailbox in self._mailboxes.values():
-            mailbox.up(node)
+            mailbox.mark_up(node)
 
-    def replacing(self, node: NodeId, over: bool = False) -> None:
+    def mark_replacing(self, node: NodeId, over: bool = False) -> None:
         """Let the other nodes be patient while this one gets a new worker, until a call with `over`."""
         for mailbox in self._mailboxes.values():
-            mailbox.replacing(node, over)
+            mailbox.mark_replacing(node, over)
 
     def stop(self) -> None:
         """End all calls that wait at a mailbox with `Stopped`."""
         for mailbox in self._mailboxes.values():
             mailbox.stop()
 
-    def _joined(self, message: Message, receiver: NodeId) -> bool:
-        return message.sender == SUPERVISOR or message.sender in self._hears(receiver, message.round)
+    def _is_from_neighbour(self, message: Message, receiver: NodeId) -> bool:
+        return message.sender == SUPERVISOR or message.sender in self._get_in_neighbours(receiver, message.round)
 
-    def _hears(self, receiver: NodeId, round: int | None) -> frozenset[NodeId]:
+    def _get_in_neighbours(self, receiver: NodeId, round: int | None) -> frozenset[NodeId]:
         graph = self.graph(round)
         key = (receiver, graph.version)
-        if key not in self._heard:
-            if len(self._heard) > 4 * len(graph):
-                self._heard.clear()  # most entries belong to old graphs
-            self._heard[key] = frozenset(graph.in_neighbours(receiver))
-        return self._heard[key]
+        if key not in self._in_neighbours:
+            if len(self._in_neighbours) > 4 * len(graph):
+                self._in_neighbours.clear()  # most entries belong to old graphs
+            self._in_neighbours[key] = frozenset(graph.in_neighbours(receiver))
+        return self._in_neighbours[key]

@@ -15,10 +15,10 @@ from byzflow.transport.link import Frame
 from byzflow.transport.wire import Limits
 
 MESSAGE, REGISTER, REGISTERED, BUSY = "message", "register", "registered", "busy"
-LAST = 1 << 40  # no round has a higher number
-GIVEN = ("data.classes",)
-"""Terms that a node with own data finds there, unless they are set."""
-HEX = frozenset("0123456789abcdef")
+MAX_ROUND = 1 << 40
+INFERRED_TERMS = ("data.classes",)
+"""Terms that a node with its own data infers from them, unless they are set."""
+HEX_DIGITS = frozenset("0123456789abcdef")
 Term = str | int | float | None
 Check = Callable[["Contract", Any], str | None]
 """A function that returns the fault of a value; None if the value is valid."""
@@ -51,8 +51,8 @@ class Contract:
     @property
     def limits(self) -> Limits:
         """The size limits of one frame, which holds at most a model and its momentum. A peer cannot change them."""
-        room = 2 * self.numbers * self.dtype.itemsize + 1024
-        return Limits(header=1 << 14, body=room, arrays=self.arrays, dims=self.dims)
+        body_bytes = 2 * self.numbers * self.dtype.itemsize + 1024
+        return Limits(header=1 << 14, body=body_bytes, arrays=self.arrays, dims=self.dims)
 
     def registration(self, node: Any) -> Frame:
         """Return the first frame that a node sends when it connects."""
@@ -65,30 +65,31 @@ class Contract:
                 pass
             case _:
                 raise ActorError("the first frame must be a registration")
-        if isinstance(node, bool) or not all(isinstance(each, Term) for each in terms.values()):
-            raise ActorError("a registration that does not read")
+        if isinstance(node, bool) or not all(isinstance(term, Term) for term in terms.values()):
+            raise ActorError("malformed registration")
         if run != self.run:
             raise ActorError(f"this is run {self.run!r}, not {run[:40]!r}: is `run` equal in both files?")
         for name in {**self.terms, **terms}:
-            mine, theirs = self.terms.get(name), terms.get(name)
-            if mine != theirs:
-                need = "set it in the file of all nodes" if name in GIVEN else "all nodes need the same file and data"
+            ours, theirs = self.terms.get(name), terms.get(name)
+            if ours != theirs:
+                fix = "all nodes need the same file and data"
+                if name in INFERRED_TERMS:
+                    fix = "set it in the file of all nodes"
                 if name == "data.description":
-                    need = "all nodes need this version of byzflow and the same description: start them again together"
-                if name == "federation.exchange" and "gradients" in (mine, theirs):  # its default has changed
-                    need = 'set federation.exchange = "gradients" in the file of all nodes, or "updates"'
-                raise ActorError(f"{name!s:.60} is {theirs!r:.40} there, {mine!r:.40} here: {need}")
+                    fix = "all nodes need this version of byzflow and the same description: start them again together"
+                if name == "federation.exchange" and "gradients" in (ours, theirs):  # its default has changed
+                    fix = 'set federation.exchange = "gradients" in the file of all nodes, or "updates"'
+                raise ActorError(f"{name!s:.60} is {theirs!r:.40} there, {ours!r:.40} here: {fix}")
         if schema != self.schema:
             raise ActorError("the models differ in their arrays: all nodes need the same model and data set")
         return node
 
     def message(self, type: str, value: Any, round: int | None, version: int) -> Frame:
-        """Return a message as a frame."""
         if self.bits is not None and round is not None and isinstance(value, Tensor):
             value = value.to(torch.bfloat16)
         return Frame(MESSAGE, 1, [self.run, self.schema, type, round, version, value])
 
-    def opened(self, frame: Frame) -> tuple[str, Any, int | None, int]:
+    def parse_message(self, frame: Frame) -> tuple[str, Any, int | None, int]:
         """Return type, value, round and graph version of a message. Raises WireError for any other frame."""
         match frame:
             case Frame(kind="message", number=1, body=[str(run), str(schema), str(type), round, int(version), value]):
@@ -97,15 +98,15 @@ class Contract:
                 raise WireError("not a message")
         if run != self.run or schema != self.schema:
             raise WireError("of another run or model")
-        if round is not None and (not isinstance(round, int) or isinstance(round, bool) or not 0 <= round < LAST):
-            raise WireError("a round that is none")
+        if round is not None and (not isinstance(round, int) or isinstance(round, bool) or not 0 <= round < MAX_ROUND):
+            raise WireError("invalid round number")
         if isinstance(value, Tensor):
-            small = self.bits is not None and round is not None and value.dtype is torch.bfloat16
-            value = value.detach().to(self.dtype if small else value.dtype)
+            is_quantized = self.bits is not None and round is not None and value.dtype is torch.bfloat16
+            value = value.detach().to(self.dtype if is_quantized else value.dtype)
         return type[:40], value, round, version
 
 
-def vector(contract: Contract, value: Any) -> str | None:
+def check_vector(contract: Contract, value: Any) -> str | None:
     """Check a flat vector of the model's length and dtype. None is valid: the sender has no vector in this round."""
     if value is None:
         return None
@@ -116,21 +117,21 @@ def vector(contract: Contract, value: Any) -> str | None:
     return None
 
 
-def digest(contract: Contract, value: Any) -> str | None:
+def check_digest(contract: Contract, value: Any) -> str | None:
     """Check a SHA-256 digest of 64 hex digits."""
-    sound = isinstance(value, str) and len(value) == 2 * hashlib.sha256().digest_size and set(value) <= HEX
-    return None if sound else "no digest"  # strict, because digests are printed and stored
+    is_valid = isinstance(value, str) and len(value) == 2 * hashlib.sha256().digest_size and set(value) <= HEX_DIGITS
+    return None if is_valid else "no digest"  # strict, because digests are printed and stored
 
 
-def nothing(contract: Contract, value: Any) -> str | None:
+def check_no_value(contract: Contract, value: Any) -> str | None:
     """Check that there is no value, because the message's type says all."""
-    return None if value is None else "a value where none belongs"
+    return None if value is None else "an unexpected value"
 
 
-def state(contract: Contract, value: Any) -> str | None:
+def check_state(contract: Contract, value: Any) -> str | None:
     """Check a state to continue from: the number of rounds, the model, and its momentum or None."""
     match value:
         case [int(rounds), Tensor() as model, None | Tensor() as momentum] if rounds >= 0:
-            parts = [each for each in (model, momentum) if each is not None]
-            return next((fault for each in parts if (fault := vector(contract, each))), None)
+            parts = [part for part in (model, momentum) if part is not None]
+            return next((fault for part in parts if (fault := check_vector(contract, part))), None)
     return "no state"

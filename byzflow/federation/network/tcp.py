@@ -26,41 +26,44 @@ from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
 from byzflow.transport.socket_link import SocketLink
 
-OUTBOX = 8  # messages that may wait for one node; a node with more does not read them
-LAST = 3  # number of messages that are sent again to a node that connects
-FAULTS = 100  # refused messages after which a connection ends
+MAX_OUTBOX_MESSAGES = 8  # a node for which more are waiting does not read them
+MAX_RESENT_MESSAGES = 3  # sent again to a node that connects
+MAX_REFUSALS_PER_CONNECTION = 100
 Handler = Callable[[Message], None]
 
 
 @dataclass
-class _Line:
+class _Connection:
     """The connection to one node, and the messages that wait to be sent on it."""
 
     link: SocketLink
-    waiting: asyncio.Queue[tuple[Frame, int]] = field(default_factory=lambda: asyncio.Queue(OUTBOX))
-    held: int = 0  # bytes of the waiting messages
-    faults: int = 0
+    outbox: asyncio.Queue[tuple[Frame, int]] = field(default_factory=lambda: asyncio.Queue(MAX_OUTBOX_MESSAGES))
+    queued_bytes: int = 0
+    refusals: int = 0
 
-    def push(self, frame: Frame) -> bool:
+    def enqueue(self, frame: Frame) -> bool:
         """Queue a frame, and return whether the connection is still open.
 
         A node that does not read its messages loses its connection, so that no other node has to wait.
         """
         size = nbytes(frame.body)
         try:
-            self.waiting.put_nowait((frame, size))
-            self.held += size
+            self.outbox.put_nowait((frame, size))
+            self.queued_bytes += size
         except asyncio.QueueFull:
-            self.link.refuse("it does not take what it is sent")
+            self.link.refuse("it does not read the messages that it is sent")
         return self.link.open
 
-    async def write(self) -> None:
+    def is_full(self, max_bytes: int) -> bool:
+        return self.outbox.full() or self.queued_bytes >= max_bytes
+
+    async def send_queued(self) -> None:
         """Send the queued frames for ever. Raises LinkClosed."""
         while True:
-            frame, size = await self.waiting.get()
+            frame, size = await self.outbox.get()
             await self.link.send(frame)
-            self.held -= size
-            self.waiting.task_done()
+            self.queued_bytes -= size
+            self.outbox.task_done()
 
 
 class TcpNetwork:
@@ -106,15 +109,15 @@ class TcpNetwork:
         keys: str | Path | Keys | None = None,
         plain: bool = False,
         on_link: Callable[[NodeId], None] = lambda node: None,
-        on_end: Callable[[NodeId, str], None] = lambda node, why: None,
+        on_end: Callable[[NodeId, str], None] = lambda node, reason: None,
         on_trouble: OnTrouble | None = None,
         give_up: bool = False,
         resend: bool = False,
         loose: bool = False,
     ) -> None:
         self.me, self.topology, self.contract = me, graph, contract
-        self.accepts = {type: each[0] if isinstance(each, tuple) else each for type, each in accepts.items()}
-        self.handlers = {type: each[1] for type, each in accepts.items() if isinstance(each, tuple)}
+        self.accepts = {type: rule[0] if isinstance(rule, tuple) else rule for type, rule in accepts.items()}
+        self.handlers = {type: rule[1] for type, rule in accepts.items() if isinstance(rule, tuple)}
         self.traffic = Traffic()
         self.rounds: dict[NodeId, int] = {}
         """The latest round from which each neighbour has sent a message."""
@@ -122,13 +125,13 @@ class TcpNetwork:
         """The description of the data, for the nodes that wait for it."""
         self.on_description: Callable[[NodeId, bytes], None] | None = None
         """Where this node waits for the description: called with that of each node that has one."""
-        self.lines: dict[NodeId, _Line] = {}
-        self._conversing: list[_Line] = []
-        self._carried = (0, 0)  # by connections that have ended
+        self.lines: dict[NodeId, _Connection] = {}
+        self._open_connections: list[_Connection] = []
+        self._closed_bytes = (0, 0)  # by connections that have ended
         self._dial, self._names = dict(dial or {}), dict(names or {})
         self._on_link, self._on_end, self._on_trouble = on_link, on_end, on_trouble
         self._give_up, self._resend, self._loose = give_up, resend, loose
-        self._last: deque[tuple[frozenset[NodeId], Frame]] = deque(maxlen=LAST)
+        self._recent_frames: deque[tuple[frozenset[NodeId], Frame]] = deque(maxlen=MAX_RESENT_MESSAGES)
         self._dialling: list[asyncio.Task[None]] = []
         self.most = 2 * contract.limits.body
         self._mailbox = NodeMailbox(
@@ -136,7 +139,7 @@ class TcpNetwork:
         )
         self.hub = Hub(
             listen,
-            None if listen is None else self._serve,
+            None if listen is None else self._accept_connection,
             keys=keys,
             plain=plain,
             purpose=f"federation:{contract.run}",
@@ -148,11 +151,10 @@ class TcpNetwork:
             self.hub.way(url)  # raises now for a URL that can never work
         for node in graph.nodes:
             if node != me:
-                self._mailbox.down(node)  # until it connects
+                self._mailbox.mark_down(node)  # until it connects
 
     @property
     def refused(self) -> dict[str, dict[str, int]]:
-        """The number of refusals, by connection and reason."""
         return self.hub.refused
 
     @property
@@ -161,10 +163,9 @@ class TcpNetwork:
         return tuple(node for node in self.topology.nodes if node in self.lines)
 
     @property
-    def carried(self) -> tuple[int, int]:
-        """The bytes that all connections so far have received and sent."""
-        links = [line.link for line in self._conversing]
-        received, sent = self._carried
+    def total_bytes(self) -> tuple[int, int]:
+        links = [connection.link for connection in self._open_connections]
+        received, sent = self._closed_bytes
         return received + sum(link.bytes_in for link in links), sent + sum(link.bytes_out for link in links)
 
     async def __aenter__(self) -> Self:
@@ -176,7 +177,7 @@ class TcpNetwork:
                 "is the port in use, or the address not one of this host?"
             ) from None
         for node, url in self._dial.items():
-            self._dialling.append(asyncio.create_task(self._keep(node, url)))
+            self._dialling.append(asyncio.create_task(self._stay_connected(node, url)))
         return self
 
     async def __aexit__(
@@ -195,7 +196,7 @@ class TcpNetwork:
     def mailbox(self, node: NodeId) -> NodeMailbox:
         """Return the mailbox of this node. Raises FederationError for any other node."""
         if node != self.me:
-            raise FederationError(f"{node!r} does not live here, {self.me!r} does")
+            raise FederationError(f"this is the network of node {self.me!r}, not of {node!r}")
         return self._mailbox
 
     def graph(self, round: int | None) -> Topology:
@@ -215,51 +216,48 @@ class TcpNetwork:
         frame = self.contract.message(type, value, round, graph.version)
         self.traffic.serialised += 1
         if self._resend and round is not None:
-            self._last.append((frozenset(to), frame))
+            self._recent_frames.append((frozenset(to), frame))
         for receiver in to:
             self.traffic.sent += 1
             if receiver in self.lines:
-                self.lines[receiver].push(frame)
+                self.lines[receiver].enqueue(frame)
 
-    async def room(self, sender: NodeId, receiver: NodeId, timeout: float | None = None) -> None:
+    async def wait_for_room(self, sender: NodeId, receiver: NodeId, timeout: float | None = None) -> None:
         """Wait until the connection accepts one more message. Raises MailboxFull after `timeout` seconds."""
-        line = self.lines.get(receiver)
+        connection = self.lines.get(receiver)
         try:
             async with asyncio.timeout(timeout):
-                while line is not None and line.link.open and (line.waiting.full() or line.held >= self.most):
-                    await line.waiting.join()
+                while connection is not None and connection.link.open and connection.is_full(self.most):
+                    await connection.outbox.join()
         except TimeoutError:
             raise MailboxFull(f"{receiver} took nothing within {timeout:g} s") from None
 
     async def flush(self, seconds: float) -> None:
-        """Wait until all queued messages are sent, or the time is over."""
-        joins = [asyncio.ensure_future(line.waiting.join()) for line in self.lines.values()]
+        joins = [asyncio.ensure_future(connection.outbox.join()) for connection in self.lines.values()]
         if joins:
             _, late = await asyncio.wait(joins, timeout=seconds)
-            for each in late:
-                each.cancel()
+            for task in late:
+                task.cancel()
 
-    def end(self, node: NodeId, why: str) -> None:
+    def disconnect(self, node: NodeId, reason: str) -> None:
         """End the connection to a node, which may connect again."""
         if node in self.lines:
-            self.lines[node].link.refuse(why)
+            self.lines[node].link.refuse(reason)
 
-    # ------------------------------------------------------------------ links
-
-    async def _serve(self, link: SocketLink) -> None:
+    async def _accept_connection(self, link: SocketLink) -> None:
         """Register the node of an incoming connection, and receive its messages. The hub counts errors."""
         async with asyncio.timeout(HANDSHAKE):
             registration = await link.recv()
         other_stage = find_other_stage(self.contract, registration)
         node = self.contract.registered(registration) if other_stage is None else other_stage
         if self.hub.keys is not None and self._names.get(link.peer) != node:
-            wanted = next((name for name, id in self._names.items() if id == node), "")
-            raise ActorError(f"the key of {link.peer} is not that of node {node!r:.40}, which is trusted as {wanted!r}")
+            name = next((key_name for key_name, id in self._names.items() if id == node), "")
+            raise ActorError(f"the key of {link.peer} is not that of node {node!r:.40}, which is trusted as {name!r}")
         if node == self.me or node not in self.topology.nodes:
-            known = ", ".join(str(each) for each in self.topology.nodes if each != self.me)
-            raise ActorError(f"no node {node!r:.40} in this run's file; there are {known}")
+            others = ", ".join(str(other) for other in self.topology.nodes if other != self.me)
+            raise ActorError(f"no node {node!r:.40} in this run's file; there are {others}")
         if other_stage is not None:
-            await self._pass_description(node, link)
+            await self._exchange_description(node, link)
             return
         if node in self.lines:
             if self.lines[node].link.open:
@@ -269,9 +267,9 @@ class TcpNetwork:
                 await asyncio.sleep(0.05)  # time to read the answer before the connection ends
                 return
             del self.lines[node]
-        await self._converse(node, link, Frame(REGISTERED, 1, self.me))
+        await self._receive_until_closed(node, link, Frame(REGISTERED, 1, self.me))
 
-    async def _pass_description(self, node: NodeId, link: SocketLink) -> None:
+    async def _exchange_description(self, node: NodeId, link: SocketLink) -> None:
         """Give the description to a node that has dialled this one, or get it from there."""
         async with asyncio.timeout(HANDSHAKE):
             if self.description is not None:
@@ -280,18 +278,18 @@ class TcpNetwork:
                 await link.send(Frame(DESCRIBE, 1, None))
                 self.on_description(node, read_description(await link.recv()))
 
-    async def _keep(self, node: NodeId, url: str) -> None:
+    async def _stay_connected(self, node: NodeId, url: str) -> None:
         """Connect to a node, and again after each lost connection, while this network is open."""
 
-        async def serve(link: SocketLink) -> None:
+        async def register(link: SocketLink) -> None:
             if self.hub.keys is not None and self._names.get(link.peer) != node:
-                raise LinkClosed(f"{link.peer} answers there, who is not node {node}")
+                raise LinkClosed(f"expected node {node} at this address, but {link.peer} answers")
             await link.send(self.contract.registration(self.me))
             async with asyncio.timeout(HANDSHAKE):
                 answer = await link.recv()
             match answer:
                 case Frame(kind="registered", number=1):
-                    await self._converse(node, link)
+                    await self._receive_until_closed(node, link)
                 case Frame(kind="description") if self.on_description is not None:
                     self.on_description(node, read_description(answer))
                     raise LinkClosed(f"refused: {node} has begun to train, and sent its description of the data")
@@ -303,70 +301,66 @@ class TcpNetwork:
                 case Frame(kind="refused" | "busy", body=str(reason)):
                     raise LinkClosed(f"refused: {legible(reason, 500)}")
                 case _:
-                    raise LinkClosed(f"{node} answers what is no answer")
+                    raise LinkClosed(f"{node} sent an invalid answer to the registration")
 
-        async def patient(link: SocketLink) -> None:
+        async def register_in_time(link: SocketLink) -> None:
             try:
-                await serve(link)
+                await register(link)
             except TimeoutError:
                 raise LinkClosed(f"{node} does not answer") from None
 
-        await self.hub.keep(url, patient, str(self.me), on_trouble=self._on_trouble)
+        await self.hub.keep(url, register_in_time, str(self.me), on_trouble=self._on_trouble)
 
-    async def _converse(self, node: NodeId, link: SocketLink, first: Frame | None = None) -> None:
-        """Receive the messages of a connected node, until the connection ends."""
-        line = self.lines[node] = _Line(link)
-        self._conversing.append(line)
+    async def _receive_until_closed(self, node: NodeId, link: SocketLink, first: Frame | None = None) -> None:
+        connection = self.lines[node] = _Connection(link)
+        self._open_connections.append(connection)
         if first is not None:
-            line.push(first)
-        why = "its link ended"
-        writing = asyncio.create_task(line.write())
+            connection.enqueue(first)
+        reason = "its link ended"
+        writing = asyncio.create_task(connection.send_queued())
         try:
-            self._mailbox.up(node)
+            self._mailbox.mark_up(node)
             self._on_link(node)
-            for receivers, frame in self._last:
+            for receivers, frame in self._recent_frames:
                 if node in receivers:
-                    line.push(frame)
+                    connection.enqueue(frame)
             while True:
-                self._hear(node, line, await link.recv())
+                self._handle_frame(node, connection, await link.recv())
                 with suppress(Stopped):  # the links outlive the node's program
                     await self._mailbox.until_room(node)  # a full mailbox makes the sender wait
         except LinkClosed as error:
-            why = str(error)
+            reason = str(error)
             raise
         finally:
             writing.cancel()
             await asyncio.gather(writing, return_exceptions=True)
-            self._conversing = [each for each in self._conversing if each is not line]
-            received, sent = self._carried
-            self._carried = received + link.bytes_in, sent + link.bytes_out
-            if self.lines.get(node) is line:
+            self._open_connections = [other for other in self._open_connections if other is not connection]
+            received, sent = self._closed_bytes
+            self._closed_bytes = received + link.bytes_in, sent + link.bytes_out
+            if self.lines.get(node) is connection:
                 del self.lines[node]
-                self._mailbox.down(node)
-                self._on_end(node, why)
+                self._mailbox.mark_down(node)
+                self._on_end(node, reason)
 
-    # ------------------------------------------------------------------ messages
-
-    def _hear(self, node: NodeId, line: _Line, frame: Frame) -> None:
-        """Check a message, and deliver or refuse it."""
+    def _handle_frame(self, node: NodeId, connection: _Connection, frame: Frame) -> None:
         type, kind, round = "", "", None
         try:
-            type, value, round, version = self.contract.opened(frame)
+            type, value, round, version = self.contract.parse_message(frame)
             kind = type if type in self.accepts else "*"
             if kind not in self.accepts:
                 raise WireError("of a type that is not accepted here")
             if (round is None) != self._loose:
                 raise WireError("of no round" if round is None else "of a round, and there are none here")
-            near = round is None or self._mailbox.near(round)
-            graph = self.graph(round if near else self._mailbox.round)  # a peer must not choose which graphs are made
+            is_near = round is None or self._mailbox.accepts_round(round)
+            graph = self.graph(round if is_near else self._mailbox.round)  # a peer must not choose which are made
             if node not in graph.in_neighbours(self.me):
                 raise WireError("not a neighbour")
-            if near and version != graph.version:
+            if is_near and version != graph.version:
                 raise WireError("by another version of the graph")
-            if fault := self._fault(kind, value):
+            if fault := self._find_value_fault(kind, value):
                 raise WireError(f"{type}: {fault}")
         except WireError as fault:
-            self._refuse(node, line, str(fault))
+            self._refuse_message(node, connection, str(fault))
             if kind in self.accepts and kind not in self.handlers and round is not None:
                 self._mailbox.deliver(Message(type, None, node, round))  # so that no call waits for this sender
             return
@@ -380,17 +374,17 @@ class TcpNetwork:
             return
         self.traffic.delivered += 1
 
-    def _fault(self, type: str, value: Any) -> str | None:
+    def _find_value_fault(self, type: str, value: Any) -> str | None:
         """Return the fault of a value; None if it is valid. An error in the check is a fault, too."""
         try:
             return self.accepts[type](self.contract, value)
         except Exception as error:
             return f"its check raised {error.__class__.__name__}"
 
-    def _refuse(self, node: NodeId, line: _Line, reason: str) -> None:
+    def _refuse_message(self, node: NodeId, connection: _Connection, reason: str) -> None:
         self.traffic.refused += 1
-        line.faults += 1
-        self._mailbox.refuse(node, reason)
-        self.hub.count(line.link.peer, reason)
-        if line.faults >= FAULTS:
-            line.link.refuse(f"{node} sent {FAULTS} messages that had to be refused")
+        connection.refusals += 1
+        self._mailbox.count_refusal(node, reason)
+        self.hub.count(connection.link.peer, reason)
+        if connection.refusals >= MAX_REFUSALS_PER_CONNECTION:
+            connection.link.refuse(f"{node} sent {MAX_REFUSALS_PER_CONNECTION} messages that had to be refused")

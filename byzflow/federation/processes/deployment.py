@@ -64,7 +64,7 @@ class Deployment:
     audit : whether each aggregation finds how much each node moved the model.
     site_metrics : the names of the metrics that workers report of their own test data. Without any, they report none.
     description : the description of the data, for nodes that join later.
-    pending : set while the nodes must first agree on that description, see `byzflow.federation.processes.description_agreement`.
+    pending : set while the nodes must first agree on that description, see `description_agreement`.
     """
 
     run: Run
@@ -83,7 +83,7 @@ class Deployment:
     description: Description | None = None
     pending: Pending | None = None
 
-    def url(self, node: NodeId) -> str:
+    def get_node_url(self, node: NodeId) -> str:
         """Return the URL at which others reach a node. Raises FederationError if host or port is not given."""
         address = self.addresses.get(node, Address())
         if address.host is None or address.port is None:
@@ -91,12 +91,10 @@ class Deployment:
             raise FederationError(f"node {node} needs host and port, where the others reach it: set {key}")
         return format_url(address.host, address.port)
 
-    def evaluates(self, done: int) -> bool:
-        """Return whether the model is evaluated after this many rounds."""
-        return bool(self.evaluate_every) and (done % self.evaluate_every == 0 or done == self.total)
+    def should_evaluate(self, rounds_done: int) -> bool:
+        return bool(self.evaluate_every) and (rounds_done % self.evaluate_every == 0 or rounds_done == self.total)
 
-    def names(self) -> dict[str, NodeId]:
-        """Return the node ids by the names that the nodes have in folders of keys."""
+    def map_key_names_to_ids(self) -> dict[str, NodeId]:
         ids = self.run.at(0).nodes
         return {self.addresses.get(id, Address()).name or (SERVER if id == SERVER else f"node-{id}"): id for id in ids}
 

@@ -17,11 +17,12 @@ import msgspec
 
 from byzflow.actors.mailbox import Message
 from byzflow.errors import CutShort, DataError, FederationError, QuorumLost
-from byzflow.federation.network.description_frames import MAX_BYTES, check_bytes, pack, unpack
+from byzflow.federation.network.description_frames import MAX_BYTES, check_bytes, pack_bytes, unpack_bytes
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.network.protocol import Check
 from byzflow.federation.network.tcp import Handler
-from byzflow.federation.processes.node_process import Deployment, NodeProcess, Outcome, hints
+from byzflow.federation.processes.deployment import Deployment
+from byzflow.federation.processes.node_process import NodeProcess, Outcome, format_dial_hints
 from byzflow.learning.description.claims import merge_claims
 from byzflow.learning.description.schema import Description, fold_name, fold_word, join_words
 from byzflow.topology.topology import Topology
@@ -33,7 +34,7 @@ MakeProcess = Callable[..., NodeProcess]
 
 
 class Agreement(NodeProcess):
-    """A node until it knows the description. `successor` returns the server, worker or peer that it then becomes."""
+    """A node until it knows the description. `successor` returns the server, worker or peer that follows."""
 
     def __init__(self, deployment: Deployment, id: NodeId, make_process: MakeProcess, **options: Any) -> None:
         super().__init__(deployment, id, **options)
@@ -50,12 +51,10 @@ class Agreement(NodeProcess):
                 "write one with `byzflow describe`, and set data.description"
             )
         self._claims: dict[NodeId, bytes] = {}
-        self._reported: dict[NodeId, bytes] = {}
-        """The descriptions with which other nodes have begun."""
-        self.network.on_description = self._description_came
+        self._reported: dict[NodeId, bytes] = {}  # the descriptions with which other nodes have begun
+        self.network.on_description = self._handle_description
 
     async def run(self) -> Outcome:
-        """Agree on the description, and then take part in the run."""
         return await (await self.successor()).run()
 
     async def successor(self) -> NodeProcess:
@@ -64,7 +63,8 @@ class Agreement(NodeProcess):
         Raises QuorumLost if too few nodes describe their data, and DataError if no model can learn from these data.
         """
         async with self.network:
-            agreeing, refused = asyncio.create_task(self._agree()), asyncio.create_task(self.network.run())
+            agreeing = asyncio.create_task(self._agree_on_description())
+            refused = asyncio.create_task(self.network.run())
             try:
                 await asyncio.wait([agreeing, refused], return_when=asyncio.FIRST_COMPLETED)
                 description = await (agreeing if agreeing.done() else refused)
@@ -77,20 +77,20 @@ class Agreement(NodeProcess):
         self.say(f"the description of the data is {description.digest()}")
         return self._make_process(self._pending.deploy(description), self.id, **self._options)
 
-    async def _agree(self) -> Description:
+    async def _agree_on_description(self) -> Description:
         raise NotImplementedError
 
-    def _came(self, node: NodeId) -> None:
+    def _on_connect(self, node: NodeId) -> None:
         self.changed.set()
 
-    def _left(self, node: NodeId, why: str) -> None:
+    def _on_disconnect(self, node: NodeId, reason: str) -> None:
         self.changed.set()  # no warning: a node also leaves when it has the description
 
-    def _trouble(self, where: str, reason: str, pause: float) -> None:
+    def _on_dial_error(self, where: str, reason: str, pause: float) -> None:
         if self._find_running_description() is None:
-            super()._trouble(where, reason, pause)
+            super()._on_dial_error(where, reason, pause)
 
-    def _description_came(self, node: NodeId, data: bytes) -> None:
+    def _handle_description(self, node: NodeId, data: bytes) -> None:
         with suppress(DataError):
             description = Description.from_json(data)
             description.check()
@@ -109,7 +109,7 @@ class Agreement(NodeProcess):
         nodes, patience = self._contributors, self.common.rounds.patience
         where = f"listening at {self.network.hub.url}; " if self.network.hub.port else ""
         self.say(f"{where}waiting until {', '.join(map(str, nodes))} have described their data")
-        await self._until(
+        await self._wait_until(
             lambda: self._find_running_description() is not None or len(self._claims) == len(nodes), patience
         )
         if (adopted := self._find_running_description()) is not None:
@@ -121,7 +121,7 @@ class Agreement(NodeProcess):
             except DataError as error:
                 self.warn(f"the claim of {node} is rejected: {error}")
         missing = ", ".join(str(node) for node in nodes if node not in claims)
-        if len(claims) < (needed := self.common.needed(nodes)):
+        if len(claims) < (needed := self.common.compute_quorum(nodes)):
             raise QuorumLost(f"{len(claims)} of {needed} needed nodes described their data; missing: {missing}")
         if missing:
             self.warn(f"the description is made without the data of {missing}")
@@ -135,50 +135,50 @@ class Agreement(NodeProcess):
 class ServerAgreement(Agreement):
     """The server, which may have no data. Of its own samples, only the classes count."""
 
-    def _accepts(self, vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
-        return {"claim": (check_bytes, self._claim_came)}
+    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+        return {"claim": (check_bytes, self._handle_claim)}
 
-    def _claim_came(self, message: Message) -> None:
+    def _handle_claim(self, message: Message) -> None:
         if message.sender in self._contributors:
-            fits = len(message.value) <= self._max_claim_bytes
-            self._claims[message.sender] = unpack(message.value) if fits else b""
+            is_small = len(message.value) <= self._max_claim_bytes
+            self._claims[message.sender] = unpack_bytes(message.value) if is_small else b""
             self.changed.set()
 
-    async def _agree(self) -> Description:
+    async def _agree_on_description(self) -> Description:
         if self._pending.recover is not None:
             return self._pending.recover()
         description = await self._collect(() if self._own is None else self._own.label.classes)
-        self.network.post(self.network.linked, "description", pack(description.to_json()), 0)
-        await self._until(lambda: not self.network.lines, FLUSH_S)
+        self.network.post(self.network.linked, "description", pack_bytes(description.to_json()), 0)
+        await self._wait_until(lambda: not self.network.lines, FLUSH_S)
         return description
 
 
 class WorkerAgreement(Agreement):
     """A worker, which takes the server's description."""
 
-    def _accepts(self, vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
-        def take(message: Message) -> None:
-            self._description_came(SERVER, unpack(message.value))
+    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+        def on_description(message: Message) -> None:
+            self._handle_description(SERVER, unpack_bytes(message.value))
 
-        return {"description": (check_bytes, take)}
+        return {"description": (check_bytes, on_description)}
 
-    def _came(self, node: NodeId) -> None:
-        super()._came(node)
+    def _on_connect(self, node: NodeId) -> None:
+        super()._on_connect(node)
         if self._own is not None:
-            self.network.post([SERVER], "claim", pack(self._own.to_json()), 0)
+            self.network.post([SERVER], "claim", pack_bytes(self._own.to_json()), 0)
             self.say("has described its data to the server, and waits for the other nodes")
 
-    async def _agree(self) -> Description:
-        patience, url = self.common.rounds.patience, self.deployment.url(SERVER)
+    async def _agree_on_description(self) -> Description:
+        patience, url = self.common.rounds.patience, self.deployment.get_node_url(SERVER)
         while (description := self._find_running_description()) is None:
-            if not await self._until(lambda: self._reported or self.network.lines, patience):
-                raise CutShort(f"no link to {url} for {patience:g} s: {hints(url)}")
-            await self._until(lambda: self._reported or not self.network.lines, None)
+            if not await self._wait_until(lambda: self._reported or self.network.lines, patience):
+                raise CutShort(f"no link to {url} for {patience:g} s: {format_dial_hints(url)}")
+            await self._wait_until(lambda: self._reported or not self.network.lines, None)
         return description
 
 
 class PeerAgreement(Agreement):
-    """A peer. It believes the claim of a node from that node itself, or from f + 1 neighbours that pass it on.
+    """A peer. It accepts the claim of a node from that node itself, or from f + 1 neighbours that forward it.
 
     This is certified propagation (Koo, PODC 2004). Where the graph has too few edges for it, fewer neighbours suffice.
     """
@@ -186,59 +186,57 @@ class PeerAgreement(Agreement):
     def __init__(self, deployment: Deployment, id: NodeId, make_process: MakeProcess, **options: Any) -> None:
         super().__init__(deployment, id, make_process, **options)
         graph, f = self.common.at(0), self.common.f
-        self._needed = next((count for count in range(f + 1, 0, -1) if _spreads(graph, self._contributors, count)), 0)
+        counts = (count for count in range(f + 1, 0, -1) if _can_propagate_claims(graph, self._contributors, count))
+        self._needed = next(counts, 0)
         if not self._needed:
             raise FederationError("the graph is not connected, so its nodes cannot agree: set data.description")
         if self._needed <= f:
             self.warn("this graph has too few edges to check the claims that peers pass on: set data.description")
         if self._own is not None and id in self._contributors:
             self._claims[id] = self._own.to_json()
-        self._passed_on: dict[NodeId, dict[NodeId, bytes]] = {node: {} for node in self._contributors}
+        self._forwarded: dict[NodeId, dict[NodeId, bytes]] = {node: {} for node in self._contributors}
         """For each node whose claim is not certain yet, the version of each neighbour."""
         self._sent: dict[NodeId, int] = {}
 
-    def _accepts(self, vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
-        return {"claims": (check_bytes, self._claims_came)}
+    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+        return {"claims": (check_bytes, self._handle_claims)}
 
-    def _came(self, node: NodeId) -> None:
+    def _on_connect(self, node: NodeId) -> None:
         self._sent.pop(node, None)
-        super()._came(node)
+        super()._on_connect(node)
 
-    def _claims_came(self, message: Message) -> None:
+    def _handle_claims(self, message: Message) -> None:
         try:
-            claims = msgspec.msgpack.decode(unpack(message.value), type=dict[int, bytes])
+            claims = msgspec.msgpack.decode(unpack_bytes(message.value), type=dict[int, bytes])
         except msgspec.MsgspecError:
             return
-        for place, node in enumerate(self._contributors):
-            if node not in self._claims and place in claims and len(claims[place]) <= self._max_claim_bytes:
-                versions = self._passed_on[node]
-                versions[message.sender] = data = claims[place]
+        for index, node in enumerate(self._contributors):
+            if node not in self._claims and index in claims and len(claims[index]) <= self._max_claim_bytes:
+                versions = self._forwarded[node]
+                versions[message.sender] = data = claims[index]
                 if node == message.sender or [*versions.values()].count(data) >= self._needed:
                     self._claims[node] = data
                     versions.clear()
         self.changed.set()
 
-    def _pass_on(self) -> None:
-        """Send all certain claims to the neighbours that lack some."""
+    def _forward_claims(self) -> None:
         if behind := [node for node in self.network.linked if self._sent.get(node, 0) < len(self._claims)]:
-            claims = {
-                place: self._claims[node] for place, node in enumerate(self._contributors) if node in self._claims
-            }
-            self.network.post(behind, "claims", pack(msgspec.msgpack.encode(claims)), 0)
+            claims = {i: self._claims[node] for i, node in enumerate(self._contributors) if node in self._claims}
+            self.network.post(behind, "claims", pack_bytes(msgspec.msgpack.encode(claims)), 0)
             self._sent |= dict.fromkeys(behind, len(claims))
 
-    async def _agree(self) -> Description:
+    async def _agree_on_description(self) -> Description:
         collecting = asyncio.create_task(self._collect())
         try:
             while not collecting.done():
                 await asyncio.wait([collecting], timeout=SEND_INTERVAL_S)
-                self._pass_on()
+                self._forward_claims()
             return collecting.result()
         finally:
             collecting.cancel()
 
 
-def _spreads(graph: Topology, origins: Iterable[NodeId], needed: int) -> bool:
+def _can_propagate_claims(graph: Topology, origins: Iterable[NodeId], needed: int) -> bool:
     """Return whether each claim reaches all nodes, if those that do not hear it directly need so many neighbours."""
     for origin in origins:
         reached, votes = {origin, *graph.neighbours(origin)}, Counter[NodeId]()
@@ -264,4 +262,4 @@ def _list_differences(claim: Description, description: Description) -> list[str]
         "has columns that too few nodes have": [c.name for c in claim.columns if fold_name(c.name) not in described],
         "lacks the columns": [c.name for c in description.columns if c.width and fold_name(c.name) not in claimed],
     }
-    return [f"{what}: {join_words(words)}" for what, words in names.items() if words]
+    return [f"{label}: {join_words(words)}" for label, words in names.items() if words]

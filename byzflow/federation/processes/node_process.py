@@ -22,22 +22,20 @@ from byzflow.federation.network import protocol
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.network.protocol import Check
 from byzflow.federation.network.tcp import Handler, TcpNetwork
-from byzflow.federation.processes.deployment import Address as Address
-from byzflow.federation.processes.deployment import Deployment as Deployment
-from byzflow.federation.processes.deployment import format_url
+from byzflow.federation.processes.deployment import Address, Deployment, format_url
 from byzflow.federation.round_report import TRAFFIC, History, RoundReport, Sink
-from byzflow.federation.rounds.aggregation import NodeAggregator, without_own
+from byzflow.federation.rounds.aggregation import NodeAggregator, adapt_to_no_own_row
 from byzflow.federation.rounds.node_context import STEPS, NodeContext, NodeEvent, Participant, ask, can
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.site_metrics import median_over_sites
 from byzflow.transport.address import is_here
 
-START = 3.0  # seconds to wait for other nodes once the quorum is there
-LONGEST = 10.0  # seconds that a round waits for late nodes if no deadline is given
-SECRETS = ("BYZFLOW_SECRET", "BYZPY_HMAC_SECRET")
-NEVER = "never came"
-Say = Callable[[str], None]
+CONNECT_GRACE_S = 3.0  # for other nodes, once the quorum is there
+LONGEST = 10.0  # for late nodes in a round
+SHARED_SECRET_VARIABLES = ("BYZFLOW_SECRET", "BYZPY_HMAC_SECRET")
+NEVER_CONNECTED = "never came"
+LineSink = Callable[[str], None]
 
 
 @dataclass(frozen=True)
@@ -76,8 +74,8 @@ class NodeProcess:
         *,
         keys: str | Path | None = None,
         plain: bool = False,
-        say: Say = lambda line: None,
-        warn: Say | None = None,
+        say: LineSink = lambda line: None,
+        warn: LineSink | None = None,
         sinks: Sequence[Sink] = (),
         on_open: Callable[[], None] = lambda: None,
     ) -> None:
@@ -89,28 +87,28 @@ class NodeProcess:
         graph = self.common.graph()
         order = [*graph.nodes]
         first = self.common.at(0)
-        near = {*first.neighbours(id), *first.in_neighbours(id)} if first is graph else {*order} - {id}
+        neighbours = {*first.neighbours(id), *first.in_neighbours(id)} if first is graph else {*order} - {id}
         before, after = order[: order.index(id)], order[order.index(id) + 1 :]
         own = deployment.addresses.get(id, Address())
-        folder = _keys(keys or own.keys)
-        self._since = {node: (NEVER, time.monotonic()) for node in order if node != id}
-        self._counted: dict[NodeId, dict[str, int]] = {}
+        folder = _resolve_key_folder(keys or own.keys)
+        self._since = {node: (NEVER_CONNECTED, time.monotonic()) for node in order if node != id}
+        self._reported_refusals: dict[NodeId, dict[str, int]] = {}
         self._events: list[NodeEvent] = []
-        self._carried = (0, 0)
-        self._hinted, self._troubles = False, Repeats()
+        self._reported_bytes = (0, 0)
+        self._has_hinted, self._dial_errors = False, Repeats()
         self.network = TcpNetwork(
             id,
             graph,
             deployment.contract,
-            self._accepts(protocol.vector),
-            listen=self._listens(folder, plain) if near & {*after} else None,
-            dial={node: deployment.url(node) for node in before if node in near},
-            names=deployment.names(),
+            self._list_message_checks(protocol.check_vector),
+            listen=self._choose_listen_url(folder, plain) if neighbours & {*after} else None,
+            dial={node: deployment.get_node_url(node) for node in before if node in neighbours},
+            names=deployment.map_key_names_to_ids(),
             keys=folder,
             plain=plain,
-            on_link=self._came,
-            on_end=self._left,
-            on_trouble=self._trouble,
+            on_link=self._on_connect,
+            on_end=self._on_disconnect,
+            on_trouble=self._on_dial_error,
             give_up=self.common.centre is not None,
             resend=self.common.centre is None and deployment.pending is None,
         )
@@ -127,11 +125,11 @@ class NodeProcess:
         self.leaving = True
         return 0.0
 
-    def _accepts(self, vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
-        """Return the checks of the messages that this role accepts, by type; `vector` is the check for rounds."""
+    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+        """Return the checks of the messages that this role accepts, by type; `check_vector` is for rounds."""
         raise NotImplementedError
 
-    def _types(self, type: str) -> str:
+    def _resolve_message_type(self, type: str) -> str:
         """Return the message type that the role's program receives; "*" for a program of the user's own."""
         return type if self.deployment.program is None else "*"
 
@@ -164,20 +162,19 @@ class NodeProcess:
             if rounds == self.deployment.total:
                 self.say(self._writer.summarize(None if self.common.centre else self.id))
 
-    async def _keep_best(self, holder: Any) -> None:
+    async def _save_model_if_best(self, holder: Any) -> None:
         """Write the holder's model, if the round of the last report is the best one so far."""
         report = self.history[-1]
         if self._writer is not None and self._writer.is_best(report) and can(holder, "trained"):
             try:
-                await asyncio.to_thread(self._writer.write, await ask(holder, "trained"), report.round + 1, report)
+                arrays = await ask(holder, "trained")
+                await asyncio.to_thread(self._writer.write, arrays, report.round + 1, report)
             except NotWritten as error:
                 self.warn(str(error))
 
-    # ------------------------------------------------------------------ links
-
-    def _listens(self, keys: Path | None, plain: bool) -> str:
+    def _choose_listen_url(self, keys: Path | None, plain: bool) -> str:
         """Return the URL at which this node listens. Without keys, only nodes on this machine can connect."""
-        self.deployment.url(self.id)
+        self.deployment.get_node_url(self.id)
         own = self.deployment.addresses[self.id]
         assert own.host is not None
         assert own.port is not None
@@ -188,100 +185,94 @@ class NodeProcess:
             host = own.host
         return format_url(host, own.port)
 
-    def _came(self, node: NodeId) -> None:
+    def _on_connect(self, node: NodeId) -> None:
         self._since[node] = ("", time.monotonic())
-        self._troubles = Repeats()
+        self._dial_errors = Repeats()
         self.say(f"{node} is connected")
         self.changed.set()
 
-    def _left(self, node: NodeId, why: str) -> None:
-        self._since[node] = (why, time.monotonic())
-        self.warn(f"{node} is gone: {why}")
+    def _on_disconnect(self, node: NodeId, reason: str) -> None:
+        self._since[node] = (reason, time.monotonic())
+        self.warn(f"{node} is gone: {reason}")
         self.changed.set()
 
-    def _trouble(self, where: str, reason: str, pause: float) -> None:
-        if not self._troubles.due((where, reason)):
+    def _on_dial_error(self, url: str, reason: str, pause: float) -> None:
+        if not self._dial_errors.due((url, reason)):
             return  # a worker may wait for hours
-        answered = self._hinted or "refused:" in reason  # then the other side is there
-        self.warn(f"{reason}; again in {pause:.1f} s" + ("" if answered else f" ({hints(where)})"))
-        self._hinted = self._hinted or not answered
+        answered = self._has_hinted or "refused:" in reason  # then the other side is there
+        self.warn(f"{reason}; again in {pause:.1f} s" + ("" if answered else f" ({format_dial_hints(url)})"))
+        self._has_hinted = self._has_hinted or not answered
 
-    async def _until(self, true: Callable[[], Any], seconds: float | None) -> bool:
-        """Wait until `true()` holds, which other nodes change; return False if it does not within `seconds`."""
+    async def _wait_until(self, condition: Callable[[], Any], seconds: float | None) -> bool:
+        """Wait until `condition()` holds, which other nodes change; return False if it does not within `seconds`."""
         try:
             async with asyncio.timeout(seconds):
-                while not true():
+                while not condition():
                     self.changed.clear()
                     await self.changed.wait()
         except TimeoutError:
             return False
         return True
 
-    async def _gathered(self) -> None:
+    async def _wait_for_quorum(self) -> None:
         """Wait for the quorum, and a moment longer for the other nodes. They may also connect later."""
         others = [node for node in self.common.at(0).in_neighbours(self.id) if node in self.common.contributors]
-        needed, patience = self.common.needed(others), self.common.rounds.patience
+        needed, patience = self.common.compute_quorum(others), self.common.rounds.patience
         secured = "TLS" if self.network.hub.keys else "not encrypted"
-        self.say(
-            f"listening at {self.network.hub.url}, {secured}; waiting for {needed} of {', '.join(map(str, others))}"
-        )
+        names = ", ".join(map(str, others))
+        self.say(f"listening at {self.network.hub.url}, {secured}; waiting for {needed} of {names}")
 
-        def there() -> int:
+        def count_connected() -> int:
             return len({*others} & self.network.lines.keys())
 
-        if not await self._until(lambda: there() >= needed, patience):
+        if not await self._wait_until(lambda: count_connected() >= needed, patience):
             raise QuorumLost(
-                f"{there()} of {needed} needed nodes came in {patience:g} s; "
-                f"missing: {'; '.join(f'{node} ({why})' for node, why in self._absent(others).items())}"
+                f"{count_connected()} of {needed} needed nodes came in {patience:g} s; "
+                f"missing: {'; '.join(f'{node} ({reason})' for node, reason in self._explain_missing(others).items())}"
             )
-        await self._until(lambda: there() == len(others), START)
+        await self._wait_until(lambda: count_connected() == len(others), CONNECT_GRACE_S)
 
-    # ------------------------------------------------------------------ reports
-
-    def _refusals(self) -> dict[NodeId, dict[str, int]]:
-        """Return the messages refused since the last report, counted by node and reason."""
+    def _count_new_refusals(self) -> dict[NodeId, dict[str, int]]:
         new = {}
         for node, reasons in self.network.mailbox(self.id).refused.items():
-            before = self._counted.get(node, {})
-            if more := {why: n - before.get(why, 0) for why, n in reasons.items() if n > before.get(why, 0)}:
-                new[node] = more
+            before = self._reported_refusals.get(node, {})
+            if counts := {key: n - before.get(key, 0) for key, n in reasons.items() if n > before.get(key, 0)}:
+                new[node] = counts
         return new
 
-    def _absent(self, missing: Iterable[NodeId]) -> dict[NodeId, str]:
-        """Return why each of these nodes is missing, and for how long."""
-        told, refused = {}, self._refusals()
+    def _explain_missing(self, missing: Iterable[NodeId]) -> dict[NodeId, str]:
+        reasons, refused = {}, self._count_new_refusals()
         for node in missing:
-            why, since = self._since[node]
+            reason, since = self._since[node]
             age = f"{time.monotonic() - since:.0f} s"
             if node in self.network.lines and node in refused:
-                told[node] = f"refused: {', '.join(refused[node])}"
+                reasons[node] = f"refused: {', '.join(refused[node])}"
             elif node in self.network.lines:
-                told[node] = "connected, but silent or late"
+                reasons[node] = "connected, but silent or late"
             else:
-                told[node] = f"{why}, {age}" if why == NEVER else f"{why or 'gone'}, {age} ago"
-        return told
+                reasons[node] = f"{reason}, {age}" if reason == NEVER_CONNECTED else f"{reason or 'gone'}, {age} ago"
+        return reasons
 
     def _tell(self, event: NodeEvent) -> None:
         self._events.append(event)
 
-    async def _report(self, number: int, seconds: float, **more: Any) -> None:
-        """Make the report of a finished round, and pass it to the sinks."""
-        metrics = finite(await self._evaluate()) if self.deployment.evaluates(number + 1) else {}
+    async def _publish_report(self, number: int, seconds: float, **more: Any) -> None:
+        metrics = select_finite_metrics(await self._evaluate()) if self.deployment.should_evaluate(number + 1) else {}
         if more.get("sites") and not metrics and not self._has_test_data():
             metrics, more["from_sites"] = median_over_sites(more["sites"], self.common.f), True
-        told, self._events = self._events, []
-        more |= self._traffic()
-        report = RoundReport.of(number, seconds, self.network.linked, told, metrics=metrics, **more)
-        report = replace(report, absent=self._absent(report.missing), refused=self._refusals())
-        self._counted = {node: dict(each) for node, each in self.network.mailbox(self.id).refused.items()}
+        events, self._events = self._events, []
+        more |= self._measure_traffic()
+        report = RoundReport.of(number, seconds, self.network.linked, events, metrics=metrics, **more)
+        report = replace(report, absent=self._explain_missing(report.missing), refused=self._count_new_refusals())
+        refused = self.network.mailbox(self.id).refused
+        self._reported_refusals = {node: dict(reasons) for node, reasons in refused.items()}
         self.history.append(report)
         for sink in self.sinks:
             sink(report)
 
-    def _traffic(self) -> dict[str, int]:
-        """Return the bytes that this node has received and sent since the last report."""
-        before, self._carried = self._carried, self.network.carried
-        return {name: now - then for name, now, then in zip(TRAFFIC, self._carried, before, strict=True)}
+    def _measure_traffic(self) -> dict[str, int]:
+        before, self._reported_bytes = self._reported_bytes, self.network.total_bytes
+        return {name: now - then for name, now, then in zip(TRAFFIC, self._reported_bytes, before, strict=True)}
 
     async def _evaluate(self) -> dict[str, float]:
         raise NotImplementedError
@@ -290,7 +281,7 @@ class NodeProcess:
         return True
 
 
-class _Context(NodeContext):
+class _CatchUpContext(NodeContext):
     """The context of a node that may be late: it skips the steps that would arrive too late."""
 
     jumped: int | None = None
@@ -308,21 +299,21 @@ class _Context(NodeContext):
         self._began = time.perf_counter()
         return turn
 
-    def _late(self, t: int) -> bool:
+    def _is_late(self, t: int) -> bool:
         """Return whether the server's step of the round is already here."""
-        return self.run.centre is not None and self.network.mailbox(self.id).holds("step", t)
+        return self.run.centre is not None and self.network.mailbox(self.id).has_message("step", t)
 
     async def train(self, t: int) -> Any:
-        return None if t == self.jumped or self._late(t) else await super().train(t)
+        return None if t == self.jumped or self._is_late(t) else await super().train(t)
 
     async def send(self, to: Sequence[NodeId], type: str, value: Any, t: int) -> None:
-        if not self._late(t):
+        if not self._is_late(t):
             await super().send(to, type, value, t)
 
     async def aggregate(self, t: int, heard: Heard, own: Any = None, stage: str = "") -> Any:
         usual = self.aggregator
         if t == self.jumped and usual is not None:
-            self.aggregator = NodeAggregator(without_own(usual.operator, usual.f), usual.f, "none")
+            self.aggregator = NodeAggregator(adapt_to_no_own_row(usual.operator, usual.f), usual.f, "none")
         try:
             return await super().aggregate(t, heard, own, stage)
         finally:
@@ -338,21 +329,21 @@ class Follower(NodeProcess):
     _over: asyncio.Future[None]
 
     async def _evaluate(self) -> dict[str, float]:
-        found: dict[str, float] = await self.node.evaluate()
-        return found
+        metrics: dict[str, float] = await self.node.evaluate()
+        return metrics
 
-    async def _outcome(self, rounds: int) -> Outcome:
-        return Outcome(rounds, str(await self.node.digest()), finite(await self._evaluate()))
+    async def _make_outcome(self, rounds: int) -> Outcome:
+        return Outcome(rounds, str(await self.node.digest()), select_finite_metrics(await self._evaluate()))
 
-    def _begin(self, round: int, session: Callable[[RoundBarrier], Awaitable[None]], rounds: int) -> None:
+    def _start_session(self, round: int, session: Callable[[RoundBarrier], Awaitable[None]], rounds: int) -> None:
         """Cancel the running session, and begin another one with this round."""
         previous, self.barrier = self._session, RoundBarrier(rounds)
         barrier = self.barrier
         if previous is not None:
             previous.cancel()
 
-        async def whole() -> None:
-            await barrier.jump(self.id, round)
+        async def run_session() -> None:
+            await barrier.jump_to_round(self.id, round)
             if previous is not None:
                 await asyncio.gather(previous, return_exceptions=True)
             try:
@@ -363,13 +354,13 @@ class Follower(NodeProcess):
                 if not self._over.done():
                     self._over.set_exception(error)
 
-        self._session = asyncio.create_task(whole())
+        self._session = asyncio.create_task(run_session())
 
-    def _context(self, barrier: RoundBarrier, aggregator: NodeAggregator | None = None) -> _Context:
+    def _make_context(self, barrier: RoundBarrier, aggregator: NodeAggregator | None = None) -> _CatchUpContext:
         train, take = STEPS[self.deployment.exchange]
         byzantine = self.id in self.deployment.byzantine
-        context = _Context(
-            Participant(self.id, self.node, train, take, byzantine, [self.id], "own"),
+        context = _CatchUpContext(
+            Participant(self.id, self.node, train, take, byzantine, accomplices=[self.id], knowledge="own"),
             self.common,
             self.network,
             barrier,
@@ -378,36 +369,34 @@ class Follower(NodeProcess):
             patience=None if aggregator is None else self.common.rounds.patience,
             audits=lambda _: self.deployment.audit,
         )
-        context.finished = self._finished
+        context.finished = self._on_round_end
         return context
 
-    async def _finished(self, number: int, seconds: float) -> None:
-        await self._report(number, seconds)
-        await self._keep_best(self.node)
+    async def _on_round_end(self, number: int, seconds: float) -> None:
+        await self._publish_report(number, seconds)
+        await self._save_model_if_best(self.node)
 
-    async def _cancelled(self, *tasks: asyncio.Task[Any] | None) -> None:
-        """Cancel these tasks and the session, and wait for their end."""
+    async def _cancel_tasks(self, *tasks: asyncio.Task[Any] | None) -> None:
         for task in (*tasks, self._session):
             if task is not None:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
 
 
-def hints(url: str) -> str:
-    """Return the likely reasons why another node does not answer."""
+def format_dial_hints(url: str) -> str:
     return f"is the other side started? does a firewall close the port? is {url} the right address in the file?"
 
 
-def _keys(folder: str | Path | None) -> Path | None:
+def _resolve_key_folder(folder: str | Path | None) -> Path | None:
     """Return the folder of keys. Raises FederationError if there is no folder, but a secret that all nodes share."""
-    if folder is None and (found := [name for name in SECRETS if os.environ.get(name)]):
+    if folder is None and (names := [name for name in SHARED_SECRET_VARIABLES if os.environ.get(name)]):
         raise FederationError(
-            f"{found[0]} is set, but one secret for all lets each worker pose as any other: "
+            f"{names[0]} is set, but one secret for all lets each worker pose as any other: "
             "make a key for each node (byzflow keys new), pass --keys DIR, and unset it"
         )
     return None if folder is None else Path(folder)
 
 
-def finite(metrics: Mapping[str, Any]) -> dict[str, float]:
+def select_finite_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
     """Return the finite metrics, because JSON cannot hold others."""
     return {name: float(value) for name, value in metrics.items() if math.isfinite(value)}

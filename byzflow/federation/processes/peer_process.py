@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from itertools import chain
 from typing import Any
 
 from byzflow.actors.mailbox import Message
 from byzflow.actors.ref import spawn
 from byzflow.federation import programs
 from byzflow.federation.network import protocol
-from byzflow.federation.network.local import AHEAD
+from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.network.protocol import Check
-from byzflow.federation.network.tcp import LAST, Handler
-from byzflow.federation.processes.node_process import LONGEST, Deployment, Follower, Outcome
+from byzflow.federation.network.tcp import MAX_RESENT_MESSAGES, Handler
+from byzflow.federation.processes.deployment import Deployment
+from byzflow.federation.processes.node_process import LONGEST, Follower, Outcome
 from byzflow.federation.rounds.schedule import RoundBarrier
 
 
@@ -31,10 +33,10 @@ class Peer(Follower):
         self._early: dict[NodeId, deque[Message]] = {}
         """The last vectors that came too early, because this node was behind. It needs them where it jumps to."""
 
-    def _accepts(self, vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
         return {
-            self._types("half"): (vector, self._vector_came),
-            "done": (protocol.nothing, self._done_came),
+            self._resolve_message_type("half"): (check_vector, self._handle_vector),
+            "done": (protocol.check_no_value, self._handle_done),
         }
 
     async def run(self) -> Outcome:
@@ -44,48 +46,47 @@ class Peer(Follower):
         async with await spawn(lambda: self.deployment.node(self.id)) as self.node, self.network:
             self.on_open()
             try:
-                await self._gathered()
+                await self._wait_for_quorum()
                 if self._session is None:  # it has not jumped yet
-                    self._live(0)
+                    self._run_program_from(0)
                 await self._over
-                near = {*self.common.receivers(self.id, total)}
-                self.network.post(tuple(near), "done", None, total)
-                await self._until(
-                    lambda: near & self.network.lines.keys() <= self._done, self.common.rounds.deadline or LONGEST
-                )
+                receivers = {*self.common.receivers(self.id, total)}
+                self.network.post(tuple(receivers), "done", None, total)
+                deadline = self.common.rounds.deadline or LONGEST
+                await self._wait_until(lambda: receivers & self.network.lines.keys() <= self._done, deadline)
                 await self.network.flush(1.0)
                 await self._save_model(self.node, total)
             finally:
-                await self._cancelled()
-            return await self._outcome(total)
+                await self._cancel_tasks()
+            return await self._make_outcome(total)
 
-    def _live(self, round: int, jumped: bool = False) -> None:
-        """Run the program from this round on."""
+    def _run_program_from(self, round: int, jumped: bool = False) -> None:
 
         async def session(barrier: RoundBarrier) -> None:
-            context = self._context(barrier, self._aggregator("own"))
+            context = self._make_context(barrier, self._aggregator("own"))
             context.jumped = round if jumped else None
             await (self.deployment.program or programs.peer)(context)
             if not self._over.done():
                 self._over.set_result(None)
 
-        self._begin(round, session, self.deployment.total)
+        self._start_session(round, session, self.deployment.total)
 
-    def _vector_came(self, message: Message) -> None:
+    def _handle_vector(self, message: Message) -> None:
         mailbox, f = self.network.mailbox(self.id), self.common.f
         ahead = sorted(self.network.rounds.values(), reverse=True)
-        place = min(ahead[f], self.deployment.total - 1) if len(ahead) > f else 0  # "done" comes with round = total
-        if place >= mailbox.round + AHEAD and not self._over.done():
-            self.warn(f"{place - mailbox.round} rounds behind {f + 1} neighbours: on with round {place + 1}")
-            mailbox.begin(place)
-            for each in (each for early in self._early.values() for each in early if mailbox.near(each.round or 0)):
-                mailbox.deliver(each)
+        target = min(ahead[f], self.deployment.total - 1) if len(ahead) > f else 0  # "done" comes with round = total
+        if target >= mailbox.round + MAX_ROUNDS_AHEAD and not self._over.done():
+            self.warn(f"{target - mailbox.round} rounds behind {f + 1} neighbours: on with round {target + 1}")
+            mailbox.begin_round(target)
+            for stored in chain.from_iterable(self._early.values()):
+                if mailbox.accepts_round(stored.round or 0):
+                    mailbox.deliver(stored)
             self._early.clear()
-            self._live(place, jumped=True)
-        elif (message.round or 0) > mailbox.round + AHEAD:
-            self._early.setdefault(message.sender, deque(maxlen=LAST)).append(message)
+            self._run_program_from(target, jumped=True)
+        elif (message.round or 0) > mailbox.round + MAX_ROUNDS_AHEAD:
+            self._early.setdefault(message.sender, deque(maxlen=MAX_RESENT_MESSAGES)).append(message)
         mailbox.deliver(message)
 
-    def _done_came(self, message: Message) -> None:
+    def _handle_done(self, message: Message) -> None:
         self._done.add(message.sender)
         self.changed.set()

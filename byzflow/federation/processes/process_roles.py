@@ -21,20 +21,20 @@ from byzflow.aggregation import state as memory
 from byzflow.errors import CheckpointError, CutShort, FederationError
 from byzflow.federation import programs
 from byzflow.federation.network import protocol
-from byzflow.federation.network.local import AHEAD
+from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.network.protocol import Check
 from byzflow.federation.network.tcp import Handler
+from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.description_agreement import PeerAgreement, ServerAgreement, WorkerAgreement
 from byzflow.federation.processes.node_process import (
     LONGEST,
-    NEVER,
-    Deployment,
+    NEVER_CONNECTED,
     Follower,
     NodeProcess,
     Outcome,
-    finite,
-    hints,
+    format_dial_hints,
+    select_finite_metrics,
 )
 from byzflow.federation.processes.peer_process import Peer
 from byzflow.federation.processes.server_model import ServerModel
@@ -46,20 +46,18 @@ from byzflow.federation.runtime.checkpoint_v1 import as_today
 from byzflow.federation.runtime.validation import check_declared_sizes
 from byzflow.federation.site_metrics import IGNORED_HINT, SAMPLES, SiteInbox, WeightTracker, encode_metrics
 
-ANSWER = 1.0  # seconds to wait for the digests of the workers' models
-LAST_CALL = 6.0  # seconds to wait for workers if all rounds were done at the start
-ENDING = 2.0  # seconds to wait until the workers have left
-LAST_STEP = 60.0  # seconds that a worker has for the last steps
-RETURN = 12 * 3600.0  # seconds that a worker waits at least for a server that was there before
-LAST_ROUND = 600.0  # the same, if the link was lost in the last round: then the server has probably finished
+ANSWER = 1.0  # for the digests of the workers' models
+LATE_JOIN_TIMEOUT_S = 6.0  # for workers, if all rounds were done at the start
+DISCONNECT_TIMEOUT_S = 2.0  # until the workers have left
+LAST_STEPS_TIMEOUT_S = 60.0  # for a worker to take the last steps
+SERVER_RETURN_TIMEOUT_S = 12 * 3600.0  # a worker waits at least so long for a server that was there before
+LAST_ROUND_TIMEOUT_S = 600.0  # the same, if the link was lost in the last round: the server has probably finished
 
 
 def process_of(deployment: Deployment, id: NodeId, **options: Any) -> NodeProcess:
     """Return the server, worker or peer of this id; see `NodeProcess` for the options."""
-    if id not in deployment.run.at(0).nodes:
-        raise FederationError(
-            f"no node {id!r} in this run; there are {', '.join(map(str, deployment.run.at(0).nodes))}"
-        )
+    if id not in (nodes := deployment.run.at(0).nodes):
+        raise FederationError(f"no node {id!r} in this run; there are {', '.join(map(str, nodes))}")
     centre = deployment.run.centre
     if deployment.pending is not None:
         agreement = PeerAgreement if centre is None else ServerAgreement if id == centre else WorkerAgreement
@@ -82,34 +80,33 @@ class Server(NodeProcess):
         if deployment.checkpoint.model is not None:
             names = self.model.trained()  # a model that cannot be saved is an error before the first round
             if any(name.endswith("running_mean") for name in names):
-                how = "after loading the model, find them with torch.optim.swa_utils.update_bn"
-                self.warn(f"the server has no data for BatchNorm's statistics: {how}")
+                advice = "after loading the model, find them with torch.optim.swa_utils.update_bn"
+                self.warn(f"the server has no data for BatchNorm's statistics: {advice}")
         self.aggregator = self._aggregator("zero")
-        self.done = self.next = self._resumed()
+        self.done = self.next = self._resume_from_checkpoint()
         """The next round, which begins with the current model."""
         self.barrier = RoundBarrier()
         self._round = self.next
         self._digests: dict[int, dict[NodeId, str]] = {}
-        self._own: dict[int, str] = {}
+        self._own_digests: dict[int, str] = {}
         self._sent_again: dict[NodeId, int] = {}
-        self._quiet: set[NodeId] = set()
-        self._followed: set[NodeId] = set()
-        """The workers that have told a digest of their model."""
+        self._without_digest: set[NodeId] = set()
+        self._with_digest: set[NodeId] = set()  # the workers that have sent a digest of their model
         self._over = False
         shares = self.common.rounds.sizes or self.common.rounds.weights
         self._sites, self._weights = SiteInbox(deployment.site_metrics), WeightTracker(shares)
-        self._names = {node: name for name, node in deployment.names().items() if node != SERVER}
+        self._names = {node: name for name, node in deployment.map_key_names_to_ids().items() if node != SERVER}
         if protection := check_declared_sizes(deployment.operator, self.common, self._names):
             self.warn(protection)
         self._saved, self._memory = self.next, self.aggregator.state
         """The round of the newest checkpoint, and the aggregator's memory at the next round."""
 
-    def _accepts(self, vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
         return {
-            self._types("update"): vector,
-            "digest": (protocol.digest, self._digest_came),
-            "sync": (protocol.nothing, self._sync_came),
-            "metrics": (lambda _, values: self._sites.check(values), self._metrics_came),
+            self._resolve_message_type("update"): check_vector,
+            "digest": (protocol.check_digest, self._handle_digest),
+            "sync": (protocol.check_no_value, self._handle_sync),
+            "metrics": (lambda _, values: self._sites.check(values), self._handle_metrics),
         }
 
     async def run(self) -> Outcome:
@@ -117,35 +114,33 @@ class Server(NodeProcess):
 
         If it ends early, for any reason, it saves the run, and the workers wait for the next server.
         """
-        self.network.mailbox(SERVER).restart(self.next)
-        await self.barrier.jump(SERVER, self.next)
+        self.network.mailbox(SERVER).restart_at_round(self.next)
+        await self.barrier.jump_to_round(SERVER, self.next)
         async with self.network:
             self.on_open()
-            self._own[self.next] = self.model.digest()
+            self._own_digests[self.next] = self.model.digest()
             program: asyncio.Task[None] | None = None
             try:
                 if self.next < self.deployment.total:
-                    await self._gathered()
-                    program = asyncio.create_task((self.deployment.program or programs.server)(self._context()))
+                    await self._wait_for_quorum()
+                    program = asyncio.create_task((self.deployment.program or programs.server)(self._make_context()))
                     for number in range(self.next, self.deployment.total):
-                        await self._whole_round(number, program)
+                        await self._run_round(number, program)
                         if self.leaving and self.next < self.deployment.total:
                             raise CutShort(f"stopped after {self.next} of {self.deployment.total} rounds")
                 else:  # an earlier process did all rounds; workers may not know it
-                    everybody = len(self._since)
-                    await self._until(lambda: len(self.network.lines) == everybody, LAST_CALL)
+                    num_workers = len(self._since)
+                    await self._wait_until(lambda: len(self.network.lines) == num_workers, LATE_JOIN_TIMEOUT_S)
             finally:
-                await self._ended(program)
+                await self._finish_run(program)
             await self._save_model(self.model, self.next)
-            await self._all_know()
+            await self._notify_cut_off_workers()
         for site, results in site_results(self.history).items():
-            self.say(
-                f"site {site} reports: {format_metrics(results)}"
-                if SAMPLES in results
-                else f"site {site} reports no metrics"
-            )
+            summary = f": {format_metrics(results)}" if SAMPLES in results else " no metrics"
+            self.say(f"site {site} reports{summary}")
         last = self.history[-1] if self.history else None
-        metrics = dict(last.metrics) if last is not None and last.from_sites else finite(await self._evaluate())
+        site_medians = last.metrics if last is not None and last.from_sites else None
+        metrics = select_finite_metrics(await self._evaluate()) if site_medians is None else dict(site_medians)
         for line in (*recall_lines(metrics), *regression_hints(metrics)):
             self.say(line)
         if last is not None and last.sites and not metrics:
@@ -153,9 +148,9 @@ class Server(NodeProcess):
             self.warn(f"no overall metrics: the server has no test data, and fewer than 2f + 1 = {needed} sites report")
         return Outcome(self.next, self.model.digest(), metrics)
 
-    def _context(self) -> NodeContext:
+    def _make_context(self) -> NodeContext:
         return NodeContext(
-            Participant(SERVER, self, "own_vector", "step"),
+            Participant(SERVER, self, train="compute_own_vector", take="step"),
             self.common,
             self.network,
             self.barrier,
@@ -164,41 +159,40 @@ class Server(NodeProcess):
             patience=self.common.rounds.patience,
         )
 
-    async def _whole_round(self, number: int, program: asyncio.Task[None]) -> None:
+    async def _run_round(self, number: int, program: asyncio.Task[None]) -> None:
         began, self._round = time.perf_counter(), number
-        await self.barrier.allow(number + 1)
-        waiting = asyncio.create_task(self.barrier.finished(number, [SERVER]))
+        await self.barrier.allow_rounds(number + 1)
+        waiting = asyncio.create_task(self.barrier.wait_until_finished(number, [SERVER]))
         await asyncio.wait([waiting, program], return_when=asyncio.FIRST_COMPLETED)
         if program.done():
             waiting.cancel()
             await program  # raises the program's error
             raise FederationError("the server's program ended before its rounds did")
         self.next, self._memory = number + 1, self.aggregator.state  # also after a round without a step
-        own = self._own[self.next] = self.model.digest()
-        theirs = self._digests.setdefault(self.next, {})
-        for sender, digest in list(theirs.items()):
-            self._compare(sender, self.next, digest)
-        await self._all_told(theirs)
+        own = self._own_digests[self.next] = self.model.digest()
+        worker_digests = self._digests.setdefault(self.next, {})
+        for sender, digest in list(worker_digests.items()):
+            self._compare_digest(sender, self.next, digest)
+        await self._wait_for_digests(worker_digests)
         digests: dict[str, tuple[NodeId, ...]] = {own: (SERVER,)}
-        for node, digest in theirs.items():
+        for node, digest in worker_digests.items():
             digests[digest] = (*digests.get(digest, ()), node)
         if self.next < self.deployment.total and self.deployment.checkpoint.due(self.next) is not None:
             try:
                 await self._save_model(self.model, self.next)
             except CheckpointError as error:
                 self.warn(str(error))
-        sites = await self._site_metrics()
-        await self._report(number, time.perf_counter() - began, digests=digests, sites=sites, names=self._names)
-        await self._keep_best(self.model)
+        sites = await self._collect_site_metrics()
+        await self._publish_report(number, time.perf_counter() - began, digests=digests, sites=sites, names=self._names)
+        await self._save_model_if_best(self.model)
         for node in self._weights.add(self.history[-1].weights):
-            self.warn(
-                f"the model hardly learns from {self._names[node]}: {self._weights.ignored[node]}; {IGNORED_HINT}"
-            )
-        for kept in (self._digests, self._own):
-            for round in [each for each in kept if each < number - AHEAD]:
-                del kept[round]
+            evidence = self._weights.ignored[node]
+            self.warn(f"the model hardly learns from {self._names[node]}: {evidence}; {IGNORED_HINT}")
+        for by_round in (self._digests, self._own_digests):
+            for round in [old for old in by_round if old < number - MAX_ROUNDS_AHEAD]:
+                del by_round[round]
 
-    async def _ended(self, program: asyncio.Task[None] | None) -> None:
+    async def _finish_run(self, program: asyncio.Task[None] | None) -> None:
         """Tell all workers to stop after the last step, and wait until they leave. Before that step, save the run."""
         await self.barrier.stop()
         if program is not None:
@@ -207,30 +201,36 @@ class Server(NodeProcess):
         if self.next < self.deployment.total:
             if self.deployment.checkpoint.file is not None and self._saved < self.next:
                 try:
-                    await self._save(self.deployment.checkpoint.file, self.next, self.model.state(), self._memory)
+                    await self._save_checkpoint(
+                        self.deployment.checkpoint.file, self.next, self.model.state(), self._memory
+                    )
                     await self._save_model(self.model, self.next)
                 except CheckpointError as error:
                     self.warn(str(error))
             return
         self._over = True
         self.network.post(self.network.linked, "stop", None, self.next)
-        if not await self._until(lambda: not self.network.lines, ENDING):
+        if not await self._wait_until(lambda: not self.network.lines, DISCONNECT_TIMEOUT_S):
             self.warn(f"still linked: {', '.join(map(str, self.network.linked))}")
 
-    async def _all_know(self) -> None:
+    async def _notify_cut_off_workers(self) -> None:
         """Wait for workers that were cut off in the last moments, to tell them that the run is over."""
-        patience, now = self.common.rounds.patience or LAST_STEP, time.monotonic()
-        left = {node: self._since[node][1] + patience - now for node in self._followed - {*self.network.linked}}
-        cut = {node: seconds for node, seconds in left.items() if seconds > 0} - self._digests.get(self.next, {}).keys()
+        patience, now = self.common.rounds.patience or LAST_STEPS_TIMEOUT_S, time.monotonic()
+        remaining_s = {
+            node: self._since[node][1] + patience - now for node in self._with_digest - {*self.network.linked}
+        }
+        cut = {node: seconds for node, seconds in remaining_s.items() if seconds > 0} - self._digests.get(
+            self.next, {}
+        ).keys()
 
-        def know() -> bool:
+        def are_all_notified() -> bool:
             return self.leaving or cut <= self._digests.get(self.next, {}).keys()
 
-        if not know():
-            names, seconds = ", ".join(map(str, sorted(cut, key=str))), max(left[node] for node in cut)
+        if not are_all_notified():
+            names, seconds = ", ".join(map(str, sorted(cut, key=str))), max(remaining_s[node] for node in cut)
             self.say(f"all rounds are done; waiting up to {seconds:.0f} s to tell {names}")
-            if await self._until(know, seconds):
-                await self._until(lambda: not self.network.lines, ENDING)
+            if await self._wait_until(are_all_notified, seconds):
+                await self._wait_until(lambda: not self.network.lines, DISCONNECT_TIMEOUT_S)
 
     async def _evaluate(self) -> dict[str, float]:
         return await asyncio.to_thread(self.model.evaluate)
@@ -238,106 +238,103 @@ class Server(NodeProcess):
     def _has_test_data(self) -> bool:
         return self.model.has_test_data
 
-    async def _site_metrics(self) -> dict[NodeId, dict[str, float]]:
+    async def _collect_site_metrics(self) -> dict[NodeId, dict[str, float]]:
         """Return the metrics that the workers claim for the current model. They have until the deadline."""
-        if not self._sites.names or not self.deployment.evaluates(self.next):
+        if not self._sites.names or not self.deployment.should_evaluate(self.next):
             return {}
         deadline = self.common.rounds.deadline or LONGEST
-        await self._until(lambda: not self._sites.find_pending_sites(self.next, self.network.linked), deadline)
+        await self._wait_until(lambda: not self._sites.find_pending_sites(self.next, self.network.linked), deadline)
         return self._sites.take(self.next, self.network.linked)
 
-    def _metrics_came(self, message: Message) -> None:
-        if message.round is not None and abs(message.round - self.next) <= AHEAD:
+    def _handle_metrics(self, message: Message) -> None:
+        if message.round is not None and abs(message.round - self.next) <= MAX_ROUNDS_AHEAD:
             self._sites.put(message.sender, message.round, message.value)
             self.changed.set()
 
-    # ------------------------------------------------------------------ workers
-
-    def _came(self, node: NodeId) -> None:
-        self._quiet.discard(node)
-        super()._came(node)
-        self._init(node)
+    def _on_connect(self, node: NodeId) -> None:
+        self._without_digest.discard(node)
+        super()._on_connect(node)
+        self._send_model(node)
         if self._over:
             self.network.post([node], "stop", None, self.next)
 
-    def _left(self, node: NodeId, why: str) -> None:
+    def _on_disconnect(self, node: NodeId, reason: str) -> None:
         if self._over:  # it was told to leave
-            self._since[node] = (why, time.monotonic())
+            self._since[node] = (reason, time.monotonic())
             self.changed.set()
         else:
-            super()._left(node, why)
+            super()._on_disconnect(node, reason)
 
-    def _init(self, node: NodeId) -> None:
+    def _send_model(self, node: NodeId) -> None:
         """Send a worker the model, its momentum and the round."""
         state = self.model.state()
         self.network.post([node], "init", [self.deployment.total, state["vector"], state.get("velocity")], self.next)
 
-    def _digest_came(self, message: Message) -> None:
+    def _handle_digest(self, message: Message) -> None:
         round = message.round
-        if round is None or abs(round - self.next) > AHEAD:
+        if round is None or abs(round - self.next) > MAX_ROUNDS_AHEAD:
             return
-        self._followed.add(message.sender)
+        self._with_digest.add(message.sender)
         self._digests.setdefault(round, {})[message.sender] = message.value
-        if round in self._own:
-            self._compare(message.sender, round, message.value)
+        if round in self._own_digests:
+            self._compare_digest(message.sender, round, message.value)
         self.changed.set()
 
-    def _sync_came(self, message: Message) -> None:
+    def _handle_sync(self, message: Message) -> None:
         self._send_again(message.sender)
 
-    def _compare(self, sender: NodeId, round: int, theirs: str) -> None:
+    def _compare_digest(self, sender: NodeId, round: int, digest: str) -> None:
         """Send the right model to a worker whose digest differs."""
-        if theirs != self._own[round] and self._send_again(sender):
+        if digest != self._own_digests[round] and self._send_again(sender):
             self.warn(f"{sender} has another model before round {round + 1}: it is sent the right one")
 
     def _send_again(self, node: NodeId) -> bool:
         """Send the model to a worker, at most once in a round; return whether it was sent."""
-        again = self._sent_again.get(node, -1) < self.next
-        if again:
+        may_send = self._sent_again.get(node, -1) < self.next
+        if may_send:
             self._sent_again[node] = self.next
-            self._init(node)
-        return again
+            self._send_model(node)
+        return may_send
 
-    async def _all_told(self, digests: Mapping[NodeId, str]) -> None:
+    async def _wait_for_digests(self, digests: Mapping[NodeId, str]) -> None:
         """Wait for the digests of the workers whose updates arrived, except those that did not send one before."""
         heard = {node for event in self._events if event.heard is not None for node in event.heard.values}
 
-        def missing() -> set[NodeId]:
-            return (heard & self.network.lines.keys()) - digests.keys() - self._quiet
+        def find_missing() -> set[NodeId]:
+            return (heard & self.network.lines.keys()) - digests.keys() - self._without_digest
 
-        if not await self._until(lambda: not missing(), ANSWER):
-            self._quiet |= missing()
+        if not await self._wait_until(lambda: not find_missing(), ANSWER):
+            self._without_digest |= find_missing()
 
-    # ------------------------------------------------------------------ the model
-
-    async def own_vector(self) -> Tensor:
+    async def compute_own_vector(self) -> Tensor:
         """Return the vector of the server's own data in the next round, for an aggregator such as `fltrust`."""
-        return await asyncio.to_thread(self.model.own_vector, self.next, self.deployment.exchange == "updates")
+        return await asyncio.to_thread(self.model.compute_own_vector, self.next, self.deployment.exchange == "updates")
 
     async def step(self, vector: Tensor) -> None:
         """Save the model after a step, and then take the step. Workers that ask meanwhile get the old model.
 
         If a checkpoint cannot be written, the round's report holds the error, and the run goes on.
         """
-        state = self.model.after(-vector if self.deployment.exchange == "updates" else vector)
-        done = self._round + 1
-        file = self.deployment.checkpoint.due(done)
-        if done == self.deployment.total:
+        state = self.model.compute_state_after_step(-vector if self.deployment.exchange == "updates" else vector)
+        rounds_done = self._round + 1
+        file = self.deployment.checkpoint.due(rounds_done)
+        if rounds_done == self.deployment.total:
             file = self.deployment.checkpoint.file
         try:
             if file is not None:
-                await self._save(file, done, state, self.aggregator.state)
+                await self._save_checkpoint(file, rounds_done, state, self.aggregator.state)
         finally:
             self.model.load_state(state)
-            self.next = done  # no other task runs between these two lines, so model and round always match
+            self.next = rounds_done  # no other task runs between these two lines, so model and round always match
             self._memory = self.aggregator.state
 
-    async def _save(self, file: Path, done: int, state: Mapping[str, Any], remembered: Mapping[str, Any]) -> None:
-        """Write a checkpoint after this many rounds."""
-        about = checkpoint.about(self.common, self.deployment.operator, done)
-        whole = about | {"schema": self.deployment.contract.schema, "server": state, "memory": remembered}
-        await asyncio.to_thread(memory.save, file, whole | {"metadata": self.deployment.checkpoint.metadata})
-        self._saved = done
+    async def _save_checkpoint(
+        self, file: Path, rounds_done: int, state: Mapping[str, Any], aggregator_state: Mapping[str, Any]
+    ) -> None:
+        settings = checkpoint.describe_run(self.common, self.deployment.operator, rounds_done)
+        content = settings | {"schema": self.deployment.contract.schema, "server": state, "memory": aggregator_state}
+        await asyncio.to_thread(memory.save, file, content | {"metadata": self.deployment.checkpoint.metadata})
+        self._saved = rounds_done
 
     def leave(self) -> float:
         """End after the running round."""
@@ -345,23 +342,23 @@ class Server(NodeProcess):
         self.changed.set()
         return (self.common.rounds.deadline or LONGEST) if self.barrier.allowed else 0.0
 
-    def _resumed(self) -> int:
+    def _resume_from_checkpoint(self) -> int:
         """Load the checkpoint, and return its next round, or 0. Raises FederationError if it is of another run."""
         if (file := self.deployment.checkpoint.found()) is None:
             return 0
-        found = memory.load(file)
+        content = memory.load(file)
         with memory.understood(file):
-            saved = as_today(found)
-            checkpoint.check_same(self.common, self.deployment.operator, saved)
+            saved = as_today(content)
+            checkpoint.check_same_run(self.common, self.deployment.operator, saved)
             if saved.get("schema", self.deployment.contract.schema) != self.deployment.contract.schema:
-                raise FederationError(f"{file} is of another model: take another folder, or do not resume")
+                raise FederationError(f"{file} holds another model: use another folder, or do not resume")
             self.model.load_state(saved["server"])
             self.aggregator.state = dict(saved["memory"])
-            done = int(saved["rounds"])
+            rounds_done = int(saved["rounds"])
         if self._writer is not None:
             self._writer.resume()
-        self.say(f"resumed from {file}: {done} rounds are done")
-        return done
+        self.say(f"resumed from {file}: {rounds_done} rounds are done")
+        return rounds_done
 
 
 class Worker(Follower):
@@ -376,13 +373,13 @@ class Worker(Follower):
         super().__init__(deployment, id, **options)
         self._stopping: asyncio.Task[None] | None = None
         self._patience: asyncio.TimerHandle | None = None
-        self._asked, self._rounds, self._total = False, 0, 0
+        self._has_asked_for_model, self._rounds, self._total = False, 0, 0
 
-    def _accepts(self, vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
         return {
-            self._types("step"): (vector, self._step_came),
-            "init": (protocol.state, self._init_came),
-            "stop": (protocol.nothing, self._stop_came),
+            self._resolve_message_type("step"): (check_vector, self._handle_step),
+            "init": (protocol.check_state, self._handle_init),
+            "stop": (protocol.check_no_value, self._handle_stop),
         }
 
     async def run(self) -> Outcome:
@@ -393,97 +390,96 @@ class Worker(Follower):
         """
         self._over = asyncio.get_running_loop().create_future()
         async with await spawn(lambda: self.deployment.node(self.id)) as self.node, self.network:
-            self._wait_for_link()
-            lasting = asyncio.create_task(self.network.run())
+            self._start_link_timer()
+            connection = asyncio.create_task(self.network.run())
             try:
-                await asyncio.wait([lasting, self._over], return_when=asyncio.FIRST_COMPLETED)
-                await (self._over if self._over.done() else lasting)
+                await asyncio.wait([connection, self._over], return_when=asyncio.FIRST_COMPLETED)
+                await (self._over if self._over.done() else connection)
             finally:
                 if self._patience is not None:
                     self._patience.cancel()
-                await self._cancelled(lasting, self._stopping)
-            return await self._outcome(self._rounds)
+                await self._cancel_tasks(connection, self._stopping)
+            return await self._make_outcome(self._rounds)
 
-    def _came(self, node: NodeId) -> None:
-        super()._came(node)
+    def _on_connect(self, node: NodeId) -> None:
+        super()._on_connect(node)
         if self._patience is not None:
             self._patience.cancel()
 
-    def _left(self, node: NodeId, why: str) -> None:
+    def _on_disconnect(self, node: NodeId, reason: str) -> None:
         if self._stopping is not None:
             return  # it only takes the last steps, which have arrived already
         if self._session is not None:
             self._session.cancel()
         if not self._over.done():
-            super()._left(node, why)
+            super()._on_disconnect(node, reason)
             if 0 < self._total <= self._rounds:
                 self._over.set_result(None)  # it has the final model
             else:
-                self._wait_for_link()
+                self._start_link_timer()
 
-    def _wait_for_link(self) -> None:
+    def _start_link_timer(self) -> None:
         """End the run with an error if there is no connection within its patience; much later if there was one."""
-        patience, url = self.common.rounds.patience, self.deployment.url(SERVER)
-        why = hints(url)
-        if patience is not None and self._since[SERVER][0] != NEVER:
+        patience, url = self.common.rounds.patience, self.deployment.get_node_url(SERVER)
+        reason = format_dial_hints(url)
+        if patience is not None and self._since[SERVER][0] != NEVER_CONNECTED:
             last = self._rounds + 1 == self._total
-            patience = max(patience, LAST_ROUND if last else RETURN)
-            why = f"it was in round {self._total}, the last one, so the run is probably over" if last else why
+            patience = max(patience, LAST_ROUND_TIMEOUT_S if last else SERVER_RETURN_TIMEOUT_S)
+            reason = f"it was in round {self._total}, the last one, so the run is probably over" if last else reason
 
-        def over() -> None:
+        def give_up() -> None:
             if not self._over.done():
-                self._over.set_exception(CutShort(f"no link to {url} for {patience:g} s: {why}"))
+                self._over.set_exception(CutShort(f"no link to {url} for {patience:g} s: {reason}"))
 
         if patience is not None:
-            self._patience = asyncio.get_running_loop().call_later(patience, over)
+            self._patience = asyncio.get_running_loop().call_later(patience, give_up)
 
-    def _init_came(self, message: Message) -> None:
-        """Continue from the server's model and round."""
+    def _handle_init(self, message: Message) -> None:
         if self._stopping is not None or message.round is None:
             return
         round, (rounds, model, velocity) = message.round, message.value
-        self._asked, self._total = False, rounds
-        self.network.mailbox(self.id).restart(round)
+        self._has_asked_for_model, self._total = False, rounds
+        self.network.mailbox(self.id).restart_at_round(round)
 
         async def session(barrier: RoundBarrier) -> None:
             await self.node.rejoin(round, model, velocity, self.deployment.exchange == "updates")
             self.say(f"has the server's model, goes on with round {round + 1} of {rounds}")
-            await self._tell_digest(round)
+            await self._send_digest(round)
             if not self.deployment.site_metrics and SERVER in self.network.lines:
                 self.network.post([SERVER], "metrics", None, round)  # so that the server does not wait for any
-            await (self.deployment.program or programs.worker)(self._context(barrier))
+            await (self.deployment.program or programs.worker)(self._make_context(barrier))
 
-        self._begin(round, session, rounds)
+        self._start_session(round, session, rounds)
 
-    def _step_came(self, message: Message) -> None:
+    def _handle_step(self, message: Message) -> None:
         mailbox = self.network.mailbox(self.id)
-        if message.round is None or message.round <= mailbox.round + AHEAD:
+        if message.round is None or message.round <= mailbox.round + MAX_ROUNDS_AHEAD:
             mailbox.deliver(message)
-        elif not self._asked:
-            self._asked = True
+        elif not self._has_asked_for_model:
+            self._has_asked_for_model = True
             self.warn(f"{message.round - mailbox.round} rounds behind: asking the server for its model")
             self.network.post([SERVER], "sync", None, mailbox.round)
 
-    def _stop_came(self, message: Message) -> None:
-        self._stopping = self._stopping or asyncio.create_task(self._stop(message.round or 0))
+    def _handle_stop(self, message: Message) -> None:
+        self._stopping = self._stopping or asyncio.create_task(self._stop_after_steps(message.round or 0))
 
-    async def _stop(self, round: int) -> None:
-        """End after the steps of all rounds before this one."""
+    async def _stop_after_steps(self, round: int) -> None:
         if self._session is not None and not self._session.done():
-            finished = asyncio.create_task(self.barrier.finished(round - 1, [self.id]))
-            await asyncio.wait([finished, self._session], timeout=LAST_STEP, return_when=asyncio.FIRST_COMPLETED)
+            finished = asyncio.create_task(self.barrier.wait_until_finished(round - 1, [self.id]))
+            tasks = [finished, self._session]
+            await asyncio.wait(tasks, timeout=LAST_STEPS_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
             finished.cancel()
         if not self._over.done():
             self._over.set_result(None)
 
-    async def _finished(self, number: int, seconds: float) -> None:
-        await self._tell_digest(number + 1)
-        if self.deployment.site_metrics and self.deployment.evaluates(number + 1):
+    async def _on_round_end(self, number: int, seconds: float) -> None:
+        await self._send_digest(number + 1)
+        if self.deployment.site_metrics and self.deployment.should_evaluate(number + 1):
             values = encode_metrics(await self.node.evaluate_site(), self.deployment.site_metrics)
             if SERVER in self.network.lines:
                 self.network.post([SERVER], "metrics", values, number + 1)
 
-    async def _tell_digest(self, round: int) -> None:
+    async def _send_digest(self, round: int) -> None:
         self._rounds, digest = round, await self.node.digest()
         if SERVER in self.network.lines:
             self.network.post([SERVER], "digest", digest, round)

@@ -23,7 +23,7 @@ class ServerModel:
     """The model of a server. Its steps are equal to those of a `LearnerNode`, bit by bit.
 
     `step` is the optimizer step of the nodes: their own for gradients, their server step for updates. `test` is the
-    data for `evaluate`, and `aim` as of a `LearnerNode`. `learner` has the server's own training data, for aggregators
+    data for `evaluate`, and `aim` as in a `LearnerNode`. `learner` has the server's own training data, for aggregators
     that need them. `task` sets the metrics.
     """
 
@@ -47,16 +47,16 @@ class ServerModel:
         test = self.test.test_y if isinstance(self.test, Split) else self.test
         return test is not None and not (isinstance(test, Tensor) and not len(test))
 
-    def own_vector(self, round: int, updates: bool) -> Tensor:
+    def compute_own_vector(self, round: int, updates: bool) -> Tensor:
         """Return the update or the gradient (d,) that the server's own data give in this round."""
         if self._learner is None:
             raise FederationError("the server has no data of its own")
         self._learner.rejoin(round, self.model.get(), self.velocity, updates)
-        made = self._learner.local_update() if updates else self._learner.honest_gradient_for_next_batch()
-        assert isinstance(made, Tensor)
-        return made
+        vector = self._learner.local_update() if updates else self._learner.honest_gradient_for_next_batch()
+        assert isinstance(vector, Tensor)
+        return vector
 
-    def after(self, gradient: Tensor) -> dict[str, Tensor]:
+    def compute_state_after_step(self, gradient: Tensor) -> dict[str, Tensor]:
         """Return the state after a step with a gradient (d,). The model itself does not change.
 
         Raises ModelError for another length, and NonFiniteRows if the model would hold NaN or Inf.
@@ -69,27 +69,23 @@ class ServerModel:
         return {"vector": new} if velocity is None else {"vector": new, "velocity": velocity}
 
     def apply_server_gradient(self, gradient: Tensor) -> None:
-        """Take the same step as all nodes, with this aggregated gradient (d,)."""
-        self.load_state(self.after(gradient))
+        self.load_state(self.compute_state_after_step(gradient))
 
     def apply_server_update(self, update: Tensor) -> None:
-        """Take the same step as all nodes, with this aggregated update (d,)."""
-        self.load_state(self.after(-update))
+        self.load_state(self.compute_state_after_step(-update))
 
     def digest(self) -> str:
-        """Return the SHA-256 of the model."""
         return self.model.digest()
 
     def trained(self) -> dict[str, Tensor]:
-        """Return copies of the model's arrays by name, for `load_state_dict`."""
         return arrays_of(self.model.module)
 
     def evaluate(self) -> dict[str, float]:
         """Return the metrics on the test data, and how often an attack gets the labels that it wants."""
-        found = {} if self.test is None else evaluate(self.model.module, self.test, task=self.task)
+        metrics = {} if self.test is None else evaluate(self.model.module, self.test, task=self.task)
         if self.aim is not None:
-            found["attack_success"] = evaluate(self.model.module, self.aim, brief=True)["accuracy"]
-        return found
+            metrics["attack_success"] = evaluate(self.model.module, self.aim, brief=True)["accuracy"]
+        return metrics
 
     def state(self) -> dict[str, Tensor]:
         """Return a copy of the model, "vector", and of its momentum, "velocity", if there is one."""
@@ -98,8 +94,8 @@ class ServerModel:
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a state that `state` returned. Raises ModelError if it is of another model."""
-        for name, each in state.items():
-            if each.shape != self.model.get().shape:
-                raise ModelError(f"the {name} has {len(each)} numbers, the model {len(self.model)}")
+        for name, vector in state.items():
+            if vector.shape != self.model.get().shape:
+                raise ModelError(f"the {name} has {len(vector)} numbers, the model {len(self.model)}")
         self.model.set(state["vector"], finite=True)
         self.velocity = state.get("velocity")

@@ -3,23 +3,34 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Hashable, Sequence, Set
+from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence, Set
 from dataclasses import dataclass
-from typing import Any, Literal, Self
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, Self
 
-from byzflow.errors import FederationError, did_you_mean
+from byzflow.errors import ExtraError, FederationError, SpecError, Stopped, WorkerDied, did_you_mean
 from byzflow.federation.network.messages import NodeId
+from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.schedule import Run
 from byzflow.topology.analysis import fiedler
 
-KEPT = 3  # rounds whose vectors are kept
-MANY = 100  # messages instead of one
-LATE = 0.9  # of the deadline
+if TYPE_CHECKING:
+    from byzflow.federation.rounds.node_context import NodeContext
 
-Lies = Sequence[tuple[tuple[NodeId, ...], Any]]
+DERIVED_FROM = {"head": "half", "mixed": "half"}
+"""Types of message that are computed from another type. Attackers see the messages of that type instead."""
+ATTACKER_WAIT_FRACTION = 0.9  # of the deadline, for late honest nodes
+MAX_ROUNDS_IN_VIEW = 3
+FLOOD_COPIES = 100
+DELAY_FRACTION = 0.9  # of the deadline
+
+AttackVectors = Sequence[tuple[tuple[NodeId, ...], Any]]
 """Receivers, and the vector for them."""
-Sent = list[tuple[tuple[NodeId, ...], Any, int]]
+Messages = list[tuple[tuple[NodeId, ...], Any, int]]
 """Receivers, the vector for them, and the round in the message."""
+Audiences = Sequence[tuple[tuple[NodeId, ...], "Audience"]]
+Extras = dict[str, list[float]]
+Observation = tuple[list[Any], list[Extras]]
 
 
 @dataclass(frozen=True)
@@ -45,7 +56,7 @@ class Adversary:
 
     def __post_init__(self) -> None:
         if self.knowledge not in ("omniscient", "own"):
-            raise FederationError(f"knowledge is 'omniscient' or 'own', got {self.knowledge!r}")
+            raise FederationError(f"knowledge must be 'omniscient' or 'own', got {self.knowledge!r}")
 
 
 @dataclass(frozen=True)
@@ -54,173 +65,225 @@ class Audience:
 
     receiver: NodeId
     honest: tuple[NodeId, ...]
-    """Itself among them, where it is honest and has a vector."""
+    """With the receiver itself, if it is honest and has a vector."""
     attackers: tuple[NodeId, ...]
 
     @classmethod
-    def of(cls, run: Run, t: int, receiver: NodeId, attackers: Set[NodeId], asked: Collection[str]) -> Self:
+    def for_receiver(cls, run: Run, t: int, receiver: NodeId, attackers: Set[NodeId], needs: Collection[str]) -> Self:
         """Return the audience of round t. The receiver comes first where the attack asks for something about it."""
-        graph, sampled, away = run.at(t), run.sampled(t), run.away(t)
-        near = (each for each in graph.in_neighbours(receiver) if each not in away)
-        heard = sorted((receiver, *near), key=graph.place)
-        honest = [node for node in heard if node in sampled and node not in attackers]
-        if asked:
+        graph, sampled, away = run.at(t), run.sampled(t), run.find_away_nodes(t)
+        neighbours = (node for node in graph.in_neighbours(receiver) if node not in away)
+        senders = sorted((receiver, *neighbours), key=graph.place)
+        honest = [node for node in senders if node in sampled and node not in attackers]
+        if needs:
             honest.sort(key=lambda node: node != receiver)
-        if "fiedler" in asked:  # the attack looks at the whole graph
+        if "fiedler" in needs:  # the attack looks at the whole graph
             honest += [node for node in graph.nodes if node in sampled and node not in (*attackers, *honest)]
-        return cls(receiver, tuple(honest), tuple(node for node in heard if node in attackers))
+        return cls(receiver, tuple(honest), tuple(node for node in senders if node in attackers))
 
-    def about(self, run: Run, t: int, seen: Collection[NodeId], asked: Collection[str]) -> dict[str, list[float]]:
+    def compute_extras(self, run: Run, t: int, senders: Collection[NodeId], needs: Collection[str]) -> Extras:
         """Return the numbers that an attack needs, one for each honest vector that was seen.
 
         "weights" are the receiver's mixing weights. The attackers have the rest, up to 1. "fiedler" is the Fiedler
         vector of the honest graph.
         """
-        w = run.mixing(t)
-        around = w.around(self.receiver)
-        weights = [around.get(node, 0.0) for node in seen]
+        mixing = run.mixing(t)
+        by_sender = mixing.around(self.receiver)
+        weights = [by_sender.get(node, 0.0) for node in senders]
         if weights:  # honest nodes that are silent leave their weight to the receiver's own vector
-            weights[0] += max(0.0, 1 - sum(weights) - sum(around.get(node, 0.0) for node in self.attackers))
-        about = {"weights": weights}
-        if "fiedler" in asked:
-            vector = fiedler(w, tuple(sorted(self.honest, key=w.topology.place)))
-            about["fiedler"] = [vector[node] for node in seen]
-        return about
+            weights[0] += max(0.0, 1 - sum(weights) - sum(by_sender.get(node, 0.0) for node in self.attackers))
+        extras = {"weights": weights}
+        if "fiedler" in needs:
+            vector = fiedler(mixing, tuple(sorted(self.honest, key=mixing.topology.place)))
+            extras["fiedler"] = [vector[node] for node in senders]
+        return extras
 
 
 class AdversaryView:
     """The honest vectors of the latest rounds, for which omniscient attackers wait. Belongs to one event loop."""
 
     def __init__(self) -> None:
-        self._seen: dict[tuple[str, int], dict[NodeId, Any]] = {}
+        self._vectors: dict[tuple[str, int], dict[NodeId, Any]] = {}
         self._gone: set[NodeId] = set()
-        self._passed: dict[NodeId, int] = {}  # the last round that each node has finished
+        self._last_finished: dict[NodeId, int] = {}  # the last round that each node has finished
         self._changed = asyncio.Condition()
-        self._made: tuple[int, dict[Hashable, Any]] = -1, {}
+        self._cache: tuple[int, dict[Hashable, Any]] = -1, {}
 
-    def shared(self, round: int, key: Hashable, make: Callable[[], Any]) -> Any:
-        """Return the result of `make` for this key. Each round calls it once, for the first attacker."""
-        if self._made[0] != round:
-            self._made = round, {}
-        if key not in self._made[1]:
-            self._made[1][key] = make()
-        return self._made[1][key]
+    def compute_once(self, round: int, key: Hashable, compute: Callable[[], Any]) -> Any:
+        """Return the result of `compute` for this key. Each round calls it once, for the first attacker."""
+        if self._cache[0] != round:
+            self._cache = round, {}
+        if key not in self._cache[1]:
+            self._cache[1][key] = compute()
+        return self._cache[1][key]
 
-    async def show(self, type: str, round: int, sender: NodeId, value: Any) -> None:
+    async def record_vector(self, type: str, round: int, sender: NodeId, value: Any) -> None:
         """Record the vector that an honest node sends; None if it sends none."""
         async with self._changed:
-            self._seen.setdefault((type, round), {})[sender] = value
-            for key in [key for key in self._seen if key[1] < round - KEPT]:
-                del self._seen[key]
+            self._vectors.setdefault((type, round), {})[sender] = value
+            for key in [key for key in self._vectors if key[1] < round - MAX_ROUNDS_IN_VIEW]:
+                del self._vectors[key]
             self._changed.notify_all()
 
-    async def listens(self, type: str, round: int, sender: NodeId) -> None:
+    async def record_receiving(self, type: str, round: int, sender: NodeId) -> None:
         """Record that an honest node waits for messages of a type, and so sends no further one itself."""
         async with self._changed:
-            self._seen.setdefault((type, round), {}).setdefault(sender, None)
+            self._vectors.setdefault((type, round), {}).setdefault(sender, None)
             self._changed.notify_all()
 
-    async def finished(self, round: int, sender: NodeId) -> None:
+    async def record_round_end(self, round: int, sender: NodeId) -> None:
         """Record that an honest node has finished a round, and so sends nothing more in it."""
         async with self._changed:
-            self._passed[sender] = round
+            self._last_finished[sender] = round
             self._changed.notify_all()
 
-    async def gone(self, node: NodeId) -> None:
-        """Stop waiting for the vectors of this node."""
+    async def mark_gone(self, node: NodeId) -> None:
         async with self._changed:
             self._gone.add(node)
             self._changed.notify_all()
 
-    async def back(self, node: NodeId) -> None:
-        """Wait for the vectors of this node again."""
+    async def mark_back(self, node: NodeId) -> None:
         async with self._changed:
             self._gone.discard(node)
 
-    async def honest(
+    async def wait_for_vectors(
         self, type: str, round: int, senders: Sequence[NodeId], patience: float | None
     ) -> dict[NodeId, Any]:
         """Return the vectors of these nodes, in order, once all have sent theirs in this round.
 
         After `patience` seconds, return those that are there.
         """
-        seen = self._seen.setdefault((type, round), {})
+        vectors = self._vectors.setdefault((type, round), {})
 
-        def complete() -> bool:
-            return all(
-                sender in seen or sender in self._gone or self._passed.get(sender, -1) >= round for sender in senders
-            )
+        def is_complete() -> bool:
+            pending = (node for node in senders if node not in vectors and node not in self._gone)
+            return all(self._last_finished.get(node, -1) >= round for node in pending)
 
         try:
             async with asyncio.timeout(patience), self._changed:
-                await self._changed.wait_for(complete)
+                await self._changed.wait_for(is_complete)
         except TimeoutError:
             pass
-        return {sender: seen[sender] for sender in senders if seen.get(sender) is not None}
+        return {sender: vectors[sender] for sender in senders if vectors.get(sender) is not None}
 
 
-# ------------------------------------------------------------------ attacks on the protocol
+@dataclass(slots=True, eq=False)
+class Attacker:
+    """The attack of one Byzantine node. `call_node` calls a method of that node; `report_error` takes its errors."""
+
+    context: NodeContext
+    call_node: Callable[..., Awaitable[Any]]
+    report_error: Callable[[Exception, int], None]
+    _informed_node: Any = None  # a restarted node has to be told the aggregator again
+    _needs: Sequence[str] = ("vectors",)
+    _extra_needs: Sequence[str] = ()
+    _view: AdversaryView | None = None  # None if the attack sees no honest vectors
+
+    async def prepare_messages(self, to: Sequence[NodeId], type: str, t: int) -> Messages:
+        attacks, misconduct = await self.compute_vectors(to, type, t), self.context.participant.misconduct
+        if misconduct == "delay":
+            await asyncio.sleep(DELAY_FRACTION * (self.context.run.rounds.real_deadline or 0))
+        return MISCONDUCT[misconduct](attacks, t) if misconduct else [(ids, vector, t) for ids, vector in attacks]
+
+    async def compute_vectors(self, to: Sequence[NodeId], type: str, t: int) -> AttackVectors:
+        attacks, participant = [], self.context.participant
+        for receivers, audience in await self.group_receivers(to, t):
+            honest, extras = await self.observe_honest_vectors(audience, type, t)
+            node, index, f = participant.node, audience.attackers.index(participant.id), len(audience.attackers)
+            method = "half_lie" if participant.train == "half_step" else "lie"
+            try:
+                if self._view is not None and honest and not extras and node.__class__ is AttackNode and node.steady:
+                    key = type, str(node.attack), audience.honest, f
+                    rows = self._view.compute_once(t, key, partial(node.lies, honest, f))
+                    vector = rows[index if len(rows) > index else 0]
+                else:
+                    vector = await self.call_node(method, honest, index, f, *extras)
+            except (WorkerDied, Stopped, ExtraError, SpecError):  # wrong settings of the attack end the run
+                raise
+            except Exception as error:
+                self.report_error(error, t)
+                vector = None
+            attacks.append((receivers, vector))
+        return attacks
+
+    async def group_receivers(self, to: Sequence[NodeId], t: int) -> Audiences:
+        """Group receivers that get the same honest vectors: they get the same attack, unless it needs extras."""
+        participant, run = self.context.participant, self.context.run
+        if self._informed_node is not (node := participant.node) and callable(getattr(node, "attack_against", None)):
+            self._needs = await self.call_node("attack_against", run.aggregator, participant.train)
+            self._informed_node = node
+        is_omniscient = participant.knowledge == "omniscient" and "vectors" in self._needs
+        self._view = self.context.adversary_view if is_omniscient else None
+        self._extra_needs = self._needs[1:] if self._view is not None else ()
+        attackers, away = set(participant.accomplices), run.find_away_nodes(t)
+        groups: dict[Any, tuple[list[NodeId], Audience]] = {}
+        for receiver in (id for id in to if id not in away):
+            audience = Audience.for_receiver(run, t, receiver, attackers, self._extra_needs)
+            key = () if self._view is None else (audience.honest, audience.attackers)
+            groups.setdefault(receiver if self._extra_needs else key, ([], audience))[0].append(receiver)
+        return [(tuple(receivers), audience) for receivers, audience in groups.values()]
+
+    async def observe_honest_vectors(self, audience: Audience, type: str, t: int) -> Observation:
+        """Return the honest vectors that the attack is made from, and the extras that it needs."""
+        run, needs, vectors = self.context.run, self._extra_needs, dict[NodeId, Any]()
+        if self._view is not None and audience.honest:
+            deadline = run.rounds.real_deadline
+            patience = self.context.patience if deadline is None else ATTACKER_WAIT_FRACTION * deadline
+            vectors = await self._view.wait_for_vectors(DERIVED_FROM.get(type, type), t, audience.honest, patience)
+        return list(vectors.values()), [audience.compute_extras(run, t, vectors, needs)] if needs else []
 
 
-def equivocate(lies: Lies, t: int) -> Sent:
+def equivocate(attacks: AttackVectors, t: int) -> Messages:
     """Send every other neighbour the reversed vector."""
-    return [(to, -lie if k % 2 and lie is not None else lie, t) for k, (to, lie) in enumerate(_each(lies))]
+    pairs = enumerate(_split_by_receiver(attacks))
+    return [(to, -vector if k % 2 and vector is not None else vector, t) for k, (to, vector) in pairs]
 
 
-def selective_silence(lies: Lies, t: int) -> Sent:
+def selective_silence(attacks: AttackVectors, t: int) -> Messages:
     """Send nothing to every other neighbour."""
-    return [(to, lie, t) for to, lie in _each(lies)[::2]]
+    return [(to, vector, t) for to, vector in _split_by_receiver(attacks)[::2]]
 
 
-def replay(lies: Lies, t: int) -> Sent:
+def replay(attacks: AttackVectors, t: int) -> Messages:
     """Send each vector for the round before, too."""
-    return [(to, lie, round) for to, lie in lies for round in (max(0, t - 1), t)]
+    return [(to, vector, round) for to, vector in attacks for round in (max(0, t - 1), t)]
 
 
-def flood(lies: Lies, t: int) -> Sent:
-    """Send each vector a hundred times."""
-    return [(to, lie, t) for to, lie in lies for _ in range(MANY)]
+def flood(attacks: AttackVectors, t: int) -> Messages:
+    return [(to, vector, t) for to, vector in attacks for _ in range(FLOOD_COPIES)]
 
 
-def delay(lies: Lies, t: int) -> Sent:
-    """Send just before the deadline, which `messages` waits for."""
-    return [(to, lie, t) for to, lie in lies]
+def delay(attacks: AttackVectors, t: int) -> Messages:
+    """Send just before the deadline, which `prepare_messages` waits for."""
+    return [(to, vector, t) for to, vector in attacks]
 
 
-MISCONDUCT: dict[str, Callable[[Lies, int], Sent]] = {
-    each.__name__: each for each in (equivocate, selective_silence, replay, flood, delay)
+MISCONDUCT: dict[str, Callable[[AttackVectors, int], Messages]] = {
+    attack.__name__: attack for attack in (equivocate, selective_silence, replay, flood, delay)
 }
 
-IMPOSSIBLE = {
+INAPPLICABLE_MISCONDUCT = {
     "lie_degree": "all nodes take the mixing weights from the shared graph",
     "sampler_flood": "all nodes draw the graph of each round from the shared seed",
 }
 """Attacks on other protocols, and why they do not exist here."""
 
 
-async def messages(misconduct: str, lies: Lies, run: Run, t: int) -> Sent:
-    """Return the messages of a Byzantine node in a round, when it is time to send them."""
-    if misconduct == "delay":
-        await asyncio.sleep(LATE * (run.rounds.real_deadline or 0))
-    return MISCONDUCT[misconduct](lies, t) if misconduct else [(to, lie, t) for to, lie in lies]
-
-
 def check_misconduct(name: str, run: Run) -> None:
     """Raise FederationError for an unknown name, and for an attack that would have no effect in this run."""
     if not name:
         return
-    if name in IMPOSSIBLE:
-        raise FederationError(f"{name} has nothing to attack: {IMPOSSIBLE[name]}")
+    if name in INAPPLICABLE_MISCONDUCT:
+        raise FederationError(f"misconduct {name} has nothing to attack: {INAPPLICABLE_MISCONDUCT[name]}")
     if name not in MISCONDUCT:
         raise FederationError(f"no attack {name!r} on the protocol; {did_you_mean(name, MISCONDUCT)}")
     if run.rounds.lockstep:
-        raise FederationError(f"lockstep=True has no messages that {name} could attack: leave one out")
+        raise FederationError(f"lockstep=True has no messages that {name} could attack: remove one of the two")
     if name in ("delay", "selective_silence") and run.rounds.real_deadline is None:
         raise FederationError(f"under {name}, nodes wait for ever: set a deadline of the rounds, such as 1 second")
     if name in ("equivocate", "selective_silence") and run.centre is not None:
-        raise FederationError(f"{name} needs several receivers, and a star has one: take another topology")
+        raise FederationError(f"{name} needs several receivers, and a star has one: use another topology")
 
 
-def _each(lies: Lies) -> Lies:
-    """Name the receivers one by one."""
-    return [((receiver,), lie) for receivers, lie in lies for receiver in receivers]
+def _split_by_receiver(attacks: AttackVectors) -> AttackVectors:
+    return [((receiver,), vector) for receivers, vector in attacks for receiver in receivers]

@@ -16,17 +16,17 @@ from torch import Tensor
 from byzflow.actors.subtask import Pool, SubTask
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.participation import NOTHING_USABLE, Disagreement, Neutral, aggregate_round, aggregator_for
+from byzflow.common.numerics import is_finite
 from byzflow.engine.extras import with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
 from byzflow.federation.network.messages import SERVER, Heard, NodeId
-from byzflow.learning.model_vector import is_finite
 from byzflow.operators import Operator
 
 log = getLogger("byzflow")
-Kind = tuple[int, torch.device]
-Own = tuple[NodeId, Any] | None
-Numbers = Mapping[NodeId, float] | None
+Shape = tuple[int, torch.device]
+OwnRow = tuple[NodeId, Any] | None
+PerNode = Mapping[NodeId, float] | None
 NOT_FINITE, NO_VECTOR = "NaN or Inf", "no vector of floating numbers"
 
 
@@ -45,27 +45,26 @@ class Outcome:
     """Number of missing nodes that count as votes for no change, because too few vectors arrived."""
     problem: str = ""
     receivers: Mapping[NodeId, float] = field(default_factory=dict)
-    """Of one outcome for many nodes: how many of them heard each sender. `weights` are then means."""
+    """If the outcome stands for many nodes: how many of them received from each sender. `weights` are then means."""
     record: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
     """The inputs of the aggregation, as arguments of `Ledger.record`, where a ledger records them."""
 
 
 def tell_if_layers_are_missing(operator: Operator) -> None:
-    """Warn of an aggregator that works layer by layer."""
     if getattr(operator.parts[-1], "by_leaf", False):
-        _tell_one_layer(str(operator))
+        _warn_of_single_layer(str(operator))
 
 
 @cache  # once, and not for each node
-def _tell_one_layer(spec: str) -> None:
+def _warn_of_single_layer(spec: str) -> None:
     log.warning("%s sees one layer, because nodes send flat vectors: for layers, use Flower or Lightning", spec)
 
 
 class NodeAggregator:
     """An aggregator with its memory, for the vectors that one node receives.
 
-    `neutral` is the vote of a missing node, see `byzflow.aggregation.participation.aggregate_round`. Use "zero" where nodes send
-    updates or gradients, and "own" where they send models and the node's own model comes first.
+    `neutral` is the vote of a missing node, see `byzflow.aggregation.participation.aggregate_round`. Use "zero" where
+    nodes send updates or gradients, and "own" where they send models and the node's own model comes first.
 
     A vector of the wrong length, or with NaN or Inf, is rejected and counts as missing; f does not change. A vector of
     another floating dtype is converted.
@@ -78,7 +77,7 @@ class NodeAggregator:
         self.recorded = False
         """Whether outcomes contain their inputs."""
         self._disagreement = Disagreement()
-        self._like: Tensor | None = None  # the last result, which sets the length for later rounds
+        self._last_result: Tensor | None = None  # the last result, which sets the length for later rounds
         self.members: Collection[NodeId] | None = None
         """The current nodes, if nodes join and leave: the memory then drops those that left long ago."""
         self.sample_weights: Mapping[NodeId, float] = {}
@@ -87,7 +86,7 @@ class NodeAggregator:
         """The declared size of each node, see `byzflow.aggregation.declared_sizes`."""
 
     def aggregate(
-        self, heard: Heard, own: Own = None, weights: Numbers = None, losses: Numbers = None, server: Any = None
+        self, heard: Heard, own: OwnRow = None, weights: PerNode = None, losses: PerNode = None, server: Any = None
     ) -> Outcome:
         """Return the outcome for the received vectors.
 
@@ -98,27 +97,27 @@ class NodeAggregator:
         The vectors need the length and device of `own` or `server`, else of the last result. Without these, more than f
         nodes must agree on them.
         """
-        case = self._case(heard, own, weights, losses, server)
+        call = self._prepare_call(heard, own, weights, losses, server)
         try:
-            return self._outcome(case, aggregate_round(*case.args, **case.options))
+            return self._finish_call(call, aggregate_round(*call.args, **call.options))
         except (NotEnoughSenders, RowsError, SpecError) as problem:
-            return self._none(case, problem)
+            return self._make_failed_outcome(call, problem)
 
-    async def aggregate_on(
-        self, pool: Pool, heard: Heard, own: Own, weights: Numbers, losses: Numbers, server: Any = None
+    async def aggregate_on_pool(
+        self, pool: Pool, heard: Heard, own: OwnRow, weights: PerNode, losses: PerNode, server: Any = None
     ) -> Outcome:
         """Return the outcome of `aggregate`, computed by a worker of the pool."""
-        case = self._case(heard, own, weights, losses, server)
-        task = SubTask(aggregate_round, case.args, case.options, name=str(self.operator))
+        call = self._prepare_call(heard, own, weights, losses, server)
+        task = SubTask(aggregate_round, call.args, call.options, name=str(self.operator))
         try:
-            return self._outcome(case, await pool.run_subtask(task))
+            return self._finish_call(call, await pool.run_subtask(task))
         except (NotEnoughSenders, RowsError, SpecError) as problem:
-            return self._none(case, problem)
+            return self._make_failed_outcome(call, problem)
 
-    def _case(self, heard: Heard, own: Own, weights: Numbers, losses: Numbers, server: Any) -> _Case:
-        given = ({own[0]: own[1]} if own is not None else {}) | dict(heard.values)
-        like = own[1] if own is not None else self._like if server is None else server
-        rows, rejected = _alike(given, like, self.f)
+    def _prepare_call(self, heard: Heard, own: OwnRow, weights: PerNode, losses: PerNode, server: Any) -> _Call:
+        vectors = ({own[0]: own[1]} if own is not None else {}) | dict(heard.values)
+        reference = own[1] if own is not None else self._last_result if server is None else server
+        rows, rejected = _select_matching_vectors(vectors, reference, self.f)
         if own is not None and own[0] in rows and not is_finite(rows[own[0]]):
             del rows[own[0]]
             rejected[own[0]] = NOT_FINITE
@@ -127,45 +126,45 @@ class NodeAggregator:
         neutral: Neutral = self.neutral if own is not None or self.neutral != "own" else "none"
         extras = memory.extras_for(self.state, list(rows))
         if weights is not None and "weights" in self.operator.accepts:
-            extras["weights"] = torch.tensor([weights.get(each, 0.0) for each in rows], dtype=torch.float64)
+            extras["weights"] = torch.tensor([weights.get(node, 0.0) for node in rows], dtype=torch.float64)
         if losses is not None:
-            extras["losses"] = [losses.get(each, math.inf) for each in rows]
+            extras["losses"] = [losses.get(node, math.inf) for node in rows]
         if server is not None:
             extras[SERVER] = server
         if self.sample_weights and "sample_weights" in self.operator.accepts:
-            extras["sample_weights"] = [self.sample_weights.get(each, 1.0) for each in rows]
+            extras["sample_weights"] = [self.sample_weights.get(node, 1.0) for node in rows]
         options: dict[str, Any] = {"f": self.f, "neutral": neutral, "audit": self.audit, "extras": extras}
         absent = [*heard.missing, *(node for node in rejected if node in heard.values)]
         if self.sizes is not None:
             options["sizes"] = [self.sizes[node] for node in (*rows, *absent)]
-        return _Case((self.operator, list(rows.values()), len(absent)), options, list(rows), rejected, heard.failed)
+        return _Call((self.operator, list(rows.values()), len(absent)), options, list(rows), rejected, heard.failed)
 
-    def _outcome(self, case: _Case, result: Aggregation) -> Outcome:
-        record = self._record(case) if self.recorded else None
-        self.state = memory.by_node(result.state, case.senders, self.state, self.members)
-        rejected = case.rejected | {case.senders[place]: NOT_FINITE for place in result.rejected}
-        shares = {} if result.weights is None else dict(zip(case.senders, result.weights.tolist(), strict=True))
-        self._like = result.value
-        if self.neutral == "zero" and (told := self._disagreement.warning(result, self.f, float(result.value.norm()))):
-            log.warning(told)
-        return Outcome(result.value, result.operator, shares, rejected, case.missing, votes=result.votes, record=record)
+    def _finish_call(self, call: _Call, result: Aggregation) -> Outcome:
+        record = self._make_ledger_record(call) if self.recorded else None
+        self.state = memory.by_node(result.state, call.senders, self.state, self.members)
+        rejected = call.rejected | {call.senders[index]: NOT_FINITE for index in result.rejected}
+        shares = {} if result.weights is None else dict(zip(call.senders, result.weights.tolist(), strict=True))
+        self._last_result = result.value
+        if self.neutral == "zero" and (text := self._disagreement.warning(result, self.f, float(result.value.norm()))):
+            log.warning(text)
+        return Outcome(result.value, result.operator, shares, rejected, call.missing, votes=result.votes, record=record)
 
-    def _record(self, case: _Case) -> dict[str, Any]:
-        operator, rows, missing = case.args
-        names = [f"{place:05d} {sender}" for place, sender in enumerate(case.senders)]  # sorted, in the order of rows
-        extras = with_votes(operator, case.options["extras"], range(len(rows)), len(rows))  # as arrays
-        given = {"neutral": case.options["neutral"], "f": case.options["f"], "extras": extras}
-        given["sizes"] = case.options.get("sizes")
-        return {"operator": operator, "inputs": dict(zip(names, rows, strict=True)), "missing": missing, **given}
+    def _make_ledger_record(self, call: _Call) -> dict[str, Any]:
+        operator, rows, missing = call.args
+        names = [f"{index:05d} {sender}" for index, sender in enumerate(call.senders)]  # sorted, in the order of rows
+        extras = with_votes(operator, call.options["extras"], range(len(rows)), len(rows))  # as arrays
+        options = {"neutral": call.options["neutral"], "f": call.options["f"], "extras": extras}
+        options["sizes"] = call.options.get("sizes")
+        return {"operator": operator, "inputs": dict(zip(names, rows, strict=True)), "missing": missing, **options}
 
-    def _none(self, case: _Case, problem: Exception) -> Outcome:
-        broken = dict.fromkeys(case.senders, NOT_FINITE) if str(problem) == NOTHING_USABLE else {}
-        rejected = case.rejected | broken
-        return Outcome(None, str(self.operator), rejected=rejected, missing=case.missing, problem=str(problem))
+    def _make_failed_outcome(self, call: _Call, problem: Exception) -> Outcome:
+        broken = dict.fromkeys(call.senders, NOT_FINITE) if str(problem) == NOTHING_USABLE else {}
+        rejected = call.rejected | broken
+        return Outcome(None, str(self.operator), rejected=rejected, missing=call.missing, problem=str(problem))
 
 
 @dataclass(frozen=True)
-class _Case:
+class _Call:
     """The call of one aggregation, and the senders of its rows."""
 
     args: tuple[Operator, list[Tensor], int]
@@ -175,25 +174,30 @@ class _Case:
     missing: tuple[NodeId, ...]
 
 
-def _alike(given: Mapping[NodeId, Any], like: Tensor | None, f: int) -> tuple[dict[NodeId, Tensor], dict[NodeId, str]]:
+def _select_matching_vectors(
+    values: Mapping[NodeId, Any], reference: Tensor | None, f: int
+) -> tuple[dict[NodeId, Tensor], dict[NodeId, str]]:
     """Return the vectors that fit together, in one dtype, and the reasons to reject the others."""
-    vectors = {node: value for node, value in given.items() if is_vector(value)}
-    rejected = {node: NO_VECTOR for node in given if node not in vectors}
+    vectors = {node: value for node, value in values.items() if is_vector(value)}
+    rejected = {node: NO_VECTOR for node in values if node not in vectors}
     if not vectors:
         return {}, rejected
-    if like is None:  # more than f nodes must agree: f malicious ones may be the majority of those present
-        kind, count = Counter(map(_kind, vectors.values())).most_common(1)[0]
+    if reference is None:  # more than f nodes must agree: f malicious ones may be the majority of those present
+        shape, count = Counter(map(_get_shape, vectors.values())).most_common(1)[0]
         if count <= f:
-            return {}, rejected | dict.fromkeys(vectors, f"{_told(kind)}, which no more than f={f} nodes sent")
-        dtypes = Counter(value.dtype for value in vectors.values() if _kind(value) == kind)
-        like = torch.empty(0, dtype=dtypes.most_common(1)[0][0])
+            reason = f"{_describe_shape(shape)}, which no more than f={f} nodes sent"
+            return {}, rejected | dict.fromkeys(vectors, reason)
+        dtypes = Counter(value.dtype for value in vectors.values() if _get_shape(value) == shape)
+        reference = torch.empty(0, dtype=dtypes.most_common(1)[0][0])
     else:
-        kind = _kind(like)
-    rejected |= {n: f"{_told(_kind(v))}, not {_told(kind)}" for n, v in vectors.items() if _kind(v) != kind}
-    return {node: value.to(like.dtype) for node, value in vectors.items() if node not in rejected}, rejected
+        shape = _get_shape(reference)
+    for node, value in vectors.items():
+        if (actual := _get_shape(value)) != shape:
+            rejected[node] = f"{_describe_shape(actual)}, not {_describe_shape(shape)}"
+    return {node: value.to(reference.dtype) for node, value in vectors.items() if node not in rejected}, rejected
 
 
-def without_own(operator: Operator, f: int) -> Operator:
+def adapt_to_no_own_row(operator: Operator, f: int) -> Operator:
     """Return the aggregator for a node without a vector of its own: the median, if it would start from that vector."""
     return aggregator_for("median", f) if operator.starts_from_own else operator
 
@@ -204,15 +208,15 @@ def is_vector(value: Any) -> bool:
     return dense and value.ndim == 1 and value.is_floating_point() and value.numel() > 0
 
 
-def fits(value: Any, like: Any) -> bool:
-    """Return whether a value is a finite vector, with the length and device of `like` if that is a vector."""
-    alike = is_vector(value) and (not is_vector(like) or _kind(value) == _kind(like))
-    return alike and is_finite(value)
+def is_valid_vector(value: Any, reference: Any) -> bool:
+    """Return whether a value is a finite vector, with the length and device of `reference` if that is a vector."""
+    matches = is_vector(value) and (not is_vector(reference) or _get_shape(value) == _get_shape(reference))
+    return matches and is_finite(value)
 
 
-def _kind(value: Tensor) -> Kind:
+def _get_shape(value: Tensor) -> Shape:
     return value.numel(), value.device
 
 
-def _told(kind: Kind) -> str:
-    return f"{kind[0]} numbers" + ("" if kind[1].type == "cpu" else f" on {kind[1]}")
+def _describe_shape(shape: Shape) -> str:
+    return f"{shape[0]} numbers" + ("" if shape[1].type == "cpu" else f" on {shape[1]}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -13,29 +12,23 @@ from torch import Tensor
 
 from byzflow.actors.mailbox import Message
 from byzflow.actors.subtask import Pool
-from byzflow.errors import ExtraError, FederationError, SpecError, Stopped, WorkerDied, one_line
+from byzflow.errors import FederationError, Stopped, WorkerDied, one_line
 from byzflow.federation.network.local import LocalNetwork
 from byzflow.federation.network.messages import Heard, NodeId
-from byzflow.federation.nodes import AttackNode
-from byzflow.federation.rounds.adversary import AdversaryView, Audience, Lies, messages
-from byzflow.federation.rounds.aggregation import NO_VECTOR, NodeAggregator, Outcome, fits, is_vector
+from byzflow.federation.rounds.adversary import DERIVED_FROM, AdversaryView, Attacker, Audience, Audiences, Observation
+from byzflow.federation.rounds.aggregation import NO_VECTOR, NodeAggregator, Outcome, is_valid_vector, is_vector
 from byzflow.federation.rounds.schedule import RoundBarrier, Run
 from byzflow.ledger import Ledger
 
 if TYPE_CHECKING:
     from byzflow.federation.network.tcp import TcpNetwork
 
-MADE_OF = {"head": "half", "mixed": "half"}
-"""Types of message that are computed from another type. Attackers see the messages of that type instead."""
 STEPS = {
     "gradients": ("honest_gradient_for_next_batch", "apply_server_gradient"),
     "updates": ("local_update", "apply_server_update"),
     "models": ("half_step", "adopt"),
 }
 """The two methods of a node, by kind of exchange: one returns the node's vector, one takes the aggregate."""
-Audiences = Sequence[tuple[tuple[NodeId, ...], Audience]]
-"""Receivers of one attack vector, and what they hear."""
-HASTE = 0.9  # share of the deadline for which attackers wait for late honest nodes
 
 
 @dataclass(slots=True)
@@ -44,7 +37,7 @@ class Participant:
 
     `node` is an object here, or an `ActorRef` of one on a worker. `train` is its method that returns the vector of a
     round. `take` is its method that takes the aggregate; with None the node gets none. `accomplices` are the ids of all
-    Byzantine nodes in their order, from which each of them knows its place.
+    Byzantine nodes in their order, from which each of them knows its index.
     """
 
     id: NodeId
@@ -70,7 +63,6 @@ class NodeEvent:
 
 
 def can(node: Any, method: str) -> bool:
-    """Return whether a node, here or on a worker, has this method."""
     return callable(getattr(node, method, None))
 
 
@@ -80,12 +72,12 @@ async def ask(node: Any, method: str, *arguments: Any, limit: float | None = Non
     Raises WorkerDied if a worker does not answer within `limit` seconds. The call then ends with the worker's
     connection, which the caller has to close.
     """
-    outcome = getattr(node, method)(*arguments)
-    if outcome is None or isinstance(outcome, Tensor) or not hasattr(type(outcome), "__await__"):
-        return outcome
+    result = getattr(node, method)(*arguments)
+    if result is None or isinstance(result, Tensor) or not hasattr(type(result), "__await__"):
+        return result
     if limit is None:
-        return await outcome
-    answer = asyncio.ensure_future(outcome)
+        return await result
+    answer = asyncio.ensure_future(result)
     try:
         await asyncio.wait({answer}, timeout=limit)
     except asyncio.CancelledError:
@@ -93,7 +85,7 @@ async def ask(node: Any, method: str, *arguments: Any, limit: float | None = Non
         raise
     if answer.done():
         return answer.result()
-    answer.add_done_callback(lambda late: late.cancelled() or late.exception())
+    answer.add_done_callback(lambda task: task.cancelled() or task.exception())
     raise WorkerDied(f"no answer to {method} within {limit:g} s")
 
 
@@ -128,14 +120,9 @@ class NodeContext:
     again: bool = False
     """Whether results are kept until the next round. A node that may die needs them to repeat a round."""
     round: int = field(default=0, init=False)
-    _made: dict[tuple[str, int], Any] = field(default_factory=dict, init=False)
-    _heard: dict[tuple[str, int], Heard] = field(default_factory=dict, init=False)
-    _informed: Any = field(default=None, init=False)
-    _needs: Sequence[str] = field(default=("vectors",), init=False)
-    _asked: Sequence[str] = field(default=(), init=False)
-    _spied: AdversaryView | None = field(default=None, init=False)
-
-    # ------------------------------------------------------------------ information for a program
+    _results: dict[tuple[str, int], Any] = field(default_factory=dict, init=False)
+    _received: dict[tuple[str, int], Heard] = field(default_factory=dict, init=False)
+    _cached_attacker: Attacker | None = field(default=None, init=False, repr=False, compare=False)
 
     @property
     def id(self) -> NodeId:
@@ -166,25 +153,23 @@ class NodeContext:
         """Return the nodes whose vectors this one waits for in round t, in the order of the nodes."""
         return self.run.senders(self.id, t)
 
-    # ------------------------------------------------------------------ steps of a program
-
     async def turn(self) -> int | None:
         """Wait until the next round may begin, and return its number, from 0; None after the last round.
 
         Skips rounds in which the node is away.
         """
         while True:
-            if (view := self._watched) is not None:
-                await view.finished(self.barrier.at.get(self.id, -1), self.id)
-            turn = await self.barrier.turn(self.id)
+            if (view := self._watching_view) is not None:
+                await view.record_round_end(self.barrier.current_round.get(self.id, -1), self.id)
+            turn = await self.barrier.wait_for_turn(self.id)
             if turn is None:
                 return None
             if turn != self.round:
-                self._made.clear()
-                self._heard.clear()
+                self._results.clear()
+                self._received.clear()
             self.round = turn
-            self.network.mailbox(self.id).begin(turn)
-            if self.id not in self.run.away(turn):
+            self.network.mailbox(self.id).begin_round(turn)
+            if self.id not in self.run.find_away_nodes(turn):
                 return turn
 
     async def train(self, t: int) -> Any:
@@ -195,15 +180,15 @@ class NodeContext:
         """
         if self.participant.byzantine:
             return None  # `send` makes the attack, from the vectors that the node sees then
-        if self.barrier.over > t and ("train", t) not in self._made:
+        if self.barrier.finished_rounds > t and ("train", t) not in self._results:
             return None  # too late: this node skips the round to catch up
         try:
-            made = self._vector(await ask(self.participant.node, self.participant.train, limit=self.limit), t)
-            return self._made.setdefault(("train", t), made) if self.again else made
+            vector = self._validate_vector(await self._call_node(self.participant.train), t)
+            return self._results.setdefault(("train", t), vector) if self.again else vector
         except (WorkerDied, Stopped):
             raise
         except Exception as error:
-            self.tell(NodeEvent(self.id, t, error=one_line(error)))
+            self._report_error(error, t)
             return None
 
     async def send(self, to: Sequence[NodeId], type: str, value: Any, t: int) -> None:
@@ -211,19 +196,18 @@ class NodeContext:
 
         Raises NotANeighbour for a receiver that the round's graph does not join to this node.
         """
-        if (f"sent {type}", t) in self._made:
+        if (f"sent {type}", t) in self._results:
             return
         if self.participant.byzantine:
-            lies = await self._lies(tuple(to), type, t)
-            for receivers, lie, round in await messages(self.participant.misconduct, lies, self.run, t):
-                await self.network.send(self.id, receivers, type, self.run.as_sent(lie), round)
+            for receivers, vector, round in await self._attacker.prepare_messages(to, type, t):
+                await self.network.send(self.id, receivers, type, self.run.quantize_for_wire(vector), round)
         else:
-            value = self.run.as_sent(value)
-            if (view := self._watched) is not None and type not in MADE_OF:
-                await view.show(type, t, self.id, value)
-            self.run.keep(self.id, to, type, t, value)
+            value = self.run.quantize_for_wire(value)
+            if (view := self._watching_view) is not None and type not in DERIVED_FROM:
+                await view.record_vector(type, t, self.id, value)
+            self.run.store_sent_vector(self.id, to, type, t, value)
             await self.network.send(self.id, tuple(to), type, value, t)
-        self._made[f"sent {type}", t] = True
+        self._results[f"sent {type}", t] = True
 
     async def recv(self, type: str, t: int, senders: Sequence[NodeId], quorum: int | None = None) -> Heard:
         """Return one message of this type and round from each of these nodes.
@@ -232,24 +216,25 @@ class NodeContext:
         mailbox. Raises QuorumLost if the quorum does not arrive within `patience`.
         """
         key = (type, t)
-        if key not in self._heard:  # a round that is repeated after a crash gets the same messages
-            if (view := self._watched) is not None:
-                await view.listens(type, t, self.id)
-            over = self.barrier.skips and self.barrier.over > t
-            lost = self.run.lost(self.id, t)
-            there = tuple(sender for sender in senders if sender not in lost)
-            needed = self.run.needed(there) if quorum is None else min(quorum, len(there))
-            needed, deadline = (0, 0.0) if over else (needed, self.run.rounds.real_deadline)
+        if key not in self._received:  # a round that is repeated after a crash gets the same messages
+            if (view := self._watching_view) is not None:
+                await view.record_receiving(type, t, self.id)
+            is_over = self.barrier.skips and self.barrier.finished_rounds > t
+            lost = self.run.find_lost_senders(self.id, t)
+            reachable = tuple(sender for sender in senders if sender not in lost)
+            needed = self.run.compute_quorum(reachable) if quorum is None else min(quorum, len(reachable))
+            needed, deadline = (0, 0.0) if is_over else (needed, self.run.rounds.real_deadline)
             mailbox = self.network.mailbox(self.id)
-            heard = await mailbox.collect(*key, there, needed, deadline, self.patience, self.run.f)
-            if len(there) < len(senders):
-                ages = self.run.ages(self.id, t)
-                came = {**heard.values} | {each: self.run.kept(each, type, t - age) for each, age in ages.items()}
-                values = {each: came[each] for each in senders if came.get(each) is not None}
-                missing = tuple(each for each in senders if each not in values)
+            heard = await mailbox.collect(*key, reachable, needed, deadline, self.patience, self.run.f)
+            if len(reachable) < len(senders):
+                ages = self.run.find_stale_ages(self.id, t)
+                stale = {sender: self.run.get_sent_vector(sender, type, t - age) for sender, age in ages.items()}
+                arrived = {**heard.values} | stale
+                values = {sender: arrived[sender] for sender in senders if arrived.get(sender) is not None}
+                missing = tuple(sender for sender in senders if sender not in values)
                 heard = replace(heard, values=values, missing=missing, ages=ages, lost=lost)
-            self._heard[key] = heard
-        return self._heard[key]
+            self._received[key] = heard
+        return self._received[key]
 
     async def aggregate(self, t: int, heard: Heard, own: Any = None, stage: str = "") -> Any:
         """Return the aggregate of the received vectors and the node's own one; None if the aggregation fails.
@@ -261,30 +246,30 @@ class NodeContext:
             raise FederationError(f"node {self.id} has no aggregator")
         aggregator.audit = self.audits(t)
         key = (f"aggregated {stage}", t)
-        if key in self._made:  # the aggregator's memory contains this round already
-            return self._result(self._made[key])
-        if aggregator.neutral == "own" and not self.participant.byzantine and not fits(own, None):
+        if key in self._results:  # the aggregator's memory contains this round already
+            return self._extract_aggregate(self._results[key])
+        if aggregator.neutral == "own" and not self.participant.byzantine and not is_valid_vector(own, None):
             own = await self.model()
-        mine = None if own is None else (self.id, own)
+        own_row = None if own is None else (self.id, own)
         weights = self.run.mixing(t).around(self.id) if self.run.centre is None else None
         if weights is not None and heard.ages:
             weights = {node: weight / (1 + heard.ages.get(node, 0)) for node, weight in weights.items()}
-        losses = await self._losses(heard, own) if "losses" in aggregator.operator.accepts else None
-        compares = self.run.server_trains or aggregator.operator.needs_server_update
-        server = await self.train(t) if compares else None
-        if compares and server is None:
-            why = "the server made no update of its own"
-            outcome = Outcome(None, str(aggregator.operator), missing=heard.missing, problem=why)
+        losses = await self._compute_losses(heard, own) if "losses" in aggregator.operator.accepts else None
+        needs_server = self.run.server_trains or aggregator.operator.needs_server_update
+        server = await self.train(t) if needs_server else None
+        if needs_server and server is None:
+            problem = "the server made no update of its own"
+            outcome = Outcome(None, str(aggregator.operator), missing=heard.missing, problem=problem)
         elif self.pool is None:
-            outcome = aggregator.aggregate(heard, mine, weights, losses, server)
+            outcome = aggregator.aggregate(heard, own_row, weights, losses, server)
         else:
-            outcome = await aggregator.aggregate_on(self.pool, heard, mine, weights, losses, server)
+            outcome = await aggregator.aggregate_on_pool(self.pool, heard, own_row, weights, losses, server)
         if self.again:
-            self._made[key] = outcome
+            self._results[key] = outcome
         if self.ledger is not None and outcome.record is not None:
             self.ledger.record(t, output=outcome.value, **outcome.record)
         self.tell(NodeEvent(self.id, t, outcome, heard=heard, stage=stage))
-        return self._result(outcome)
+        return self._extract_aggregate(outcome)
 
     async def apply(self, step: Any, t: int) -> None:
         """Take the round's step, a flat vector (d,) that all nodes get; None changes nothing.
@@ -298,7 +283,7 @@ class NodeContext:
         except (WorkerDied, Stopped):
             raise
         except Exception as error:
-            self.tell(NodeEvent(self.id, t, error=one_line(error)))
+            self._report_error(error, t)
 
     def adopt(self, model: Any, t: int) -> Coroutine[Any, Any, None]:
         """Continue from this model, a flat vector (d,); None keeps the node's own model."""
@@ -310,7 +295,7 @@ class NodeContext:
         Raises NotANeighbour, and MailboxFull for a receiver that has no room within `timeout` seconds.
         """
         for receiver in to:
-            await self.network.room(self.id, receiver, timeout)
+            await self.network.wait_for_room(self.id, receiver, timeout)
         await self.network.send(self.id, tuple(to), type, value, None)
 
     async def take(
@@ -319,7 +304,7 @@ class NodeContext:
         timeout: float | None = None,
         fits: Callable[[Message], bool] = lambda message: True,
     ) -> Message:
-        """Take the oldest message outside of rounds for which `fits` is true, of this type if one is given.
+        """Take the oldest message outside of rounds for which `is_valid_vector` is true, of this type if one is given.
 
         Each message is taken once. Raises MessageTimeout after `timeout` seconds, and Stopped at the end of the run.
         """
@@ -338,92 +323,58 @@ class NodeContext:
         """Return the time on the runtime's clock, in seconds."""
         return asyncio.get_running_loop().time()
 
-    # ------------------------------------------------------------------ internals
-
-    def _result(self, outcome: Outcome) -> Any:
+    def _extract_aggregate(self, outcome: Outcome) -> Any:
         """Return the aggregate; at the server as the workers get it, because all take the same step."""
-        return self.run.as_sent(outcome.value) if self.id == self.run.centre else outcome.value
+        return self.run.quantize_for_wire(outcome.value) if self.id == self.run.centre else outcome.value
 
     @property
-    def _watched(self) -> AdversaryView | None:
+    def _watching_view(self) -> AdversaryView | None:
         """The view of the attackers that wait for this honest node's vectors, if there are any."""
-        own = self.participant
-        return self.adversary_view if own.accomplices and not own.byzantine and self.id != self.run.centre else None
+        participant = self.participant
+        is_watched = participant.accomplices and not participant.byzantine and self.id != self.run.centre
+        return self.adversary_view if is_watched else None
 
-    async def _lies(self, to: Sequence[NodeId], type: str, t: int) -> Lies:
-        """Return the attack vectors of this Byzantine node, each with its receivers."""
-        lies = []
-        for receivers, audience in await self.audiences(to, t):
-            seen, about = await self.known(audience, type, t)
-            place, f = audience.attackers.index(self.id), len(audience.attackers)
-            method = "half_lie" if self.participant.train == "half_step" else "lie"
-            node = self.participant.node
-            try:
-                if self._spied is not None and seen and not about and node.__class__ is AttackNode and node.steady:
-                    key = type, str(node.attack), audience.honest, f
-                    rows = self._spied.shared(t, key, partial(node.lies, seen, f))
-                    lie = rows[place if len(rows) > place else 0]
-                else:
-                    lie = await self._ask(method, seen, place, f, *about)
-            except (WorkerDied, Stopped, ExtraError, SpecError):  # wrong settings of the attack end the run
-                raise
-            except Exception as error:
-                self.tell(NodeEvent(self.id, t, error=one_line(error)))
-                lie = None
-            lies.append((receivers, lie))
-        return lies
+    @property
+    def _attacker(self) -> Attacker:
+        if self._cached_attacker is None:
+            self._cached_attacker = Attacker(self, self._call_node, self._report_error)
+        return self._cached_attacker
 
     async def audiences(self, to: Sequence[NodeId], t: int) -> Audiences:
-        """Return the receivers of an attack, each group with its audience.
+        """Return the receivers of this node's attack in groups that get the same vector, each with its audience."""
+        return await self._attacker.group_receivers(to, t)
 
-        Receivers that get the same honest vectors get the same attack, unless it needs more about each.
-        """
-        if self._informed is not (node := self.participant.node) and can(node, "attack_against"):
-            self._needs = await self._ask("attack_against", self.run.aggregator, self.participant.train)
-            self._informed = node
-        sees = self.participant.knowledge == "omniscient" and "vectors" in self._needs
-        self._spied = self.adversary_view if sees else None
-        self._asked = self._needs[1:] if self._spied is not None else ()
-        attackers, away = set(self.participant.accomplices), self.run.away(t)
-        told: dict[Any, tuple[list[NodeId], Audience]] = {}
-        for receiver in (each for each in to if each not in away):
-            audience = Audience.of(self.run, t, receiver, attackers, self._asked)
-            same = () if self._spied is None else (audience.honest, audience.attackers)
-            told.setdefault(receiver if self._asked else same, ([], audience))[0].append(receiver)
-        return [(tuple(receivers), audience) for receivers, audience in told.values()]
+    async def known(self, audience: Audience, type: str, t: int) -> Observation:
+        """Return the honest vectors that this node's attack is made from, and the extras that it needs."""
+        return await self._attacker.observe_honest_vectors(audience, type, t)
 
-    async def known(self, audience: Audience, type: str, t: int) -> tuple[list[Any], list[dict[str, list[float]]]]:
-        """Return the honest vectors that an attack is made from, and the numbers about them that it asks for."""
-        seen: dict[NodeId, Any] = {}
-        if self._spied is not None and audience.honest:
-            deadline = self.run.rounds.real_deadline
-            patience = self.patience if deadline is None else HASTE * deadline
-            seen = await self._spied.honest(MADE_OF.get(type, type), t, audience.honest, patience)
-        return list(seen.values()), [audience.about(self.run, t, seen, self._asked)] if self._asked else []
-
-    def _vector(self, own: Any, t: int) -> Any:
+    def _validate_vector(self, own: Any, t: int) -> Any:
         """Return the node's vector if an aggregator can use it; else report the error and return None."""
         if own is None or is_vector(own):
             return own
-        self.tell(NodeEvent(self.id, t, error=f"what it made is {NO_VECTOR}, but {type(own).__name__}"))
+        self.tell(NodeEvent(self.id, t, error=f"its result is {NO_VECTOR}, but {type(own).__name__}"))
         return None
 
-    async def _losses(self, heard: Heard, own: Any) -> dict[NodeId, float] | None:
+    async def _compute_losses(self, heard: Heard, own: Any) -> dict[NodeId, float] | None:
         """Return the losses of the own and the received models on the node's batch; None without a method `loss_of`."""
         if not can(self.participant.node, "loss_of"):
             return None
         models = {self.id: own, **heard.values}
-        return {id: float(await self._ask("loss_of", each)) for id, each in models.items() if fits(each, own)}
+        valid = {id: model for id, model in models.items() if is_valid_vector(model, own)}
+        return {id: float(await self._call_node("loss_of", model)) for id, model in valid.items()}
 
     async def model(self) -> Any:
         """Return the node's model, a flat vector (d,); None if the node has none or does not return it."""
         try:
-            model = await self._ask("get_parameters")
+            model = await self._call_node("get_parameters")
         except (WorkerDied, Stopped):
             raise
         except Exception:
             return None  # `train` has already reported the error
-        return model if fits(model, None) else None
+        return model if is_valid_vector(model, None) else None
 
-    def _ask(self, method: str, *arguments: Any) -> Coroutine[Any, Any, Any]:
+    def _report_error(self, error: Exception, t: int) -> None:
+        self.tell(NodeEvent(self.id, t, error=one_line(error)))
+
+    def _call_node(self, method: str, *arguments: Any) -> Coroutine[Any, Any, Any]:
         return ask(self.participant.node, method, *arguments, limit=self.limit)

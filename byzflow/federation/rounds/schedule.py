@@ -22,7 +22,7 @@ from byzflow.topology.varying import Varying
 
 SIMULATED = ("churn", "loss", "cuts", "latency", "bandwidth", "stragglers", "staleness")
 """The settings of a simulated network."""
-CUT = 5  # rounds for which a network stays in two parts
+CUT_DURATION_ROUNDS = 5  # how long a network stays in two parts
 
 
 @dataclass(frozen=True)
@@ -83,11 +83,9 @@ class Rounds:
 
     def __post_init__(self) -> None:
         if self.sizes is not None and not isinstance(self.sizes, Mapping):
-            raise FederationError(
-                f"sizes must map node ids to numbers, such as {{0: 600, 1: 40}}, got {self.sizes!r:.60}"
-            )
+            raise FederationError(f"sizes must map node ids to numbers, like {{0: 600, 1: 40}}, got {self.sizes!r:.60}")
         if self.sizes is not None and (self.weights or self.sample_cap is not None):
-            raise FederationError("sizes already weigh the nodes: leave out weights and sample_cap")
+            raise FederationError("sizes already weigh the nodes: do not set weights or sample_cap with them")
         if not 0 < self.fraction <= 1:
             raise FederationError(f"fraction must be > 0 and <= 1, got {self.fraction!r}")
         if self.quorum is not None and self.quorum < 1:
@@ -102,13 +100,11 @@ class Rounds:
             if (value := getattr(self, name)) is not None and not value > 0:
                 raise FederationError(f"{name} must be > 0 seconds, or None, got {value!r}")
         if self.lockstep and self.real_deadline is not None:
-            raise FederationError(
-                f"in lock-step no node is late: leave out lockstep or deadline={self.deadline!r}, or set latency"
-            )
+            raise FederationError(f"no node is late: remove lockstep or deadline={self.deadline!r}, or set latency")
         if self.staleness < 0:
             raise FederationError(f"staleness must be >= 0 rounds, got {self.staleness!r}")
         if self.staleness and self.deadline is not None:
-            raise FederationError(f"with staleness, no node waits: leave out deadline={self.deadline!r}")
+            raise FederationError(f"with staleness, no node waits: remove deadline={self.deadline!r}")
         if list(self.simulated) == ["staleness"]:
             raise FederationError("staleness is for gossip in which models arrive late: also set latency or stragglers")
         if self.sample_cap is not None and not 0 < self.sample_cap < math.inf:
@@ -164,59 +160,54 @@ class Run:
         self._sent: dict[tuple[str, int], dict[NodeId, Any]] = {}
 
     def at(self, round: int) -> Topology:
-        """Return the graph of a round."""
         graph = self.graph()
         return graph.at(round) if isinstance(graph, Varying) else graph
 
     def sampled(self, round: int) -> frozenset[NodeId]:
         """Return the contributors whose vectors count in this round. The result is the same at every node."""
-        return _sampled(self.contributors, self.rounds.fraction, f"{self.seed}/sampled/{round}")
+        return _sample_nodes(self.contributors, self.rounds.fraction, f"{self.seed}/sampled/{round}")
 
     def mixing(self, round: int) -> Weights:
-        """Return the mixing weights of a round."""
         graph, source = self.at(round), self.graph()
         if self._mixing is None or self._mixing[0] is not source or self._mixing[1] != graph.version:
             self._mixing = source, graph.version, mixing(graph)
         return self._mixing[2]
 
     def receivers(self, node: NodeId, round: int) -> tuple[NodeId, ...]:
-        """Return the nodes to which a node may send in a round."""
         return self.at(round).neighbours(node)
 
     def senders(self, node: NodeId, round: int) -> tuple[NodeId, ...]:
         """Return the nodes whose vectors a node waits for in a round, in their order."""
-        sampled, around = self.sampled(round), self.at(round).in_neighbours(node)
-        return around if sampled.issuperset(around) else tuple(each for each in around if each in sampled)
+        sampled, neighbours = self.sampled(round), self.at(round).in_neighbours(node)
+        return neighbours if sampled.issuperset(neighbours) else tuple(id for id in neighbours if id in sampled)
 
-    def as_sent(self, value: Any) -> Any:
+    def quantize_for_wire(self, value: Any) -> Any:
         """Return a vector as its receiver gets it."""
         if self.bits is None or not isinstance(value, Tensor) or not value.is_floating_point():
             return value
         return value.to(torch.bfloat16).to(value.dtype)
 
-    def away(self, round: int) -> frozenset[NodeId]:
-        """Return the nodes that skip a round."""
-        away = self.drawn(self.rounds.churn, f"away/{round}")
-        return _union(away, self.clocks.busy(round)) if self.rounds.staleness else away
+    def find_away_nodes(self, round: int) -> frozenset[NodeId]:
+        away = self.draw_honest_nodes(self.rounds.churn, f"away/{round}")
+        return _union(away, self.clocks.find_busy_nodes(round)) if self.rounds.staleness else away
 
-    def drawn(self, chance: float, event: str) -> frozenset[NodeId]:
-        """Return the honest nodes to which an event happens."""
+    def draw_honest_nodes(self, chance: float, event: str) -> frozenset[NodeId]:
         if not chance:
             return frozenset()
-        return _drawn(self.contributors, frozenset(self.byzantine), chance, f"{self.seed}/{event}")
+        return _draw_nodes(self.contributors, frozenset(self.byzantine), chance, f"{self.seed}/{event}")
 
-    def lost(self, node: NodeId, round: int) -> frozenset[NodeId]:
+    def find_lost_senders(self, node: NodeId, round: int) -> frozenset[NodeId]:
         """Return the nodes whose messages do not reach this one in a round, or not in time."""
-        dropped = self.dropped(node, round)
-        return dropped.union(self.clocks.late(node, round)) if self.rounds.virtual else dropped
+        dropped = self.find_dropped_senders(node, round)
+        return dropped.union(self.clocks.find_late_senders(node, round)) if self.rounds.virtual else dropped
 
-    def ages(self, node: NodeId, round: int) -> dict[NodeId, int]:
+    def find_stale_ages(self, node: NodeId, round: int) -> dict[NodeId, int]:
         """Return the ages of the vectors that count for a node in place of lost ones, in rounds, by sender."""
         if not self.rounds.staleness:
             return {}
-        return {sender: age for sender, age in self.clocks.late(node, round).items() if age}
+        return {sender: age for sender, age in self.clocks.find_late_senders(node, round).items() if age}
 
-    def keep(self, node: NodeId, to: Collection[NodeId], type: str, round: int, value: Any) -> None:
+    def store_sent_vector(self, node: NodeId, to: Collection[NodeId], type: str, round: int, value: Any) -> None:
         """Keep the vector of an honest node for as long as it can count.
 
         Raises FederationError if the node does not send it to all its neighbours: each may get an old vector.
@@ -227,36 +218,35 @@ class Run:
             self._sent.setdefault((type, round), {})[node] = value
             self._sent.pop((type, round - self.rounds.staleness - 1), None)
 
-    def kept(self, node: NodeId, type: str, round: int) -> Any:
+    def get_sent_vector(self, node: NodeId, type: str, round: int) -> Any:
         """Return the vector that a node sent in an earlier round; None if it sent none."""
         return self._sent.get((type, round), {}).get(node)
 
-    def dropped(self, node: NodeId, round: int) -> frozenset[NodeId]:
+    def find_dropped_senders(self, node: NodeId, round: int) -> frozenset[NodeId]:
         """Return the nodes whose messages never reach this one in a round."""
-        away = self.away(round)
+        away = self.find_away_nodes(round)
         if not (away or self.rounds.loss or self.rounds.cuts):
             return frozenset()
         draw = Random(f"{self.seed}/lost/{round}/{node}").random
-        around, half = self.at(round).in_neighbours(node), self._half(round)
-        lost = {each for each in around if draw() < self.rounds.loss or each in away}
-        lost |= {each for each in around if (each in half) != (node in half)}
+        neighbours, half = self.at(round).in_neighbours(node), self._find_cut_half(round)
+        lost = {other for other in neighbours if draw() < self.rounds.loss or other in away}
+        lost |= {other for other in neighbours if (other in half) != (node in half)}
         return frozenset(lost.difference(self.byzantine))
 
-    def _half(self, round: int) -> frozenset[NodeId]:
+    def _find_cut_half(self, round: int) -> frozenset[NodeId]:
         """Return the nodes of one part of a network that is in two parts; none if it is whole."""
-        seed = f"{self.seed}/cut/{round // CUT}"
+        seed = f"{self.seed}/cut/{round // CUT_DURATION_ROUNDS}"
         if not self.rounds.cuts or Random(seed).random() >= self.rounds.cuts:
             return frozenset()
-        return _sampled(self.contributors, 0.5, seed)
+        return _sample_nodes(self.contributors, 0.5, seed)
 
-    def needed(self, senders: Collection[NodeId]) -> int:
-        """Return how many vectors of these senders a round needs."""
-        wanted = len(senders) - self.f if self.rounds.quorum is None else self.rounds.quorum
-        return max(0, min(wanted, len(senders)))
+    def compute_quorum(self, senders: Collection[NodeId]) -> int:
+        quorum = len(senders) - self.f if self.rounds.quorum is None else self.rounds.quorum
+        return max(0, min(quorum, len(senders)))
 
 
 @lru_cache(maxsize=64)
-def _sampled(contributors: frozenset[NodeId], fraction: float, seed: str) -> frozenset[NodeId]:
+def _sample_nodes(contributors: frozenset[NodeId], fraction: float, seed: str) -> frozenset[NodeId]:
     if fraction >= 1:
         return contributors
     order = sorted(contributors, key=str)
@@ -264,9 +254,9 @@ def _sampled(contributors: frozenset[NodeId], fraction: float, seed: str) -> fro
 
 
 @lru_cache(maxsize=64)
-def _drawn(contributors: frozenset[NodeId], spared: frozenset[NodeId], chance: float, seed: str) -> frozenset[NodeId]:
+def _draw_nodes(nodes: frozenset[NodeId], spared: frozenset[NodeId], chance: float, seed: str) -> frozenset[NodeId]:
     draw = Random(seed).random
-    return frozenset(each for each in sorted(contributors - spared, key=str) if draw() < chance)
+    return frozenset(other for other in sorted(nodes - spared, key=str) if draw() < chance)
 
 
 _union = lru_cache(maxsize=4)(frozenset[NodeId].union)
@@ -278,41 +268,41 @@ class RoundBarrier:
     def __init__(self, allowed: int = 0, skips: bool = False) -> None:
         """Allow rounds 0 to `allowed` - 1 at once. With `skips`, a late node skips rounds that are over."""
         self.allowed, self.skips = allowed, skips
-        self.at: dict[NodeId, int] = {}  # the round that each node is in, or waits for
-        self.over = 0  # number of rounds for which the owner no longer waits
+        self.current_round: dict[NodeId, int] = {}  # the round that each node is in, or waits for
+        self.finished_rounds = 0  # number of rounds for which the owner no longer waits
         self._jumped: set[NodeId] = set()
         self._stopped = False
         self._changed = asyncio.Condition()
 
     def join(self, node: NodeId) -> None:
         """Let the owner wait for this node, even before the node's first turn."""
-        self.at.setdefault(node, -1)
+        self.current_round.setdefault(node, -1)
 
-    async def turn(self, node: NodeId) -> int | None:
+    async def wait_for_turn(self, node: NodeId) -> int | None:
         """Finish the node's last round, and wait until the next one may begin. Return its number; None after `stop`."""
         async with self._changed:
-            self.at[node] = round = self.at.get(node, -1) + 1
-            if self.skips and round < self.over and node not in self._jumped:
-                self.at[node] = round = self.over
+            self.current_round[node] = round = self.current_round.get(node, -1) + 1
+            if self.skips and round < self.finished_rounds and node not in self._jumped:
+                self.current_round[node] = round = self.finished_rounds
             self._jumped.discard(node)
             self._changed.notify_all()
-            await self._changed.wait_for(lambda: self._stopped or self.allowed > self.at[node])
-            return None if self._stopped else self.at.get(node, round)
+            await self._changed.wait_for(lambda: self._stopped or self.allowed > self.current_round[node])
+            return None if self._stopped else self.current_round.get(node, round)
 
-    async def jump(self, node: NodeId, round: int) -> None:
+    async def jump_to_round(self, node: NodeId, round: int) -> None:
         """Make this round the node's next turn, even if the round is over."""
         async with self._changed:
             self._jumped.add(node)
-            self.at[node] = round - 1
+            self.current_round[node] = round - 1
 
     async def leave(self, nodes: Iterable[NodeId]) -> None:
         """Stop waiting for these nodes."""
         async with self._changed:
             for node in nodes:
-                self.at.pop(node, None)
+                self.current_round.pop(node, None)
             self._changed.notify_all()
 
-    async def allow(self, rounds: int) -> None:
+    async def allow_rounds(self, rounds: int) -> None:
         """Let rounds up to `rounds` - 1 begin."""
         async with self._changed:
             self.allowed = max(self.allowed, rounds)
@@ -324,10 +314,10 @@ class RoundBarrier:
             self._stopped = True
             self._changed.notify_all()
 
-    async def finished(self, round: int, waiting: Collection[NodeId]) -> None:
+    async def wait_until_finished(self, round: int, waiting: Collection[NodeId]) -> None:
         """Wait until all nodes of `waiting` have finished the round or left. `waiting` may shrink meanwhile."""
         async with self._changed:
             await self._changed.wait_for(
-                lambda: self._stopped or all(self.at.get(node, round + 1) > round for node in waiting)
+                lambda: self._stopped or all(self.current_round.get(node, round + 1) > round for node in waiting)
             )
-            self.over = max(self.over, round + 1)
+            self.finished_rounds = max(self.finished_rounds, round + 1)

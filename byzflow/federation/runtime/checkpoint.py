@@ -22,7 +22,7 @@ from byzflow.registry.spec import stored
 from byzflow.topology.topology import Topology
 
 log = getLogger("byzflow")
-FILE = "federation.safetensors"
+FILE_NAME = "federation.safetensors"
 
 
 @dataclass(frozen=True)
@@ -73,12 +73,12 @@ class Checkpoint:
         if self.folder is None:
             return None
         folder = Path(self.folder)
-        return folder if exists(folder) and not folder.is_dir() else folder / FILE
+        return folder if exists(folder) and not folder.is_dir() else folder / FILE_NAME
 
     def check(self) -> None:
         """Raise FederationError if no file can be made in the folder, so that a run ends at its start and not later."""
         if self.file is not None and not has_place(self.file):
-            raise FederationError(f"the run cannot be saved in {self.folder}: take a folder that you may write to")
+            raise FederationError(f"the run cannot be saved in {self.folder}: choose a folder that you may write to")
 
     def found(self) -> Path | None:
         """Return the file to resume from; None without `resume`, or without a checkpoint, which is logged."""
@@ -108,7 +108,7 @@ class Checkpoint:
             return {name: str(text) for name, text in load(self.file).get("metadata", {}).items()}
 
     def stored_length(self) -> int | None:
-        """Return the number of numbers in the model of the run that resumes; None if its checkpoint does not tell."""
+        """Return the length of the flat model of the run that resumes; None if its checkpoint has none."""
         if self.file is None or not exists(self.file):
             return None
         with understood(self.file):
@@ -121,85 +121,85 @@ class Checkpoint:
         return None if done % self.every else self.file
 
 
-def about(run: Run, operator: Operator, done: int) -> dict[str, Any]:
+def describe_run(run: Run, operator: Operator, done: int) -> dict[str, Any]:
     """Return the settings of a run without which it would go on as another one, and its number of finished rounds."""
     return {"rounds": done, "seed": run.seed, "aggregator": stored(operator), "exchange": run.exchange}
 
 
-def check_same(run: Run, operator: Operator, saved: Mapping[str, Any]) -> None:
+def check_same_run(run: Run, operator: Operator, saved: Mapping[str, Any]) -> None:
     """Raise FederationError if the checkpoint comes from a run with another seed, aggregator or kind of exchange."""
-    for what, mine in about(run, operator, 0).items():
-        if what != "rounds" and saved.get(what, mine) != mine:  # older formats do not have them all
+    for key, current in describe_run(run, operator, 0).items():
+        if key != "rounds" and saved.get(key, current) != current:  # older formats do not have them all
             raise FederationError(
-                f"the checkpoint was made with {what} {saved[what]!r}, this federation has {mine!r}: set {what} to "
-                f"{saved[what]!r} to go on from it"
+                f"the checkpoint was made with {key} {saved[key]!r}, this federation has {current!r}: set {key} to "
+                f"{saved[key]!r} to go on from it"
             )
 
 
-async def collect(state: RunState, memory: Mapping[NodeId, Mapping[str, Any]]) -> dict[str, Any]:
+async def collect_checkpoint(state: RunState, memory: Mapping[NodeId, Mapping[str, Any]]) -> dict[str, Any]:
     """Return the state of a federation for a checkpoint: nodes, aggregators' memories, graph and history."""
     supervisor, done = state.supervisor, len(state.history)
     nodes = ByNode()
     for member in state.members.values():
-        version, own = supervisor.kept.get(member.id, (-1, None))
-        if version != done and supervisor.done(member, done):  # otherwise it is late, and still in another round
-            own = await supervisor.reach(member, supervisor.state_of, done - 1)
-        if own is not None and supervisor.done(member, done):
-            nodes[member.id] = own
+        version, node_state = supervisor.snapshots.get(member.id, (-1, None))
+        if version != done and supervisor.has_finished(member, done):  # else it is late, and still in another round
+            node_state = await supervisor.call_until_answered(member, supervisor.fetch_state, done - 1)
+        if node_state is not None and supervisor.has_finished(member, done):
+            nodes[member.id] = node_state
     graph, parts = state.network.topology, ""
     if isinstance(graph, Topology):
         parts = json.dumps([graph.nodes, graph.edges, graph.directed, graph.version, graph.weights])
-    return about(state.run, state.operator, done) | {
+    return describe_run(state.run, state.operator, done) | {
         "lost": ByNode({member.id: member.lost for member in state.members.values()}),
         "graph": parts,
         "nodes": nodes,
-        "server": None if state.server is None else await supervisor.state_of(state.server),
+        "server": None if state.server is None else await supervisor.fetch_state(state.server),
         "memory": ByNode(memory),
-        "history": _history(state),
+        "history": _encode_history(state),
     }
 
 
-def _history(state: RunState) -> str:
+def _encode_history(state: RunState) -> str:
     """Return the reports of all rounds as JSON. Each is written once, and names the connected nodes if they changed."""
-    for at in range(len(state.rows), len(state.history)):
-        now, before = state.history[at], state.history[at - 1] if at else None
+    for index in range(len(state.rows), len(state.history)):
+        now, before = state.history[index], state.history[index - 1] if index else None
         nodes = None if before is not None and before.connected == now.connected else now.connected
         row = [now.round, now.seconds, nodes, dict(now.metrics), [*now.events.items()], now.problem]
         state.rows.append(json.dumps(row, separators=(",", ":")))
     return f"[{','.join(state.rows)}]"
 
 
-async def restore(state: RunState, saved: Mapping[str, Any]) -> dict[NodeId, dict[str, Any]]:
+async def restore_checkpoint(state: RunState, saved: Mapping[str, Any]) -> dict[NodeId, dict[str, Any]]:
     """Restore a started federation from a checkpoint, and return the aggregators' memories.
 
     Raises FederationError if the checkpoint has another seed, aggregator or graph, or other nodes.
     """
     saved = as_today(saved)
-    check_same(state.run, state.operator, saved)
+    check_same_run(state.run, state.operator, saved)
     if differ := sorted(map(str, saved["lost"].keys() ^ state.members.keys())):
-        raise FederationError(f"the checkpoint is of other nodes: {', '.join(differ)} are in one of both only")
+        raise FederationError(f"the checkpoint has other node ids than this run; they differ in: {', '.join(differ)}")
     if saved["graph"]:
         graph, now = Topology(*json.loads(saved["graph"])), state.network.topology
         if graph.version == getattr(now, "version", None) and graph != now:  # the run began with another one
-            raise FederationError(f"the checkpoint is of another graph: {graph}, this federation's is {now}")
+            raise FederationError(f"the checkpoint has another graph: {graph}, this federation's is {now}")
         state.network.topology = graph
     for member in state.members.values():
-        if why := saved["lost"][member.id]:
-            member.lost = why
+        if reason := saved["lost"][member.id]:
+            member.lost = reason
             if member.virtual is not None:
                 await member.virtual.aclose()
-            await state.drop(member.id)
+            await state.stop_waiting_for(member.id)
     for member in state.members.values():
-        if (own := saved["nodes"].get(member.id)) is not None:
-            await state.supervisor.give_state(member.node, own)
+        if (node_state := saved["nodes"].get(member.id)) is not None:
+            await state.supervisor.load_node_state(member.node, node_state)
         else:  # it was late, or has no state
             member.away = not member.lost
     if state.server is not None and saved["server"]:
-        await state.supervisor.give_state(state.server, saved["server"])
+        await state.supervisor.load_node_state(state.server, saved["server"])
     state.history.clear()
     state.rows.clear()
-    there: tuple[NodeId, ...] = ()
+    nodes: tuple[NodeId, ...] = ()
     for round, seconds, connected, metrics, events, problem in json.loads(saved["history"]):
-        there = there if connected is None else tuple(connected)
-        state.history.append(RoundReport(round, seconds, there, metrics, events=dict(events), problem=problem))
+        nodes = nodes if connected is None else tuple(connected)
+        state.history.append(RoundReport(round, seconds, nodes, metrics, events=dict(events), problem=problem))
     return dict(saved["memory"])

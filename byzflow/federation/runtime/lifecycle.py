@@ -19,7 +19,7 @@ from byzflow.federation.runtime.supervision import Supervision, Supervisor
 from byzflow.operators import Operator
 
 Program = Callable[[NodeContext], Coroutine[Any, Any, None]]
-GRACE = 0.2  # seconds that nodes have to end by themselves when a run is stopped
+STOP_GRACE_S = 0.2  # for nodes to end by themselves when a run is stopped
 
 
 @dataclass(eq=False)
@@ -35,7 +35,7 @@ class RunState:
     """The server's own model, if it has one."""
     history: History = field(default_factory=History)
     rows: list[str] = field(default_factory=list)
-    """The reports that a checkpoint has held, as its text."""
+    """The JSON of the reports that a checkpoint already holds."""
     adversary_view: AdversaryView = field(default_factory=AdversaryView)
     barrier: RoundBarrier = field(init=False)
     supervisor: Supervisor = field(init=False)
@@ -50,18 +50,17 @@ class RunState:
         self.run.byzantine = self.accomplices
 
     @property
-    def least(self) -> int:
+    def min_trainers(self) -> int:
         """The smallest number of training nodes with which the run continues."""
         return max(self.policy.min_nodes, 2 if self.run.centre is None else 1)
 
     def training(self) -> list[Member]:
         """Return the members that train and are not lost."""
-        return [member for member in self.members.values() if member.trains() and not member.lost]
+        return [member for member in self.members.values() if member.is_trainer() and not member.lost]
 
-    async def drop(self, node: NodeId) -> None:
-        """Let no node wait for this one any more."""
-        self.network.lose(node)
-        await self.adversary_view.gone(node)
+    async def stop_waiting_for(self, node: NodeId) -> None:
+        self.network.mark_lost(node)
+        await self.adversary_view.mark_gone(node)
 
 
 class Lifecycle:
@@ -76,108 +75,103 @@ class Lifecycle:
     def __init__(
         self, state: RunState, context: Callable[[Member], NodeContext], program: Callable[[NodeId], Program]
     ) -> None:
-        self._state, self._context, self._program = state, context, program
+        self._state, self._make_context, self._program = state, context, program
         self.tasks: dict[NodeId, asyncio.Future[None]] = {}
         self.ended = False
-        """Whether `end` was called."""
+        """Whether `stop_programs` was called."""
         self.fault: Exception | None = None
         """The first error that ended the run; None if there is none."""
         self._contexts: dict[NodeId, NodeContext] = {}
-        self._remembered: dict[NodeId, dict[str, Any]] = {}
+        self._restored_states: dict[NodeId, dict[str, Any]] = {}
 
-    def begin(self, member: Member) -> None:
+    def start_program(self, member: Member) -> None:
         """Start a member's program after the rounds that are already done."""
-        before, done = member.context, len(self._state.history)
-        member.context = context = self._context(member)
+        before, rounds_done = member.context, len(self._state.history)
+        member.context = context = self._make_context(member)
         if before is not None:
             context.aggregator = before.aggregator
-        if context.aggregator is not None and member.id in self._remembered:
-            context.aggregator.state = self._remembered.pop(member.id)
-        context.round = done
-        self._state.barrier.at[member.id] = done - 1
+        if context.aggregator is not None and member.id in self._restored_states:
+            context.aggregator.state = self._restored_states.pop(member.id)
+        context.round = rounds_done
+        self._state.barrier.current_round[member.id] = rounds_done - 1
         self._contexts[member.id] = context
-        self._start(member, context)
-        self._state.supervisor.watch(member)
+        self._launch_program(member, context)
+        self._state.supervisor.start_heartbeats(member)
 
-    def _start(self, member: Member, context: NodeContext) -> None:
-        self._state.network.mailbox(member.id).begin(context.round)
-        self.tasks[member.id] = asyncio.create_task(self._run(member, context))
+    def _launch_program(self, member: Member, context: NodeContext) -> None:
+        self._state.network.mailbox(member.id).begin_round(context.round)
+        self.tasks[member.id] = asyncio.create_task(self._run_program(member, context))
 
-    async def round(self, number: int, punctual: Collection[NodeId]) -> None:
-        """Let a round begin, and return when these nodes are through it; late ones leave them meanwhile."""
-        await self._state.barrier.allow(number + 1)
-        await self._state.barrier.finished(number, punctual)
+    async def run_round(self, number: int, awaited: Collection[NodeId]) -> None:
+        """Let a round begin, and return when the awaited nodes have finished it. Late nodes drop out meanwhile."""
+        await self._state.barrier.allow_rounds(number + 1)
+        await self._state.barrier.wait_until_finished(number, awaited)
 
-    def memory(self) -> dict[NodeId, dict[str, Any]]:
-        """Return the memory of each node's aggregator."""
-        return {id: each.aggregator.state for id, each in self._contexts.items() if each.aggregator is not None}
+    def get_aggregator_states(self) -> dict[NodeId, dict[str, Any]]:
+        return {id: node.aggregator.state for id, node in self._contexts.items() if node.aggregator is not None}
 
-    def remember(self, memory: dict[NodeId, dict[str, Any]]) -> None:
-        """Set the aggregators' memories, before the programs begin."""
-        self._remembered = memory
+    def set_aggregator_states(self, memory: dict[NodeId, dict[str, Any]]) -> None:
+        self._restored_states = memory
 
-    async def end(self) -> set[asyncio.Future[None]]:
+    async def stop_programs(self) -> set[asyncio.Future[None]]:
         """End all programs. Cancel and return the tasks that are busy in a node's own code, which may never end."""
         self.ended = True
         await self._state.barrier.stop()
         self._state.network.stop()
         busy: set[asyncio.Future[None]] = set()
         if self.tasks:
-            _, busy = await asyncio.wait(self.tasks.values(), timeout=GRACE)
+            _, busy = await asyncio.wait(self.tasks.values(), timeout=STOP_GRACE_S)
         for task in busy:
             task.cancel()
         return busy
 
-    # ------------------------------------------------------------------ running, and being lost
-
-    async def _run(self, member: Member, context: NodeContext) -> None:
-        """Run a node's program to its end, and handle dead workers and errors."""
+    async def _run_program(self, member: Member, context: NodeContext) -> None:
         supervisor, program = self._state.supervisor, self._program(member.id)
-        leaf = self._state.run.centre not in (None, member.id)
+        is_worker = self._state.run.centre not in (None, member.id)
         try:
             while True:
                 try:
-                    await supervisor.attend(member, program(context))
+                    await supervisor.run_supervised(member, program(context))
                     break
                 except WorkerDied as death:
-                    self._state.network.replacing(member.id)
+                    self._state.network.mark_replacing(member.id)
                     try:
-                        ready = await supervisor.revive(member, str(death))
+                        ready = await supervisor.restart_node(member, str(death))
                     finally:
-                        self._state.network.replacing(member.id, over=True)
+                        self._state.network.mark_replacing(member.id, over=True)
                     if not ready:
                         member.away = True  # until the end of the round
-                        await self._state.drop(member.id)
+                        await self._state.stop_waiting_for(member.id)
                         break
         except Stopped:
             pass
         except WorkerDied as death:
-            await self._lose(member, str(death))
+            await self._mark_lost(member, str(death))
         except QuorumLost as error:
-            if leaf:  # it fell so far behind that it cannot catch up
-                await self._lose(member, str(error))
+            if is_worker:  # it fell so far behind that it cannot catch up
+                await self._mark_lost(member, str(error))
             else:
-                await self._fail(error)
+                await self._abort_run(error)
         except Exception as error:
-            await self._fail(FederationError(f"node {member.id}: {one_line(error)}"))
+            await self._abort_run(FederationError(f"node {member.id}: {one_line(error)}"))
         finally:
             await self._state.barrier.leave([member.id])
 
-    async def _lose(self, member: Member, why: str) -> None:
+    async def _mark_lost(self, member: Member, reason: str) -> None:
         """Continue without this node for the rest of the run, or end the run if that is impossible."""
         state = self._state
-        member.lost = why
+        member.lost = reason
         member.ready.set()
-        state.supervisor.events[member.id] = f"lost: {why}"
-        await state.drop(member.id)
-        left = len(state.training())
-        if left < state.least or member.id == state.run.centre:
-            await self._fail(
-                FederationError(f"{member.id} is lost ({why}); {left} training nodes are left, of at least "
-                                f"{state.least}: stopped after {len(state.history)} rounds")
+        state.supervisor.events[member.id] = f"lost: {reason}"
+        await state.stop_waiting_for(member.id)
+        remaining = len(state.training())
+        if remaining < state.min_trainers or member.id == state.run.centre:
+            await self._abort_run(
+                FederationError(f"{member.id} is lost ({reason}); {remaining} training nodes are left, of at least "
+                                f"{state.min_trainers}: stopped after {len(state.history)} rounds")
             )  # fmt: skip
 
-    async def _fail(self, error: Exception) -> None:
+    async def _abort_run(self, error: Exception) -> None:
         """End the run, and keep the first error as the reason."""
         self.fault = self.fault or error
         await self._state.barrier.stop()

@@ -38,97 +38,97 @@ class Workers:
         if count < 1:
             raise FederationError(f"workers need count >= 1, got {count}")
         self._backend, self._options = backend, options
-        self._places: list[Backend | None] = [None] * count
+        self._slots: list[Backend | None] = [None] * count
         self.nodes = [0] * count
         """The number of nodes on each worker."""
-        self._where: dict[ActorRef, tuple[int, Backend]] = {}
+        self._slot_and_worker: dict[ActorRef, tuple[int, Backend]] = {}
         self._starting = [asyncio.Lock() for _ in range(count)]
-        self._full = False  # the last worker that should start found no room
-        self._failed: ActorError | None = None
+        self._is_full = False  # the last worker that should start found no room
+        self._start_error: ActorError | None = None
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._slots)
 
     async def spawn(self, template: Any, *args: Any, **kwargs: Any) -> ActorRef:
         """Build a node on a worker, and return its reference. Raises its errors, and ActorError if no worker starts."""
-        place, worker = await self._place()
+        slot, worker = await self._assign_slot()
         try:
             try:
-                made = await spawn(template, *args, backend=worker, **kwargs)
+                node = await spawn(template, *args, backend=worker, **kwargs)
             except WorkerDied:  # it may have died unnoticed, long ago
-                await self._bury(place, worker)
-                worker = await self._worker(place)
-                made = await spawn(template, *args, backend=worker, **kwargs)
+                await self._close_worker(slot, worker)
+                worker = await self._ensure_worker(slot)
+                node = await spawn(template, *args, backend=worker, **kwargs)
         except BaseException:
-            self.nodes[place] -= 1
+            self.nodes[slot] -= 1
             raise
-        self._where[made] = place, worker
-        return made
+        self._slot_and_worker[node] = slot, worker
+        return node
 
     async def end(self, node: ActorRef, dead: bool = False) -> None:
         """End a node. With `dead`, also end its worker, which may not answer. A node that is gone is no error."""
-        if node in self._where:
-            place, worker = self._where.pop(node)
-            self.nodes[place] -= 1
-            await (self._bury(place, worker) if dead else node.aclose())
+        if node in self._slot_and_worker:
+            slot, worker = self._slot_and_worker.pop(node)
+            self.nodes[slot] -= 1
+            await (self._close_worker(slot, worker) if dead else node.aclose())
 
     async def close(self) -> None:
         """End all workers and their nodes. May be called twice."""
-        for place, worker in enumerate(self._places):
+        for slot, worker in enumerate(self._slots):
             if worker is not None:
-                await self._bury(place, worker)
+                await self._close_worker(slot, worker)
 
     async def __aenter__(self) -> Workers:
         return self
 
-    async def __aexit__(self, *raised: object) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.close()
 
-    async def _place(self) -> tuple[int, Backend]:
-        """Count a new node at the place where it will live, and return place and worker.
+    async def _assign_slot(self) -> tuple[int, Backend]:
+        """Count a new node in the slot in which it will run, and return slot and worker.
 
         Raises ActorError if no worker lives, and none starts.
         """
         while True:
-            living = [place for place, worker in enumerate(self._places) if worker is not None]
-            place = min(living if self._full and living else range(len(self)), key=self.nodes.__getitem__)
-            self.nodes[place] += 1
+            running = [slot for slot, worker in enumerate(self._slots) if worker is not None]
+            slot = min(running if self._is_full and running else range(len(self)), key=self.nodes.__getitem__)
+            self.nodes[slot] += 1
             try:
-                return place, await self._worker(place)
+                return slot, await self._ensure_worker(slot)
             except BaseException as error:
-                self.nodes[place] -= 1
+                self.nodes[slot] -= 1
                 if not isinstance(error, ActorError):
                     raise
                 for starting in self._starting:  # others may start at this moment
                     async with starting:
                         pass
-                if not any(self._places):
+                if not any(self._slots):
                     raise
-                if not self._full:
+                if not self._is_full:
                     log.warning("%s; nodes share the other workers", one_line(error))
-                self._full = True
+                self._is_full = True
 
-    async def _worker(self, place: int) -> Backend:
-        """Return the worker of this place. The first call starts it; if it fails, so do those that waited for it."""
-        failed = self._failed
-        async with self._starting[place]:
-            worker = self._places[place]
+    async def _ensure_worker(self, slot: int) -> Backend:
+        """Return the worker of this slot. The first call starts it; if it fails, so do those that waited for it."""
+        last_error = self._start_error
+        async with self._starting[slot]:
+            worker = self._slots[slot]
             if worker is None:
-                if self._failed is not None and self._failed is not failed and any(self._places):
-                    raise self._failed
+                if self._start_error is not None and self._start_error is not last_error and any(self._slots):
+                    raise self._start_error
                 worker = resolve(self._backend, **self._options)
                 try:
-                    await worker.start(f"worker-{place}")
+                    await worker.start(f"worker-{slot}")
                 except ActorError as error:
-                    self._failed = error
+                    self._start_error = error
                     raise
-                self._places[place] = worker
+                self._slots[slot] = worker
             return worker
 
-    async def _bury(self, place: int, worker: Backend) -> None:
-        async with self._starting[place]:
-            if self._places[place] is worker:
-                self._places[place], self._full = None, False
+    async def _close_worker(self, slot: int, worker: Backend) -> None:
+        async with self._starting[slot]:
+            if self._slots[slot] is worker:
+                self._slots[slot], self._is_full = None, False
         await worker.close()
 
 
@@ -154,7 +154,19 @@ class VirtualNode:
     If the node has a method `build`, it is called once, without arguments, after the node was made.
     """
 
-    __slots__ = ("_backend", "_kwargs", "_making", "_pool", "args", "config", "handle", "id", "log", "role", "template")
+    __slots__ = (
+        "_backend",
+        "_build_lock",
+        "_kwargs",
+        "_pool",
+        "args",
+        "config",
+        "handle",
+        "id",
+        "log",
+        "role",
+        "template",
+    )
 
     def __init__(
         self,
@@ -174,7 +186,7 @@ class VirtualNode:
         self._backend, self._pool = backend, pool
         self.handle: Any = None
         """The node, or an `ActorRef` if it lives on a worker; None before it is built."""
-        self._making: asyncio.Lock | None = None
+        self._build_lock: asyncio.Lock | None = None
 
     def __repr__(self) -> str:
         return f"VirtualNode({self.id!r}, {self.role}, {'built' if self.built else 'not built'})"
@@ -187,9 +199,9 @@ class VirtualNode:
     @property
     def kwargs(self) -> dict[str, Any]:
         """The given keyword arguments, and those of id, node_id, role, config and log that the template accepts."""
-        mine = {"id": self.id, "node_id": self.id, "role": self.role, "config": self.config, "log": self.log}
-        takes = _parameters(self.template)
-        return {name: value for name, value in mine.items() if name in takes} | dict(self._kwargs or {})
+        offered = {"id": self.id, "node_id": self.id, "role": self.role, "config": self.config, "log": self.log}
+        accepted = _list_parameter_names(self.template)
+        return {name: value for name, value in offered.items() if name in accepted} | dict(self._kwargs or {})
 
     async def build(self, bundle_idx: int | None = None, placement_group: Any = None) -> Any:
         """Build the node, and return it. Further calls return the same node.
@@ -197,10 +209,10 @@ class VirtualNode:
         `bundle_idx` and `placement_group` are its place on a Ray cluster; other workers ignore them. Raises the errors
         of the template, and ActorError if its worker does not start. Another call then tries again.
         """
-        self._making = self._making or asyncio.Lock()
-        async with self._making:
+        self._build_lock = self._build_lock or asyncio.Lock()
+        async with self._build_lock:
             if self.handle is None:
-                handle = await self._make(bundle_idx, placement_group)
+                handle = await self._instantiate(bundle_idx, placement_group)
                 try:
                     if callable(getattr(handle, "build", None)):
                         await ask(handle, "build")
@@ -228,32 +240,31 @@ class VirtualNode:
         if self._backend == INLINE and self._pool is None:
             self._pool = pool
 
-    async def _make(self, bundle_idx: int | None, placement_group: Any) -> Any:
+    async def _instantiate(self, bundle_idx: int | None, placement_group: Any) -> Any:
         if self._pool is not None:
             return await self._pool.spawn(self.template, *self.args, **self.kwargs)
         if self._backend == INLINE:
-            made = self.template(*self.args, **self.kwargs)  # type: ignore[operator]
-            return await made if inspect.isawaitable(made) else made
-        where: Any = self._backend
-        if placement_group is not None and isinstance(where, str) and where.startswith("ray:"):
+            node = self.template(*self.args, **self.kwargs)  # type: ignore[operator]
+            return await node if inspect.isawaitable(node) else node
+        backend: Any = self._backend
+        if placement_group is not None and isinstance(backend, str) and backend.startswith("ray:"):
             bundle = -1 if bundle_idx is None else bundle_idx
-            where = partial(resolve, where, placement_group=placement_group, bundle=bundle)
-        return await spawn(self.template, *self.args, backend=where, **self.kwargs)
+            backend = partial(resolve, backend, placement_group=placement_group, bundle=bundle)
+        return await spawn(self.template, *self.args, backend=backend, **self.kwargs)
 
 
-def _parameters(template: Any) -> frozenset[str]:
+def _list_parameter_names(template: Any) -> frozenset[str]:
     """Return the names of the template's arguments; none if only its worker knows the template."""
-    makers = [each.__dict__["__init__"] for each in template.__mro__ if "__init__" in each.__dict__] if (
-        isinstance(template, type)
-    ) else [template]  # fmt: skip
+    classes = template.__mro__ if isinstance(template, type) else ()
+    constructors = [vars(base)["__init__"] for base in classes if "__init__" in vars(base)] if classes else [template]
     names: set[str] = set()
-    for maker in makers:
+    for constructor in constructors:
         try:
-            taken = inspect.signature(maker).parameters
+            parameters = inspect.signature(constructor).parameters
         except (TypeError, ValueError):
             break
-        names |= taken.keys()
-        if not any(each.kind is each.VAR_KEYWORD for each in taken.values()):
+        names |= parameters.keys()
+        if not any(item.kind is item.VAR_KEYWORD for item in parameters.values()):
             break  # without **kwargs, the parent class gets no further arguments
     return frozenset(names) - {"args", "kwargs"}
 
@@ -283,7 +294,9 @@ class Member:
     context: NodeContext | None = None
 
     @classmethod
-    def of(cls, id: NodeId, node: Any, role: str = "", byzantine: bool = False, workers: Workers | None = None) -> Self:
+    def from_node(
+        cls, id: NodeId, node: Any, role: str = "", byzantine: bool = False, workers: Workers | None = None
+    ) -> Self:
         """Return the member for a node.
 
         The node is Byzantine if `byzantine` is true or its class is a `ByzantineNode`. A `VirtualNode` has a role of
@@ -293,8 +306,8 @@ class Member:
         kind = virtual.template if virtual is not None else type(node)
         if virtual is not None and workers is not None:
             virtual.placed(workers)
-        lies = byzantine or (isinstance(kind, type) and issubclass(kind, ByzantineNode))
-        return cls(id, node, role or ("train-eval" if virtual is None else virtual.role), lies, virtual=virtual)
+        malicious = byzantine or (isinstance(kind, type) and issubclass(kind, ByzantineNode))
+        return cls(id, node, role or ("train-eval" if virtual is None else virtual.role), malicious, virtual=virtual)
 
     @cached_property
     def ready(self) -> asyncio.Event:
@@ -305,25 +318,22 @@ class Member:
 
     @property
     def here(self) -> bool:
-        """Whether it takes part now."""
         return not (self.lost or self.away)
 
     @property
-    def mortal(self) -> bool:
-        """Whether it lives on a worker, which can die."""
+    def is_remote(self) -> bool:
         return isinstance(self.node, ActorRef)
 
-    def trains(self) -> bool:
-        """Return whether it sends vectors."""
+    def is_trainer(self) -> bool:
         return "train" in self.role.split("-")
 
 
-def numbered(nodes: Sequence[Any]) -> dict[NodeId, Any]:
-    """Return nodes by id: their place, or the id of a `VirtualNode`. Raises FederationError for a repeated id."""
-    found: dict[NodeId, Any] = {}
-    for place, node in enumerate(nodes):
-        id = node.id if isinstance(node, VirtualNode) else place
-        if id in found:
+def index_nodes_by_id(nodes: Sequence[Any]) -> dict[NodeId, Any]:
+    """Return nodes by id: their index, or the id of a `VirtualNode`. Raises FederationError for a repeated id."""
+    by_id: dict[NodeId, Any] = {}
+    for index, node in enumerate(nodes):
+        id = node.id if isinstance(node, VirtualNode) else index
+        if id in by_id:
             raise FederationError(f"two nodes have the id {id!r}: give each its own")
-        found[id] = node
-    return found
+        by_id[id] = node
+    return by_id

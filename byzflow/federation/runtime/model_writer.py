@@ -19,8 +19,7 @@ from byzflow.federation.site_metrics import is_improvement
 from byzflow.learning.model_file import how_to_load, save_model
 from byzflow.learning.trained_model import DESCRIPTION, read_model_file
 
-BEST = "best"
-"""The key in the file's metadata."""
+BEST_KEY = "best"
 VALIDATION = "validation"
 
 
@@ -49,13 +48,13 @@ class ModelWriter:
         if self._metric is not None:
             with suppress(ModelError, KeyError, msgspec.MsgspecError):
                 _, metadata = read_model_file(Path(self.file))
-                best = msgspec.json.decode(metadata[BEST], type=_Best)
+                best = msgspec.json.decode(metadata[BEST_KEY], type=_Best)
                 if best.metric in (self._metric, VALIDATION) and self._metadata.items() <= metadata.items():
                     self._best = best
 
     def is_best(self, report: RoundReport) -> bool:
         """Return whether the file shall get the model of this round. Of equal rounds it keeps the first."""
-        if (candidate := self._measure(report)) is None:
+        if (candidate := self._score_round(report)) is None:
             return False
         best, name = self._best, candidate.metric
         if best is None:
@@ -66,19 +65,18 @@ class ModelWriter:
 
     def write(self, arrays: Mapping[str, Tensor], rounds: int, best_report: RoundReport | None = None) -> None:
         """Write the model after so many rounds. Raises NotWritten, and then keeps the file before it."""
-        best = None if best_report is None else self._measure(best_report)
-        extra = {} if best is None else {BEST: msgspec.json.encode(best).decode()}
+        best = None if best_report is None else self._score_round(best_report)
+        extra = {} if best is None else {BEST_KEY: msgspec.json.encode(best).decode()}
         save_model(self.file, arrays, rounds, self._metadata | extra)
         self._best = best
 
     def summarize(self, node: NodeId | None) -> str:
-        """Return a line that tells which model the file has, and how to use it."""
         line = how_to_load(self.file, node, described=DESCRIPTION in self._metadata)
         if (best := self._best) is not None:
             return f"round {best.rounds} is the best, with {best.metric} {best.value:.4f}; {line}"
         return line if self._metric is None else f"no round measured {self._metric}, so the last one is kept; {line}"
 
-    def _measure(self, report: RoundReport) -> _Best | None:
+    def _score_round(self, report: RoundReport) -> _Best | None:
         if self._metric is None:
             return None
         name = VALIDATION if VALIDATION in report.metrics else self._metric

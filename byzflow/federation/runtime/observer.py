@@ -21,8 +21,8 @@ from byzflow.federation.runtime.members import Member
 from byzflow.learning.learner import Learner
 
 log = getLogger("byzflow")
-BRIEFLY = "evaluate_briefly"
-HELP = "a longer deadline, more nodes or a smaller f help"
+BRIEF_METHOD = "evaluate_briefly"
+MISSING_ADVICE = "a longer deadline, more nodes or a smaller f help"
 
 
 class Observer:
@@ -33,50 +33,48 @@ class Observer:
     """
 
     def __init__(self, state: RunState, grouping: Grouping | None, every: int, digests: bool, audit: bool) -> None:
-        self._state, self._grouping, self.every, self._compares = state, grouping, every, digests
+        self._state, self._grouping, self.every, self._compares_digests = state, grouping, every, digests
         self._audit = audit
         self.site_names: Mapping[NodeId, str] = {}
         """The names of the nodes whose own metrics the reports get."""
         self.brief = False
         """Whether to save time: nodes then use `evaluate_briefly` if they have it, and sites are not evaluated."""
-        self.told: dict[int, list[NodeEvent]] = {}
-        """The events of rounds that have no report yet."""
+        self.pending_events: dict[int, list[NodeEvent]] = {}
         self._late: dict[int, set[NodeId]] = {}
         self._repeats = Repeats()
         self._connected: tuple[NodeId, ...] = ()
 
-    def hear(self, told: NodeEvent) -> None:
+    def record_event(self, event: NodeEvent) -> None:
         """Record an event of a node, and the nodes that were late for it."""
-        if told.round < len(self._state.history):
-            if not told.error:
+        if event.round < len(self._state.history):
+            if not event.error:
                 return
-            told = replace(told, round=len(self._state.history))  # errors of a late node go into the next report
-        self.told.setdefault(told.round, []).append(told)
-        if told.heard is not None and self._grouping is not None and not told.stage:
-            self._grouping.note(told.heard)
-        if told.heard is not None and told.round in self._late:
-            self._late[told.round] |= set(told.heard.silent)
+            event = replace(event, round=len(self._state.history))  # errors of a late node go into the next report
+        self.pending_events.setdefault(event.round, []).append(event)
+        if event.heard is not None and self._grouping is not None and not event.stage:
+            self._grouping.record_vectors(event.heard)
+        if event.heard is not None and event.round in self._late:
+            self._late[event.round] |= set(event.heard.silent)
 
-    def punctual(self, number: int, nodes: Collection[NodeId]) -> Collection[NodeId]:
+    def track_awaited_nodes(self, number: int, nodes: Collection[NodeId]) -> Collection[NodeId]:
         """Return the nodes for which the end of the round waits. Nodes that turn out to be late drop out meanwhile."""
-        return _Punctual(nodes, self._late.setdefault(number, set()))
+        return _AwaitedNodes(nodes, self._late.setdefault(number, set()))
 
-    def late(self, number: int) -> set[NodeId]:
-        """Return the nodes that were late for a finished round, and forget them."""
+    def pop_late_nodes(self, number: int) -> set[NodeId]:
         return self._late.pop(number, set())
 
-    async def report(self, number: int, seconds: float) -> RoundReport:
-        """Return the report of a finished round."""
-        told = [each for round in sorted(self.told) if round <= number for each in self.told.pop(round)]
+    async def make_report(self, number: int, seconds: float) -> RoundReport:
+        finished_rounds = [round for round in sorted(self.pending_events) if round <= number]
+        node_events = [event for round in finished_rounds for event in self.pending_events.pop(round)]
         alive = [member for member in self._state.members.values() if member.here]
-        there = [member for member in alive if self._state.barrier.at.get(member.id, number + 1) > number]
-        due = bool(self.every) and self._due(number)
-        metrics = await self._evaluate(there, number) if due else {}
-        sites = await self._evaluate_sites(there, number) if due and self.site_names and not self.brief else {}
-        digests = await self.digests(number, there) if self._compares else {}
+        finished = [member for member in alive if self._state.barrier.current_round.get(member.id, number + 1) > number]
+        due = bool(self.every) and self._should_evaluate(number)
+        metrics = await self._collect_metrics(finished, number) if due else {}
+        sites = await self._collect_site_metrics(finished, number) if due and self.site_names and not self.brief else {}
+        digests = await self.group_by_digest(number, finished) if self._compares_digests else {}
         supervisor = self._state.supervisor
         events, supervisor.events = supervisor.events, {}
-        away = self._state.run.away(number)
+        away = self._state.run.find_away_nodes(number)
         connected = tuple(member.id for member in alive if member.id not in away)
         if connected != self._connected:
             self._connected = connected  # else the history keeps the same tuple, to save memory
@@ -84,7 +82,7 @@ class Observer:
             number,
             seconds,
             self._connected,
-            told,
+            node_events,
             self._state.accomplices,
             metrics=metrics,
             sites=sites,
@@ -92,80 +90,89 @@ class Observer:
             digests=digests,
             events=events,
             away=tuple(member.id for member in alive if member.id in away),
-            virtual_seconds=self._state.run.clocks.seconds(number) if self._state.run.rounds.virtual else None,
+            virtual_seconds=self._state.run.clocks.get_round_end_time(number)
+            if self._state.run.rounds.virtual
+            else None,
         )
 
-    def audits(self, number: int) -> bool:
+    def needs_audit(self, number: int) -> bool:
         """Return whether this round needs weights: it is evaluated, or one of the first, in which warnings arise."""
-        return self._audit and (number < 3 or not self.every or self._due(number))
+        return self._audit and (number < 3 or not self.every or self._should_evaluate(number))
 
-    def _due(self, number: int) -> bool:
+    def _should_evaluate(self, number: int) -> bool:
         return (number + 1) % self.every == 0
 
-    def warn(self, report: RoundReport) -> None:
+    def warn_of_missing_nodes(self, report: RoundReport) -> None:
         """Log missing and rejected nodes if they made a step smaller or impossible.
 
         A warning that repeats is logged in the 1st, 2nd, 4th ... round only.
         """
         absent, rounds = (*report.away, *report.missing, *report.rejected), self._state.run.rounds
-        slow = report.votes and not rounds.simulated  # these settings say it already
-        if (slow or report.problem) and self._repeats.due((absent, bool(report.problem))):
-            why = report.problem or f"the step was smaller; votes of missing nodes for no change: {report.votes}"
+        is_smaller = report.votes and not rounds.simulated  # a simulated network is expected to lose vectors
+        if (is_smaller or report.problem) and self._repeats.due((absent, bool(report.problem))):
+            reason = report.problem or f"the step was smaller; votes of missing nodes for no change: {report.votes}"
             names = ", ".join(map(str, absent[:10])) + (" ..." if len(absent) > 10 else "")
-            advice = f"; {HELP}" if report.missing or report.away else ""
-            log.warning("round %d: %s; missing or rejected: %s%s", report.round + 1, why, names or "nobody", advice)
+            advice = f"; {MISSING_ADVICE}" if report.missing or report.away else ""
+            log.warning("round %d: %s; missing or rejected: %s%s", report.round + 1, reason, names or "nobody", advice)
 
-    def insist(self, report: RoundReport) -> None:
+    def raise_if_all_failed(self, report: RoundReport) -> None:
         """Raise FederationError if all honest nodes fail for one reason in the first round: the app is wrong."""
         members = [m for m in self._state.training() if not m.byzantine]
         honest = [member.id for member in members]
-        if not report.round and honest and all(map(_learned_nothing, members)):
-            why = "the loss is NaN or Inf, or training_step returned None"
-            raise FederationError(f"none of the {len(honest)} honest nodes learned anything in the first round: {why}")
+        if not report.round and honest and all(map(_has_skipped_all_steps, members)):
+            reason = "the loss is NaN or Inf, or training_step returned None"
+            raise FederationError(
+                f"none of the {len(honest)} honest nodes learned anything in the first round: {reason}"
+            )
         fault = "" if report.round else common_fault(report.errors.get(id, "") for id in honest)
         if fault:
             source = f", which {self._state.operator} returned" if NOT_FINITE in fault else ""
             raise FederationError(f"all {len(honest)} honest nodes failed alike in the first round: {fault}{source}")
 
-    async def digests(self, number: int, among: Sequence[Member] | None = None) -> dict[str, tuple[NodeId, ...]]:
+    async def group_by_digest(
+        self, number: int, among: Sequence[Member] | None = None
+    ) -> dict[str, tuple[NodeId, ...]]:
         """Return the ids of the honest nodes, grouped by the digest of their model after this round."""
         members = self._state.members.values() if among is None else among
         holders = [m for m in members if m.here and not m.byzantine and can(m.node, "digest")]
-        asked = (self._state.supervisor.ask(member, "digest", number) for member in holders)
-        found: dict[str, tuple[NodeId, ...]] = {}
-        for member, digest in zip(holders, await asyncio.gather(*asked), strict=True):
+        requests = (self._state.supervisor.call_method(member, "digest", number) for member in holders)
+        groups: dict[str, tuple[NodeId, ...]] = {}
+        for member, digest in zip(holders, await asyncio.gather(*requests), strict=True):
             if isinstance(digest, str) and digest:
-                found[digest] = (*found.get(digest, ()), member.id)
-        return found
+                groups[digest] = (*groups.get(digest, ()), member.id)
+        return groups
 
-    async def _evaluate(self, alive: Sequence[Member], number: int) -> dict[str, float]:
+    async def _collect_metrics(self, alive: Sequence[Member], number: int) -> dict[str, float]:
         """Return the median of each metric over the honest nodes that evaluate."""
-        judges = [m for m in alive if not m.byzantine and {"eval", "test"} & set(m.role.split("-"))]
-        asked = (
-            self._state.supervisor.ask(m, BRIEFLY if self.brief and can(m.node, BRIEFLY) else "evaluate", number)
-            for m in judges
+        evaluators = [m for m in alive if not m.byzantine and {"eval", "test"} & set(m.role.split("-"))]
+        requests = (
+            self._state.supervisor.call_method(
+                m, BRIEF_METHOD if self.brief and can(m.node, BRIEF_METHOD) else "evaluate", number
+            )
+            for m in evaluators
             if can(m.node, "evaluate")
         )
         series: dict[str, list[float]] = {}
-        for answer in await asyncio.gather(*asked):
-            for name, value in _metrics(answer).items():
+        for answer in await asyncio.gather(*requests):
+            for name, value in _extract_metrics(answer).items():
                 series.setdefault(name, []).append(value)
         return {name: median_metric(name, values) for name, values in series.items()}
 
-    async def _evaluate_sites(self, alive: Sequence[Member], number: int) -> dict[NodeId, dict[str, float]]:
-        """Return the metrics of each honest node on the test data of its site."""
-        sites = [m for m in alive if m.id in self.site_names and not m.byzantine and can(m.node, "evaluate_site")]
-        answers = await asyncio.gather(*(self._state.supervisor.ask(m, "evaluate_site", number) for m in sites))
-        return {site.id: metrics for site, metrics in zip(sites, map(_metrics, answers), strict=True) if metrics}
+    async def _collect_site_metrics(self, alive: Sequence[Member], number: int) -> dict[NodeId, dict[str, float]]:
+        honest = (member for member in alive if not member.byzantine)
+        sites = [m for m in honest if m.id in self.site_names and can(m.node, "evaluate_site")]
+        answers = await asyncio.gather(*(self._state.supervisor.call_method(m, "evaluate_site", number) for m in sites))
+        pairs = zip(sites, map(_extract_metrics, answers), strict=True)
+        return {site.id: metrics for site, metrics in pairs if metrics}
 
 
-def _metrics(answer: Any) -> dict[str, float]:
-    """Return the named numbers in a node's answer."""
+def _extract_metrics(answer: Any) -> dict[str, float]:
     pairs = answer.items() if isinstance(answer, Mapping) else ()
-    return {name: number for name, value in pairs if isinstance(name, str) and (number := _number(value)) is not None}
+    numbers = {name: _parse_metric(value) for name, value in pairs if isinstance(name, str)}
+    return {name: number for name, number in numbers.items() if number is not None}
 
 
-def _number(value: Any) -> float | None:
+def _parse_metric(value: Any) -> float | None:
     """Return a node's metric as a number, also from a tensor with one element; None if it is no number."""
     try:
         return None if isinstance(value, str | bytes) else float(value)
@@ -173,7 +180,7 @@ def _number(value: Any) -> float | None:
         return None
 
 
-class _Punctual(Collection[NodeId]):
+class _AwaitedNodes(Collection[NodeId]):
     """All nodes except the late ones, of which there may be more while the owner waits."""
 
     def __init__(self, nodes: Collection[NodeId], late: Collection[NodeId]) -> None:
@@ -189,7 +196,6 @@ class _Punctual(Collection[NodeId]):
         return sum(1 for _ in self)
 
 
-def _learned_nothing(member: Member) -> bool:
-    """Return whether a learner in this process skipped all its steps so far."""
+def _has_skipped_all_steps(member: Member) -> bool:
     learner = getattr(member.node, "learner", None)
     return isinstance(learner, Learner) and learner.steps == learner.skipped > 0

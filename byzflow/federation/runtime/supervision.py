@@ -33,7 +33,6 @@ class Timeout:
         self._last = at
 
     def suspects(self, now: float) -> bool:
-        """Return whether the worker counts as dead."""
         return now - self._last >= self._limit * 0.99  # timers may fire a little early
 
 
@@ -50,7 +49,6 @@ class PhiAccrual(Timeout):
         self._last = math.inf
 
     def heard(self, at: float) -> None:
-        """Record an answer to a heartbeat."""
         if at > self._last:
             self._intervals.append(at - self._last)
         self._last = at
@@ -65,11 +63,10 @@ class PhiAccrual(Timeout):
         return math.inf if tail <= 0 else -math.log10(tail)
 
     def suspects(self, now: float) -> bool:
-        """Return whether the worker counts as dead."""
         return self.phi(now) > self._threshold
 
 
-TOGETHER = 8  # workers that are started at a time
+MAX_PARALLEL_STARTS = 8
 
 
 @dataclass(frozen=True)
@@ -106,9 +103,9 @@ class Supervision:
     pool: Pool | None = None
 
     def __post_init__(self) -> None:
-        for name, least in {"max_restarts": 0, "max_task_retries": 0, "period": 0, "keep_every": 0}.items():
-            if getattr(self, name) < least:
-                raise FederationError(f"{name} must be >= {least}, got {getattr(self, name)!r}")
+        for name, minimum in {"max_restarts": 0, "max_task_retries": 0, "period": 0, "keep_every": 0}.items():
+            if getattr(self, name) < minimum:
+                raise FederationError(f"{name} must be >= {minimum}, got {getattr(self, name)!r}")
         if self.workers is not None and self.workers < 1:
             raise FederationError(f"workers must be >= 1, got {self.workers!r}")
         for name in ("call_timeout", "start_timeout"):
@@ -119,38 +116,37 @@ class Supervision:
 class Supervisor:
     """The supervisor of a federation's members: it finds dead workers, and builds their nodes again.
 
-    `one_model` says that all nodes have the same model. A node with an old model then cannot continue within a round.
+    With `shares_model` all nodes have the same model. A node with an old model then cannot continue within a round.
     """
 
-    def __init__(self, policy: Supervision, barrier: RoundBarrier, one_model: bool) -> None:
-        self.policy, self.barrier, self._one_model = policy, barrier, one_model
+    def __init__(self, policy: Supervision, barrier: RoundBarrier, shares_model: bool) -> None:
+        self.policy, self.barrier, self._shares_model = policy, barrier, shares_model
         self.events: dict[NodeId, str] = {}
         """Restarts, losses and other events of nodes since the last report."""
-        self.kept: dict[NodeId, tuple[int, Mapping[str, Any]]] = {}
+        self.snapshots: dict[NodeId, tuple[int, Mapping[str, Any]]] = {}
         """The number of finished rounds and the state after them, by node."""
         self._deaths: dict[NodeId, tuple[int, int]] = {}
-        self._watching: dict[NodeId, asyncio.Task[None]] = {}
-        self._burials: set[asyncio.Task[Any]] = set()
+        self._heartbeats: dict[NodeId, asyncio.Task[None]] = {}
+        self._closing: set[asyncio.Task[Any]] = set()
         self._closed = False
 
-    # ------------------------------------------------------------------ starting and replacing nodes
-
-    async def build(self, members: Collection[Member]) -> None:
+    async def build_nodes(self, members: Collection[Member]) -> None:
         """Build the node of each `VirtualNode`. If one fails, end all of them and raise its error."""
-        free, described = asyncio.Semaphore(TOGETHER), [(each, each.virtual) for each in members if each.virtual]
+        slots = asyncio.Semaphore(MAX_PARALLEL_STARTS)
+        virtual_nodes = [(member, member.virtual) for member in members if member.virtual]
 
         async def build(member: Member, virtual: VirtualNode) -> None:
-            async with free:
+            async with slots:
                 member.node = await virtual.build()
 
-        outcomes = await asyncio.gather(*(build(*each) for each in described), return_exceptions=True)
-        if failed := [each for each in outcomes if isinstance(each, BaseException)]:
-            await asyncio.gather(*(virtual.aclose() for _, virtual in described))
+        outcomes = await asyncio.gather(*(build(*item) for item in virtual_nodes), return_exceptions=True)
+        if failed := [item for item in outcomes if isinstance(item, BaseException)]:
+            await asyncio.gather(*(virtual.aclose() for _, virtual in virtual_nodes))
             raise failed[0]
 
-    async def attend(self, member: Member, life: Coroutine[Any, Any, Any]) -> None:
-        """Run a node's program to its end. Raises its errors, and WorkerDied if `died` was called meanwhile."""
-        member.program = asyncio.ensure_future(life)
+    async def run_supervised(self, member: Member, program: Coroutine[Any, Any, Any]) -> None:
+        """Run a node's program to its end. Raises its errors, and WorkerDied after a call of `mark_dead`."""
+        member.program = asyncio.ensure_future(program)
         try:
             await member.program
         except asyncio.CancelledError:
@@ -158,105 +154,103 @@ class Supervisor:
                 raise
             raise WorkerDied(member.died) from None
 
-    def died(self, member: Member, node: Any, why: str) -> None:
+    def mark_dead(self, member: Member, node: Any, reason: str) -> None:
         """Treat the worker of a member's `node` as dead. This does nothing if the member has a new node already."""
         if member.node is not node or member.died or not member.here or self._closed:
             return
-        member.died = why
+        member.died = reason
         member.ready.clear()
-        self._bury(member)  # first, because a task that waits for its worker's answer cannot be cancelled
+        self._close_dead_node(member)  # first, because a task that waits for its worker's answer cannot be cancelled
         if member.program is not None:
             member.program.cancel()
 
-    async def revive(self, member: Member, why: str) -> bool:
+    async def restart_node(self, member: Member, reason: str) -> bool:
         """Build a member's node again, and restore its state.
 
         Returns True if the node continues in its round, and False if it has to wait for the end of the round. Raises
         WorkerDied with the reasons if the node is lost.
         """
         while True:
-            member.died = why
+            member.died = reason
             member.ready.clear()
-            self._bury(member)
-            if hopeless := self._hopeless(member):
-                raise WorkerDied(f"{why}; {hopeless}")
+            self._close_dead_node(member)
+            if obstacle := self._count_death(member):
+                raise WorkerDied(f"{reason}; {obstacle}")
             assert member.virtual is not None
             member.restarts += 1
             try:
-                node, ready = await self._again(member)
+                node, ready = await self._rebuild_in_time(member)
             except (ActorError, TimeoutError) as error:
-                why = f"{why}; then {one_line(error)}"
+                reason = f"{reason}; then {one_line(error)}"
                 continue
             except Exception as error:
-                raise WorkerDied(f"{why}; it could not be made again: {one_line(error)}") from None
-            self.settle(member, node)
-            self.events[member.id] = f"restarted ({member.restarts} of {self.policy.max_restarts}): {why}"
+                raise WorkerDied(f"{reason}; it could not be made again: {one_line(error)}") from None
+            self.install_node(member, node)
+            self.events[member.id] = f"restarted ({member.restarts} of {self.policy.max_restarts}): {reason}"
             return ready
 
-    async def _again(self, member: Member) -> tuple[Any, bool]:
+    async def _rebuild_in_time(self, member: Member) -> tuple[Any, bool]:
         """Return a new node, and whether it continues in its round. Raises TimeoutError after `start_timeout`."""
 
-        async def make() -> tuple[Any, bool]:
+        async def rebuild() -> tuple[Any, bool]:
             assert member.virtual is not None
             node = await member.virtual.build()
-            return node, await self._restore(member, node)
+            return node, await self._restore_state(member, node)
 
-        making = asyncio.ensure_future(make())
+        building = asyncio.ensure_future(rebuild())
         try:  # no asyncio.timeout: a task that waits for a worker's answer cannot be cancelled
-            await asyncio.wait({making}, timeout=self.policy.start_timeout)
+            await asyncio.wait({building}, timeout=self.policy.start_timeout)
         finally:
-            if not making.done():
-                making.add_done_callback(lambda late: late.cancelled() or late.exception())
-                making.cancel()
-        if making.cancelled() or not making.done():
+            if not building.done():
+                building.add_done_callback(lambda task: task.cancelled() or task.exception())
+                building.cancel()
+        if building.cancelled() or not building.done():
             raise TimeoutError(f"no new worker came up within {self.policy.start_timeout:g} s")
-        return making.result()
+        return building.result()
 
-    def settle(self, member: Member, node: Any) -> None:
-        """Give the member its new node."""
+    def install_node(self, member: Member, node: Any) -> None:
         member.node = node
         if member.context is not None:
             member.context.participant.node = node
         member.died = ""
         member.ready.set()
-        self.watch(member)
+        self.start_heartbeats(member)
 
     async def close(self, members: Collection[Member]) -> None:
         """End the heartbeats, and all nodes that were built here."""
         self._closed = True
         for member in members:
             member.ready.set()
-        for watching in self._watching.values():
-            watching.cancel()
-        await asyncio.gather(*self._watching.values(), return_exceptions=True)
-        self._watching.clear()
+        for heartbeat in self._heartbeats.values():
+            heartbeat.cancel()
+        await asyncio.gather(*self._heartbeats.values(), return_exceptions=True)
+        self._heartbeats.clear()
         ends = [member.virtual.aclose() for member in members if member.virtual is not None and member.virtual.built]
-        await asyncio.gather(*ends, *self._burials, return_exceptions=True)
+        await asyncio.gather(*ends, *self._closing, return_exceptions=True)
 
-    async def forget(self, member: Member) -> None:
-        """End everything that was built for a removed member."""
-        if (watching := self._watching.pop(member.id, None)) is not None:
-            watching.cancel()
-        self.kept.pop(member.id, None)
+    async def remove_member(self, member: Member) -> None:
+        if (heartbeat := self._heartbeats.pop(member.id, None)) is not None:
+            heartbeat.cancel()
+        self.snapshots.pop(member.id, None)
         self._deaths.pop(member.id, None)
         if member.virtual is not None:
             await member.virtual.aclose()
 
-    # ------------------------------------------------------------------ calls between rounds
-
-    async def ask(self, member: Member, method: str, round: int) -> Any:
+    async def call_method(self, member: Member, method: str, round: int) -> Any:
         """Call a method of a member that has finished a round, and return the result; None if the member is lost.
 
         If its worker dies, the new node is asked.
         """
 
-        async def once(node: Any) -> Any:
+        async def call(node: Any) -> Any:
             return await ask(node, method, limit=self.policy.call_timeout)
 
-        return await self.reach(member, once, round)
+        return await self.call_until_answered(member, call, round)
 
-    async def reach(self, member: Member, call: Callable[[Any], Coroutine[Any, Any, Any]], round: int) -> Any:
-        """Return the result of `call` for a member's node, as `ask` does.
+    async def call_until_answered(
+        self, member: Member, call: Callable[[Any], Coroutine[Any, Any, Any]], round: int
+    ) -> Any:
+        """Return the result of `call` for a member's node, as `call_method` does.
 
         If the node's own code raises an error, the result is None, and the error becomes an event.
         """
@@ -265,9 +259,9 @@ class Supervisor:
             try:
                 return await call(node)
             except WorkerDied as death:
-                self.died(member, node, str(death))
+                self.mark_dead(member, node, str(death))
                 await member.ready.wait()
-                await self.barrier.finished(round, [member.id])
+                await self.barrier.wait_until_finished(round, [member.id])
             except (Stopped, CheckpointError):
                 raise
             except Exception as error:  # in the node's own code: only this node's answer is missing
@@ -275,24 +269,25 @@ class Supervisor:
                 return None
         return None
 
-    async def keep(self, members: Iterable[Member], done: int) -> None:
+    async def snapshot_states(self, members: Iterable[Member], rounds_done: int) -> None:
         """Keep the state of all nodes that can die, after this many rounds. Late nodes are skipped."""
-        if not self.policy.keep_every or done % self.policy.keep_every:
+        if not self.policy.keep_every or rounds_done % self.policy.keep_every:
             return
 
-        async def keep(member: Member) -> None:
-            state = await self.reach(member, self.state_of, done - 1)
+        async def snapshot(member: Member) -> None:
+            state = await self.call_until_answered(member, self.fetch_state, rounds_done - 1)
             if state is not None:
-                self.kept[member.id] = done, state
+                self.snapshots[member.id] = rounds_done, state
 
-        mortal = [member for member in members if member.mortal and member.virtual is not None]
-        await asyncio.gather(*(keep(member) for member in mortal if self.done(member, done)))
+        remote = [member for member in members if member.is_remote and member.virtual is not None]
+        await asyncio.gather(*(snapshot(member) for member in remote if self.has_finished(member, rounds_done)))
 
-    def done(self, member: Member, rounds: int) -> bool:
-        """Return whether a member has finished this many rounds."""
-        return self.barrier.at.get(member.id, rounds) >= rounds
+    def has_finished(self, member: Member, rounds: int) -> bool:
+        return self.barrier.current_round.get(member.id, rounds) >= rounds
 
-    async def state_of(self, node: Any) -> dict[str, Any] | None:
+    done = has_finished
+
+    async def fetch_state(self, node: Any) -> dict[str, Any] | None:
         """Return the state from which a node can continue; None if it has none."""
         limit = self.policy.call_timeout
         if can(node, "state") and can(node, "load_state"):
@@ -304,24 +299,19 @@ class Supervisor:
                 return None
         return None
 
-    async def give_state(self, node: Any, state: Mapping[str, Any]) -> None:
-        """Give a node the state that `state_of` returned."""
+    async def load_node_state(self, node: Any, state: Mapping[str, Any]) -> None:
         if can(node, "load_state"):
             await ask(node, "load_state", state, limit=self.policy.call_timeout)
         else:
             await ask(node, "set_parameters", state["parameters"], limit=self.policy.call_timeout)
 
-    # ------------------------------------------------------------------ heartbeats
-
-    def watch(self, member: Member) -> None:
-        """Start the heartbeats of a member that lives on a worker."""
-        if self.policy.period and member.mortal:
-            if (before := self._watching.pop(member.id, None)) is not None:
+    def start_heartbeats(self, member: Member) -> None:
+        if self.policy.period and member.is_remote:
+            if (before := self._heartbeats.pop(member.id, None)) is not None:
                 before.cancel()
-            self._watching[member.id] = asyncio.create_task(self._watch(member, member.node))
+            self._heartbeats[member.id] = asyncio.create_task(self._send_heartbeats(member, member.node))
 
-    async def _watch(self, member: Member, node: Any) -> None:
-        """Send heartbeats to this node until it is dead or replaced."""
+    async def _send_heartbeats(self, member: Member, node: Any) -> None:
         clock = asyncio.get_running_loop().time
         period = self.policy.period
         detector = self.policy.detector(period)
@@ -330,23 +320,21 @@ class Supervisor:
         while member.here and member.node is node:
             await asyncio.sleep(period)
             ping = asyncio.ensure_future(answers(node))
-            ping.add_done_callback(lambda late: late.cancelled() or late.exception())
+            ping.add_done_callback(lambda task: task.cancelled() or task.exception())
             while not ping.done():
                 await asyncio.wait({ping}, timeout=period)
                 if not ping.done() and detector.suspects(clock()):
-                    self.died(member, node, f"no sign of life for {clock() - last:.2g} s")
+                    self.mark_dead(member, node, f"no sign of life for {clock() - last:.2g} s")
                     return
             try:
                 await ping
                 last = clock()
                 detector.heard(last)
             except Exception as error:
-                self.died(member, node, one_line(error) if not isinstance(error, WorkerDied) else str(error))
+                self.mark_dead(member, node, one_line(error) if not isinstance(error, WorkerDied) else str(error))
                 return
 
-    # ------------------------------------------------------------------ internals
-
-    def _hopeless(self, member: Member) -> str:
+    def _count_death(self, member: Member) -> str:
         """Count a death, and return why the node is not built again; empty if it is."""
         if member.virtual is None:
             return "only a VirtualNode can be made again"
@@ -360,7 +348,7 @@ class Supervisor:
             return f"it died {deaths} times in one round, max_task_retries is {self.policy.max_task_retries}"
         return ""
 
-    def _bury(self, member: Member) -> None:
+    def _close_dead_node(self, member: Member) -> None:
         """End a dead node, without waiting for it."""
         if member.virtual is not None:
             handle, member.virtual.handle = member.virtual.handle, None
@@ -369,22 +357,22 @@ class Supervisor:
             ending = member.node.aclose()
         else:  # an object here, whose own worker died
             return
-        burial = asyncio.ensure_future(ending)
-        self._burials.add(burial)
-        burial.add_done_callback(self._burials.discard)
+        closing = asyncio.ensure_future(ending)
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
 
-    async def _restore(self, member: Member, node: Any) -> bool:
+    async def _restore_state(self, member: Member, node: Any) -> bool:
         """Give a new node its state, and its program the first round. Return False if it has to wait."""
         round = 0 if member.context is None else member.context.round
-        done, state = self.kept.get(member.id, (0, None))
+        done, state = self.snapshots.get(member.id, (0, None))
         if state is not None:
-            await self.give_state(node, state)
-            if done < round and self._one_model:
+            await self.load_node_state(node, state)
+            if done < round and self._shares_model:
                 return False
-            await self.barrier.jump(member.id, max(done, round))
+            await self.barrier.jump_to_round(member.id, max(done, round))
             return True
-        if await self.state_of(node) is None:  # a node without state can always continue
-            await self.barrier.jump(member.id, max(self.barrier.at.get(member.id, 0), round))
+        if await self.fetch_state(node) is None:  # a node without state can always continue
+            await self.barrier.jump_to_round(member.id, max(self.barrier.current_round.get(member.id, 0), round))
             return True
-        await self.barrier.jump(member.id, round)
+        await self.barrier.jump_to_round(member.id, round)
         return round == 0  # later, its new model differs from those of the others

@@ -27,7 +27,7 @@ def check_names(ids: Collection[NodeId], named: Iterable[NodeId], roles: Mapping
     if not ids:
         raise FederationError("a federation needs at least one node")
     if SUPERVISOR in ids:
-        raise FederationError(f"no node may have the id {SUPERVISOR!r}: the owner of a run speaks under it")
+        raise FederationError(f"no node may have the id {SUPERVISOR!r}: it is reserved for the owner of a run")
     if unknown := [str(id) for id in {*named, *roles} if id not in ids]:
         raise FederationError(f"no node {', '.join(unknown)}; there are {', '.join(map(str, ids))}")
     for id, role in roles.items():
@@ -51,36 +51,36 @@ def check_nodes(members: Iterable[Member], step: str) -> None:
                 )
         if isinstance(member.node, AttackNode):
             parse_attack(member.node.attack, own=step == "half_step")
-        if member.virtual is None and member.trains() and not member.byzantine:
+        if member.virtual is None and member.is_trainer() and not member.byzantine:
             if isinstance(member.node, type):
-                raise FederationError(f"node {member.id} is the class {member.node.__name__}: make one of it")
+                raise FederationError(f"node {member.id} is the class {member.node.__name__}: pass an instance of it")
             if not can(member.node, step):
                 kind = type(member.node).__name__
                 raise FederationError(f"node {member.id} cannot train: {kind} has no {step}; see LearnerNode")
 
 
-def check_server(rule: Operator, server: Any, run: Run) -> None:
+def check_server(operator: Operator, server: Any, run: Run) -> None:
     """Raise SpecError if the aggregator compares the nodes with a server that cannot train."""
-    if not rule.needs_server_update:
+    if not operator.needs_server_update:
         return
     if run.centre is None:
-        raise SpecError(f"{rule} needs an update of the server, and this graph has no server: take a star")
+        raise SpecError(f"{operator} needs an update of the server, and this graph has no server: use a star")
     if not can(server, step := STEPS[run.exchange][0]):
-        what = "server= is missing" if server is None else f"{type(server).__name__} has no {step}"
-        raise SpecError(f"{rule} needs an update of the server, but {what}: pass server=LearnerNode(model, data)")
+        cause = "server= is missing" if server is None else f"{type(server).__name__} has no {step}"
+        raise SpecError(f"{operator} needs an update of the server, but {cause}: pass server=LearnerNode(model, data)")
 
 
-def check_numbers(run: Run) -> None:
+def check_ranges(run: Run) -> None:
     """Raise FederationError unless f, the quorum and the bits are in their ranges."""
     if run.f < 0:
         raise FederationError(f"f must be >= 0, got {run.f!r}")
-    quorum, most = run.rounds.quorum, len(run.contributors)
-    if quorum is not None and not 1 <= quorum <= most:
-        raise FederationError(f"quorum must be 1 to {most}, the nodes that train, got {quorum!r}")
+    quorum, max_quorum = run.rounds.quorum, len(run.contributors)
+    if quorum is not None and not 1 <= quorum <= max_quorum:
+        raise FederationError(f"quorum must be 1 to {max_quorum}, the nodes that train, got {quorum!r}")
     if run.bits not in (None, 16):
         raise FederationError(f"bits must be 16, or None to send numbers as they are, got {run.bits!r}")
     if run.bits is not None and run.centre is None:
-        raise FederationError(f"bits={run.bits} is for gradients and updates: leave it out without a server")
+        raise FederationError(f"bits={run.bits} is for gradients and updates: remove it without a server")
 
 
 def check_declared_sizes(operator: Operator, run: Run, names: Mapping[NodeId, str]) -> str:
@@ -93,7 +93,7 @@ def check_declared_sizes(operator: Operator, run: Run, names: Mapping[NodeId, st
     if sizes is None:
         return ""
     if run.centre is None:
-        raise FederationError("declared sizes need a server: leave them out, or take the topology star")
+        raise FederationError("declared sizes need a server: remove them, or use the topology star")
     if missing := sorted(map(str, run.contributors - sizes.keys())):
         raise FederationError(f"each node that trains needs a declared size: add one for {', '.join(missing[:5])}")
     if unknown := sorted(map(str, sizes.keys() - {*run.at(0).neighbours(run.centre)})):
@@ -103,7 +103,7 @@ def check_declared_sizes(operator: Operator, run: Run, names: Mapping[NodeId, st
     return describe_protection(named, run.f, len(run.sampled(0)))
 
 
-def check_heard(rule: Operator, run: Run, nodes: Iterable[NodeId]) -> None:
+def check_enough_senders(operator: Operator, run: Run, nodes: Iterable[NodeId]) -> None:
     """Check that each of these nodes, or the server, receives enough vectors for the aggregator in the first round.
 
     `nodes` are the honest ones. Warns if one of them has more than f malicious neighbours, or if f neighbours can weigh
@@ -117,43 +117,44 @@ def check_heard(rule: Operator, run: Run, nodes: Iterable[NodeId]) -> None:
     """
     if run.centre is not None:
         n = len(run.sampled(0))
-        if n < rule.min_senders:
-            valid = (f for f in range(rule.declared, 0, -1) if rule.shrunk(rule.declared - f).min_senders <= n)
-            why = f": with {n} nodes, at most {next(valid, 0)} may be malicious"
-            raise NotEnoughSenders(str(rule), rule.min_senders, n, why)
-        rule.check(n)
+        if n < operator.min_senders:
+            declared = operator.declared
+            valid = (f for f in range(declared, 0, -1) if operator.shrunk(declared - f).min_senders <= n)
+            advice = f": with {n} nodes, at most {next(valid, 0)} may be malicious"
+            raise NotEnoughSenders(str(operator), operator.min_senders, n, advice)
+        operator.check(n)
         return
     graph = run.at(0)
     weights = mixing(graph)
-    around = {node: run.contributors & set(graph.in_neighbours(node)) for node in nodes}
-    heard = [1 + len(each) for each in around.values()]
-    if not heard:
+    senders = {node: run.contributors & set(graph.in_neighbours(node)) for node in nodes}
+    counts = [1 + len(neighbours) for neighbours in senders.values()]
+    if not counts:
         raise FederationError("there is no honest node: nothing can be learned")
-    check_on_graph(rule, min(heard), run.f)
-    if told := rule.bounds(min(heard), run.f, None).too_heavy(heaviest(weights, run.f)):
-        log.warning("%s: %s", rule, told)
-    if rule.memories:
-        log.warning("%s remembers updates, and in gossip nodes send models: leave out its momentum or history", rule)
-    honest = frozenset(around)
-    malicious = {node: len(each - honest) for node, each in around.items()}
+    check_on_graph(operator, min(counts), run.f)
+    if warning := operator.bounds(min(counts), run.f, None).too_heavy(heaviest(weights, run.f)):
+        log.warning("%s: %s", operator, warning)
+    if operator.memories:
+        log.warning("%s remembers updates, and in gossip nodes send models: remove its momentum or history", operator)
+    honest = frozenset(senders)
+    malicious = {node: len(neighbours - honest) for node, neighbours in senders.items()}
     node = max(malicious, key=malicious.__getitem__)
     if malicious[node] > run.f:
         log.warning("node %s has %d malicious among its neighbours, more than f=%d", node, malicious[node], run.f)
 
 
-def check_on_graph(rule: Operator, heard: int, f: int) -> None:
-    """Raise NotEnoughSenders if `heard` vectors, a node's own among them, are too few for f malicious neighbours."""
-    if heard < (needed := participants_needed(rule, f)):
-        why = f": a node has {heard - 1} neighbours, and f={f} of them may be malicious: add edges, or reduce f"
-        raise NotEnoughSenders(str(rule), needed, heard, why)
-    rule.check(heard)
+def check_on_graph(operator: Operator, rows: int, f: int) -> None:
+    """Raise NotEnoughSenders if so many rows, a node's own among them, are too few for f malicious neighbours."""
+    if rows < (needed := participants_needed(operator, f)):
+        advice = f": a node has {rows - 1} neighbours, and f={f} of them may be malicious: add edges, or reduce f"
+        raise NotEnoughSenders(str(operator), needed, rows, advice)
+    operator.check(rows)
 
 
-def believed(claims: Mapping[NodeId, Any], cap: float) -> dict[NodeId, float]:
+def cap_sample_claims(claims: Mapping[NodeId, Any], cap: float) -> dict[NodeId, float]:
     """Return the weight of each node: its claimed number of samples, at most `cap`; 1 if that is no number > 0."""
-    return {node: min(_number(claim), cap) for node, claim in claims.items()}
+    return {node: min(_parse_sample_claim(claim), cap) for node, claim in claims.items()}
 
 
-def _number(claim: Any) -> float:
-    sound = isinstance(claim, int | float) and not isinstance(claim, bool) and claim > 0  # NaN is not
-    return float(min(claim, 1e300)) if sound else 1.0
+def _parse_sample_claim(claim: Any) -> float:
+    is_valid = isinstance(claim, int | float) and not isinstance(claim, bool) and claim > 0  # NaN is not
+    return float(min(claim, 1e300)) if is_valid else 1.0

@@ -1,0 +1,190 @@
+"""Equal steps of many nodes as one operation: attacks and aggregations in lock-step."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, compress
+from operator import attrgetter
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from byzflow.aggregation.participation import votes_for_no_change
+from byzflow.engine.stack import Vectors, run_stack
+from byzflow.federation.network.messages import NodeId
+from byzflow.federation.nodes import AttackNode
+from byzflow.federation.rounds.adversary import AttackVectors, Audience, Audiences
+from byzflow.federation.rounds.aggregation import Outcome, is_vector
+from byzflow.federation.rounds.node_context import NodeEvent
+from byzflow.federation.runtime.lockstep_context import Exchange, SteppedContext
+from byzflow.operators import Operator
+from byzflow.registry.spec import parse_attack
+from byzflow.topology.topology import Topology
+
+MAX_BATCH_NUMBERS = 1 << 18  # nodes go on after a batch, so that not all results need memory at once
+MIN_BATCH_NODES = 64
+MAX_NODES_IN_DICT = 1000  # with more nodes, reports keep weights as an array, to save memory
+
+
+@dataclass(slots=True, eq=False)
+class WeightTotals:
+    """The weights and the missing nodes of all aggregations that ran together in a round, for its report."""
+
+    tell: Callable[[NodeEvent], None]
+    operator: str
+    weights: NDArray[np.float64]  # by sender: the sum of the weights that its receivers gave it
+    receivers: NDArray[np.float64]
+    missing: dict[NodeId, None] = field(default_factory=dict)
+    votes: int = 0
+
+    def to_outcome(self, graph: Topology) -> Outcome:
+        counts = np.where(self.receivers > 0, self.receivers, np.nan)
+        means: Mapping[NodeId, float] = _NodeNumbers(graph, self.weights / counts)
+        receivers: Mapping[NodeId, float] = _NodeNumbers(graph, counts)
+        missing = tuple(self.missing)
+        if len(graph) <= MAX_NODES_IN_DICT:
+            means, receivers = dict(means), dict(receivers)
+        return Outcome(None, self.operator, means, missing=missing, votes=self.votes, receivers=receivers)
+
+
+@dataclass(frozen=True, eq=False)
+class _NodeNumbers(Mapping[NodeId, float]):
+    """A number for each node but those with NaN. The history keeps one of these a round, in little memory."""
+
+    graph: Topology
+    by_index: NDArray[np.float64]
+
+    def __getitem__(self, node: NodeId) -> float:
+        if node in self.graph and not np.isnan(value := self.by_index[self.graph.place(node)]):
+            return float(value)
+        raise KeyError(node)
+
+    def __iter__(self) -> Iterator[NodeId]:
+        return compress(self.graph.nodes, ~np.isnan(self.by_index))
+
+    def __len__(self) -> int:
+        return int(np.count_nonzero(~np.isnan(self.by_index)))
+
+    def __repr__(self) -> str:
+        return repr(dict(self))
+
+    def __deepcopy__(self, memo: Any) -> dict[NodeId, float]:
+        return dict(self)
+
+
+async def compute_attacks(contexts: Sequence[SteppedContext], type: str, t: int) -> list[AttackVectors | None]:
+    """Return the attack vectors of each node, with their receivers; None for an attack that runs one by one."""
+    node_audiences, computed = list[Audiences](), dict[tuple[Any, Audience], Any]()
+    stacks: dict[tuple[Any, int, int], list[tuple[Audience, list[Any], list[Any]]]] = defaultdict(list)
+    for context in contexts:
+        node = context.participant.node
+        audiences: Audiences = ()
+        if node.__class__ is AttackNode and node.learner is None and context.participant.knowledge == "omniscient":
+            audiences = await context.attacker.group_receivers(context.arguments[0], t)
+        for _, audience in audiences:
+            if (node.attack, audience) not in computed:
+                computed[node.attack, audience] = None
+                honest, extra = await context.attacker.observe_honest_vectors(audience, type, t)
+                stacks[node.attack, len(audience.attackers), len(honest)].append((audience, honest, extra))
+        node_audiences.append(audiences)
+    for (attack, f, n), group in stacks.items():
+        operator = parse_attack(attack, f, own=True)
+        rows = {id(vector): vector for _, honest, _ in group for vector in honest}
+        vectors, invalid = _stack_vectors(list(rows.values()))
+        if not n or invalid or operator.knowledge != "omniscient" or operator.accepts - {"own", "honest", "weights"}:
+            continue
+        slot = dict(zip(rows, range(len(rows)), strict=True))
+        slots, extras = torch.tensor([[slot[id(vector)] for vector in honest] for _, honest, _ in group]), {}
+        if "weights" in operator.accepts:
+            extras["weights"] = torch.tensor([extra[0]["weights"] for *_, extra in group], dtype=torch.float64)
+        results = run_stack(operator, vectors, slots, **extras)
+        computed |= {(attack, group[k][0]): results.values[k] for k in range(len(group)) if k not in results.errors}
+    pairs = zip(contexts, node_audiences, strict=True)
+    return [_select_attack_rows(context, audiences, computed) for context, audiences in pairs]
+
+
+def _select_attack_rows(
+    context: SteppedContext, audiences: Audiences, computed: Mapping[tuple[Any, Audience], Any]
+) -> AttackVectors | None:
+    """Return the attack vectors of a node, with their receivers; None if one was not computed."""
+    attacks = []
+    for receivers, audience in audiences:
+        if (rows := computed[context.participant.node.attack, audience]) is None:
+            return None
+        index = audience.attackers.index(context.id)
+        attacks.append((receivers, rows[index if len(rows) > index else 0]))
+    return attacks or None
+
+
+def aggregate_in_batches(
+    operator: Operator, exchange: Exchange, contexts: Sequence[SteppedContext], t: int
+) -> dict[int, Any]:
+    """Return the aggregates of the nodes that pass on their messages unchanged."""
+    if exchange.stacked is None:
+        exchange.stacked = *_stack_vectors(exchange.vectors), np.array(exchange.senders)
+    vectors, invalid, senders = exchange.stacked
+    groups: dict[tuple[int, int, bool], list[int]] = defaultdict(list)
+    for k, context in enumerate(contexts):
+        (heard, own), slots, byzantine = context.arguments, context.slots, context.participant.byzantine
+        is_unchanged = heard is context.heard and context.exchange is exchange
+        is_batchable = is_unchanged and (byzantine or own is exchange.vectors[slots[0]])
+        if is_batchable and not (invalid and invalid & set(slots[byzantine:])):
+            groups[len(slots), len(heard.missing), byzantine].append(k)
+    results: dict[int, Any] = {}
+    if (totals := exchange.totals) is None:
+        n = len(contexts[0].get_neighbourhood(t).graph)
+        exchange.totals = totals = WeightTotals(contexts[0].tell, str(operator), np.zeros(n), np.zeros(n))
+    audited = contexts[0].audits(t)
+    for (num_rows, missing, byzantine), group in groups.items():
+        votes = 0 if byzantine else votes_for_no_change(operator, contexts[0].run.f, num_rows, missing)
+        if byzantine and operator.starts_from_own:
+            results |= dict.fromkeys(group)
+            continue
+        table = _stack_rows([contexts[k].slots for k in group], np.int64)
+        table = torch.cat([table, table[:, :1].expand(-1, votes)], 1)[:, byzantine:]  # such a node has no own row
+        extras = {}
+        if "weights" in operator.accepts:
+            weights = _stack_rows([contexts[k].weights for k in group], np.float64)
+            extras["weights"] = torch.cat([weights, weights.new_zeros(len(group), votes)], 1)
+        batch = run_stack(operator.starting_from(0), vectors, table, **extras)
+        values = batch.values.unbind()
+        results |= zip(group, values, strict=True)
+        for i in batch.errors:  # such a node aggregates alone, and reports its error
+            del results[group[i]]
+        if byzantine:
+            continue
+        totals.votes = max(totals.votes, votes)
+        if batch.weights is not None and audited:
+            heard = senders[table.numpy()]
+            totals.weights += np.bincount(heard.ravel(), batch.weights.numpy().ravel(), len(totals.weights))
+            totals.receivers += np.bincount(heard[:, :num_rows].ravel(), minlength=len(totals.weights))
+        for k in group if missing else ():
+            totals.missing |= dict.fromkeys(contexts[k].heard.failed)
+    return results
+
+
+def _stack_rows(rows: Sequence[Sequence[float]], dtype: type[np.number[Any]]) -> Tensor:
+    return torch.from_numpy(np.fromiter(chain.from_iterable(rows), dtype).reshape(len(rows), -1))
+
+
+def choose_batch_size(contexts: Sequence[SteppedContext]) -> int:
+    own_vectors = (context.arguments[1] for context in contexts)
+    own = next((vector for vector in own_vectors if isinstance(vector, Tensor)), torch.zeros(1))
+    return max(MIN_BATCH_NODES, MAX_BATCH_NUMBERS // max(1, own.numel()))
+
+
+_get_layout = attrgetter("shape", "dtype", "device", "layout")
+
+
+def _stack_vectors(values: Sequence[Any]) -> tuple[Vectors, set[int]]:
+    """Return the vectors, and the slots of those that differ in layout from the first, or hold NaN or Inf."""
+    first = next(filter(is_vector, values), torch.zeros(1))  # if it is malicious, the nodes are computed one by one
+    kind = _get_layout(first)
+    invalid = {i for i, value in enumerate(values) if not isinstance(value, Tensor) or _get_layout(value) != kind}
+    vectors = Vectors(first if i in invalid else value.contiguous() for i, value in enumerate(values))
+    return vectors, invalid | set(vectors.bad.nonzero().flatten().tolist())
