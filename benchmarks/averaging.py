@@ -19,7 +19,7 @@ from torch import Tensor
 import byzflow
 from byzflow.gram import Gram
 from byzflow.operators import CoordinateWise, Mixing, Operator
-from byzflow.topology.analysis import fiedler, mu2
+from byzflow.topology.analysis import compute_mu2, fiedler
 from byzflow.topology.mixing_weights import Weights, metropolis_hastings
 from byzflow.topology.topology import Topology, topology
 
@@ -100,7 +100,7 @@ def table(byzantine: Sequence[int]) -> list[str]:
     lines = [f"| f (b, mu2) | attack | {' | '.join(AGGREGATORS)} |", "|---" * (2 + len(AGGREGATORS)) + "|"]
     for f in byzantine:
         w = worlds(f)
-        known = f"{f} ({f * max(w.of[0].values()):.3f}, {mu2(w, w.topology.nodes):.3f})"
+        known = f"{f} ({f * max(w.of[0].values()):.3f}, {compute_mu2(w, w.topology.nodes):.3f})"
         for attack in ATTACKS:
             cells = [f"{run(aggregator, attack, f).error:.1e}" for aggregator in AGGREGATORS]
             lines.append(f"| {known} | {attack} | {' | '.join(cells)} |")

@@ -19,16 +19,16 @@ def work(core: int, ready: Any, results: Any) -> None:
     os.sched_setaffinity(0, {core})
     import torch
 
-    from byzflow.engine.passes import gram_pass
+    from byzflow.engine.passes import compute_inner_products
     from byzflow.rows import Rows
 
     torch.set_num_threads(1)
     rows = Rows.of(list(torch.ones(32, 1 << 16)))
-    gram_pass(rows, [])
+    compute_inner_products(rows, [])
     ready.wait(TIMEOUT)
     start = time.perf_counter()
     for _ in range(TURNS):
-        gram_pass(rows, [])
+        compute_inner_products(rows, [])
     results.put(time.perf_counter() - start)
 
 

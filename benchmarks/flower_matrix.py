@@ -36,7 +36,7 @@ from flwr.serverapp.strategy import (
 )
 
 from byzflow_flower import AttackedGrid, LocalGrid, Robust, byzantine, mods
-from byzflow_flower.cli.runs import one_thread, quiet_flower
+from byzflow_flower.cli.runs import silence_flower_log, use_one_thread
 from byzflow_flower.digits.client_app import train
 from byzflow_flower.digits.settings import Settings
 from byzflow_flower.digits.task import evaluate, load, make_model
@@ -140,7 +140,7 @@ def quick() -> Iterator[None]:
     gc.collect()
     gc.freeze()
     try:
-        with quiet_flower(), one_thread():
+        with silence_flower_log(), use_one_thread():
             yield
     finally:
         gc.unfreeze()

@@ -42,9 +42,9 @@ def build(workload: Workload, contestant: str, rows: Sequence[Tensor]) -> tuple[
     from flwr.serverapp.strategy import FedAvg
 
     from byzflow_flower import Robust
-    from byzflow_flower.grids.flwr_private import become_server
+    from byzflow_flower.grids.flwr_private import set_server_identity
 
-    become_server()
+    set_server_identity()
     logging.getLogger("flwr").setLevel(logging.ERROR)
     names = [f"layer{k}" for k in range(workload.leaves)]
 

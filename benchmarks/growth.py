@@ -15,9 +15,9 @@ from pathlib import Path
 
 import numpy as np
 
-from byzflow.experiments.plan import read
+from byzflow.experiments.plan import read_plan
 from byzflow.experiments.store import Result, Store
-from byzflow.experiments.trainer import told
+from byzflow.experiments.trainer import build_stored_config
 
 COMMAND = [sys.executable, "-c", "from byzflow.cli import main; main()"]
 RUN = 'model.name = "softmax"\nnodes.count = 10\n'
@@ -63,9 +63,9 @@ def report(size: int) -> Words:
     Path("r.toml").write_text(f'{RUN}data.name = "synthetic"\n{cells}{seeds}')
     metrics = [(k, name, 0.5) for k in range(10) for name in ("accuracy", "loss")]
     with Store(Path("r.db")) as store:
-        runs = read("r.toml").runs
+        runs = read_plan("r.toml").runs
         store.begin(runs)
-        store.add((run.id, told(run.config), Result(metrics, 1.0)) for run in runs)
+        store.add((run.id, build_stored_config(run.config), Result(metrics, 1.0)) for run in runs)
     return ["report", "r.toml"]
 
 

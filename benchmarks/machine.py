@@ -22,7 +22,7 @@ def describe(threads: int) -> dict[str, Any]:
         "memory_gib": round(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30, 1),
         "system": f"{platform.system()} {'.'.join(platform.release().split('.')[:2])} {platform.machine()}",
         "python": platform.python_version(),
-        "kernels": kernels.active(),
+        "kernels": kernels.describe_kernels(),
         "threads": threads,
         "load_before": round(os.getloadavg()[0], 2),
         "versions": _versions(),

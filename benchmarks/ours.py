@@ -10,10 +10,10 @@ from torch import Tensor
 
 import byzflow
 from benchmarks.workloads import Workload, extras_for
-from byzflow.engine.passes import column_pass, combine_pass, gram_pass
+from byzflow.engine.passes import compute_inner_products, materialize_rows, reduce_columns
 from byzflow.gram import Gram
 from byzflow.operators import Chain, CoordinateWise, Mixing, Operator
-from byzflow.ranks import median
+from byzflow.ranks import make_median_rule
 from byzflow.rows import Mixed, Rows
 
 Run = Callable[[Any], Any]
@@ -76,12 +76,14 @@ def passes(workload: Workload, rows: Sequence[Tensor]) -> dict[str, Run]:
     if what in ("column", "other") or isinstance(found, byzflow.Attack):
         return {}
     wrapped = Rows.of(list(rows))
-    runs: dict[str, Run] = {"gram": lambda _: gram_pass(wrapped, [])}
+    runs: dict[str, Run] = {"gram": lambda _: compute_inner_products(wrapped, [])}
     if what == "span with a column pivot":
-        runs["network"] = lambda _: column_pass(wrapped, median(wrapped.n), rule=median(wrapped.n))
+        runs["network"] = lambda _: reduce_columns(
+            wrapped, make_median_rule(wrapped.n), rule=make_median_rule(wrapped.n)
+        )
     if what == "rows out":
         mixed_out = Mixed([wrapped], _mixing(Chain((found, byzflow.parse("mean"))), wrapped))
-        runs["mix"] = lambda _: combine_pass(mixed_out)
+        runs["mix"] = lambda _: materialize_rows(mixed_out)
     if what == "span and column":
         mixing = _mixing(found, wrapped)
         mixed = Mixed([wrapped], mixing)
@@ -90,8 +92,8 @@ def passes(workload: Workload, rows: Sequence[Tensor]) -> dict[str, Run]:
         rule = last.rule(len(mixing))
         like = wrapped.take([i % wrapped.n for i in range(len(mixing))])
         columns = last.columns
-        runs["mix"] = lambda _: combine_pass(mixed)
-        runs["network"] = lambda _: column_pass(like, columns, rule=rule)
+        runs["mix"] = lambda _: materialize_rows(mixed)
+        runs["network"] = lambda _: reduce_columns(like, columns, rule=rule)
     return runs
 
 
@@ -108,19 +110,19 @@ def kernels(rows: Sequence[Tensor], f: int) -> dict[str, Run]:
     n = wrapped.n
     mixing = _mixing(byzflow.parse("nnm | median", f=f), wrapped)
     mixed, one = Mixed([wrapped], mixing), Mixed([wrapped], mixing.mean(0, keepdim=True))
-    found: dict[str, Run] = {"gram": lambda _: gram_pass(wrapped, [])}
-    found |= {"combine": lambda _: combine_pass(one), "mix": lambda _: combine_pass(mixed)}
+    found: dict[str, Run] = {"gram": lambda _: compute_inner_products(wrapped, [])}
+    found |= {"combine": lambda _: materialize_rows(one), "mix": lambda _: materialize_rows(mixed)}
     for name in ("median", "trimmed_mean", "meamed", "phocas"):
         rule = byzflow.parse(name, f=f)
         assert isinstance(rule, CoordinateWise)
-        found[name] = lambda _, rule=rule: column_pass(wrapped, rule.columns, rule=rule.rule(n))
-    found["mix and rank"] = lambda _: column_pass(mixed, median(n), rule=median(n))
+        found[name] = lambda _, rule=rule: reduce_columns(wrapped, rule.columns, rule=rule.rule(n))
+    found["mix and rank"] = lambda _: reduce_columns(mixed, make_median_rule(n), rule=make_median_rule(n))
     return found
 
 
 def _mixing(found: Operator, rows: Rows) -> Tensor:
     """The weights (m, n) that the last stage's column rule sees the rows through."""
-    inner, _ = gram_pass(rows, [])
+    inner, _ = compute_inner_products(rows, [])
     gram, mixing = Gram(inner, rows.n, source=rows), None
     stages = found.stages[:-1] if isinstance(found, Chain) else (found,)
     for stage in stages:

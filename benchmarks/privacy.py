@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.nn.functional import one_hot, pad
 
 import byzflow
-from byzflow.aggregation.participation import aggregate_round, aggregator_for
+from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
 from byzflow.learning.datasets import digits
 from byzflow.learning.partitions import partition
 
@@ -97,7 +97,7 @@ class Setting:
             [torch.from_numpy(parts[site][:size]) for site in torch.randperm(SITES, generator=generator)]
         )
         model = torch.cat([torch.randn(a * b, generator=generator) / a**0.5 * (len(shapes) > 1) for a, b in shapes])
-        operator, state = aggregator_for(aggregator, None if aggregator == "mean" else F), {}
+        operator, state = resolve_aggregator(aggregator, None if aggregator == "mean" else F), {}
         step_size = self.lr / (SAMPLE_RATE * size)
         for _ in range(ROUNDS):
             updates, clean = torch.zeros(SITES, len(model)), torch.zeros(len(model))

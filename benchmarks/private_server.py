@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 
 from byzflow.learning.datasets import digits
 from byzflow_flower import LocalGrid, Robust
-from byzflow_flower.arrays.npy import encode
-from byzflow_flower.cli.runs import one_thread, quiet_flower
+from byzflow_flower.arrays.npy import encode_array
+from byzflow_flower.cli.runs import silence_flower_log, use_one_thread
 
 CLIENTS, ROUNDS, DELTA = 200, 40, 1e-5
 LR = 3.0  # of the one local step, per unit of the clipping norm
@@ -64,7 +64,7 @@ class DigitsGrid(LocalGrid):
         updates[: self.malicious] = -1e6 * (honest / lengths).mean(0)
         replies = []
         for message in messages:
-            arrays = ArrayRecord({"0": encode(model + updates[message.metadata.dst_node_id])})
+            arrays = ArrayRecord({"0": encode_array(model + updates[message.metadata.dst_node_id])})
             content = RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})})
             replies.append(Message(content, reply_to=message))
         return replies
@@ -114,7 +114,7 @@ def main() -> None:
     for epsilon in options.epsilons:
         multiplier, accuracies = find_noise_multiplier(epsilon), []
         for share in MALICIOUS_SHARES:
-            with quiet_flower(), one_thread():
+            with silence_flower_log(), use_one_thread():
                 malicious = round(share * CLIENTS)
                 runs = [train(multiplier, options.clipping_norm, malicious, seed) for seed in range(options.seeds)]
             accuracies.append(100 * float(np.mean([accuracy for accuracy, _ in runs])))

@@ -22,7 +22,7 @@ from torch.func import functional_call, grad, vmap
 from torch.nn import functional
 
 from byzflow_lightning.watch.outliers import Comparison
-from byzflow_lightning.watch.rank_watch import some
+from byzflow_lightning.watch.rank_watch import sample_coordinates
 
 CONTEXT = 8  # bytes of text from which a network tells the next one
 TRAININGS = (("digits", "shuffled", 3), ("digits", "labels", 3), ("text", "shuffled", 2), ("text", "in order", 2))
@@ -88,9 +88,9 @@ def gradients(data: Samples, how: str, ranks: int, seed: int) -> Iterator[list[T
 
 def show(comparison: Comparison, rows: list[Tensor], number: int) -> None:
     """Show the ranks' gradients to a comparison, as `RankWatch` does."""
-    parts = [torch.stack([some(row, number) for row in part]) for part in rows]
-    comparison.add_steps(rows[0].norm(dim=1)[None])
-    comparison.add(torch.cat(parts, 1), [part.shape[1] for part in parts])
+    parts = [torch.stack([sample_coordinates(row, number) for row in part]) for part in rows]
+    comparison.add_norms(rows[0].norm(dim=1)[None])
+    comparison.add_samples(torch.cat(parts, 1), [part.shape[1] for part in parts])
 
 
 def noise(g: Tensor, length: float) -> Tensor:

@@ -19,7 +19,7 @@ from sklearn.linear_model import LogisticRegression
 from byzflow import AttackNode, Federation, LearnerNode
 from byzflow.federation import Rounds
 from byzflow.learning import load, make_model
-from byzflow.learning.data_files import read
+from byzflow.learning.data_files import load_file
 from byzflow.learning.datasets import Split
 
 ATTACKS = ("sign_flip(scale=10)", "alie(z=1.5)", "min_max", "opt_ipm")
@@ -71,7 +71,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     logging.disable(logging.WARNING)
-    data = load("digits") if options.data == "digits" else read(options.data, label=options.label)
+    data = load("digits") if options.data == "digits" else load_file(options.data, label=options.label)
     if sum(options.sizes) > len(data.train_y):
         parser.error(f"--sizes need {sum(options.sizes)} rows, and the data have {len(data.train_y)} for training")
     draws = [draw_sites(data, sorted(options.sizes, reverse=True), seed) for seed in SEEDS]

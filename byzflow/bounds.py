@@ -3,8 +3,8 @@
 import math
 from dataclasses import dataclass
 
-ROBUST_MEAN = "https://arxiv.org/abs/2302.01772"
-RESAM = "https://arxiv.org/abs/2205.12173"
+ROBUST_MEAN_PAPER = "https://arxiv.org/abs/2302.01772"
+RESAM_PAPER = "https://arxiv.org/abs/2205.12173"
 
 
 @dataclass(frozen=True)
@@ -32,12 +32,12 @@ class Bounds:
         return f"{self.note}, and here they can weigh {b:.3g}: add edges, or reduce f"
 
 
-def ratio(n: int, f: int) -> float:
+def compute_min_kappa(n: int, f: int) -> float:
     """Return a = f/(n - 2f), the least kappa that any aggregator can have."""
     return f / (n - 2 * f)
 
 
-def dimension_factor(n: int, f: int, d: int | None) -> float:
+def compute_dimension_factor(n: int, f: int, d: int | None) -> float:
     """Return min(2 sqrt(n - f), sqrt(d)), a factor in the lambda of coordinate-wise rules."""
     any_dimension = 2 * math.sqrt(n - f)
     return any_dimension if d is None else min(any_dimension, math.sqrt(d))

@@ -15,7 +15,7 @@ from contextlib import suppress
 from difflib import get_close_matches
 from typing import Any
 
-MESSAGE = 4000  # characters of an error's message that are sent to another machine
+MAX_MESSAGE_CHARS = 4000  # characters of an error's message that are sent to another machine
 
 
 class ByzflowError(Exception):
@@ -33,7 +33,7 @@ class UnknownOperator(SpecError):
         self, name: str, known: Iterable[str], what: str = "operator", otherwise: str = "", missing: str = ""
     ) -> None:
         self.name, self.missing = name, missing
-        super().__init__(f"unknown {what} {name!r}; {did_you_mean(name, known, otherwise)}{missing}")
+        super().__init__(f"unknown {what} {name!r}; {suggest_names(name, known, otherwise)}{missing}")
 
 
 class ArgumentError(ByzflowError, TypeError):
@@ -194,7 +194,7 @@ def warn_caller(warning: Warning) -> None:
     warnings.warn(warning, stacklevel=level)
 
 
-def did_you_mean(name: str, candidates: Iterable[str], fallback: str = "") -> str:
+def suggest_names(name: str, candidates: Iterable[str], fallback: str = "") -> str:
     """Return 'did you mean ...?' with the nearest candidates, or else `fallback` or the whole list."""
     names = sorted(candidates)
     matches = get_close_matches(name, names, n=3, cutoff=0.6)
@@ -203,35 +203,35 @@ def did_you_mean(name: str, candidates: Iterable[str], fallback: str = "") -> st
     return fallback or f"known: {', '.join(names) or 'none'}"
 
 
-def told(error: BaseException) -> list[str]:
+def error_to_wire(error: BaseException) -> list[str]:
     """Return the type and the shortened message of an error, as plain data for another machine."""
     try:
         message = str(error)
     except Exception as str_error:  # __str__ of another library's error may fail
         message = f"an error with an unreadable message ({type(str_error).__name__})"
-    return [type(error).__name__, message[:MESSAGE]]
+    return [type(error).__name__, message[:MAX_MESSAGE_CHARS]]
 
 
-def portable(error: Exception) -> Exception | list[str]:
+def make_error_portable(error: Exception) -> Exception | list[str]:
     """Return the error itself if it can be copied by its arguments, else its type and message as plain data.
 
     In a group, each error that cannot be copied becomes a RemoteError.
     """
     if isinstance(error, ExceptionGroup):
-        parts = [portable(member) for member in error.exceptions]
-        return error.derive([restored(part) if isinstance(part, list) else part for part in parts])
+        parts = [make_error_portable(member) for member in error.exceptions]
+        return error.derive([error_from_wire(part) if isinstance(part, list) else part for part in parts])
     try:
         copy.copy(error)
     except Exception:
-        return told(error)
+        return error_to_wire(error)
     return error
 
 
-def restored(data: Any) -> Exception:
+def error_from_wire(data: Any) -> Exception:
     """Return the error that another machine reported. An unknown type becomes a RemoteError."""
     match data:
         case [str(name), str(message)]:
-            name, message = legible(name, 100), legible(message, MESSAGE)
+            name, message = sanitize_text(name, 100), sanitize_text(message, MAX_MESSAGE_CHARS)
             error_type = globals().get(name) or getattr(builtins, name, None)
             excluded = (Warning, StopIteration)  # the second cannot be raised in a coroutine
             if (
@@ -245,16 +245,16 @@ def restored(data: Any) -> Exception:
     return RemoteError("malformed error report")
 
 
-def legible(text: str, max_chars: int) -> str:
+def sanitize_text(text: str, max_chars: int) -> str:
     """Return a text from another machine for a terminal: shortened, and without control characters."""
     return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in text[:max_chars])
 
 
-def plain_line(text: str, max_chars: int = MESSAGE) -> str:
+def sanitize_line(text: str, max_chars: int = MAX_MESSAGE_CHARS) -> str:
     """Return a text from another machine or an unknown file as one line for a terminal or a log."""
-    return " ".join(legible(text, max_chars).split())
+    return " ".join(sanitize_text(text, max_chars).split())
 
 
-def one_line(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """Return the type and message of an error on one line."""
     return " ".join(f"{type(error).__name__}: {error}".split())

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.engine.kernels import call_on_one_thread
-from byzflow.engine.passes import gram_pass
+from byzflow.engine.passes import compute_inner_products
 from byzflow.errors import ContractError, ExtraError, NonFiniteRows, RowsError
 from byzflow.rows import AnyRows, Rows
 
@@ -83,7 +83,7 @@ class Gram:
         row_weights[..., :k] = mixing.numpy()
         row_weights[..., -1] = 1 - row_weights.sum(-1)
         full.reshape(*stack, -1)[..., m * points + self.n :: points + 1] = 1  # the other points stay
-        inner = product(product(full, self.inner.numpy()), full.swapaxes(-1, -2))
+        inner = matmul(matmul(full, self.inner.numpy()), full.swapaxes(-1, -2))
         inner = (inner + inner.swapaxes(-1, -2)) / 2
         first = find_first_equal_rows(row_weights)  # equal rows tie to the last bit
         if first.ndim == 1:
@@ -134,7 +134,7 @@ class Gram:
         `weights` is (..., n), (..., p - 1) with the extra vectors, or (..., p) with the origin as well.
         """
         w = (weights if weights.shape[-1] == self.inner.shape[-1] else self.affine(weights)).numpy()
-        to_point = times(self.inner.numpy(), w)
+        to_point = matvec(self.inner.numpy(), w)
         return self._clamp_squares(self.squares - 2 * to_point[..., : self.n] + dot(w, to_point))
 
     @cached_property
@@ -172,7 +172,7 @@ class Gram:
 
     def part(self, wanted: Tensor) -> Gram:
         """Return the Gram of these coordinates of the rows."""
-        inner, _ = gram_pass(Rows.of(self.coordinates(wanted)), [])
+        inner, _ = compute_inner_products(Rows.of(self.coordinates(wanted)), [])
         return Gram(inner, self.n, {}, self.infinite)
 
     @property
@@ -206,10 +206,10 @@ class Gram:
 
 def smallest(values: Tensor, k: int) -> Tensor:
     """Return the indices of the k smallest values of the last axis. Of equal values, the first ones win."""
-    return torch.from_numpy(lowest(values.numpy(), k))
+    return torch.from_numpy(argsort_smallest(values.numpy(), k))
 
 
-def lowest(values: Floats, k: int) -> Indices:
+def argsort_smallest(values: Floats, k: int) -> Indices:
     """Return the indices of the k smallest values of the last axis, as `smallest` does for tensors."""
     return values.argsort(kind="stable")[..., :k]
 
@@ -230,12 +230,12 @@ def nearest(distances: Tensor, k: int) -> Tensor:
     return torch.from_numpy(below | (ties & (ties.cumsum(-1, dtype=np.int32) <= k - below.sum(-1, keepdims=True))))
 
 
-def times(matrix: Floats, vector: Floats) -> Floats:
+def matvec(matrix: Floats, vector: Floats) -> Floats:
     """Return the product of a matrix, (..., n, n), and a vector, (..., n)."""
-    return product(matrix, vector) if vector.ndim == 1 else product(matrix, vector[..., None])[..., 0]
+    return matmul(matrix, vector) if vector.ndim == 1 else matmul(matrix, vector[..., None])[..., 0]
 
 
-def product(a: Floats, b: Floats) -> Floats:
+def matmul(a: Floats, b: Floats) -> Floats:
     """Return a @ b, computed on one thread.
 
     NumPy's own threads wait for each other. On a busy machine, a product of 100 x 100 can thus take 50 ms.
@@ -245,7 +245,7 @@ def product(a: Floats, b: Floats) -> Floats:
     return call_on_one_thread(torch.matmul, torch.from_numpy(a), torch.from_numpy(b)).numpy()
 
 
-def eigenpairs(matrix: Floats) -> tuple[Floats, Floats]:
+def compute_eigenpairs(matrix: Floats) -> tuple[Floats, Floats]:
     """Return the ascending eigenvalues of a symmetric matrix and its eigenvectors as columns, on one thread."""
     values, vectors = call_on_one_thread(torch.linalg.eigh, torch.from_numpy(matrix))
     return values.numpy(), vectors.numpy()
@@ -256,7 +256,7 @@ def dot(a: Floats, b: Floats) -> Floats:
     return a @ b if b.ndim == 1 else (a * b).sum(-1, keepdims=True)
 
 
-def take(values: NDArray[Any], order: NDArray[np.intp]) -> Any:
+def take_in_order(values: NDArray[Any], order: NDArray[np.intp]) -> Any:
     """Return values, (..., n), in the order of these indices, (..., n)."""
     return values[order] if values.ndim == 1 else np.take_along_axis(values, order, -1)
 

@@ -27,10 +27,10 @@ import torch
 from byzflow.aggregation.participation import Neutral, aggregate_round
 from byzflow.api import aggregate
 from byzflow.common import formats
-from byzflow.engine.kernels import CHOICE, SUM_ORDER, get_active_family, use_sum_order
-from byzflow.errors import ByzflowError, NewerFormat, one_line
+from byzflow.engine.kernels import KERNELS_ENV_VAR, SUM_ORDER, get_active_family, use_sum_order
+from byzflow.errors import ByzflowError, NewerFormat, format_error
 from byzflow.operators import Operator
-from byzflow.registry.spec import parse, parse_rule, parse_stored, stored
+from byzflow.registry.spec import format_stored_spec, parse, parse_aggregator, parse_stored
 
 INPUTS = "inputs"
 
@@ -93,7 +93,7 @@ def array_from_bytes(data: bytes) -> Any:
     return leaves[None] if list(leaves) == [None] else leaves
 
 
-def digest(value: Any) -> str:
+def hash_array(value: Any) -> str:
     """Return the SHA-256 of an array's dtype, shape and bytes, in hex."""
     return hashlib.sha256(array_to_bytes(value)).hexdigest()
 
@@ -122,7 +122,7 @@ class Ledger:
         self._out.seek(0)
         text = self._out.read()
         try:
-            formats.check_line(file, text[: text.find(b"\n") + 1], formats.LEDGER)
+            formats.check_line_version(file, text[: text.find(b"\n") + 1], formats.LEDGER)
         except NewerFormat:
             self._out.close()
             raise
@@ -150,7 +150,7 @@ class Ledger:
             round,
             _format_operator(operator),
             {sender: self._store_array(inputs[sender]) for sender in sorted(inputs)},
-            digest(output),
+            hash_array(output),
             {
                 name: value if isinstance(value, int) else self._store_array(value)
                 for name, value in (extras or {}).items()
@@ -173,7 +173,7 @@ class Ledger:
         self._out.seek(0)
         valid_bytes = 0
         for line in self._out:
-            with suppress(msgspec.MsgspecError):  # an unreadable line stays, so that `check` finds it
+            with suppress(msgspec.MsgspecError):  # an unreadable line stays, so that `check_version` finds it
                 if msgspec.json.decode(line, type=Entry).round >= round:
                     break
             valid_bytes += len(line)
@@ -203,7 +203,7 @@ class Ledger:
         return sha256
 
 
-def entries(file: str | Path) -> Iterator[Entry | Fault]:
+def read_entries(file: str | Path) -> Iterator[Entry | Fault]:
     """Yield the entries of a ledger, and a Fault for each unreadable line, except an incomplete last one."""
     try:
         lines = Path(file).read_bytes().split(b"\n")
@@ -212,10 +212,10 @@ def entries(file: str | Path) -> Iterator[Entry | Fault]:
     for number, line in enumerate(lines[:-1], 1):
         try:
             entry = msgspec.json.decode(line, type=Entry)
-            formats.check(file, entry.format, formats.LEDGER)
+            formats.check_version(file, entry.format, formats.LEDGER)
             yield entry
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            formats.check_line(file, line, formats.LEDGER)
+            formats.check_line_version(file, line, formats.LEDGER)
             yield Fault(Path(file).stem, None, f"line {number} of {Path(file).name} is malformed")
 
 
@@ -228,7 +228,7 @@ def check(ledger: str | Path, inputs: str | Path) -> list[Fault]:
     faults: list[Fault] = []
     rounds: list[int] = []
     node = Path(ledger).stem
-    for entry in entries(ledger):
+    for entry in read_entries(ledger):
         if isinstance(entry, Fault):
             faults.append(entry)
             continue
@@ -259,28 +259,28 @@ def _describe_mismatch(entry: Entry, folder: Path) -> str:
             for name, value in entry.extras.items()
         }
         if entry.neutral is None:
-            actual = digest(aggregate(operator, rows, **extras))
+            actual = hash_array(aggregate(operator, rows, **extras))
         else:
             sizes = None if entry.sizes is msgspec.UNSET else entry.sizes
             options: dict[str, Any] = {"f": entry.f, "neutral": entry.neutral, "extras": extras, "sizes": sizes}
-            result = aggregate_round(parse_rule(operator), rows, entry.missing, audit=False, **options)
-            actual = digest(result.value)
+            result = aggregate_round(parse_aggregator(operator), rows, entry.missing, audit=False, **options)
+            actual = hash_array(result.value)
     except ByzflowError as error:
         return str(error)
     except Exception as error:  # from a plugin, or for extras that do not exist
-        return one_line(error)
+        return format_error(error)
     if actual == entry.output:
         return ""
     message = f"{entry.operator} of the inputs is {actual[:12]}, not {entry.output[:12]}"
     if entry.kernels in ("", get_active_family()):
         return message
-    return f"{message}; the bits may differ, as {entry.kernels} kernels made it: check with {CHOICE}={entry.kernels}"
+    return f"{message}; the bits may differ, as {entry.kernels} kernels made it: check with {KERNELS_ENV_VAR}={entry.kernels}"
 
 
 def _format_operator(operator: Any) -> str:
-    with suppress(ByzflowError):  # `check` reports an invalid spec
+    with suppress(ByzflowError):  # `check_version` reports an invalid spec
         operator = parse(operator)
-    return stored(operator) if isinstance(operator, Operator) else str(operator)
+    return format_stored_spec(operator) if isinstance(operator, Operator) else str(operator)
 
 
 def _load_array(folder: Path, sha256: str, description: str) -> Any:

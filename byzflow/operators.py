@@ -30,8 +30,8 @@ from byzflow.engine.operator_base import METHODS as METHODS
 from byzflow.engine.operator_base import Nonfinite as Nonfinite
 from byzflow.engine.operator_base import Operator as Operator
 from byzflow.engine.operator_base import Step as Step
-from byzflow.engine.operator_base import extras_of as extras_of
-from byzflow.engine.operator_base import keywords as keywords
+from byzflow.engine.operator_base import get_extra_names as get_extra_names
+from byzflow.engine.operator_base import get_keyword_names as get_keyword_names
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ExtraError, NotEnoughSenders, SpecError
 from byzflow.gram import Gram
@@ -41,7 +41,7 @@ from byzflow.parameters import param as param
 from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Rows
 
-MOST_ROWS = 1_000_000  # that an attack makes: specs come from other machines, too
+MAX_ATTACK_ROWS = 1_000_000  # that an attack makes: specs come from other machines, too
 Measures = Literal["distances", "own", "norms", "nothing"]
 Knowledge = Literal["omniscient", "colluders", "own"]
 
@@ -144,7 +144,7 @@ class Attack(Operator):
 
     poisons: ClassVar[bool] = False
     """Whether it changes the training data of its nodes, by `poisoned`. `aim` then returns its targets."""
-    f: int = faults("Number of Byzantine updates to produce.", le=MOST_ROWS)
+    f: int = faults("Number of Byzantine updates to produce.", le=MAX_ATTACK_ROWS)
     knowledge: Knowledge = param("The updates that the attackers see.", "omniscient", kw_only=True)
 
     def poisoned(self, x: Tensor, y: Tensor, most: float) -> tuple[Tensor, Tensor]:
@@ -219,7 +219,7 @@ class Attack(Operator):
         runs = [
             colluding.run(rows, nonfinite=nonfinite, audit=audit, own=own.take([i]), **extras) for i in range(self.f)
         ]
-        value = gathered(own, [run.value[i] for i, run in enumerate(runs)])
+        value = stack_results(own, [run.value[i] for i, run in enumerate(runs)])
         return replace(runs[0], value=value, operator=str(self), n=own.n, weights=None)
 
 
@@ -328,7 +328,7 @@ class Chain(Operator):
         return " | ".join(map(str, self.stages))
 
 
-def gathered(template: Rows, results: Sequence[Any]) -> Any:
+def stack_results(template: Rows, results: Sequence[Any]) -> Any:
     """Return the rows of several results as one result, with the type of `template`."""
     return template.layout.restore_all([list(source) for source in Rows.of(list(results)).sources])
 

@@ -44,7 +44,7 @@ class Parameter:
 
     def check(self, operator: str, value: Any) -> Any:
         """Return the value. An int becomes a float if the parameter is one. Raises SpecError if it is invalid."""
-        for member in arms(self.type):
+        for member in get_union_members(self.type):
             is_valid, converted = _convert_value(value, member)
             if is_valid:
                 if isinstance(converted, int | float) and not isinstance(converted, bool):
@@ -60,9 +60,9 @@ class Parameter:
         """Return the valid values in words, such as 'an int >= 0' or '"mean" or "own"'."""
         words = {int: "an int", float: "a finite number", bool: "true or false", str: "a word", NoneType: "none"}
         parts = []
-        for member in arms(self.type):
+        for member in get_union_members(self.type):
             if get_origin(member) is Literal:
-                parts += [show(choice) for choice in get_args(member)]
+                parts += [format_spec_value(choice) for choice in get_args(member)]
             else:
                 parts.append(words.get(member, "an operator"))
             if member in (int, float):
@@ -70,7 +70,7 @@ class Parameter:
         return " or ".join(parts)
 
 
-def arms(annotation: Any) -> tuple[Any, ...]:
+def get_union_members(annotation: Any) -> tuple[Any, ...]:
     """Return the members of a union, or the one type itself."""
     return get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
 
@@ -87,7 +87,7 @@ def _convert_value(value: Any, member_type: Any) -> tuple[bool, Any]:
 
 def _check_annotation(cls: type, name: str, annotation: Any) -> Any:
     """Return the type of a parameter. Raises ContractError for one that no spec can hold."""
-    for member_type in arms(annotation):
+    for member_type in get_union_members(annotation):
         if get_origin(member_type) not in (None, Literal):
             raise ContractError(
                 f"{cls.__name__}.{name}: a parameter is an int, float, bool, str, Literal, an operator, or one of "
@@ -100,7 +100,7 @@ def _check_annotation(cls: type, name: str, annotation: Any) -> Any:
 _PARAMETERS_BY_CLASS: dict[Any, tuple[Parameter, ...]] = {}  # reading type hints is slow, and operators are made often
 
 
-def parameters(cls: type) -> tuple[Parameter, ...]:
+def list_parameters(cls: type) -> tuple[Parameter, ...]:
     """Return the parameters of an operator class, in the order of its fields."""
     if cls not in _PARAMETERS_BY_CLASS:
         hints = get_type_hints(cls)
@@ -122,7 +122,7 @@ ALWAYS = "always"
 
 
 @cache
-def first_defaults() -> Mapping[str, Mapping[str, Mapping[str, Any]]]:
+def load_first_defaults() -> Mapping[str, Mapping[str, Mapping[str, Any]]]:
     """Return the first default of each released setting: of `keys` by table, and of `operators` by name.
 
     Files and ids leave out a setting that has its first default, because today's default may change.
@@ -135,7 +135,7 @@ def first_defaults() -> Mapping[str, Mapping[str, Mapping[str, Any]]]:
 BARE_WORD = re.compile(r"[^\s|(),='\"]+")
 
 
-def show(value: Any) -> str:
+def format_spec_value(value: Any) -> str:
     """Return a parameter's value as it is written in a spec."""
     if value is None or isinstance(value, bool):
         return str(value).lower()

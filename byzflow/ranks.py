@@ -65,7 +65,7 @@ def build_sorting_network(
     return np.array(lines, dtype=np.uint16).reshape(-1, 3)
 
 
-def ranked(x: Tensor, low: int = 0, high: int | None = None) -> Tensor:
+def select_ranks(x: Tensor, low: int = 0, high: int | None = None) -> Tensor:
     """Return (high - low, b): the values of ranks low to high - 1 of each column. NaN counts as +inf."""
     high = len(x) if high is None else high
     if len(x) > MAX_NETWORK_ROWS or x.requires_grad:  # sort gives the derivative to a single row when values are equal
@@ -93,7 +93,7 @@ class RankMean:
 
     def __call__(self, x: Tensor) -> Tensor:
         """Return (b,) float64 for x, (n, b)."""
-        return ranked(x, self.low, self.high).to(torch.float64).mean(0)
+        return select_ranks(x, self.low, self.high).to(torch.float64).mean(0)
 
     def ranks(self, n: int) -> tuple[int, int]:
         """Return the range of ranks, first and end, that must be in their place."""
@@ -115,7 +115,7 @@ class ClampedMean(RankMean):
 
     def __call__(self, x: Tensor) -> Tensor:
         """Return (b,) float64 for x, (n, b)."""
-        inner = ranked(x, self.low, self.high).to(torch.float64)
+        inner = select_ranks(x, self.low, self.high).to(torch.float64)
         return (inner.sum(0) + self.low * inner[0] + (len(x) - self.high) * inner[-1]) / len(x)
 
     def shares(self, x: Lines) -> Values:
@@ -131,7 +131,7 @@ class NearestMean(RankMean):
 
     def __call__(self, x: Tensor) -> Tensor:
         """Return (b,) float64 for x, (n, b)."""
-        column = ranked(x).to(torch.float64)
+        column = select_ranks(x).to(torch.float64)
         pivot = column[self.low : self.high].mean(0)
         # the nearest values are neighbours in the ranked column: the window moves up while that brings it nearer
         nearer = pivot - column[: len(x) - self.count] > column[self.count :] - pivot
@@ -151,7 +151,7 @@ class NearestMean(RankMean):
 
 
 @dataclass(frozen=True)
-class Deviated(RankMean):
+class MeanPlusDeviation(RankMean):
     """The mean of each column plus `factor` times its standard deviation, with divisor n - `count`."""
 
     code: ClassVar[int] = 4
@@ -205,17 +205,17 @@ def _count_row_shares(x: Lines, ordered: Lines, low: Any, high: Any, below: int 
     return shares
 
 
-def median(n: int) -> RankMean:
+def make_median_rule(n: int) -> RankMean:
     """Return the median of n values as data: for even n the mean of the two middle ones."""
     return RankMean((n - 1) // 2, n // 2 + 1)
 
 
-def middle(x: Tensor) -> Tensor:
+def compute_median(x: Tensor) -> Tensor:
     """Return the median of each column of x, (n, b): (b,) float64."""
-    return median(len(x))(x)
+    return make_median_rule(len(x))(x)
 
 
-def weighted_middle(x: Tensor, weights: Tensor) -> Tensor:
+def compute_weighted_median(x: Tensor, weights: Tensor) -> Tensor:
     """Return the median of each column for weights (n,), or the mean of two medians: (b,) float64."""
     column, cumulative, _ = _sort_with_weights(x, weights)
     half = cumulative[-1:] / 2
@@ -224,7 +224,7 @@ def weighted_middle(x: Tensor, weights: Tensor) -> Tensor:
     return torch.cat([column.gather(0, lower), column.gather(0, upper)]).mean(0)
 
 
-def weighted_rank_mean(x: Tensor, weights: Tensor, trimmed: float) -> Tensor:
+def compute_weighted_trimmed_mean(x: Tensor, weights: Tensor, trimmed: float) -> Tensor:
     """Return the mean of each column, (b,) float64, without a weight of `trimmed` at both ends, even within a value."""
     column, cumulative, own_weight = _sort_with_weights(x, weights)
     total = float(weights.sum())

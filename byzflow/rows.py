@@ -25,7 +25,7 @@ from torch import Tensor
 from byzflow.errors import RowsError
 from byzflow.layout import Layout, Leaf, Span
 
-FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
+FLOAT_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 TILE_ELEMENTS = 1 << 17  # in float64: about the size of a second-level cache
 Lines = NDArray[np.float64]
 MAX_MAGNITUDE = 1e140  # larger float64 coordinates are clamped in combinations, so that no square overflows
@@ -80,7 +80,9 @@ class Rows(_Arranged):
             layout = Layout((leaf,), tensor.device, isinstance(rows, np.ndarray))
             return cls(tuple((row.reshape(-1),) for row in tensor), layout)
         first = rows[0]
-        if not (type(first) is Tensor and first.ndim == 1 and first.dtype in FLOATS and first.layout == torch.strided):
+        if not (
+            type(first) is Tensor and first.ndim == 1 and first.dtype in FLOAT_DTYPES and first.layout == torch.strided
+        ):
             layout = _infer_layout(first)
             return cls(tuple([_flatten_row(i, row, layout) for i, row in enumerate(rows)]), layout)
         form = (first.shape, first.dtype, first.device, first.layout)
@@ -181,13 +183,13 @@ class Mixed(_Arranged):
         """Return these coordinates of every row: (m, stop - start) float64."""
         if not self.parts:
             return self.weights.new_zeros(self.n, span.stop - span.start)
-        return combine_tile(self.weights, torch.cat([saturated(part.tile(span)) for part in self.parts]))
+        return combine_tile(self.weights, torch.cat([clamp_to_float64(part.tile(span)) for part in self.parts]))
 
     def pick(self, coordinates: Tensor) -> Tensor:
         """Return some coordinates of every row, numbered through the leaves: (m, k) float64."""
         if not self.parts:
             return self.weights.new_zeros(self.n, coordinates.numel())
-        return combine_tile(self.weights, torch.cat([saturated(part.pick(coordinates)) for part in self.parts]))
+        return combine_tile(self.weights, torch.cat([clamp_to_float64(part.pick(coordinates)) for part in self.parts]))
 
     def take(self, indices: Sequence[int]) -> Mixed:
         """Return the rows at these indices."""
@@ -276,7 +278,7 @@ class Streamed(_Arranged):
     """
 
     def __init__(self, read: Callable[[int, int], Any], n: int, d: int, dtype: torch.dtype = torch.float32) -> None:
-        if n < 1 or d < 0 or dtype not in FLOATS:
+        if n < 1 or d < 0 or dtype not in FLOAT_DTYPES:
             raise RowsError(f"streamed rows need n >= 1, d >= 0 and a floating dtype, got n={n}, d={d}, {dtype}")
         self.layout = Layout((Leaf(None, (d,), dtype, d),), torch.device("cpu"), stacked=False)
         self.n = n
@@ -287,7 +289,7 @@ class Streamed(_Arranged):
         """Return these coordinates of every row: (n, stop - start) in the layout's dtype."""
         tile = torch.as_tensor(self._read(span.start, span.stop))
         shape = (max(self._indices, default=-1) + 1, span.stop - span.start)
-        if tile.ndim != 2 or tile.shape[0] < shape[0] or tile.shape[1] != shape[1] or tile.dtype not in FLOATS:
+        if tile.ndim != 2 or tile.shape[0] < shape[0] or tile.shape[1] != shape[1] or tile.dtype not in FLOAT_DTYPES:
             raise RowsError(f"read({span.start}, {span.stop}) gave {tile.dtype} of shape {tuple(tile.shape)}")
         return tile[self._indices].to(self.layout.dtype)
 
@@ -345,7 +347,7 @@ class Ranked(_Arranged):
 AnyRows = Rows | Mixed | Shifted | Streamed | Ranked
 
 
-def saturated(tile: Tensor) -> Tensor:
+def clamp_to_float64(tile: Tensor) -> Tensor:
     """Return a tile in float64, limited so that products of its coordinates are finite."""
     return tile.clamp_(-MAX_MAGNITUDE, MAX_MAGNITUDE) if tile.dtype == torch.float64 else tile.double()
 
@@ -364,7 +366,7 @@ class _WritableView:
         return interface | {"data": (interface["data"][0], False)}
 
 
-def shared(values: np.ndarray[Any, Any]) -> Tensor:
+def view_as_tensor(values: np.ndarray[Any, Any]) -> Tensor:
     """Return an array as a tensor, in the same memory if torch can read it."""
     if not values.dtype.isnative or any(stride < 0 for stride in values.strides):
         values = values.astype(values.dtype.newbyteorder("="))
@@ -392,12 +394,12 @@ def _to_tensor(index: int, name: str | None, value: Any) -> Tensor:
     if isinstance(value, np.ndarray | np.generic):
         if value.dtype.kind != "f" or value.dtype.itemsize not in (2, 4, 8):
             raise RowsError(f"{label} is {value.dtype}: only floating-point rows can be aggregated, convert it")
-        return shared(np.asarray(value))
+        return view_as_tensor(np.asarray(value))
     if not isinstance(value, Tensor):
         raise RowsError(f"{label} is {type(value).__name__}: a row is a tensor, an array, or a list or mapping of them")
     if value.layout != torch.strided:
         raise RowsError(f"{label} is {value.layout}: only dense rows can be aggregated, call to_dense() first")
-    if value.dtype not in FLOATS:
+    if value.dtype not in FLOAT_DTYPES:
         hint = ", call .float()" if name is None else "; byzflow.aggregate also takes models with integers"
         raise RowsError(f"{label} is {value.dtype}: only floating-point rows can be aggregated{hint}")
     return value.detach()

@@ -20,11 +20,11 @@ import torch
 from torch import Tensor
 
 from byzflow.actors.conformance import check_backend as check_backend
-from byzflow.engine.extras import COMMON_EXTRAS, RowNumbers, declared, get_per_row_extras
-from byzflow.engine.passes import gram_pass
+from byzflow.engine.extras import COMMON_EXTRAS, RowNumbers, get_declared_extras, get_per_row_extras
+from byzflow.engine.passes import compute_inner_products
 from byzflow.errors import NotEnoughSenders, RowsError
 from byzflow.gram import Gram
-from byzflow.operators import METHODS, Attack, Mixing, Operator, PreAggregator, keywords
+from byzflow.operators import METHODS, Attack, Mixing, Operator, PreAggregator, get_keyword_names
 from byzflow.registry.plugins import installed
 from byzflow.registry.spec import parse
 from byzflow.rows import Rows
@@ -49,7 +49,7 @@ def make_sample_rows(
     return (1 + torch.randn(n, d, generator=generator, dtype=torch.float64) / 4).to(dtype)
 
 
-def sample_extras(operator: Operator, rows: Tensor) -> dict[str, Any]:
+def make_sample_extras(operator: Operator, rows: Tensor) -> dict[str, Any]:
     """Return a plausible value for each extra of the operator. Vectors are near the rows."""
     extras: dict[str, Any] = {}
     for k, name in enumerate(operator.vectors, start=1):
@@ -63,20 +63,24 @@ def sample_extras(operator: Operator, rows: Tensor) -> dict[str, Any]:
 
 def make_per_row_extras(operator: Operator, rows: Any) -> dict[str, Any]:
     """Return values for the per-row extras that have no default: equal entries, and empty lists."""
-    required = [keywords(type(stage), method, required_only=True) for stage in operator.parts for method in METHODS]
+    required = [
+        get_keyword_names(type(stage), method, required_only=True) for stage in operator.parts for method in METHODS
+    ]
     kinds = get_per_row_extras(operator)
     names = sorted(operator.accepts & {"losses", "fiedler"}.union(*required) & kinds.keys())
-    return {name: [] if isinstance(kinds[name], RowNumbers) else sample_losses(rows) for name in names}
+    return {name: [] if isinstance(kinds[name], RowNumbers) else make_equal_losses(rows) for name in names}
 
 
-def sample_losses(rows: Any) -> list[float]:
+def make_equal_losses(rows: Any) -> list[float]:
     """Return equal losses, one for each row, so that the result does not depend on them."""
     return [1.0] * len(rows)
 
 
-def call(operator: Operator, rows: Any, template: Tensor, **options: Any) -> Any:
+def call_with_sample_extras(operator: Operator, rows: Any, template: Tensor, **options: Any) -> Any:
     """Call the operator with sample extras that fit `template`."""
-    return operator(rows, **{**sample_extras(operator, template), **make_per_row_extras(operator, rows), **options})
+    return operator(
+        rows, **{**make_sample_extras(operator, template), **make_per_row_extras(operator, rows), **options}
+    )
 
 
 def _check_docstring_and_spec(operator: Operator) -> None:
@@ -90,7 +94,7 @@ def _check_shape_dtype_and_input(operator: Operator) -> None:
     for dtype in DTYPES:
         rows = make_sample_rows(operator, dtype=dtype)
         before = rows.clone()
-        value = call(operator, rows, rows)
+        value = call_with_sample_extras(operator, rows, rows)
         assert torch.equal(rows, before), f"{operator} modified its input"
         shape = (operator.out_rows(len(rows)), DIMENSION) if _returns_rows(operator) else (DIMENSION,)
         assert value.shape == shape, f"{operator} gave shape {tuple(value.shape)} for {tuple(rows.shape)}, not {shape}"
@@ -103,7 +107,7 @@ def _check_shape_dtype_and_input(operator: Operator) -> None:
 
 def _check_row_types(operator: Operator) -> None:
     rows = make_sample_rows(operator)
-    expected = call(operator, rows, rows)
+    expected = call_with_sample_extras(operator, rows, rows)
 
     def flatten_result(value: Any) -> Tensor:
         if isinstance(value, dict):
@@ -120,7 +124,7 @@ def _check_row_types(operator: Operator) -> None:
             return value
         return to_mapping(value) if value.ndim == 1 else [to_mapping(row) for row in value]
 
-    extras = sample_extras(operator, rows)
+    extras = make_sample_extras(operator, rows)
     kinds: dict[str, tuple[Any, dict[str, Any]]] = {
         "a list of tensors": (list(rows), extras),
         "a numpy array": (rows.numpy(), extras),
@@ -140,14 +144,14 @@ def _check_nonfinite_rows(operator: Operator) -> None:
         for value in (torch.nan, torch.inf, -torch.inf):
             bad = rows.clone()
             bad[index, 5] = value
-            result = operator.explain(bad, **sample_extras(operator, rows))
+            result = operator.explain(bad, **make_sample_extras(operator, rows))
             assert result.rejected == (index,), f"{operator}: row {index} holds {value}, rejected was {result.rejected}"
             if operator.permutation_equivariant:
                 others = torch.cat([rows[:index], rows[index + 1 :]])
-                expected = call(operator.for_rows_left((index,), len(rows)), others, rows)
+                expected = call_with_sample_extras(operator.for_rows_left((index,), len(rows)), others, rows)
                 _assert_close(result.value, expected, f"{operator} with row {index} of {value} differs from without it")
     try:
-        call(operator, torch.full_like(rows, torch.nan), rows)
+        call_with_sample_extras(operator, torch.full_like(rows, torch.nan), rows)
     except RowsError:
         return
     raise AssertionError(f"{operator} gave a result for rows that all hold NaN")
@@ -159,18 +163,18 @@ def _check_huge_rows(operator: Operator) -> None:
         for huge in (1e30, -1e30, 1e18):
             bad = rows.clone()
             bad[index] = huge
-            value = call(operator, bad, rows)
-            finite = torch.isfinite(call(operator, rows, rows))
+            value = call_with_sample_extras(operator, bad, rows)
+            finite = torch.isfinite(call_with_sample_extras(operator, rows, rows))
             assert torch.isfinite(value[finite]).all(), f"{operator} is not finite with a row of {huge} at {index}"
 
 
 def _check_min_senders(operator: Operator) -> None:
     n = operator.min_senders
     rows = make_sample_rows(operator, extra_rows=0)
-    call(operator, rows, rows)
+    call_with_sample_extras(operator, rows, rows)
     if n > 1:
         try:
-            call(operator, rows[1:], rows)
+            call_with_sample_extras(operator, rows[1:], rows)
         except NotEnoughSenders as error:
             assert str(n) in str(error), f"{operator}: the message does not name the bound {n}: {error}"
         else:
@@ -180,28 +184,28 @@ def _check_min_senders(operator: Operator) -> None:
 def _check_degenerate_rows(operator: Operator) -> None:
     rows = make_sample_rows(operator, d=1)
     for case, inputs in (("at d = 1", rows), ("on equal rows", rows[:1].expand(len(rows), 1))):
-        is_finite = torch.isfinite(call(operator, inputs, inputs)).all()
+        is_finite = torch.isfinite(call_with_sample_extras(operator, inputs, inputs)).all()
         assert is_finite or not _has_finite_result(operator), f"{operator} fails {case}"
 
 
 def _check_invariance_flags(operator: Operator) -> None:
     rows = make_sample_rows(operator)
-    value = call(operator, rows, rows)
+    value = call_with_sample_extras(operator, rows, rows)
     if operator.permutation_equivariant:
         order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(3))
-        actual = operator(rows[order], **sample_extras(operator, rows))
+        actual = operator(rows[order], **make_sample_extras(operator, rows))
         expected = value[order] if isinstance(operator, PreAggregator) and len(value) == len(rows) else value
         _assert_close(
             actual, expected, f"{operator} is flagged permutation_equivariant, but the order of the rows matters"
         )
     if operator.shift_invariant and not operator.vectors:
-        shifted = call(operator, rows + 3, rows + 3) - 3
+        shifted = call_with_sample_extras(operator, rows + 3, rows + 3) - 3
         _assert_close(shifted, value, f"{operator} is flagged shift_invariant, but a shift changes it")
 
 
 def _check_per_row_extras(operator: Operator) -> None:
     """Reverse the rows. Per-row arguments are reversed with them, and others must not depend on the order."""
-    kinds = declared(operator)
+    kinds = get_declared_extras(operator)
     if unknown := kinds.keys() - operator.accepts:
         raise AssertionError(f"{operator} declares {min(unknown)!r}, and none of its methods takes this argument")
     if not operator.permutation_equivariant or isinstance(operator, Attack):
@@ -217,10 +221,12 @@ def _check_per_row_extras(operator: Operator) -> None:
                 cases = [([0], [n - 1], [1])]
         for value, reversed_, padded in cases:
             try:
-                expected = call(operator, rows, rows, **{name: value})
-                actual = call(operator, rows.flip(0), rows, **{name: reversed_})
+                expected = call_with_sample_extras(operator, rows, rows, **{name: value})
+                actual = call_with_sample_extras(operator, rows.flip(0), rows, **{name: reversed_})
                 after = (
-                    call(operator, torch.cat([nan_row, rows]), rows, **{name: padded}) if name in kinds else expected
+                    call_with_sample_extras(operator, torch.cat([nan_row, rows]), rows, **{name: padded})
+                    if name in kinds
+                    else expected
                 )
             except Exception:  # the argument holds something else
                 continue
@@ -237,16 +243,16 @@ def _check_per_row_extras(operator: Operator) -> None:
 
 def _check_thread_safety(operator: Operator) -> None:
     inputs = [make_sample_rows(operator, extra_rows=k) for k in (2, 3, 4, 5)] * 3
-    alone = [call(operator, rows, rows) for rows in inputs]
+    alone = [call_with_sample_extras(operator, rows, rows) for rows in inputs]
     with ThreadPoolExecutor(4) as pool:
-        together = list(pool.map(lambda rows: call(operator, rows, rows), inputs))
+        together = list(pool.map(lambda rows: call_with_sample_extras(operator, rows, rows), inputs))
     for a, b in zip(alone, together, strict=True):
         assert torch.equal(a, b) or bool(torch.isnan(a).any()), f"{operator} gives other results in several threads"
 
 
 def _check_state_round_trip(operator: Operator) -> None:
     rows = make_sample_rows(operator)
-    extras = sample_extras(operator, rows)
+    extras = make_sample_extras(operator, rows)
     state = operator.explain(rows, **extras).state
     try:
         operator.explain(rows, **{**extras, **state})
@@ -263,10 +269,10 @@ def _check_stacked_weights(operator: Operator) -> None:
     far = torch.cat([rows[:-1], rows[-1:] * 1e12])
     problems = [rows, rows * 1e3, rows.flip(0), rows.round(), rows[:1].expand(len(rows), -1), far, rows.cos()]
     inner = torch.stack(
-        [gram_pass(Rows.of(problem), [])[0] for problem in problems]
+        [compute_inner_products(Rows.of(problem), [])[0] for problem in problems]
     )  # they need different numbers of steps
     last = torch.arange(len(rows)).eq(len(rows) - 1).expand(len(problems), -1)
-    entries = {name: last for name in operator.per_row if name in keywords(type(operator), "weights")}
+    entries = {name: last for name in operator.per_row if name in get_keyword_names(type(operator), "weights")}
     for infinite, extras in ((None, {}), (last, {}), (None, entries)):
         together = operator.weights(Gram(inner, len(rows), infinite=infinite), **extras)
         for k, weights in enumerate(together):
@@ -309,7 +315,7 @@ def _uses_only_own_rows(operator: Operator) -> bool:
 
 def _has_finite_result(operator: Operator) -> bool:
     rows = make_sample_rows(operator)
-    return bool(torch.isfinite(call(operator, rows, rows)).all())
+    return bool(torch.isfinite(call_with_sample_extras(operator, rows, rows)).all())
 
 
 def _assert_close(actual: Any, expected: Any, message: str) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 from docutils.nodes import Node
 from sphinx.util.docutils import SphinxDirective
 
-from byzflow.config.key_table import table
+from byzflow.config.key_table import describe_keys
 
 
 class FederationKeys(SphinxDirective):
@@ -18,7 +18,7 @@ class FederationKeys(SphinxDirective):
     def run(self) -> list[Node]:
         """One row a key."""
         lines = ["| key | meaning | type and range | default |", "|---|---|---|---|"]
-        for row in table():
+        for row in describe_keys():
             key, kind, default, meaning = (each.replace("|", "\\|") for each in row)
             lines.append(f"| `{key}` | {meaning} | {kind} | {f'`{default}`' if default else ''} |")
         return self.parse_text_to_nodes("\n".join(lines))

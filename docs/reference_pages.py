@@ -17,7 +17,7 @@ from docutils.nodes import Node
 from sphinx.util.docutils import SphinxDirective
 
 import byzflow
-from byzflow.registry.catalogue import describe
+from byzflow.registry.catalogue import describe_operator
 from byzflow.registry.plugins import installed
 
 N, F = 20, 4
@@ -54,7 +54,7 @@ EXTRAS = {
 
 def ours(kind: str | None = None) -> list[dict[str, Any]]:
     """Return the operators that come with byzflow, as plain data."""
-    found = map(describe, installed().of_kind(kind))
+    found = map(describe_operator, installed().of_kind(kind))
     return [one for one in found if one["package"] == "byzflow"]
 
 

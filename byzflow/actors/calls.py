@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 
-def called(fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def call_with_plain_errors(fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Return fn(...). Exceptions that are no plain errors, such as SystemExit, become a RuntimeError."""
     try:
         return fn(*args, **kwargs)
@@ -20,8 +20,8 @@ def called(fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         raise _to_runtime_error(error) from error
 
 
-async def awaited(awaitable: Awaitable[Any]) -> Any:
-    """Return the result of an awaitable, with errors as in `called`. A cancellation from outside stays one."""
+async def await_with_plain_errors(awaitable: Awaitable[Any]) -> Any:
+    """Return the result of an awaitable, with errors as in `call_with_plain_errors`. A cancellation from outside stays one."""
     try:
         return await awaitable
     except (Exception, GeneratorExit):  # GeneratorExit ends a coroutine that is no longer run
@@ -37,7 +37,7 @@ STILL_RUNNING = "the worker still runs the call"
 """The argument of a CancelledError after `CANCEL_WAIT_S`."""
 
 
-async def ended(future: asyncio.Future[Any]) -> None:
+async def wait_ignoring_errors(future: asyncio.Future[Any]) -> None:
     """Wait until a future has ended, for a caller that was cancelled. Its error is ignored, and not logged."""
     future.add_done_callback(lambda done: done.cancelled() or done.exception())
     await asyncio.wait([future])

@@ -44,7 +44,7 @@ def start_child(
     and the output of this one. With `messages`, the sockets keep the boundaries of messages where processes fork.
     Raises OSError, and ActorError if the process cannot start.
     """
-    if system.forks():
+    if system.can_fork():
         from byzflow.actors.template import fork
 
         return fork(main, socket.SOCK_SEQPACKET if messages else socket.SOCK_STREAM, arguments, environment)

@@ -13,9 +13,9 @@ from itertools import count
 from types import MethodType
 from typing import Any
 
-from byzflow.actors.calls import awaited, called, ended
+from byzflow.actors.calls import await_with_plain_errors, call_with_plain_errors, wait_ignoring_errors
 from byzflow.actors.mailbox import Mailbox, Message
-from byzflow.errors import ActorError, did_you_mean
+from byzflow.errors import ActorError, suggest_names
 
 MAX_QUEUED_BYTES = 1 << 31  # waiting messages of one sender: a remote worker could otherwise fill the memory here
 
@@ -63,19 +63,19 @@ class Host:
         _CURRENT_HOST.set(self)
         bound = partial(fn, *args, **(kwargs or {}))
         if inspect.iscoroutinefunction(fn):
-            yield await awaited(bound())
+            yield await await_with_plain_errors(bound())
             return
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self._thread_lock)
             result = await self._run_in_thread(bound)
             if inspect.isawaitable(result):
                 await stack.aclose()  # others continue while it waits
-                result = await awaited(result)
+                result = await await_with_plain_errors(result)
             yield result
 
     async def _run_in_thread(self, fn: Callable[[], Any]) -> Any:
         work = fn if self._around is None else partial(self._around, fn)
-        thread_future = self._executor.submit(copy_context().run, called, work)
+        thread_future = self._executor.submit(copy_context().run, call_with_plain_errors, work)
         future = asyncio.wrap_future(thread_future)
         try:
             return await asyncio.shield(future)
@@ -83,7 +83,7 @@ class Host:
             if self._closed:
                 future.cancel()  # nobody waits for it any more
             elif not thread_future.cancel():
-                await ended(future)  # a thread cannot be stopped, and must not be left running
+                await wait_ignoring_errors(future)  # a thread cannot be stopped, and must not be left running
             raise
 
     async def create(
@@ -113,7 +113,7 @@ class Host:
             raise ActorError(f"worker {self.name!r} has no object {number}: it was dropped, or the worker restarted")
         actor, methods = self._actors[number]
         if not (_is_public_method(actor, method) if methods is None else method in methods):
-            suggestion = did_you_mean(method, _list_public_methods(actor) if methods is None else methods)
+            suggestion = suggest_names(method, _list_public_methods(actor) if methods is None else methods)
             raise ActorError(f"{type(actor).__name__} has no method {method!r}; {suggestion}")
         bound: Callable[..., Any] = getattr(actor, method) if methods is None else MethodType(methods[method], actor)
         return bound

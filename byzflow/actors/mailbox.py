@@ -33,12 +33,12 @@ class Message(DeprecatedMessage):
     version: int = 0
 
 
-Fits = Callable[[Message], bool]
+MessageFilter = Callable[[Message], bool]
 STOPPED = "the run was stopped"
 MIN_VALUE_BYTES = 64
 
 
-def nbytes(value: Any) -> int:
+def estimate_nbytes(value: Any) -> int:
     """Return the approximate size of plain data, arrays and tensors in bytes. Other objects count as 64 bytes."""
     total, stack, seen = 0, [value], set[int]()
     while stack:
@@ -63,15 +63,15 @@ class Mailbox:
 
     def __init__(self, limit: int = 1024, room: int | None = None, each: bool = False) -> None:
         self.limit, self.room, self._per_sender = limit, room, each
-        self._kept: deque[tuple[Message, int]] = deque()
+        self._queued: deque[tuple[Message, int]] = deque()
         self._count: Counter[Any] = Counter()  # by sender, or all under None
         self._bytes: Counter[Any] = Counter()
-        self._waiting: list[tuple[Fits, asyncio.Future[Message]]] = []
+        self._waiting: list[tuple[MessageFilter, asyncio.Future[Message]]] = []
         self._message_taken = asyncio.Event()
         self._stopped = False
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self._queued)
 
     def put(self, message: Message) -> None:
         """Give the message to the call that has waited longest for it, or keep it. Raises MailboxFull."""
@@ -79,24 +79,24 @@ class Mailbox:
             return
         if fault := self.fault(message.sender):
             raise MailboxFull(f"{fault}: {message.type!r} is rejected; take messages, or raise the limit")
-        self._enqueue(message, self._kept.append)
+        self._enqueue(message, self._queued.append)
 
     @accept_old_arguments(message_type="type")
     async def take(
-        self, type: str | None = None, timeout: float | None = None, fits: Fits = lambda message: True
+        self, type: str | None = None, timeout: float | None = None, fits: MessageFilter = lambda message: True
     ) -> Message:
         """Wait for a message that fits, and return the oldest one. With `type` it must be of this type.
 
         Raises MessageTimeout after `timeout` seconds, and Stopped.
         """
-        self._check()
+        self._raise_if_stopped()
 
         def is_match(message: Message) -> bool:
             return type in (None, message.type) and fits(message)
 
-        for index, (message, size) in enumerate(self._kept):
+        for index, (message, size) in enumerate(self._queued):
             if is_match(message):
-                del self._kept[index]  # by index, because values may not be comparable
+                del self._queued[index]  # by index, because values may not be comparable
                 account = message.sender if self._per_sender else None
                 self._count[account] -= 1
                 self._bytes[account] -= size
@@ -129,7 +129,7 @@ class Mailbox:
             return
         if fault := self.fault(message.sender, times):
             raise MailboxFull(f"{fault}: {message.type!r} cannot be put back")
-        self._enqueue(message, self._kept.appendleft)
+        self._enqueue(message, self._queued.appendleft)
 
     def fault(self, sender: Any, times: float = 1) -> str | None:
         """Return why a message of this sender would be rejected now, or None. `times` multiplies the bounds."""
@@ -146,12 +146,12 @@ class Mailbox:
         try:
             async with asyncio.timeout(timeout):
                 while self.fault(sender):
-                    self._check()
+                    self._raise_if_stopped()
                     self._message_taken.clear()
                     await self._message_taken.wait()
         except TimeoutError:
             raise MailboxFull(f"{self.fault(sender)}; none was taken within {timeout:g} s") from None
-        self._check()
+        self._raise_if_stopped()
 
     def stop(self) -> None:
         """End all waiting and later calls by Stopped."""
@@ -161,7 +161,7 @@ class Mailbox:
             if not future.done():
                 future.set_exception(Stopped(STOPPED))
 
-    def _check(self) -> None:
+    def _raise_if_stopped(self) -> None:
         if self._stopped:
             raise Stopped(STOPPED)
 
@@ -174,7 +174,10 @@ class Mailbox:
         return False
 
     def _enqueue(self, message: Message, insert: Callable[[tuple[Message, int]], None]) -> None:
-        account, size = message.sender if self._per_sender else None, 0 if self.room is None else nbytes(message.value)
+        account, size = (
+            message.sender if self._per_sender else None,
+            0 if self.room is None else estimate_nbytes(message.value),
+        )
         insert((message, size))
         self._count[account] += 1
         self._bytes[account] += size

@@ -27,7 +27,7 @@ from byzflow.actors.remote import LinkWorker
 from byzflow.actors.rpc import Rpc
 from byzflow.actors.sessions import Sessions
 from byzflow.common import system
-from byzflow.errors import ActorError, LinkClosed, legible
+from byzflow.errors import ActorError, LinkClosed, sanitize_text
 from byzflow.transport import socket_link
 from byzflow.transport.handshake import WIRE_VERSION
 from byzflow.transport.link import REFUSED, Frame, Link
@@ -165,7 +165,7 @@ class PeerProcess:
             code = await asyncio.to_thread(self._process.wait, 1.0)
         except TimeoutError:
             return "the worker ended the connection"
-        if code == system.TOO_LARGE:
+        if code == system.OUT_OF_MEMORY_EXIT_CODE:
             return "a call took more memory than this server's limit (--memory)"
         if code == -signal.SIGALRM:
             seconds = self._peer_limits.seconds
@@ -199,7 +199,7 @@ async def _forward_frames(source: Link, target: Link) -> None:
         frame, release = await source.lease()
         try:
             if frame.kind == REFUSED:
-                raise ActorError(legible(str(frame.body), 500))
+                raise ActorError(sanitize_text(str(frame.body), 500))
             await target.send(frame)
         finally:
             release()
@@ -211,7 +211,7 @@ async def _forward_frames(source: Link, target: Link) -> None:
 def main(control: socket.socket, limits_json: str) -> None:
     """Serve the links that arrive at the server's socket."""
     peer_limits = msgspec.json.decode(limits_json, type=PeerLimits)
-    socket_link.BEAT = peer_limits.beat
+    socket_link.HEARTBEAT_INTERVAL_S = peer_limits.beat
     peer_limits.limit_memory()
     asyncio.run(_accept_links(control, peer_limits))
 

@@ -14,7 +14,7 @@ from byzflow.actors.calls import STILL_RUNNING, is_current_task_cancelled, task_
 from byzflow.actors.host import Route
 from byzflow.actors.mailbox import Message
 from byzflow.actors.schemes import resolve
-from byzflow.actors.subtask import SubTask, fan_out
+from byzflow.actors.subtask import SubTask, run_subtasks
 from byzflow.errors import ActorError, WorkerDied, WorkerGone
 
 
@@ -336,7 +336,7 @@ class ActorPool:
 
     async def run_many(self, subtasks: Iterable[SubTask], *, limit: int | None = None) -> list[Any]:
         """Return the results in order. The first failure cancels the others, and is raised once they have ended."""
-        return await fan_out(self, subtasks, limit)
+        return await run_subtasks(self, subtasks, limit)
 
     @asynccontextmanager
     async def together(self, names: Iterable[str], label: str) -> AsyncIterator[list[Worker]]:

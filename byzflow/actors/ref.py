@@ -7,7 +7,7 @@ from typing import Any, Self
 
 from byzflow.actors.backend import Backend
 from byzflow.actors.schemes import resolve
-from byzflow.errors import ActorError, did_you_mean
+from byzflow.errors import ActorError, suggest_names
 
 
 class ActorRef:
@@ -25,7 +25,7 @@ class ActorRef:
         if name.startswith("_"):  # copy and pickle look these up before the handle has any attribute
             raise AttributeError(name)
         if name not in self._methods:
-            raise AttributeError(f"{self._kind} has no method {name!r}; {did_you_mean(name, self._methods)}")
+            raise AttributeError(f"{self._kind} has no method {name!r}; {suggest_names(name, self._methods)}")
 
         async def method(*args: Any, **kwargs: Any) -> Any:
             return await self._backend.invoke(self._number, name, args, kwargs)
@@ -47,7 +47,7 @@ class ActorRef:
         await self.aclose()
 
 
-async def answers(ref: ActorRef) -> None:
+async def ping_worker(ref: ActorRef) -> None:
     """Wait until the object's worker answers. Raises WorkerDied if it has ended.
 
     A trusted worker answers at once, even while the object is busy. Elsewhere the object's own `ping` is called, if it

@@ -9,18 +9,18 @@ from itertools import count
 from typing import Any
 
 from byzflow.actors import calls
-from byzflow.actors.calls import ended
+from byzflow.actors.calls import wait_ignoring_errors
 from byzflow.errors import (
-    MESSAGE,
+    MAX_MESSAGE_CHARS,
     ActorError,
     ArgumentError,
     LinkClosed,
     WorkerDied,
     WorkerGone,
-    legible,
-    portable,
-    restored,
-    told,
+    error_from_wire,
+    error_to_wire,
+    make_error_portable,
+    sanitize_text,
 )
 from byzflow.transport.link import REFUSED, Frame, Link, Unreadable
 
@@ -118,7 +118,7 @@ class Rpc:
             async with asyncio.timeout(calls.CANCEL_WAIT_S if self.link.trusted else CANCEL_TIMEOUT_S):
                 with suppress(LinkClosed):
                     await self.link.send(Frame(CANCEL, number))
-                await ended(future)
+                await wait_ignoring_errors(future)
         except TimeoutError:
             if self.link.trusted:
                 return False
@@ -142,7 +142,9 @@ class Rpc:
                 await self.link.send(Frame(REFUSED, frame.number, reason))
             raise LinkClosed(reason)
         elif frame.kind == REFUSED:
-            raise LinkClosed(f"{self.link.peer} ended the connection: {legible(str(frame.body), MESSAGE)}")
+            raise LinkClosed(
+                f"{self.link.peer} ended the connection: {sanitize_text(str(frame.body), MAX_MESSAGE_CHARS)}"
+            )
         elif len(self._handler_tasks) >= self._limit:
             error = ActorError(f"{self._limit} requests are running, which is the limit; wait for answers")
             await self._send_answer(frame.number, error)
@@ -175,14 +177,14 @@ class Rpc:
         if number in self._handler_tasks:
             self._answering.add(number)
         if kind == ERROR:
-            body = portable(outcome) if self.link.trusted else told(outcome)
+            body = make_error_portable(outcome) if self.link.trusted else error_to_wire(outcome)
         with suppress(LinkClosed):
             try:
                 await self.link.send(Frame(kind, number, body))
             except LinkClosed:
                 raise
             except Exception as error:  # a result, or an attribute of an error, that cannot be sent
-                await self.link.send(Frame(ERROR, number, told(outcome if kind == ERROR else error)))
+                await self.link.send(Frame(ERROR, number, error_to_wire(outcome if kind == ERROR else error)))
 
     def _abort_requests(self, reason: str) -> None:
         if self._close_reason:
@@ -203,7 +205,7 @@ def _resolve_request(future: asyncio.Future[Any], answer: Frame, peer: str) -> N
     if isinstance(answer.body, Unreadable):
         error: Exception = ArgumentError(f"the worker's answer cannot be unpickled here: {answer.body.reason}")
     else:
-        error = answer.body if isinstance(answer.body, Exception) else restored(answer.body)
+        error = answer.body if isinstance(answer.body, Exception) else error_from_wire(answer.body)
     if peer:
         error.add_note(f"on {peer}")
     future.set_exception(error)

@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import Any
 
 from byzflow.actors.backend import Backend
-from byzflow.errors import ActorError, did_you_mean
+from byzflow.errors import ActorError, suggest_names
 
 # Imported when first used. Plugins add others by the hook `byzflow_backends`.
 BUILT_IN = {
@@ -37,6 +37,6 @@ def resolve(backend: str | Backend | Callable[[], Backend], **options: Any) -> B
 
     plugin_backends = installed().backends
     if scheme not in plugin_backends:
-        suggestion = did_you_mean(scheme, {*BUILT_IN, *plugin_backends})
+        suggestion = suggest_names(scheme, {*BUILT_IN, *plugin_backends})
         raise ActorError(f"no backend for {backend!r}; {suggestion}{installed().missing}")
     return plugin_backends[scheme].from_url(url, **options)

@@ -53,7 +53,7 @@ class Tasks(Pool, AbstractAsyncContextManager["Tasks"], Protocol):
 SUBTASKS_PER_WORKER = 8  # made ahead: no worker waits, and few are in memory
 
 
-async def fan_out(pool: Pool, subtasks: Iterable[SubTask], limit: int | None = None) -> list[Any]:
+async def run_subtasks(pool: Pool, subtasks: Iterable[SubTask], limit: int | None = None) -> list[Any]:
     """Run subtasks, at most `limit` (>= 1, default: 8 per worker) at the same time, and return the results in order.
 
     Subtasks are drawn from the iterable only when there is room, so there may be many. After a failure all others are

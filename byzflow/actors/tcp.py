@@ -21,8 +21,8 @@ from byzflow.actors.rpc import Rpc
 from byzflow.common import system
 from byzflow.errors import ActorError, WorkerDied, WorkerGone
 from byzflow.transport import socket_link
-from byzflow.transport.address import is_here, parse_address, resolve_keys
-from byzflow.transport.hub import DIAL_ATTEMPTS, HANDSHAKE, MIN_BACKOFF_S, Hub
+from byzflow.transport.address import is_loopback, parse_address, resolve_keys
+from byzflow.transport.hub import DIAL_ATTEMPTS, HANDSHAKE_TIMEOUT_S, MIN_BACKOFF_S, Hub
 from byzflow.transport.link import Link
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
@@ -57,7 +57,7 @@ class TcpBackend(LinkBackend):
         *,
         keys: str | Path | None = None,
         plain: bool = False,
-        timeout: float = HANDSHAKE,
+        timeout: float = HANDSHAKE_TIMEOUT_S,
         keep: float = 0.0,
         limits: Limits | None = None,
         peer: str = "",
@@ -220,14 +220,16 @@ class ActorServer(Hub):
             each=each,
             limits=limits,
         )
-        memory = system.memory() // 4 if memory is None else memory
+        memory = system.get_total_memory() // 4 if memory is None else memory
         if min(memory, call_seconds) <= 0:
             raise ActorError(f"a peer needs memory > 0 and call_seconds > 0, got {memory} and {call_seconds:g}")
         names = tuple(map(_get_importable_name, allow))
-        beat = socket_link.BEAT
+        beat = socket_link.HEARTBEAT_INTERVAL_S
         self._peer_limits = PeerLimits(names, self.limits, self.budget, memory, call_seconds, keep, each, beat)
         self._processes: dict[str, PeerProcess] = {}
-        self.ucx: Any = _load_ucx_server_class()(is_here(self.host), trusted_fabric, self._peer_limits) if ucx else None
+        self.ucx: Any = (
+            _load_ucx_server_class()(is_loopback(self.host), trusted_fabric, self._peer_limits) if ucx else None
+        )
 
     async def __aexit__(self, *exc_info: object) -> None:
         exit_tasks = [process.kill() for process in self._processes.values()]

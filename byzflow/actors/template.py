@@ -87,7 +87,7 @@ def fork(
     parent_end, child_end = socket.socketpair(socket.AF_UNIX, kind)
     status_reader, status_writer = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     # The request goes into a file, because an environment may be too long for a message.
-    with child_end, status_writer, os.fdopen(system.memory_file(), "w") as spec_file:
+    with child_end, status_writer, os.fdopen(system.create_memory_file(), "w") as spec_file:
         json.dump(request, spec_file)
         spec_file.flush()
         fds = [child_end.fileno(), status_writer.fileno(), spec_file.fileno(), 1, 2]

@@ -21,16 +21,16 @@ from byzflow.actors.calls import task_group
 from byzflow.actors.pool import ActorPool, Worker
 from byzflow.actors.tile import PackedVectors, Tile
 from byzflow.common.numerics import is_finite
-from byzflow.engine.execute import check_shards
-from byzflow.engine.extras import PerRow, declared
+from byzflow.engine.execute import check_shardable
+from byzflow.engine.extras import PerRow, get_declared_extras
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ActorError, ExtraError, RowsError, WorkerDied
 from byzflow.layout import Layout, Leaf, Span
 from byzflow.operators import Attack, Nonfinite, Operator
 from byzflow.registry.spec import parse
-from byzflow.rows import FLOATS, Rows
+from byzflow.rows import FLOAT_DTYPES, Rows
 
-DTYPES = {str(dtype).removeprefix("torch."): dtype for dtype in FLOATS}
+DTYPES = {str(dtype).removeprefix("torch."): dtype for dtype in FLOAT_DTYPES}
 _FlaggedRows = tuple[list[int], Rows]
 REPLICATED_FIELDS = ("many", "operator", "n", "weights", "distances", "rejected", "bound_exceeded", "state")
 """The parts of a result that must be equal on all tiles."""
@@ -110,7 +110,7 @@ def join_results(places: Sequence[_TileLocation], parts: Sequence[Any], layout: 
                     f"{_describe(parts[0][name])} and {_describe(part[name])}; one of them is faulty"
                 )
     first = parts[0]
-    per_row_names = declared(rule)
+    per_row_names = get_declared_extras(rule)
     state: dict[str, Any] = {
         k: PerRow(v) if k in per_row_names and isinstance(v, list) else v for k, v in first["state"].items()
     }
@@ -151,7 +151,7 @@ def _assemble_vectors(
                 continue
             if count is None and isinstance(block, Tensor) and block.ndim == 2:
                 count = len(block)
-            is_valid = isinstance(block, Tensor) and block.shape == (count, size) and block.dtype in FLOATS
+            is_valid = isinstance(block, Tensor) and block.shape == (count, size) and block.dtype in FLOAT_DTYPES
             if not is_valid or torch.promote_types(block.dtype, dtype) != dtype:
                 raise ActorError(
                     f"worker {place.worker!r} sent an invalid result: {_describe(block)}, expected {dtype} of "
@@ -395,7 +395,7 @@ async def hold(pool: ActorPool, tiles: Mapping[str, Sequence[Any]], kind: Any = 
 
 def _check_tileable(operator: Operator, n: int) -> Operator:
     """Return the operator if it can run on tiles of n rows. Raises RowsError and NotEnoughSenders."""
-    check_shards(operator)
+    check_shardable(operator)
     if not isinstance(operator, Attack):
         operator.check(n)
     return operator

@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from byzflow.engine.result import Aggregation
-from byzflow.errors import SpecError, plain_line
+from byzflow.errors import SpecError, sanitize_line
 from byzflow.gram import Floats, Gram
 from byzflow.operators import Mixing, Operator, PreAggregator, faults
 from byzflow.rows import AnyRows
@@ -151,7 +151,7 @@ def _format_percent(share: float) -> str:
 
 
 def _format_site(site: Hashable) -> str:
-    return plain_line(str(site), 60)
+    return sanitize_line(str(site), 60)
 
 
 def _format_sites(sites: Sequence[Hashable]) -> str:

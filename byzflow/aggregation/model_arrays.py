@@ -31,10 +31,10 @@ def is_floating(array: Array) -> bool:
 
 def find_statistics(*models: Mapping[Any, Array]) -> list[Any]:
     """Return the names of the statistics in models with equal keys: by name, or by order if the keys are positions."""
-    return [name for name in models[0] if is_statistic(name)] + statistics_without_names(*models)
+    return [name for name in models[0] if is_statistic(name)] + find_unnamed_statistics(*models)
 
 
-def statistics_without_names(*models: Mapping[Any, Array]) -> list[Any]:
+def find_unnamed_statistics(*models: Mapping[Any, Array]) -> list[Any]:
     """Return BatchNorm's running means and variances in models that are lists, so that their keys are positions.
 
     They are found by their order: PyTorch has a count after the two, and Keras has scale and offset before them. All
@@ -72,7 +72,7 @@ def _is_variance(vectors: Sequence[Any]) -> bool:
     return 2 * sum(votes) > len(votes)
 
 
-def tied(
+def find_tied_arrays(
     names: Iterable[str],
     others: Iterable[str],
     get_form: Callable[[str], Hashable],

@@ -26,11 +26,11 @@ from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
 from byzflow.aggregation.declared_sizes import check_sizes, weigh_by_size
-from byzflow.engine.extras import PerRow, describe_undeclared_extra, expand_state, with_votes
+from byzflow.engine.extras import PerRow, describe_undeclared_extra, expand_state, select_extras_with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.errors import NonFiniteRows, RowsError, SpecError
 from byzflow.operators import Chain, Operator
-from byzflow.registry.spec import parse_rule
+from byzflow.registry.spec import parse_aggregator
 from byzflow.rows import AnyRows, Rows, Shifted
 
 DEFAULT = "arc | caf"
@@ -45,7 +45,7 @@ MAX_DISAGREEMENT = 2.5
 """The largest f (2 + D) / n that allows progress, with D the median of |update - result|^2 / |result|^2."""
 
 
-def aggregator_for(
+def resolve_aggregator(
     aggregator: str | Operator | None = None, f: int | None = None, *, own: bool = False, preset: str | None = None
 ) -> Operator:
     """Return the aggregator of a training, with its f filled in.
@@ -68,7 +68,7 @@ def aggregator_for(
                 "fifth, rounded up; f=0 is the plain mean"
             )
         aggregator = default if f else "mean"
-    operator = _fill_f(parse_rule(aggregator, f, preset=preset), f)
+    operator = _fill_f(parse_aggregator(aggregator, f, preset=preset), f)
     if f and operator.made_for is None and operator.bounds(2 * f + 1, f, None).breakdown == 0:
         raise SpecError(f"{operator} withstands no Byzantine participant, so f={f} has no effect: take {default!r}")
     if f is not None and operator.made_for not in (None, f):
@@ -89,14 +89,14 @@ def _fill_f(operator: Operator, f: int | None) -> Operator:
     return replace(operator, **changes)
 
 
-def participants_needed(operator: Operator, f: int) -> int:
+def count_required_participants(operator: Operator, f: int) -> int:
     """Return the smallest round for which the operator is valid. An operator without its own f needs 2f + 1."""
     return operator.min_senders if operator.made_for is not None else max(operator.min_senders, 2 * f + 1)
 
 
-def votes_for_no_change(operator: Operator, f: int, usable: int, missing: int) -> int:
+def count_neutral_votes(operator: Operator, f: int, usable: int, missing: int) -> int:
     """Return the number of missing participants that vote for no change: the fewest that make the operator valid."""
-    return min(missing, max(0, participants_needed(operator, f) - usable))
+    return min(missing, max(0, count_required_participants(operator, f) - usable))
 
 
 def aggregate_round(
@@ -145,20 +145,20 @@ def aggregate_round(
         raise RowsError(f"{operator} starts from the participant's own vector, and there is none")
     while usable:
         removed = rows.n - len(usable)
-        votes = 0 if neutral == "none" else votes_for_no_change(operator, f, len(usable), missing + removed)
+        votes = 0 if neutral == "none" else count_neutral_votes(operator, f, len(usable), missing + removed)
         inputs, places = _append_votes(rows.take(usable) if removed else rows, votes, neutral), None
         try:
             request = describe_undeclared_extra(operator, extras, usable, rows.n)
             if not request or neutral == "none":
                 if request:
                     warnings.warn(request, stacklevel=2)
-                fitted = with_votes(operator, extras, usable, rows.n, votes, own=neutral == "own")
+                fitted = select_extras_with_votes(operator, extras, usable, rows.n, votes, own=neutral == "own")
             else:  # a participant could shift the numbers, so each row keeps its place
                 warnings.warn(f"{request}. Until then, these rows vote for no change", stacklevel=2)
                 places = [*usable, *sorted(set(range(rows.n)) - set(usable))]
                 order = sorted(range(rows.n), key=places.__getitem__)
                 inputs = _append_votes(rows.take(usable), removed, neutral).take(order)
-                fitted = with_votes(operator, extras, range(rows.n), rows.n)
+                fitted = select_extras_with_votes(operator, extras, range(rows.n), rows.n)
             if "sample_weights" in fitted:
                 fitted["sample_weights"] = torch.from_numpy(cap_weights(fitted["sample_weights"], f))
             result = operator.run(inputs, nonfinite="raise", audit=audit, **fitted)
@@ -253,7 +253,7 @@ def cap_weights(claims: ArrayLike, f: int) -> NDArray[np.float64]:
     return np.ones_like(weights)
 
 
-def f_of_sample(n: int, byzantine: int, sample: int, draws: int, risk: float = RISK) -> int:
+def compute_sample_f(n: int, byzantine: int, sample: int, draws: int, risk: float = RISK) -> int:
     """Return the f for rounds that draw `sample` of n participants, where `byzantine` of the n are malicious.
 
     It is the smallest b such that samples rarely hold more than b malicious participants. The probability over all
@@ -278,16 +278,16 @@ def f_of_sample(n: int, byzantine: int, sample: int, draws: int, risk: float = R
     return max(0, sample - (n - byzantine))
 
 
-def smallest_sample(make_operator: Any, n: int, byzantine: int, draws: int, risk: float = RISK) -> int | None:
+def find_min_sample_size(make_operator: Any, n: int, byzantine: int, draws: int, risk: float = RISK) -> int | None:
     """Return the smallest sample of n participants for which `make_operator(f)` is valid, or None."""
     for sample in range(1, n + 1):
-        f = f_of_sample(n, byzantine, sample, draws, risk)
-        if participants_needed(make_operator(f), f) <= sample and 2 * f < sample:
+        f = compute_sample_f(n, byzantine, sample, draws, risk)
+        if count_required_participants(make_operator(f), f) <= sample and 2 * f < sample:
             return sample
     return None
 
 
-def common_fault(reasons: Iterable[str], f: int = 0) -> str:
+def find_common_rejection(reasons: Iterable[str], f: int = 0) -> str:
     """Return the reason for which all participants but f were rejected, ignoring numbers, or "".
 
     `reasons` has one entry for each participant, "" if it was not rejected. If a first round has such a reason, the
@@ -300,19 +300,19 @@ def common_fault(reasons: Iterable[str], f: int = 0) -> str:
     return usual[-1] if len(usual) + f >= sum(map(len, kinds.values())) else ""
 
 
-class Repeats:
+class LogBackoff:
     """Decides when to report a lasting condition again: in its 1st, 2nd, 4th, 8th ... round."""
 
     def __init__(self) -> None:
         self._counts: Counter[Hashable] = Counter()
 
-    def due(self, condition: Hashable) -> bool:
+    def should_log(self, condition: Hashable) -> bool:
         """Count one more round of the condition, and return whether to report it."""
         self._counts[condition] += 1
         return self._counts[condition].bit_count() == 1
 
 
-class Disagreement:
+class DisagreementMonitor:
     """Warns once if nobody changes the model, or if clients differ too much for progress in three rounds."""
 
     def __init__(self) -> None:

@@ -23,7 +23,7 @@ from torch import Tensor
 from byzflow.common import formats
 from byzflow.common.system import sync_folder
 from byzflow.engine.extras import PerRow
-from byzflow.errors import ByzflowError, CheckpointError, NewerFormat, NotWritten, one_line
+from byzflow.errors import ByzflowError, CheckpointError, NewerFormat, NotWritten, format_error
 
 State = Mapping[str, Any]
 FORMAT = f"byzflow checkpoint {formats.CHECKPOINT}"
@@ -36,7 +36,7 @@ class ByNode(dict[Any, Any]):
     """A part of a state that holds one entry for each node."""
 
 
-def extras_for(state: State, nodes: Sequence[Hashable]) -> dict[str, Any]:
+def state_to_extras(state: State, nodes: Sequence[Hashable]) -> dict[str, Any]:
     """Return the extras of a call whose rows come from these nodes, in their order. A new node gets None."""
     return {
         name: PerRow(value.get(node) for node in nodes) if isinstance(value, ByNode) else value
@@ -44,7 +44,7 @@ def extras_for(state: State, nodes: Sequence[Hashable]) -> dict[str, Any]:
     }
 
 
-def by_node(
+def index_state_by_node(
     state: State, nodes: Sequence[Hashable], before: State, members: Collection[Hashable] | None = None
 ) -> dict[str, Any]:
     """Return the state after a call whose rows came from these nodes. Other nodes keep theirs.
@@ -72,10 +72,10 @@ def _merge_node_entries(
     return entries
 
 
-def save(path: str | Path, state: State) -> None:
+def save_state(path: str | Path, state: State) -> None:
     """Write a state to a file: tensors, arrays, numbers, strings, None, and mappings of them by name or by node.
 
-    The file that was there before is kept beside it, see `previous`.
+    The file that was there before is kept beside it, see `get_previous_path`.
 
     A crash at any moment leaves a whole file under one of the two names. The new file is written under a third name,
     and is on the disk before it is renamed. The old file moves only when the new one is in its place.
@@ -86,13 +86,13 @@ def save(path: str | Path, state: State) -> None:
     tensors: dict[str, Tensor] = {}
     tree = json.dumps(_encode_tree(state, tensors, (), set()))
     try:
-        write(path, tensors, {"format": FORMAT, "tree": tree, "sha256": digest(tensors, tree)}, keep=True)
+        write_tensors(path, tensors, {"format": FORMAT, "tree": tree, "sha256": hash_tensors(tensors, tree)}, keep=True)
     except Exception as error:
         raise NotWritten(f"no checkpoint was written to {path}: {error}; the one before it still counts") from None
 
 
-def write(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], keep: bool = False) -> None:
-    """Write a safetensors file as a whole or not at all. With `keep`, the file before it stays, see `previous`."""
+def write_tensors(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], keep: bool = False) -> None:
+    """Write a safetensors file as a whole or not at all. With `keep`, the file before it stays, see `get_previous_path`."""
     from safetensors.torch import save_file
 
     temporary = path.with_name(f".{path.name}.new")  # a fixed name: it overwrites the file of a killed process
@@ -109,34 +109,34 @@ def write(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], keep: bo
         backup = _link_backup(path) if keep else None
         temporary.replace(path)
         if backup is not None:
-            backup.replace(previous(path))
+            backup.replace(get_previous_path(path))
     finally:
         temporary.unlink(missing_ok=True)
     sync_folder(path.parent)
 
 
-def load(path: str | Path) -> dict[str, Any]:
-    """Return the mapping that `save` wrote.
+def load_state(path: str | Path) -> dict[str, Any]:
+    """Return the mapping that `save_state` wrote.
 
     If the file is missing or damaged, returns the one before it, with a warning. Raises CheckpointError with the
     reasons if neither can be read.
     """
     path = Path(path)
     try:
-        return read(path)
+        return read_state_file(path)
     except NewerFormat:
         raise
     except CheckpointError as error:
         try:
-            state = read(previous(path))
+            state = read_state_file(get_previous_path(path))
         except CheckpointError as second_error:
-            detail = f": {second_error}" if previous(path).exists() else ""
+            detail = f": {second_error}" if get_previous_path(path).exists() else ""
             raise CheckpointError(f"{error}; nor is there one before it{detail}") from None
-        warnings.warn(f"{error}; going on from the one before it, {previous(path).name}", stacklevel=2)
+        warnings.warn(f"{error}; going on from the one before it, {get_previous_path(path).name}", stacklevel=2)
         return state
 
 
-def read(path: Path) -> dict[str, Any]:
+def read_state_file(path: Path) -> dict[str, Any]:
     """Return the mapping of exactly this file. Raises CheckpointError if it is missing, damaged or of another kind."""
     from safetensors import SafetensorError, safe_open
 
@@ -147,15 +147,15 @@ def read(path: Path) -> dict[str, Any]:
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"{path} is not a checkpoint: {error}") from None
     if not meta and any(SEPARATOR in name for name in tensors):
-        with understood(path):
+        with as_checkpoint_error(path):
             return _decode_first_format(tensors)
     kind, _, number = str(meta.get("format")).rpartition(" ")
     if kind != FORMAT.rpartition(" ")[0] or not number.isdecimal() or "tree" not in meta:
         raise CheckpointError(f"{path} is not a checkpoint of byzflow: its format is {meta.get('format')!r}")
-    formats.check(path, int(number), formats.CHECKPOINT)
-    if digest(tensors, meta["tree"]) != meta.get("sha256"):
+    formats.check_version(path, int(number), formats.CHECKPOINT)
+    if hash_tensors(tensors, meta["tree"]) != meta.get("sha256"):
         raise CheckpointError(f"{path} was changed or is incomplete: its digest does not match its content")
-    with understood(path):
+    with as_checkpoint_error(path):
         state = _decode_tree(json.loads(meta["tree"]), tensors)
         if not isinstance(state, dict):
             raise TypeError(f"expected a mapping, got {type(state).__name__}")
@@ -163,22 +163,22 @@ def read(path: Path) -> dict[str, Any]:
 
 
 @contextmanager
-def understood(source: object) -> Iterator[None]:
+def as_checkpoint_error(source: object) -> Iterator[None]:
     """Raise CheckpointError for invalid values in a file. Its digest proves nothing: anybody can compute one."""
     try:
         yield
     except ByzflowError:
         raise
     except (ValueError, TypeError, LookupError, AttributeError, RuntimeError) as error:  # also RecursionError
-        raise CheckpointError(f"{source} is not a checkpoint of byzflow: {one_line(error)}") from None
+        raise CheckpointError(f"{source} is not a checkpoint of byzflow: {format_error(error)}") from None
 
 
-def exists(path: str | Path) -> bool:
+def has_checkpoint(path: str | Path) -> bool:
     """Return whether there is a checkpoint, or one before it."""
-    return Path(path).exists() or previous(Path(path)).exists()
+    return Path(path).exists() or get_previous_path(Path(path)).exists()
 
 
-def previous(path: Path) -> Path:
+def get_previous_path(path: Path) -> Path:
     """Return the path of the checkpoint before this one."""
     return path.with_name(f"{path.name}.previous")
 
@@ -255,7 +255,7 @@ def _link_backup(path: Path) -> Path | None:
     return name
 
 
-def digest(arrays: Mapping[str, Tensor], text: str = "") -> str:
+def hash_tensors(arrays: Mapping[str, Tensor], text: str = "") -> str:
     """Return the SHA-256 of a text and of the name, dtype, shape and bytes of every array, as 64 hex digits."""
     total = hashlib.sha256(text.encode())
     for name in sorted(arrays):

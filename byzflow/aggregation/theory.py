@@ -11,7 +11,7 @@ those of the next stages.
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from byzflow.bounds import Bounds, ratio
+from byzflow.bounds import Bounds, compute_min_kappa
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.operators import Attack, Operator
@@ -56,7 +56,7 @@ def theory(aggregator: str | Operator, n: int, f: int, d: int | None = None) -> 
         return Theory(str(operator), n, f, False, None, None, None, None, str(error), "")
     majority = 2 * f < n
     bounds = operator.bounds(n, f, d) if majority else Bounds(note="no rule bears a majority of Byzantine rows")
-    lower = ratio(n, f) if majority else None
+    lower = compute_min_kappa(n, f) if majority else None
     upper = bounds.kappa
     if upper is None and bounds.lam is not None:  # the squared diameter is at most 2 |S| variances
         upper = 2 * (n - f) * bounds.lam**2

@@ -18,7 +18,7 @@ import click
 
 from byzflow import __version__
 from byzflow.cli.deprecated import refuse_removed_command
-from byzflow.errors import BrokenPlugin, ByzflowError, did_you_mean, one_line, plain_line
+from byzflow.errors import BrokenPlugin, ByzflowError, format_error, sanitize_line, suggest_names
 
 EXIT_RETRY = 75
 """The exit code of a run that ended early, and goes on when it is started again: EX_TEMPFAIL of sysexits.h."""
@@ -35,7 +35,7 @@ class _OneLineError(click.ClickException):
     exit_code = 2
 
     def show(self, file: IO[Any] | None = None) -> None:
-        click.echo(plain_line(self.message), file=file, err=True)  # it may quote a file or a peer
+        click.echo(sanitize_line(self.message), file=file, err=True)  # it may quote a file or a peer
 
 
 @contextmanager
@@ -102,7 +102,7 @@ class Commands(click.Group):
         except (Exception, SystemExit) as error:
             package = point.dist.name if point.dist else point.value
             raise click.UsageError(
-                f"command {cmd_name!r} of package {package} does not import: {one_line(error)}"
+                f"command {cmd_name!r} of package {package} does not import: {format_error(error)}"
             ) from error
         return command if isinstance(command, click.Command) else None
 
@@ -110,7 +110,7 @@ class Commands(click.Group):
         """Find the command as click does, and suggest a name for an unknown one."""
         refuse_removed_command(args)
         if args and not args[0].startswith("-") and args[0] not in self.find_entry_points():
-            ctx.fail(f"no such command {args[0]!r}; {did_you_mean(args[0], self.find_entry_points())}")
+            ctx.fail(f"no such command {args[0]!r}; {suggest_names(args[0], self.find_entry_points())}")
         return super().resolve_command(ctx, args)
 
     def make_context(self, *args: Any, **kwargs: Any) -> click.Context:

@@ -34,11 +34,11 @@ def command(
     from byzflow.config import config
     from byzflow.config.data import describe_data
     from byzflow.config.description_file import format_description, load_description
-    from byzflow.config.typed_file import at
+    from byzflow.config.typed_file import prefix_errors
 
     settings = config.load(file, overrides, note=lambda text: click.echo(f"byzflow: {text}", err=True))
     edited = load_description(output, complete=False) if update and output is not None else None
-    with at(file):
+    with prefix_errors(file):
         description = describe_data(settings, data or (settings.data.name,), edited)
     if output is not None:
         try:

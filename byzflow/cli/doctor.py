@@ -52,7 +52,7 @@ def command(as_json: bool, connect: str | None, keys: str | None) -> None:
 
     if keys is not None and connect is None:
         raise ActorError("--keys is for --connect: give the URL of an actor server too, such as tcp://host:7000")
-    results = run_all_checks() if connect is None else [connection(connect, keys)]
+    results = run_all_checks() if connect is None else [check_connection(connect, keys)]
     broken = any(result.state == "broken" for result in results)
     if as_json:
         rows = [{"name": r.name, "state": r.state, "detail": r.detail} for r in results]
@@ -83,14 +83,14 @@ def run_all_checks() -> list[_Check]:
     ]
 
 
-def connection(url: str, keys: str | None) -> _Check:
+def check_connection(url: str, keys: str | None) -> _Check:
     """Check the connection to an actor server: reachable, trusted, with a version and a clock that fit, and how fast.
 
     Raises ActorError for an address of another kind, and for keys that cannot be used.
     """
 
     from byzflow.actors.schemes import resolve
-    from byzflow.transport.handshake import SKEW
+    from byzflow.transport.handshake import MAX_CLOCK_SKEW_S
 
     if not url.startswith(("tcp://", "ucx://")):
         raise ActorError(f"invalid address of an actor server, {url!r}: write tcp://host:7000")
@@ -102,7 +102,7 @@ def connection(url: str, keys: str | None) -> _Check:
             start = time.perf_counter()
             await worker.drop(0)  # the cheapest request that gets an answer
             seconds = time.perf_counter() - start
-            if abs(ahead := getattr(worker, "ahead", 0.0)) > SKEW:
+            if abs(ahead := getattr(worker, "ahead", 0.0)) > MAX_CLOCK_SKEW_S:
                 raise ActorError(
                     f"{url} answers, but its clock is {abs(ahead):.0f} s {'ahead' if ahead > 0 else 'behind'}: "
                     "let both machines set their clocks by the network (NTP); certificates are valid by the clock"
@@ -188,11 +188,11 @@ def _probe_aggregation() -> str:
 
 
 def _probe_kernels() -> str:
-    from byzflow.engine.kernels import CHOICE, active, library
+    from byzflow.engine.kernels import KERNELS_ENV_VAR, describe_kernels, load_library
 
-    if library() is None and os.environ.get(CHOICE) != "torch":
+    if load_library() is None and os.environ.get(KERNELS_ENV_VAR) != "torch":
         raise _Absent("not compiled, so aggregation is several times slower: install gcc or clang, then byzflow again")
-    return active()
+    return describe_kernels()
 
 
 def _probe_gpu() -> str:
@@ -202,15 +202,15 @@ def _probe_gpu() -> str:
 
 
 def _probe_processors() -> str:
-    from byzflow.common.system import processors
+    from byzflow.common.system import count_processors
 
-    return f"{processors()} of {os.cpu_count()} for this process"
+    return f"{count_processors()} of {os.cpu_count()} for this process"
 
 
 def _probe_worker() -> str:
 
     from byzflow.actors.process import ProcessBackend
-    from byzflow.common.system import forks
+    from byzflow.common.system import can_fork
 
     async def call_worker() -> None:
         worker = ProcessBackend()
@@ -222,7 +222,7 @@ def _probe_worker() -> str:
 
     start = time.perf_counter()
     asyncio.run(call_worker())
-    others = "others start faster" if forks() else "so does each other one"
+    others = "others start faster" if can_fork() else "so does each other one"
     return f"a process answers after {time.perf_counter() - start:.1f} s; {others}"
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from byzflow.common.json_text import json_text
-from byzflow.errors import ByzflowError, plain_line
+from byzflow.errors import ByzflowError, sanitize_line
 
 
 @click.group(name="ledger")
@@ -19,7 +19,7 @@ def command() -> None:
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
 @click.option("--inputs", type=click.Path(path_type=Path), help="Folder of the stored arrays. [default: DIR/inputs]")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def check(folder: Path, inputs: Path | None, as_json: bool) -> None:
+def check_ledgers(folder: Path, inputs: Path | None, as_json: bool) -> None:
     """Compute every output in DIR/*.jsonl again, and compare the bits. The exit code is 1 if something differs."""
     from byzflow import ledger
 
@@ -38,9 +38,9 @@ def check(folder: Path, inputs: Path | None, as_json: bool) -> None:
     else:
         for fault in faults:
             location = f"node {fault.node}, round {'?' if fault.round is None else fault.round}"
-            click.echo(plain_line(f"{location}: {fault.what}"))  # the file may come from somebody else
+            click.echo(sanitize_line(f"{location}: {fault.what}"))  # the file may come from somebody else
         if not faults:
-            count = sum(1 for file in files for _ in ledger.entries(file))
+            count = sum(1 for file in files for _ in ledger.read_entries(file))
             verdict = "every output is what its operator makes of its inputs" if count else "nothing was recorded yet"
             click.echo(f"{len(files)} ledgers, {count} rounds: {verdict}")
     if faults:

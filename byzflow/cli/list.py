@@ -24,7 +24,7 @@ def command(kind: str | None, as_json: bool) -> None:
     from rich.console import Console
     from rich.table import Table
 
-    from byzflow.registry.catalogue import describe
+    from byzflow.registry.catalogue import describe_operator
     from byzflow.registry.plugins import KINDS, installed
 
     plurals = {f"{singular}s": singular for singular in KINDS}
@@ -33,7 +33,7 @@ def command(kind: str | None, as_json: bool) -> None:
         kind = plurals.get(kind, kind)
         if kind not in KINDS:
             raise UnknownOperator(kind, (*plurals, "keys"), "kind")
-    operators = [describe(entry) for entry in installed().of_kind(kind)]
+    operators = [describe_operator(entry) for entry in installed().of_kind(kind)]
     if as_json:
         click.echo(json.dumps(operators, indent=2))
         return
@@ -63,15 +63,15 @@ def _print_keys(as_json: bool) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from byzflow.config.key_table import table
+    from byzflow.config.key_table import describe_keys
 
     columns = ("key", "type and range", "default", "meaning")
     if as_json:
-        click.echo(json.dumps([dict(zip(columns, row, strict=True)) for row in table()], indent=2))
+        click.echo(json.dumps([dict(zip(columns, row, strict=True)) for row in describe_keys()], indent=2))
         return
     keys = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 2, 0, 0))
     keys.add_column("key", style="cyan", no_wrap=True)
     keys.add_column("type and meaning")
-    for key, kind, _, meaning in table():
+    for key, kind, _, meaning in describe_keys():
         keys.add_row(key, Text.assemble((kind, "dim"), "\n", meaning))
     Console(highlight=False).print(keys)

@@ -29,7 +29,7 @@ def command() -> None:
     """Write a new Flower app, plugin or sweep to start from."""
 
 
-def module_of(name: str, project_kind: str) -> str:
+def derive_module_name(name: str, project_kind: str) -> str:
     """Return the Python module for a project name such as my-app, or raise ByzflowError if the name cannot be used."""
     if not re.fullmatch(r"[A-Za-z][A-Za-z0-9]*([-_][A-Za-z0-9]+)*", name) or len(name) > 60:
         raise ByzflowError(
@@ -42,7 +42,7 @@ def module_of(name: str, project_kind: str) -> str:
     return module
 
 
-def copy(template: Traversable, folder: Path, replacements: Mapping[str, str]) -> list[Path]:
+def copy_template(template: Traversable, folder: Path, replacements: Mapping[str, str]) -> list[Path]:
     """Copy a template into a new folder, with other names in its files and paths, and return the files."""
     try:
         folder.mkdir()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from byzflow.cli.new import copy, module_of
+from byzflow.cli.new import copy_template, derive_module_name
 from byzflow.errors import ByzflowError, UnknownOperator
 
 
@@ -15,7 +15,7 @@ from byzflow.errors import ByzflowError, UnknownOperator
 @click.argument("name")
 def command(name: str) -> None:
     """Write a plugin into the new folder NAME: an aggregator, its tests, a comparison, and its metadata."""
-    module = module_of(name, "a plugin")
+    module = derive_module_name(name, "a plugin")
     written = write_plugin(name, Path())
     click.echo(
         f"Wrote {len(written)} files to {name}/. Install the plugin, test it, and compare it with the default:\n\n"
@@ -35,7 +35,7 @@ def write_plugin(name: str, parent: Path) -> list[Path]:
     """
     from byzflow.registry.plugins import installed
 
-    module = module_of(name, "a plugin")
+    module = derive_module_name(name, "a plugin")
     try:
         package = installed().find(module).package
     except UnknownOperator:
@@ -47,4 +47,4 @@ def write_plugin(name: str, parent: Path) -> list[Path]:
         "byzflow_midpoint": module,
         "Midpoint": "".join(word.capitalize() for word in module.split("_")),
     }
-    return copy(files("byzflow") / "cli" / "templates" / "plugin", parent / name, names)
+    return copy_template(files("byzflow") / "cli" / "templates" / "plugin", parent / name, names)

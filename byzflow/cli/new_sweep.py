@@ -16,7 +16,7 @@ def command(file: Path, preset: str) -> None:
     """Write the text of a preset to FILE, such as mine.toml, to be changed."""
     from byzflow.experiments import plan
 
-    text = plan.preset(preset)
+    text = plan.read_preset(preset)
     if file.suffix != ".toml":
         raise ByzflowError(f"{file}: the name must end in .toml, such as mine.toml")
     try:

@@ -15,9 +15,9 @@ import click
 
 from byzflow.cli import EXIT_INTERRUPTED, EXIT_RETRY
 from byzflow.cli.deprecated import find_old_node_command
-from byzflow.cli.node_log import RoundLogFilter, node_log
+from byzflow.cli.node_log import RoundLogFilter, open_node_log
 from byzflow.common.json_text import json_text
-from byzflow.common.metric_names import without_recalls
+from byzflow.common.metric_names import drop_recalls
 from byzflow.errors import CheckpointError, CutShort
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def command(
     file: str, id: str, overrides: tuple[str, ...], resume: bool, keys: Path | None, plain: bool, as_json: bool
 ) -> None:
     """Run one node of the federation that FILE describes. `byzflow run` runs the same file in one process."""
-    with node_log(id, err=as_json) as log:
+    with open_node_log(id, err=as_json) as log:
         run_node(file, id, (*overrides, *(["federation.resume=true"] if resume else [])), keys, plain, as_json, log)
 
 
@@ -76,15 +76,15 @@ def run_node(
 ) -> None:
     from byzflow.config import config, schemas
     from byzflow.config.deployment import deploy
-    from byzflow.config.typed_file import at
+    from byzflow.config.typed_file import prefix_errors
     from byzflow.federation import monitors
     from byzflow.federation.processes.description_agreement import Agreement
-    from byzflow.federation.processes.process_roles import process_of
+    from byzflow.federation.processes.process_roles import make_process
     from byzflow.federation.round_report import RoundFile
 
     run_config = config.load(file, overrides, note=log.warning)
-    with at(str(file)):
-        deployment = deploy(run_config, schemas.graph(run_config))
+    with prefix_errors(str(file)):
+        deployment = deploy(run_config, schemas.resolve_topology(run_config))
     round_filter = RoundLogFilter(deployment.total)
 
     def log_round(report: Any) -> None:
@@ -102,25 +102,25 @@ def run_node(
     with ExitStack() as stack:
 
         def open_sinks() -> None:  # only once the node listens: else the file may belong to a running process
-            if (path := process.file_of(run_config.metrics.file)) is not None:
+            if (path := process.resolve_own_path(run_config.metrics.file)) is not None:
                 rounds = RoundFile(path, done=process.done, extend=True)
                 process.sinks = (*process.sinks, stack.enter_context(closing(rounds)))
-            if run_config.metrics.monitors and process.keeps_figures:
-                settings = dict(config.flat(run_config.as_dict()))
+            if run_config.metrics.monitors and process.writes_metrics:
+                settings = dict(config.flatten_keys(run_config.as_dict()))
                 live_monitors = monitors.Monitors(run_config.metrics.monitors, settings, process.done)
                 process.sinks = (*process.sinks, stack.enter_context(live_monitors))
 
         if run_config.metrics.file is not None:
-            with at("metrics.file"):
+            with prefix_errors("metrics.file"):
                 RoundFile.check(run_config.metrics.file)
-        with at("metrics.monitors"):
-            monitors.check(run_config.metrics.monitors)
+        with prefix_errors("metrics.monitors"):
+            monitors.check_monitors(run_config.metrics.monitors)
         node = int(id) if id.isdecimal() else id
         callbacks: dict[str, Any] = {"say": log.info, "warn": log.warning, "sinks": [log_round], "on_open": open_sinks}
-        process = process_of(deployment, node, keys=keys, plain=plain, **callbacks)
+        process = make_process(deployment, node, keys=keys, plain=plain, **callbacks)
         try:
             if isinstance(process, Agreement):
-                process = asyncio.run(_run_until_sigterm(process, process.successor()))
+                process = asyncio.run(_run_until_sigterm(process, process.make_successor()))
             outcome = asyncio.run(_run_until_sigterm(process, process.run()))
         except KeyboardInterrupt:
             log.info("stopped by the keyboard")
@@ -132,5 +132,5 @@ def run_node(
         result = {"end": True, "rounds": outcome.rounds, "digest": outcome.digest, "metrics": outcome.metrics}
         click.echo(json_text(result))
     else:
-        numbers = "".join(f", {name} {value:.4f}" for name, value in without_recalls(outcome.metrics).items())
+        numbers = "".join(f", {name} {value:.4f}" for name, value in drop_recalls(outcome.metrics).items())
         log.info("done after %d rounds%s; model %s", outcome.rounds, numbers, outcome.digest[:12])

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from byzflow.errors import plain_line
+from byzflow.errors import sanitize_line
 
 if TYPE_CHECKING:
     from byzflow.federation.round_report import RoundReport
@@ -28,11 +28,11 @@ class _NodeLogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         record.level, record.node = LEVEL_NAMES.get(record.levelno, record.levelname.lower()), self.id
-        click.echo(plain_line(self.format(record)), err=self.err)  # it may quote a file or a peer
+        click.echo(sanitize_line(self.format(record)), err=self.err)  # it may quote a file or a peer
 
 
 @contextmanager
-def node_log(id: str, err: bool) -> Iterator[logging.Logger]:
+def open_node_log(id: str, err: bool) -> Iterator[logging.Logger]:
     """Print all that byzflow logs, warnings included, as lines of this node; on standard error if `err` is set."""
     package_log, node_logger = logging.getLogger("byzflow"), logging.getLogger("byzflow.node")
     handler = _NodeLogHandler(id, err)

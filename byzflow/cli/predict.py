@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from byzflow.common.json_text import json_text
-from byzflow.errors import ModelError, one_line, plain_line
+from byzflow.errors import ModelError, format_error, sanitize_line
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -46,13 +46,13 @@ def command(
     if output is not None and output.exists() and any(output.samefile(path) for path in (data, model_file)):
         raise click.UsageError(f"--output would overwrite {output}: take another name")
 
-    from byzflow.federation.result_text import format_metrics, recall_lines
-    from byzflow.learning.data_files import naming
+    from byzflow.federation.result_text import format_metrics, format_recalls
+    from byzflow.learning.data_files import prefix_errors_with_path
     from byzflow.learning.trained_model import load_model
 
     model = load_model(model_file, None if maker is None else _make_module(maker))
     samples = model.read(data, header, decimal or "")
-    with naming(data):
+    with prefix_errors_with_path(data):
         scores = model.compute_scores(samples)
         count, metrics = _compute_metrics(model, samples, scores)
     columns = _make_columns(model, samples, scores)
@@ -69,7 +69,7 @@ def command(
         except OSError as error:
             raise click.UsageError(f"{output} cannot be written: {error.strerror}") from None
     if metrics and not as_json:
-        for line in (f"{count:,} samples with labels: {format_metrics(metrics)}", *recall_lines(metrics)):
+        for line in (f"{count:,} samples with labels: {format_metrics(metrics)}", *format_recalls(metrics)):
             click.echo(f"byzflow: {line}", err=True)
 
 
@@ -82,7 +82,7 @@ def _make_module(reference: str) -> Any:
     try:
         module = maker()
     except Exception as error:
-        raise ModelError(f"--model: {reference} gives no model: {one_line(error)}") from error
+        raise ModelError(f"--model: {reference} gives no model: {format_error(error)}") from error
     if not isinstance(module, nn.Module):
         raise ModelError(f"--model: {reference} must return an nn.Module, got {type(module).__name__}")
     return module
@@ -104,19 +104,21 @@ def _compute_metrics(model: TrainedModel, samples: Samples, scores: Tensor) -> t
 
     from byzflow.learning.description.encoding import encode_labels
     from byzflow.learning.description.schema import join_words
-    from byzflow.learning.metrics import measure
+    from byzflow.learning.metrics import compute_metrics
     from byzflow.learning.task import Task
 
     if samples.labels is None:
         return 0, {}
     labels, usable, unknown = encode_labels(model.description.label, samples.labels)
     if unknown:
-        click.echo(plain_line(f"byzflow: the metrics leave out the unknown classes {join_words(unknown)}"), err=True)
+        click.echo(sanitize_line(f"byzflow: the metrics leave out the unknown classes {join_words(unknown)}"), err=True)
     if not usable.any():
         return 0, {}
     target = model.description.target_scale
     task = Task(model.classes) if target is None else Task(regression=True, scale=target[1])
-    return int(usable.sum()), measure([(scores[torch.from_numpy(usable)], torch.from_numpy(labels[usable]))], task)
+    return int(usable.sum()), compute_metrics(
+        [(scores[torch.from_numpy(usable)], torch.from_numpy(labels[usable]))], task
+    )
 
 
 def _format_csv(columns: dict[str, list[Any]]) -> str:

@@ -44,10 +44,10 @@ def command(
     """
 
     from byzflow.experiments import report
-    from byzflow.experiments.figure import figure
-    from byzflow.experiments.page import folded_maps, page, repeat
-    from byzflow.experiments.plan import read
-    from byzflow.experiments.run_page import run_page
+    from byzflow.experiments.figure import render_figure
+    from byzflow.experiments.page import render_folded_maps, render_repeat_section, render_sweep_page
+    from byzflow.experiments.plan import read_plan
+    from byzflow.experiments.run_page import render_run_page
     from byzflow.experiments.store import Result, Store
 
     if curves and kind not in ("pdf", "svg"):
@@ -59,46 +59,52 @@ def command(
             raise click.UsageError(
                 "the page of one run takes no PARTS, --set, --rows, --columns, --metric or --best: leave them out"
             )
-        click.echo(run_page(file), nl=False)
+        click.echo(render_run_page(file), nl=False)
         return
     if kind == "pdf" and sys.stdout.isatty():
         raise ByzflowError(f"--format pdf: a terminal shows no PDF: add `> {Path(file).stem}.pdf`")
-    plan = read(file, overrides)
+    plan = read_plan(file, overrides)
     results: dict[str, Result] = {}
     versions: set[str] = set()
-    for path in parts or filter(Path.exists, [report.database(file)]):
+    for path in parts or filter(Path.exists, [report.get_database_path(file)]):
         with Store(path, lambda text: click.echo(f"byzflow: {text}", err=True)) as store:
-            results |= store.results()
-            versions |= store.versions()
+            results |= store.read_results()
+            versions |= store.read_versions()
             store.name(plan.runs)
-    plan = plan.as_stored(results)
-    done = [result for run in plan.runs if (result := run.found_in(results)) is not None]
+    plan = plan.match_stored_runs(results)
+    done = [result for run in plan.runs if (result := run.find_entry(results)) is not None]
     if not done:
         raise ByzflowError(f"no run of {file} is done: run `byzflow sweep {file}` first")
-    tables = report.tables(plan, results, rows, columns, best=best, metrics=metrics, imbalance=kind in ("md", "html"))
+    tables = report.build_tables(
+        plan, results, rows, columns, best=best, metrics=metrics, imbalance=kind in ("md", "html")
+    )
     for metric in dict.fromkeys(t.metric for t in tables if t.metric not in (report.METRIC, report.SUCCESS)):
         stored = [{name for _, name, _ in result.metrics} for result in done if not result.error]
         if lacking := sum(not names & {metric, "balanced_accuracy", "rmse"} for names in stored):
             click.echo(f"byzflow: {lacking} runs lack {metric}; {report.EARLIER_RUNS}", err=True)
     if kind == "html":
         release = " and ".join(sorted(versions))
-        text = f"{report.reading(plan, tables, best=best)} {len(done)} of {len(plan.runs)} runs, byzflow {release}."
+        text = (
+            f"{report.format_caption(plan, tables, best=best)} {len(done)} of {len(plan.runs)} runs, byzflow {release}."
+        )
         failed = sorted({result.error for result in done if result.error})
         words = ["byzflow", "sweep", Path(file).name, *(word for override in overrides for word in ("--set", override))]
-        appendix = repeat(words)
-        if not metrics and (names := report.further_metrics(plan, results, tables)):
-            further = report.tables(plan, results, rows, columns, metrics=names)
-            appendix = folded_maps(report.reading(plan, further), further) + appendix
-        click.echo(page(plan.name, text, tables, failed, report.value_range(tables), appendix), nl=False)
+        appendix = render_repeat_section(words)
+        if not metrics and (names := report.list_further_metrics(plan, results, tables)):
+            further = report.build_tables(plan, results, rows, columns, metrics=names)
+            appendix = render_folded_maps(report.format_caption(plan, further), further) + appendix
+        click.echo(
+            render_sweep_page(plan.name, text, tables, failed, report.compute_value_range(tables), appendix), nl=False
+        )
         return
     if kind in ("pdf", "svg"):
-        click.echo(figure(tables, kind, curves=curves), nl=False)
+        click.echo(render_figure(tables, kind, curves=curves), nl=False)
     else:
         formatters = {
-            "md": lambda: report.markdown(plan, tables, best=best),
-            "tex": lambda: report.latex(plan, tables, best=best),
-            "csv": lambda: report.as_csv(plan, tables),
-            "json": lambda: report.as_json(plan, tables),
+            "md": lambda: report.format_markdown(plan, tables, best=best),
+            "tex": lambda: report.format_latex(plan, tables, best=best),
+            "csv": lambda: report.format_csv(plan, tables),
+            "json": lambda: report.format_json(plan, tables),
         }
         click.echo(formatters[kind]())
     if len(done) < len(plan.runs):

@@ -12,7 +12,7 @@ import click
 
 from byzflow.cli import EXIT_INTERRUPTED, EXIT_RETRY
 from byzflow.common.json_text import json_text
-from byzflow.errors import CutShort, InvalidRun, NotWritten, plain_line
+from byzflow.errors import CutShort, InvalidRun, NotWritten, sanitize_line
 
 if TYPE_CHECKING:
     from byzflow.cli.run_summary import Summary
@@ -33,7 +33,7 @@ def command(file: str, overrides: tuple[str, ...], as_json: bool, each_round: bo
     The exit code is 1 if an attack or a node failed, or if a round took no step: such a run proves nothing.
     """
     from byzflow.config import config, schemas
-    from byzflow.config.typed_file import at
+    from byzflow.config.typed_file import prefix_errors
     from byzflow.federation import monitors
     from byzflow.federation.federation import Federation
     from byzflow.federation.round_report import RoundFile
@@ -41,14 +41,14 @@ def command(file: str, overrides: tuple[str, ...], as_json: bool, each_round: bo
     if resume:
         overrides = (*overrides, "federation.resume=true")
     settings = config.load(file, overrides, note=lambda text: click.echo(f"byzflow: {text}", err=True))
-    with at(file):
+    with prefix_errors(file):
         schema = schemas.find_schema(settings)
         built = schema(settings) if schema.make in schemas.BUILT_IN or not check else None
         if settings.metrics.file is not None:
-            with at("metrics.file"):
+            with prefix_errors("metrics.file"):
                 RoundFile.check(settings.metrics.file)
-        with at("metrics.monitors"):
-            monitors.check(settings.metrics.monitors)
+        with prefix_errors("metrics.monitors"):
+            monitors.check_monitors(settings.metrics.monitors)
     if check:
         click.echo(json_text(settings.as_dict()) if as_json else _describe_run(settings))
         return
@@ -73,21 +73,21 @@ def _run_federation(federation: Federation, config: Config, as_json: bool, each_
         raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
     except CutShort as error:
         advice = "" if config.federation.checkpoint is None else "; --resume goes on"
-        click.echo(f"byzflow: {plain_line(str(error))}{advice}", err=True)
+        click.echo(f"byzflow: {sanitize_line(str(error))}{advice}", err=True)
         raise click.exceptions.Exit(EXIT_RETRY) from None
     except NotWritten as error:  # all rounds are done, so their result is shown
-        click.echo(f"byzflow: {plain_line(str(error))}", err=True)
+        click.echo(f"byzflow: {sanitize_line(str(error))}", err=True)
         _print_result(_summarize_federation(federation), as_json)
         raise click.exceptions.Exit(1) from None
     return _summarize_federation(federation)
 
 
 def _summarize_federation(federation: Federation) -> Summary:
-    from byzflow.cli.run_summary import summary
+    from byzflow.cli.run_summary import summarize_run
 
     byzantine = [member.id for member in federation.members.values() if member.byzantine]
     rounds = federation.state.run.rounds
-    return summary(federation.history, byzantine, rounds.sizes or rounds.weights)
+    return summarize_run(federation.history, byzantine, rounds.sizes or rounds.weights)
 
 
 async def _train_and_show(
@@ -97,9 +97,9 @@ async def _train_and_show(
 
     from rich.live import Live
 
-    from byzflow.cli.run_view import live_view
-    from byzflow.config.build import rounds
-    from byzflow.config.config import collect_non_defaults, flat
+    from byzflow.cli.run_view import render_live_view
+    from byzflow.config.build import run_rounds
+    from byzflow.config.config import collect_non_defaults, flatten_keys
     from byzflow.federation.monitors import Monitors
     from byzflow.federation.round_report import RoundFile
 
@@ -119,7 +119,7 @@ async def _train_and_show(
                 sink = stack.enter_context(closing(file))
                 federation.sinks = (*federation.sinks, sink)
             if config.metrics.monitors:
-                settings = dict(flat(config.as_dict()))
+                settings = dict(flatten_keys(config.as_dict()))
                 monitors_sink = stack.enter_context(Monitors(config.metrics.monitors, settings, rounds_done))
                 federation.sinks = (*federation.sinks, monitors_sink)
             if live is not None:
@@ -127,9 +127,9 @@ async def _train_and_show(
             stop = asyncio.Event()
             with suppress(RuntimeError):  # on Windows, and in a thread
                 asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-            async for report in rounds(federation, config):
+            async for report in run_rounds(federation, config):
                 if live is not None:
-                    live.update(live_view(federation, config.federation.rounds, title), refresh=True)
+                    live.update(render_live_view(federation, config.federation.rounds, title), refresh=True)
                 elif as_json and each_round:
                     click.echo(json_text(report.as_dict()))
                 elif not as_json:
@@ -147,11 +147,11 @@ async def _train_and_show(
 
 def _print_result(result: Any, as_json: bool) -> None:
     """Print the result of a run: a summary, or the value that a third party's schema returned."""
-    from byzflow.cli.run_summary import Summary, summary
+    from byzflow.cli.run_summary import Summary, summarize_run
     from byzflow.federation.round_report import History
 
     if isinstance(result, History):
-        result = summary(result)
+        result = summarize_run(result)
     if as_json:
         click.echo(json_text(result.as_dict() if isinstance(result, Summary) else {"result": _make_jsonable(result)}))
     elif isinstance(result, Summary):
@@ -186,7 +186,7 @@ def _describe_run(config: Config) -> str:
 
     schema, graph = schemas.find_schema(config), config.federation.topology or "star"
     if schema.make in schemas.BUILT_IN:
-        plan = graph = schemas.graph(config)
+        plan = graph = schemas.resolve_topology(config)
     else:
         plan = f"{schema.name} over {graph}"
     resolved = Resolved(config, graph)

@@ -9,11 +9,17 @@ from functools import partial
 from statistics import fmean
 from typing import Any
 
-from byzflow.common.metric_names import merit, without_recalls
+from byzflow.common.metric_names import compute_sort_key, drop_recalls
 from byzflow.common.name_lists import join_names
 from byzflow.federation.network.messages import NodeId
-from byzflow.federation.result_text import mean_weights, recall_lines, regression_hints, site_results, site_table
-from byzflow.federation.round_report import NAMES, History, in_order
+from byzflow.federation.result_text import (
+    compute_mean_weights,
+    format_recalls,
+    format_site_table,
+    get_site_results,
+    list_regression_hints,
+)
+from byzflow.federation.round_report import MAX_NAMED_NODES, History, node_sort_key
 from byzflow.federation.site_metrics import WeightTracker
 
 
@@ -52,38 +58,38 @@ class Summary:
         return asdict(self)
 
     def lines(self) -> list[str]:
-        final = ", ".join(f"{name} {value:.4g}" for name, value in without_recalls(self.metrics).items())
+        final = ", ".join(f"{name} {value:.4g}" for name, value in drop_recalls(self.metrics).items())
         final = final or "no node evaluated"
-        lines = [f"{self.rounds} rounds, {self.seconds_per_round:.3g} s each: {final}", *recall_lines(self.metrics)]
-        lines += regression_hints(self.metrics)
+        lines = [f"{self.rounds} rounds, {self.seconds_per_round:.3g} s each: {final}", *format_recalls(self.metrics)]
+        lines += list_regression_hints(self.metrics)
         if self.honest_weight is not None and self.byzantine_weight is not None:
             heaviest = (
                 "" if self.heaviest is None else f"; heaviest: node {self.heaviest[0]} with {self.heaviest[1]:.3f}"
             )
             lines.append(f"weight: honest {self.honest_weight:.3f}, Byzantine {self.byzantine_weight:.3f}{heaviest}")
         if self.ignored:
-            lines.append(f"the model hardly learns from {join_names(self.ignored, NAMES)}: weight near 0")
+            lines.append(f"the model hardly learns from {join_names(self.ignored, MAX_NAMED_NODES)}: weight near 0")
         for outcome, counts in (("rejected", self.rejected), ("missing", self.missing), ("failed", self.errors)):
             if counts:
                 lines.append(f"{outcome}: " + ", ".join(
                     f"{node} ({count}x" + (f", {self.reasons[node]})" if outcome == "rejected" else ")")
-                    for node, count in sorted(counts.items(), key=lambda item: in_order(item[0]))
+                    for node, count in sorted(counts.items(), key=lambda item: node_sort_key(item[0]))
                 ))  # fmt: skip
         if self.digests_equal is not None:
             lines.append("models equal after every round" if self.digests_equal else "models differed in some round")
         if self.idle_rounds:
             lines.append(f"{self.idle_rounds} rounds without a step: {self.problem}")
-        return lines + site_table(self.sites)
+        return lines + format_site_table(self.sites)
 
 
-def summary(
+def summarize_run(
     history: History, byzantine: Collection[NodeId] = (), sizes: Mapping[NodeId, float] | None = None
 ) -> Summary:
     """Return the summary of a run with these Byzantine nodes. `sizes` are the declared weights of the nodes."""
     rounds = list(history)
     names = dict.fromkeys(name for report in rounds for name in report.metrics)
     series = {name: history.metric(name) for name in names}
-    shares, tracker = mean_weights(rounds), WeightTracker(sizes)
+    shares, tracker = compute_mean_weights(rounds), WeightTracker(sizes)
     for report in rounds if rounds and not rounds[-1].moved else ():  # in a graph, weights are no shares of one model
         tracker.add(report.weights)
     digests = [report.digests for report in rounds if report.digests]
@@ -91,7 +97,7 @@ def summary(
     return Summary(
         rounds=len(rounds),
         metrics={name: values[-1] for name, values in series.items()},
-        best={name: max(values, key=partial(merit, name)) for name, values in series.items()},
+        best={name: max(values, key=partial(compute_sort_key, name)) for name, values in series.items()},
         seconds_per_round=fmean(report.seconds for report in rounds) if rounds else 0.0,
         honest_weight=sum(share for node, share in shares.items() if node not in byzantine) if shares else None,
         byzantine_weight=sum(share for node, share in shares.items() if node in byzantine) if shares else None,
@@ -103,6 +109,6 @@ def summary(
         digests_equal=all(len(values) == 1 for values in digests) if digests else None,
         idle_rounds=len(problems),
         problem=problems[-1] if problems else "",
-        sites=site_results(rounds),
+        sites=get_site_results(rounds),
         ignored=tuple(rounds[-1].site_name(node) for node in tracker.ignored if node not in byzantine),
     )

@@ -11,9 +11,9 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from byzflow.common.metric_names import without_recalls
+from byzflow.common.metric_names import drop_recalls
 from byzflow.federation.federation import Federation
-from byzflow.federation.result_text import recall_lines
+from byzflow.federation.result_text import format_recalls
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.runtime.members import Member
 
@@ -22,7 +22,7 @@ CURVE_WIDTH = 48  # characters
 MAX_NODES_SHOWN = 24
 
 
-def live_view(federation: Federation, rounds: int, title: str) -> RenderableType:
+def render_live_view(federation: Federation, rounds: int, title: str) -> RenderableType:
     """Return the view of a federation after some of its `rounds`."""
     history = federation.history
     rounds_done = len(history)
@@ -34,12 +34,12 @@ def live_view(federation: Federation, rounds: int, title: str) -> RenderableType
         Text(f"{fmean(report.seconds for report in history):.3g} s a round" if rounds_done else "", "dim"),
     )
     curves = Table.grid(padding=(0, 1))
-    for name in dict.fromkeys(name for report in history for name in without_recalls(report.metrics)):
+    for name in dict.fromkeys(name for report in history for name in drop_recalls(report.metrics)):
         values = history.metric(name)
-        curves.add_row(Text(name, "bold"), Text(curve(values), "green"), Text(f"{values[-1]:.4g}"))
+        curves.add_row(Text(name, "bold"), Text(draw_sparkline(values), "green"), Text(f"{values[-1]:.4g}"))
     last = next((report.metrics for report in reversed(history) if report.metrics), {})
     table = _make_node_table(federation, history[-1] if rounds_done else None)
-    return Group(head, curves, *map(Text, recall_lines(last)[:1]), Text(), table)
+    return Group(head, curves, *map(Text, format_recalls(last)[:1]), Text(), table)
 
 
 def _make_node_table(federation: Federation, report: RoundReport | None) -> Table:
@@ -48,7 +48,7 @@ def _make_node_table(federation: Federation, report: RoundReport | None) -> Tabl
     for name in ("node", "role", "state", "weight", "", "refused"):
         table.add_column(name, justify="right" if name in ("weight", "refused") else "left", no_wrap=True)
     table.add_column("why", overflow="ellipsis", no_wrap=True)
-    rows = [(member, *state(member, report)) for member in federation.members.values()]
+    rows = [(member, *get_node_status(member, report)) for member in federation.members.values()]
     rows.sort(key=lambda row: row[1] == "connected")  # stable: nodes with a problem come first
     weights = next((past.weights for past in reversed(federation.history) if past.weights), {})
     max_weight = max(weights.values(), default=0.0)
@@ -79,7 +79,7 @@ STATE_STYLES = {
 }
 
 
-def state(member: Member, report: RoundReport | None) -> tuple[str, str]:
+def get_node_status(member: Member, report: RoundReport | None) -> tuple[str, str]:
     """Return the state of a node in the last round, and the reason."""
     if member.lost:
         return "lost", member.lost
@@ -94,7 +94,7 @@ def state(member: Member, report: RoundReport | None) -> tuple[str, str]:
     return "connected", report.events.get(member.id, "") if report is not None else ""
 
 
-def curve(values: Sequence[float], width: int = CURVE_WIDTH) -> str:
+def draw_sparkline(values: Sequence[float], width: int = CURVE_WIDTH) -> str:
     """Return numbers as a line of at most `width` bars, from the lowest to the highest value."""
     if len(values) > width:
         cuts = [round(k * len(values) / width) for k in range(width + 1)]

@@ -24,10 +24,10 @@ def command(name: str, as_json: bool) -> None:
     from rich.markup import escape
     from rich.table import Table
 
-    from byzflow.registry.catalogue import describe
+    from byzflow.registry.catalogue import describe_operator
     from byzflow.registry.plugins import installed
 
-    info = describe(installed().find(name))
+    info = describe_operator(installed().find(name))
     if as_json:
         click.echo(json.dumps(info, indent=2))
         return

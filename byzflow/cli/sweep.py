@@ -20,11 +20,11 @@ from byzflow.common.json_text import json_text
 from byzflow.errors import SpecError
 
 if TYPE_CHECKING:
-    from byzflow.experiments.plan import Planned
+    from byzflow.experiments.plan import PlannedRun
     from byzflow.experiments.store import Result
 
 MAX_PARTS_PROBED = 16  # their files show how the sweep was divided
-FIRST, MAX_PAUSE_S = 5.0, 60.0  # seconds between lines of progress in a log; each pause is twice the last one
+FIRST_PAUSE_S, MAX_PAUSE_S = 5.0, 60.0  # seconds between lines of progress in a log; each pause is twice the last one
 RAY_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
 """Resources for which Ray has an option of their own."""
 BYTE_UNITS = {"": 1, "B": 1} | {
@@ -69,10 +69,10 @@ def command(
     """
 
     from byzflow.actors.schemes import resolve
-    from byzflow.experiments.plan import read
-    from byzflow.experiments.report import database, markdown, tables
-    from byzflow.experiments.store import Store, waiting
-    from byzflow.experiments.trainer import sweep
+    from byzflow.experiments.plan import read_plan
+    from byzflow.experiments.report import build_tables, format_markdown, get_database_path
+    from byzflow.experiments.store import Store, find_overflow_files
+    from byzflow.experiments.trainer import run_sweep
 
     def note(text: str) -> None:
         click.echo(f"byzflow: {text}", err=True)
@@ -84,22 +84,22 @@ def command(
     options = _parse_ray_resources(needs) if needs else {"keys": keys, "plain": plain} if on.startswith("tcp:") else {}
     if needs:
         resolve(on, **options)  # raises for amounts that Ray refuses, and starts nothing
-    plan = read(file, overrides, note)
+    plan = read_plan(file, overrides, note)
     plan.check()
     part_index, parts = _parse_part(part)
     trained = {}
     for number in {part_index, *range(min(parts, MAX_PARTS_PROBED))} if part else ():
-        if (part_path := database(file, f".{number}-of-{parts}")).exists():
+        if (part_path := get_database_path(file, f".{number}-of-{parts}")).exists():
             with Store(part_path, note) as store:
                 trained[number] = store.ids()
-    path = database(file, f".{part_index}-of-{parts}" if part else "")
+    path = get_database_path(file, f".{part_index}-of-{parts}" if part else "")
     results: dict[str, Result] = {}
     if path.exists():
         with Store(path, note) as store:
-            results = store.results()
-    written_plan, plan = plan, plan.as_stored({*results}.union(*trained.values()))
-    runs = plan.part(part_index, parts, trained)
-    stored = {run.id: result for run in runs if (result := run.found_in(results)) is not None}
+            results = store.read_results()
+    written_plan, plan = plan, plan.match_stored_runs({*results}.union(*trained.values()))
+    runs = plan.select_part(part_index, parts, trained)
+    stored = {run.id: result for run in runs if (result := run.find_entry(results)) is not None}
     pending = [run for run in runs if again or run.id not in stored or stored[run.id].error]
     times = [result.seconds for result in stored.values()]
     status = f"{len(runs)} run{'s' * (len(runs) != 1)}, {len(runs) - len(pending)} done in {path}"
@@ -116,7 +116,7 @@ def command(
     failed: dict[str, int] = {}
     output = sys.stdout
 
-    def record_result(run: Planned, result: Result) -> None:
+    def record_result(run: PlannedRun, result: Result) -> None:
         count_run()
         results[run.id] = result
         if result.error:
@@ -124,17 +124,17 @@ def command(
         if as_json:
             click.echo(_format_result_json(run, result), file=output)
 
-    if pending or waiting(path):
+    if pending or find_overflow_files(path):
         # Ray and the user's code may print; standard output is for results alone.
-        with Store(path, note) as store, _progress(len(pending), note) as count_run, redirect_stdout(sys.stderr):
+        with Store(path, note) as store, _show_progress(len(pending), note) as count_run, redirect_stdout(sys.stderr):
             store.begin(plan.runs)
             try:
-                asyncio.run(sweep(pending, store, on, jobs, record_result, options))
+                asyncio.run(run_sweep(pending, store, on, jobs, record_result, options))
             except KeyboardInterrupt:
                 note("stopped; the same command goes on")
                 raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
     if not as_json and not part:
-        click.echo(markdown(plan, tables(plan, results)))
+        click.echo(format_markdown(plan, build_tables(plan, results)))
     for error, count in failed.items():
         note(f"{count} run{'s' * (count != 1)} failed: {error}")
     if failed:
@@ -178,7 +178,7 @@ def _parse_amount(text: str, units: Mapping[str, int]) -> float:
 
 
 @contextmanager
-def _progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[[], None]]:
+def _show_progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[[], None]]:
     """Show a bar on stderr, or lines if that is no terminal. Yield the function that counts one run."""
     from rich import progress
     from rich.console import Console
@@ -210,7 +210,7 @@ def _log_progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[
         note(f"{ended} of {total} run{'s' * (total != 1)} ended after {_format_duration(monotonic() - start)}")
 
     def report_periodically() -> None:
-        pause = FIRST
+        pause = FIRST_PAUSE_S
         while not stop.wait(pause):
             report_progress()
             pause = min(2 * pause, MAX_PAUSE_S)
@@ -226,7 +226,7 @@ def _log_progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[
         report_progress()
 
 
-def _format_result_json(run: Planned, result: Result) -> str:
+def _format_result_json(run: PlannedRun, result: Result) -> str:
     last = {name: value for _, name, value in sorted(result.metrics, key=lambda entry: entry[0])}
     return json_text({"id": run.id, **run.point, **last, "error": result.error or None})
 

@@ -47,9 +47,9 @@ def command(
     from rich.table import Table
 
     from byzflow.aggregation.theory import theory
-    from byzflow.registry.catalogue import aggregations
+    from byzflow.registry.catalogue import list_simple_aggregators
 
-    aggregators = aggregators or tuple(aggregations())
+    aggregators = aggregators or tuple(list_simple_aggregators())
     bounds = [(theory(aggregator, n, f, d), theory(f"nnm | {aggregator}", n, f, d)) for aggregator in aggregators]
     if as_json:
         click.echo(json_text([alone.as_dict() | {"behind_nnm": mixed.as_dict()} for alone, mixed in bounds], 2))
@@ -88,14 +88,16 @@ def _print_sampled_f(
     aggregators: tuple[str, ...], n: int, byzantine: int, sample: int, rounds: int, as_json: bool
 ) -> None:
     """Print the f of a round that draws a sample, and whether each aggregator withstands it."""
-    from byzflow.aggregation.participation import DEFAULT, RISK, f_of_sample, smallest_sample
-    from byzflow.registry.spec import parse_rule
+    from byzflow.aggregation.participation import DEFAULT, RISK, compute_sample_f, find_min_sample_size
+    from byzflow.registry.spec import parse_aggregator
 
-    f = f_of_sample(n, byzantine, sample, rounds)
+    f = compute_sample_f(n, byzantine, sample, rounds)
     verdicts = []
     for aggregator in aggregators or (DEFAULT,):
-        needed = smallest_sample(lambda f, aggregator=aggregator: parse_rule(aggregator, f), n, byzantine, rounds)
-        valid = 2 * f < sample and parse_rule(aggregator, f).min_senders <= sample
+        needed = find_min_sample_size(
+            lambda f, aggregator=aggregator: parse_aggregator(aggregator, f), n, byzantine, rounds
+        )
+        valid = 2 * f < sample and parse_aggregator(aggregator, f).min_senders <= sample
         verdicts.append({"aggregator": aggregator, "valid": valid, "smallest_sample": needed})
     if as_json:
         click.echo(json_text({"f": f, "risk": RISK, "aggregators": verdicts}, 2))

@@ -20,7 +20,7 @@ LIGHTNING = 2
 """The state of ranks and workers in a checkpoint of Lightning."""
 
 
-def check(source: object, version: int, max_version: int) -> None:
+def check_version(source: object, version: int, max_version: int) -> None:
     """Raise NewerFormat if a file, or a line of one, has a newer format than this version of byzflow reads."""
     if version > max_version:
         limit = f"this byzflow reads formats up to {max_version}"
@@ -31,7 +31,7 @@ class _Numbered(msgspec.Struct):
     format: int = 0  # the first formats have no number
 
 
-def check_line(source: object, line: bytes | str, max_version: int) -> None:
+def check_line_version(source: object, line: bytes | str, max_version: int) -> None:
     """Raise NewerFormat for a line of JSON with a newer format. Accept lines without a number, and other text."""
     with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        check(source, msgspec.json.decode(line, type=_Numbered).format, max_version)
+        check_version(source, msgspec.json.decode(line, type=_Numbered).format, max_version)

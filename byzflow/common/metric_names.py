@@ -13,19 +13,19 @@ IMBALANCE_GAP = 0.1
 """Accuracy misleads if the balanced accuracy is lower by more than this."""
 
 
-def base_name(name: str) -> str:
+def get_base_name(name: str) -> str:
     """Return a metric's name without its site or class: "auc" for "site/a/auc", and "recall" for "recall/ill"."""
     if name.startswith(RECALL) or (name.startswith(SITE) and f"/{RECALL}" in name):
         return "recall"
     return name.rpartition("/")[2] if name.startswith(SITE) else name
 
 
-def of_site(site: str, metrics: Mapping[str, float]) -> dict[str, float]:
+def add_site_prefix(site: str, metrics: Mapping[str, float]) -> dict[str, float]:
     """Return the metrics of a site under names such as "site/cleveland/auc"."""
     return {f"{SITE}{site}/{name}": value for name, value in metrics.items()}
 
 
-def without_recalls(metrics: Mapping[str, float]) -> dict[str, float]:
+def drop_recalls(metrics: Mapping[str, float]) -> dict[str, float]:
     """Return the metrics that fit into one line: all except those of single classes."""
     return {name: value for name, value in metrics.items() if not name.startswith(RECALL)}
 
@@ -37,23 +37,23 @@ def hides_rare_classes(metrics: Mapping[str, float]) -> bool:
 
 def is_share(name: str) -> bool:
     """Return whether a metric lies between 0 and 1."""
-    return base_name(name) in (*SHARES, "recall")
+    return get_base_name(name) in (*SHARES, "recall")
 
 
 def is_higher_better(name: str) -> bool:
     """Return whether a higher value is better. For unknown metrics, a lower one is."""
-    return base_name(name) in ("accuracy", "balanced_accuracy", "auc", "recall", "r2", "validation")
+    return get_base_name(name) in ("accuracy", "balanced_accuracy", "auc", "recall", "r2", "validation")
 
 
-def merit(name: str, value: float) -> float:
+def compute_sort_key(name: str, value: float) -> float:
     """Return a key that sorts the values of a metric from the worst to the best. NaN is the worst."""
     return -math.inf if math.isnan(value) else value if is_higher_better(name) else -value
 
 
-def median_metric(name: str, values: Iterable[float]) -> float:
+def compute_metric_median(name: str, values: Iterable[float]) -> float:
     """Return the median of a metric's values, among which NaN counts as the worst."""
     values = list(values)
     if not any(map(math.isnan, values)):
         return median(values)
-    values.sort(key=lambda value: merit(name, value))
+    values.sort(key=lambda value: compute_sort_key(name, value))
     return (values[(len(values) - 1) // 2] + values[len(values) // 2]) / 2

@@ -23,11 +23,11 @@ from byzflow.errors import ActorError
 MFD_CLOEXEC = 1  # of Linux's memfd.h
 GROUPS, SELF = Path("/sys/fs/cgroup"), Path("/proc/self")  # of Linux; a container may lack them
 NO_FOLDER_SYNC = (errno.EACCES, errno.EINVAL, errno.ENOTSUP)  # Windows, and some drives on a network
-TOO_LARGE = 77  # the exit code of a process that took more memory than it may
+OUT_OF_MEMORY_EXIT_CODE = 77  # the exit code of a process that took more memory than it may
 MEMORY_POLL_S = 0.05
 
 
-def processors() -> int:
+def count_processors() -> int:
     """Return how many processors this process may use. A scheduler or a container may allow fewer than there are."""
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     quotas = (*_read_cgroup_limits("cpu.max"), *_read_cgroup_limits("cpu.cfs_quota_us", "cpu.cfs_period_us"))
@@ -37,7 +37,7 @@ def processors() -> int:
     return count
 
 
-def memory() -> int:
+def get_total_memory() -> int:
     """Return the bytes of memory that the processes of this machine, or of this container, may take."""
     try:
         total = mmap.PAGESIZE * os.sysconf("SC_PHYS_PAGES")
@@ -60,7 +60,7 @@ def _read_cgroup_limits(*files: str) -> Iterator[list[int]]:
                 yield [int(word) for file in files for word in (group / file).read_text().split()]
 
 
-def peak_memory() -> int:
+def get_peak_memory() -> int:
     """Return the most bytes of memory that this process has taken so far."""
     if sys.platform == "win32":
         counters = (ctypes.c_size_t * 9)()  # PROCESS_MEMORY_COUNTERS, whose second number is the peak
@@ -79,7 +79,7 @@ def limit_memory(extra_bytes: int) -> None:
     try:
         status = (SELF / "status").read_text()
     except OSError:
-        Thread(target=_exit_above_memory_limit, args=(peak_memory() + extra_bytes,), daemon=True).start()
+        Thread(target=_exit_above_memory_limit, args=(get_peak_memory() + extra_bytes,), daemon=True).start()
         return
     import resource
 
@@ -89,12 +89,12 @@ def limit_memory(extra_bytes: int) -> None:
 
 
 def _exit_above_memory_limit(max_bytes: int) -> None:
-    while peak_memory() <= max_bytes:
+    while get_peak_memory() <= max_bytes:
         time.sleep(MEMORY_POLL_S)
-    os._exit(TOO_LARGE)
+    os._exit(OUT_OF_MEMORY_EXIT_CODE)
 
 
-def free_files() -> int:
+def count_free_descriptors() -> int:
     """Return how many more files and sockets this process may open, at most 65,536."""
     try:
         import resource
@@ -121,7 +121,7 @@ def sync_folder(folder: Path) -> None:
 
 
 @cache
-def forks() -> bool:
+def can_fork() -> bool:
     """Return whether a process that has loaded torch can fork, and share memory without a name with the fork.
 
     Linux can. On macOS torch uses libraries that do not work after a fork, and Windows cannot fork.
@@ -129,7 +129,7 @@ def forks() -> bool:
     if sys.platform != "linux" or not (SELF / "fd").exists():
         return False
     try:
-        os.close(memory_file())
+        os.close(create_memory_file())
         for end in socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET):
             end.close()
     except OSError:
@@ -137,7 +137,7 @@ def forks() -> bool:
     return True
 
 
-def memory_file() -> int:
+def create_memory_file() -> int:
     """Return the descriptor of an empty file in memory, which has no name. Raises OSError if Linux is too old.
 
     `os.memfd_create` is missing in Pythons that were built for an older Linux, such as conda's.

@@ -9,7 +9,7 @@ ENCODING_BY_BOM = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", c
 BLOCK_BYTES = 1 << 20
 
 
-def data(path: str | Path, max_bytes: int) -> bytes:
+def read_file_bytes(path: str | Path, max_bytes: int) -> bytes:
     """Return the bytes of a file. Raises SpecError if it cannot be read, or has more than `max_bytes`."""
     blocks, size = [], 0
     try:
@@ -24,12 +24,12 @@ def data(path: str | Path, max_bytes: int) -> bytes:
     return b"".join(blocks)
 
 
-def text(path: str | Path, max_bytes: int) -> str:
+def read_file_text(path: str | Path, max_bytes: int) -> str:
     r"""Return the text of a file in UTF-8 or UTF-16, without a byte order mark, and with \n at the end of lines.
 
-    Raises SpecError as `data`, and for another encoding.
+    Raises SpecError as `read_file_bytes`, and for another encoding.
     """
-    content = data(path, max_bytes)
+    content = read_file_bytes(path, max_bytes)
     bom = next((bom for bom in ENCODING_BY_BOM if content.startswith(bom)), b"")
     try:
         decoded = content[len(bom) :].decode(ENCODING_BY_BOM.get(bom, "utf-8"))

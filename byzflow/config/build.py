@@ -15,13 +15,13 @@ from byzflow.config.data import describe_legacy_data, describe_split, has_data_f
 from byzflow.config.learners import Learners, build_model
 from byzflow.config.own_code import import_attribute
 from byzflow.config.resolved import Resolved, compute_lr
-from byzflow.config.typed_file import at
+from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import InvalidRun, SpecError
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import LearnerNode
 from byzflow.federation.round_report import Reports, RoundReport, Sink, check_recordable
 from byzflow.federation.rounds.adversary import Adversary
-from byzflow.federation.rounds.node_context import ask, can
+from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.rounds.schedule import SIMULATED, Rounds
 from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.federation.runtime.lifecycle import Program
@@ -30,7 +30,7 @@ from byzflow.federation.runtime.supervision import Supervision
 from byzflow.learning.description.schema import Description
 from byzflow.learning.model_vector import ModelVector
 from byzflow.learning.partitions import OWN
-from byzflow.learning.together import SMALL, Together
+from byzflow.learning.together import STACKABLE_MODELS, LearnerGroup
 from byzflow.learning.trained_model import DESCRIPTION, make_metadata
 
 log = logging.getLogger("byzflow")
@@ -54,8 +54,8 @@ def resolve_config(config: Config, graph: str, description: Description | None =
     """
     section, resolved = config.federation, Resolved(config, graph, description or _load_stored_description(config))
     resolved.check_aggregator()
-    has_new_default = not section.exchange and resolved.exchange == "updates" and not resolved.protects_or_steps
-    if has_new_default and checkpoint(config).exchange() == "gradients":
+    has_new_default = not section.exchange and resolved.exchange == "updates" and not resolved.needs_updates
+    if has_new_default and make_checkpoint(config).exchange() == "gradients":
         section = msgspec.structs.replace(section, exchange="gradients")
         resolved = replace(resolved, config=msgspec.structs.replace(config, federation=section))
     bounds = {"quorum": resolved.min_input_count - (not resolved.star), "min_nodes": len(resolved.trainers)}
@@ -66,7 +66,7 @@ def resolve_config(config: Config, graph: str, description: Description | None =
         if used and section.checkpoint is None:
             raise SpecError(f"federation.{key}: has no effect without a folder: set federation.checkpoint")
     if section.ledger is not None:
-        with at("federation.ledger"):
+        with prefix_errors("federation.ledger"):
             check_recordable(resolved.aggregator)
     if config.training.lr_decay is not None and not config.training.milestones:
         raise SpecError("training.lr_decay: has no effect without milestones: set training.milestones")
@@ -78,11 +78,11 @@ def resolve_config(config: Config, graph: str, description: Description | None =
 
 def _load_stored_description(config: Config) -> Description | None:
     """Return the description of the run that resumes, if its data are files."""
-    if not has_data_files(config) or (metadata := checkpoint(config).stored_metadata()) is None:
+    if not has_data_files(config) or (metadata := make_checkpoint(config).stored_metadata()) is None:
         return None
     if DESCRIPTION not in metadata:  # if each node has its own file, only the server's file gives the description
         return None if config.data.partition == OWN and not config.data.description else describe_legacy_data(config)
-    with at("federation.checkpoint"):
+    with prefix_errors("federation.checkpoint"):
         stored = Description.from_json(metadata[DESCRIPTION])
         stored.check()
     if (written := load_configured_description(config)) is not None and written.digest() != stored.digest():
@@ -93,7 +93,7 @@ def _load_stored_description(config: Config) -> Description | None:
     return stored
 
 
-def plan(config: Config, graph: str, description: Description | None = None) -> Plan:
+def make_plan(config: Config, graph: str, description: Description | None = None) -> Plan:
     """Return the parts of a configured run over this graph. See `resolve_config` for the errors."""
     resolved = resolve_config(config, graph, description)
     section, learners = resolved.config.federation, Learners.of(resolved)
@@ -107,9 +107,9 @@ def plan(config: Config, graph: str, description: Description | None = None) -> 
         sizes=learners.get_declared_sizes(resolved),
         **{name: getattr(section, name) for name in SIMULATED},
     )
-    with at("federation.program"):
+    with prefix_errors("federation.program"):
         program = None if section.program is None else import_attribute(section.program)
-    storage = checkpoint(config)
+    storage = make_checkpoint(config)
     if storage.folder is not None or storage.model is not None:
         encoding = describe_split(config, learners.split)
         metadata = {} if encoding is None else make_metadata(build_model(config, learners.split), encoding)
@@ -134,18 +134,18 @@ def _check_legacy_checkpoint(config: Config, storage: Checkpoint, model_size: in
     )
 
 
-def build(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
+def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
     """Return the federation of a configuration, with all nodes in this process or on its workers."""
     if config.data.partition == OWN:
         raise SpecError("data.partition: own is for `byzflow node`, in which each process loads its own data: take iid")
-    if has_data_files(config) and checkpoint(config).stored_metadata() == {}:
+    if has_data_files(config) and make_checkpoint(config).stored_metadata() == {}:
         log.warning("the checkpoint is from byzflow 0.1: %s is read as that version did", config.data.name)
         config = msgspec.structs.replace(config, data=msgspec.structs.replace(config.data, reader="legacy"))
     if config.nodes.backend.startswith("tcp:"):
         raise SpecError(
             f"nodes.backend: code never travels to {config.nodes.backend}: run `byzflow node` there, one process a node"
         )
-    section, run_plan = config.federation, plan(config, graph)
+    section, run_plan = config.federation, make_plan(config, graph)
     resolved, inline = run_plan.resolved, config.nodes.backend == INLINE
     roles, operator = dict(resolved.roles), resolved.aggregator
     if resolved.star and inline and config.data.own_test is None and config.nodes.roles == NodesSection().roles:
@@ -153,8 +153,8 @@ def build(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
         roles = {node: role if node == evaluator else "train" for node, role in roles.items()}  # all have one model
     makers = run_plan.learners.makers
     nodes = [make() if inline else VirtualNode(make, node, roles[node]) for node, make in makers.items()]
-    if resolved.star and config.model.name in SMALL:
-        together = Together(config.training.worker_momentum)
+    if resolved.star and config.model.name in STACKABLE_MODELS:
+        together = LearnerGroup(config.training.worker_momentum)
         for node in nodes:
             if isinstance(node, LearnerNode):
                 node.together = together
@@ -189,7 +189,7 @@ def build(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
     )
 
 
-async def rounds(federation: Federation, config: Config) -> AsyncIterator[RoundReport]:
+async def run_rounds(federation: Federation, config: Config) -> AsyncIterator[RoundReport]:
     """Run the rounds of a configuration that are not done, and yield their reports; the last one is evaluated.
 
     Raises InvalidRun after a round that proves nothing; see `RoundReport.fault`.
@@ -200,18 +200,18 @@ async def rounds(federation: Federation, config: Config) -> AsyncIterator[RoundR
             federation.observer.every = 1
         if config.training.milestones:
             for member in federation.members.values():
-                if member.here and can(member.node, "set_lr"):
-                    await ask(member.node, "set_lr", compute_lr(config.training, number))
+                if member.is_present and has_method(member.node, "set_lr"):
+                    await call_node(member.node, "set_lr", compute_lr(config.training, number))
         report = await federation.round()
         yield report
         if fault := report.fault(attackers):
             raise InvalidRun(fault)
 
 
-def checkpoint(config: Config) -> Checkpoint:
+def make_checkpoint(config: Config) -> Checkpoint:
     """Return where the run and its model are saved. Raises SpecError for a model's file that cannot be written."""
     section = config.federation
-    with at("model.file"):
+    with prefix_errors("model.file"):
         return Checkpoint(section.checkpoint, section.checkpoint_every, section.resume, config.model.file)
 
 

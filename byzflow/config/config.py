@@ -15,8 +15,8 @@ from msgspec import Meta
 
 from byzflow.config.deprecated import OLD_KEYS, set_old_defaults, translate_old_keys
 from byzflow.config.foreign_formats import translate_foreign_format
-from byzflow.config.typed_file import LONG_KEY, MAX_DEPTH, get_fields, read, typed
-from byzflow.errors import SpecError, did_you_mean
+from byzflow.config.typed_file import LONG_KEY, MAX_DEPTH, convert_to_struct, get_fields, read_config_file
+from byzflow.errors import SpecError, suggest_names
 
 DATA_SETS = ("digits", "synthetic", "mnist1d", "mnist", "fashion_mnist", "cifar10")
 """The names of data sets, which no file or folder can have."""
@@ -328,52 +328,55 @@ def load(path: str | Path, overrides: Iterable[str] = (), note: Note = warnings.
 
     Raises SpecError with the file, the key, its bound and its value.
     """
-    data = plain(path, overrides, note)
+    data = load_raw(path, overrides, note)
     if "sweep" in data:
         raise SpecError(f"{path} describes many runs: start them by `byzflow sweep {path}`")
-    return checked(data, str(path))
+    return parse_config(data, str(path))
 
 
-def checked(data: Mapping[str, Any], source: str) -> Config:
+def parse_config(data: Mapping[str, Any], source: str) -> Config:
     """Return plain data as a configuration. Raises SpecError as `load`."""
     nodes = data.get("nodes")
     if isinstance(nodes, Mapping) and {"count", "honest"} <= nodes.keys():
         raise SpecError(f"{source}: nodes.count: set nodes.count or nodes.honest, not both")
-    config = typed(data, Config, source)
+    config = convert_to_struct(data, Config, source)
     if config.data.task == "regression" and "lr" not in data.get("training", {}):
         return msgspec.structs.replace(config, training=msgspec.structs.replace(config.training, lr=REGRESSION_LR))
     return config
 
 
-def plain(path: str | Path, overrides: Iterable[str] = (), note: Note = warnings.warn) -> dict[str, Any]:
+def load_raw(path: str | Path, overrides: Iterable[str] = (), note: Note = warnings.warn) -> dict[str, Any]:
     """Return the data of a file and its overrides, before any check. Files of Red, ByzFL and ByzPy are translated."""
-    raw = {key: {} if value is None and key in get_fields(Config) else value for key, value in read(path).items()}
+    raw = {
+        key: {} if value is None and key in get_fields(Config) else value
+        for key, value in read_config_file(path).items()
+    }
     data, has_old_keys = translate_old_keys(raw, str(path), note)
     data = translate_foreign_format(data, path, {*get_fields(Config), "sweep"}, note)
-    for key, value in flat(data):
+    for key, value in flatten_keys(data):
         if key in (*PATH_KEYS, "data.root", "metrics.file") and isinstance(value, str) and not value.isprintable():
             raise SpecError(f"{path}: {key}: invalid path {value!r}: write a Windows path in 'single quotes'")
-        if (resolved := located(path, key, value)) != value:
+        if (resolved := resolve_relative_path(path, key, value)) != value:
             _set_nested_value(data, key, resolved)
     for override in overrides:
         key, equals, value = override.partition("=")
         if not equals:
             raise SpecError(f"--set {override}: write key=value, such as nodes.byzantine=2")
         key = OLD_KEYS.get(key.strip(), key.strip())
-        put(data, key, value_of(key, value.strip()), "--set")
+        set_key(data, key, parse_override(key, value.strip()), "--set")
     if has_old_keys:
         set_old_defaults(data)
     return data
 
 
-def put(data: dict[str, Any], key: str, value: Any, source: str) -> None:
+def set_key(data: dict[str, Any], key: str, value: Any, source: str) -> None:
     """Set a dotted key in place. Raises SpecError with a suggestion for an unknown key."""
     valid_keys = _list_keys()
     if len(key) > MAX_KEY_LENGTH:
         raise SpecError(f"{source} {key[:40]}...: a key has at most {MAX_KEY_LENGTH} characters, got {len(key)}")
     if key not in valid_keys and not key.startswith(BY_ID):
         similar = [valid for valid in valid_keys if get_close_matches(key, [valid.partition(".")[2]], cutoff=0.7)]
-        suggestion = f"did you mean {' or '.join(similar)}?" if similar else did_you_mean(key, valid_keys)
+        suggestion = f"did you mean {' or '.join(similar)}?" if similar else suggest_names(key, valid_keys)
         raise SpecError(f"{source} {key}: unknown key; {suggestion}")
     _set_nested_value(data, key, value, source)
 
@@ -393,7 +396,7 @@ def _set_nested_value(data: dict[str, Any], key: str, value: Any, source: str = 
     data[last] = value
 
 
-def value_of(key: str, text: str) -> Any:
+def parse_override(key: str, text: str) -> Any:
     """Read a value as TOML does: 2, 0.5, true, [1, 2] or "a b". A key that holds text gets the text itself."""
     if LONG_KEY.search(text):
         raise SpecError(f"--set {key}: the value is nested deeper than {MAX_DEPTH} levels")
@@ -407,18 +410,18 @@ def value_of(key: str, text: str) -> Any:
     return text if holds_text and not isinstance(value, str) else value
 
 
-def located(config_path: str | Path, key: str, value: Any) -> Any:
+def resolve_relative_path(config_path: str | Path, key: str, value: Any) -> Any:
     """Return the value of a key. A path relative to the configuration file is joined to that file's folder."""
     if not isinstance(value, str):
         return value
     path = Path(config_path).parent / value
     is_graph = key == "federation.topology" and bool(Path(value).suffix) and path.is_file()
     is_keys = key.startswith("nodes.addresses.") and key.endswith(".keys")
-    is_data = key == "data.name" and value not in DATA_SETS and names_data(str(path))
+    is_data = key == "data.name" and value not in DATA_SETS and is_data_path(str(path))
     return str(path) if is_graph or is_keys or is_data or key in PATH_KEYS else value
 
 
-def names_data(name: str) -> bool:
+def is_data_path(name: str) -> bool:
     """Return whether the name of a data set is a file with an ending, or a folder."""
     path = Path(name)
     return name not in DATA_SETS and (path.is_dir() or (bool(path.suffix) and path.is_file()))
@@ -433,19 +436,19 @@ OUTPUT_KEYS = (
 
 def collect_non_defaults(config: Config) -> dict[str, Any]:
     """Return the settings that differ from their defaults, as dotted keys, for a file that repeats the run."""
-    defaults = dict(flat(Config().as_dict()))
+    defaults = dict(flatten_keys(Config().as_dict()))
     if config.data.task == "regression":
         defaults["training.lr"] = REGRESSION_LR
-    settings = flat(config.as_dict())
+    settings = flatten_keys(config.as_dict())
     return {key: value for key, value in settings if value not in (None, defaults.get(key)) and key not in OUTPUT_KEYS}
 
 
-def flat(data: Mapping[str, Any], prefix: str = "") -> list[tuple[str, Any]]:
+def flatten_keys(data: Mapping[str, Any], prefix: str = "") -> list[tuple[str, Any]]:
     """Return nested tables as dotted keys with their values."""
     items: list[tuple[str, Any]] = []
     for key, value in data.items():
         if isinstance(value, Mapping):
-            items += flat(value, f"{prefix}{key}.")
+            items += flatten_keys(value, f"{prefix}{key}.")
         else:
             items.append((f"{prefix}{key}", value))
     return items

@@ -10,14 +10,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.config.config import Config, names_data
+from byzflow.config.config import Config, is_data_path
 from byzflow.config.description_file import load_description
 from byzflow.config.own_code import import_attribute
-from byzflow.config.typed_file import at
-from byzflow.errors import DataError, SpecError, one_line
+from byzflow.config.typed_file import prefix_errors
+from byzflow.errors import DataError, SpecError, format_error
 from byzflow.learning import data_files, datasets
 from byzflow.learning.description.claims import merge_claims
-from byzflow.learning.description.inference import describe_site, keep_choices, list_codes
+from byzflow.learning.description.inference import add_code_values, describe_site, merge_user_edits
 from byzflow.learning.description.schema import Array, Description, Label
 from byzflow.learning.partitions import COLUMN, OWN
 from byzflow.learning.samples import Kind, ReadOptions
@@ -32,9 +32,11 @@ LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", "nearly each row has 
 """Columns that release 085cdee took as inputs, by the reason for which they are unused now."""
 
 
-def held_out(config: Config, description: Description | None = None) -> tuple[datasets.Split, dict[str, Pair]]:
+def load_with_holdouts(
+    config: Config, description: Description | None = None
+) -> tuple[datasets.Split, dict[str, Pair]]:
     """Return the data of all nodes, and the training data that are held out for validation and for the server."""
-    split, holdouts, data = loaded(config, description), dict[str, Pair](), config.data
+    split, holdouts, data = load_split(config, description), dict[str, Pair](), config.data
     for name, share in ((VALIDATION, data.validation), (SERVER, data.server_share)):
         if share is None:
             continue
@@ -50,7 +52,7 @@ def held_out(config: Config, description: Description | None = None) -> tuple[da
     return split, holdouts
 
 
-def loaded(config: Config, description: Description | None = None) -> datasets.Split:
+def load_split(config: Config, description: Description | None = None) -> datasets.Split:
     """Return the data of all nodes. A file is encoded by `description`, by that of the configuration, or by its own."""
     data = config.data
     keys = datasets.OPTIONS.keys() - {"root", "seed"}
@@ -59,7 +61,7 @@ def loaded(config: Config, description: Description | None = None) -> datasets.S
         raise SpecError(f"data.test_share: must be > 0 and < 1 unless data.partition is own, got {data.test_share:g}")
     if data.reader is not None:
         split = _load_legacy_file(config, options)
-    elif names_data(data.name) or (has_data_files(config) and (description or data.description)):
+    elif is_data_path(data.name) or (has_data_files(config) and (description or data.description)):
         split = _load_data_file(config, description or load_configured_description(config), options)
     else:
         split = _load_named_dataset(config, options)
@@ -74,8 +76,8 @@ def has_data_files(config: Config) -> bool:
     data = config.data
     if data.reader is not None:
         return False
-    if names_data(data.name) or data.partition != OWN or ":" in data.name:
-        return names_data(data.name)
+    if is_data_path(data.name) or data.partition != OWN or ":" in data.name:
+        return is_data_path(data.name)
     if data.name == type(data)().name:  # only the sites name their files, by --set
         return any(getattr(data, key) is not None for key in FILE_KEYS)
     return data.name.replace("-", "").lower() not in datasets.DATASETS
@@ -86,7 +88,7 @@ def load_configured_description(config: Config) -> Description | None:
     data = config.data
     if data.description is None:
         return None
-    with at("data.description"):
+    with prefix_errors("data.description"):
         description = load_description(data.description)
     if data.task is not None and (data.task == "regression") != (description.target_scale is not None):
         raise SpecError(f"data.task: {data.description} does not describe a {data.task}: describe the data again")
@@ -102,21 +104,21 @@ def make_claim(config: Config, file: str, edited: Description | None = None, wit
     An `edited` description decides kinds and missing values. `with_codes` lists the values of columns with few numbers.
     """
     path, options = Path(file), _make_read_options(config)
-    with at("data.name"):
-        if not names_data(file):
+    with prefix_errors("data.name"):
+        if not is_data_path(file):
             raise SpecError(f"there is no file {file}")
-        samples, test = data_files.read_raw(path, options if edited is None else edited.read_options(options))
+        samples, test = data_files.read_raw(path, options if edited is None else edited.adapt_read_options(options))
         if edited is None:
             data_files.check_excluded(path, samples, options)
-        with data_files.naming(path):
+        with data_files.prefix_errors_with_path(path):
             claim = describe_site(samples, test, config.data.task, edited, options.missing_everywhere)
-            return list_codes(claim, samples) if with_codes else claim
+            return add_code_values(claim, samples) if with_codes else claim
 
 
 def describe_data(config: Config, files: Sequence[str], edited: Description | None = None) -> Description:
     """Return the description of these files, as if each were that of an honest site. It keeps `edited` choices."""
     claims = [make_claim(config, name, edited, with_codes=True) for name in files]
-    return keep_choices(merge_claims(claims, 0), claims, edited)
+    return merge_user_edits(merge_claims(claims, 0), claims, edited)
 
 
 def describe_legacy_data(config: Config) -> Description:
@@ -124,15 +126,17 @@ def describe_legacy_data(config: Config) -> Description:
     data = config.data
     if data.description is not None:
         raise SpecError("data.description: the checkpoint was made without one: leave it out, or do not resume")
-    if not names_data(data.name):
+    if not is_data_path(data.name):
         raise SpecError(f"data.name: the checkpoint has no description, so it needs its file {data.name}")
     options = _make_read_options(config)
     share: dict[str, Any] = {} if data.test_share is None else {"test_share": data.test_share}
-    with at("data.name"):
+    with prefix_errors("data.name"):
         unused = data_files.read_raw(Path(data.name), options)[0].unused
         kinds = [(name, LEGACY_KINDS[reason]) for name, reason in unused.items() if reason in LEGACY_KINDS]
         options = replace(options, kinds=(*options.kinds, *kinds))
-        split = data_files.read(data.name, seed=config.federation.seed, options=options, task="classification", **share)
+        split = data_files.load_file(
+            data.name, seed=config.federation.seed, options=options, task="classification", **share
+        )
     assert split.description is not None
     return split.description
 
@@ -168,10 +172,10 @@ def _load_data_file(config: Config, description: Description | None, options: di
     data = config.data
     if unused := next((key for key in options if key != "test_share"), ""):
         raise SpecError(f"data.{unused}: has no effect on {data.name}: leave it out")
-    if description is not None and not names_data(data.name):
-        return data_files.empty_split(description)
-    with at("data.name"):
-        return data_files.read(
+    if description is not None and not is_data_path(data.name):
+        return data_files.make_empty_split(description)
+    with prefix_errors("data.name"):
+        return data_files.load_file(
             data.name,
             seed=config.federation.seed,
             options=_make_read_options(config),
@@ -182,16 +186,18 @@ def _load_data_file(config: Config, description: Description | None, options: di
 
 
 def _load_legacy_file(config: Config, options: dict[str, Any]) -> datasets.Split:
-    from byzflow.learning.legacy.data_files import read
+    from byzflow.learning.legacy.data_files import load_legacy_file
 
     data, columns = config.data, _make_read_options(config)
-    if not names_data(data.name):
+    if not is_data_path(data.name):
         raise SpecError(f"data.reader: is for files, and {data.name} is not a file: leave it out")
     newer_keys = [key for key in (*FILE_KEYS, "task") if key != "label" and getattr(data, key) is not None]
     if unused := next(iter([*newer_keys, *sorted(options.keys() - {"test_share"})]), ""):
         raise SpecError(f"data.{unused}: has no effect on the legacy reader of {data.name}: leave it out")
-    with at("data.name"):
-        return read(data.name, label=columns.label, column=columns.group, seed=config.federation.seed, **options)
+    with prefix_errors("data.name"):
+        return load_legacy_file(
+            data.name, label=columns.label, column=columns.group, seed=config.federation.seed, **options
+        )
 
 
 def _load_named_dataset(config: Config, options: dict[str, Any]) -> datasets.Split:
@@ -208,7 +214,7 @@ def _load_named_dataset(config: Config, options: dict[str, Any]) -> datasets.Spl
         raise SpecError(f"data.task: {data.name} has classes: leave it out")
     if data.name.lower() in ("digits", "synthetic"):
         options["seed"] = config.federation.seed
-    with at("data.name"):
+    with prefix_errors("data.name"):
         if ":" in data.name:
             return _load_user_dataset(data.name, options, data.partition == OWN, regression)
         return datasets.load(data.name, data.root, **options)
@@ -228,7 +234,7 @@ def _load_user_dataset(name: str, options: dict[str, Any], allow_empty: bool, re
     except DataError as error:
         raise SpecError(f"{name}: {error}") from error
     except Exception as error:
-        raise SpecError(f"{name} must return train_x, train_y, test_x and test_y: {one_line(error)}") from error
+        raise SpecError(f"{name} must return train_x, train_y, test_x and test_y: {format_error(error)}") from error
 
 
 def _check_learnable(config: Config, split: datasets.Split) -> None:

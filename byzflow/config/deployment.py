@@ -9,35 +9,35 @@ from functools import partial
 from itertools import combinations
 from typing import Any
 
-from byzflow.config.build import Plan, checkpoint, plan, resolve_config
-from byzflow.config.config import AddressSection, Config, names_data
+from byzflow.config.build import Plan, make_checkpoint, make_plan, resolve_config
+from byzflow.config.config import AddressSection, Config, is_data_path
 from byzflow.config.data import describe_legacy_data, has_data_files, load_configured_description, make_claim
 from byzflow.config.learners import build_model
 from byzflow.config.resolved import Resolved
 from byzflow.errors import FederationError, SpecError
-from byzflow.federation.federation import graph_of
+from byzflow.federation.federation import build_graph
 from byzflow.federation.network.description_frames import TERM, make_pending_contract
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.network.protocol import Contract, Term
 from byzflow.federation.processes.deployment import Address, Deployment, Pending
-from byzflow.federation.processes.node_process import LONGEST
+from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S
 from byzflow.federation.processes.server_model import ServerModel
 from byzflow.federation.rounds.schedule import SIMULATED, Rounds, Run
 from byzflow.federation.runtime.members import INLINE
 from byzflow.federation.site_metrics import SAMPLES
 from byzflow.learning.datasets import Split
 from byzflow.learning.description.schema import Description
-from byzflow.learning.metrics import metric_names
+from byzflow.learning.metrics import list_metric_names
 from byzflow.learning.model_vector import ModelVector
 from byzflow.learning.partitions import OWN
-from byzflow.topology.topology import Topology, content
+from byzflow.topology.topology import Topology, fingerprint_graph_spec
 from byzflow.topology.varying import Varying
 
 log = logging.getLogger("byzflow.data")
 
 
 def deploy(config: Config, graph: str, description: Description | None = None) -> Deployment:
-    """Return the deployment of a configuration in which each node is a process. See `plan` for errors.
+    """Return the deployment of a configuration in which each node is a process. See `make_plan` for errors.
 
     Where each node has files of its own, it is pending until the nodes have agreed on a `description`.
 
@@ -49,7 +49,7 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
         description = resolved.description or load_configured_description(config)
         if description is None:
             return _deploy_pending(resolved)
-    run_plan = plan(config, graph, description)
+    run_plan = make_plan(config, graph, description)
     section, resolved, split = config.federation, run_plan.resolved, run_plan.learners.split
     operator, has_samples = resolved.aggregator, bool(len(split.train_y))
     run = _make_run(resolved, _make_graph(resolved), run_plan.rounds)
@@ -78,7 +78,7 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
         config.metrics.every,
         run_plan.checkpoint,
         config.metrics.audit,
-        (SAMPLES, *metric_names(run_plan.learners.task)) if resolved.star and run_plan.learners.site_names else (),
+        (SAMPLES, *list_metric_names(run_plan.learners.task)) if resolved.star and run_plan.learners.site_names else (),
         split.description,
     )
 
@@ -90,7 +90,7 @@ def _deploy_pending(resolved: Resolved) -> Deployment:
     links = Topology(graph.nodes, tuple({frozenset(pair): pair for pair in pairs}.values()))
 
     def make_node_claim(id: NodeId) -> Description | None:
-        if id == SERVER and not names_data(config.data.name):
+        if id == SERVER and not is_data_path(config.data.name):
             return None
         site_claim = make_claim(config, config.data.name)
         if id != SERVER and not site_claim.label.classes and site_claim.label.centre is None:
@@ -100,7 +100,7 @@ def _deploy_pending(resolved: Resolved) -> Deployment:
     def refuse_node(id: NodeId) -> Any:
         raise FederationError(f"node {id} must first agree on the description of the data: start it by process_of")
 
-    recover = None if checkpoint(config).stored_metadata() is None else partial(describe_legacy_data, config)
+    recover = None if make_checkpoint(config).stored_metadata() is None else partial(describe_legacy_data, config)
     return Deployment(
         _make_run(resolved, links, Rounds(quorum=section.quorum, patience=section.patience)),
         resolved.aggregator,
@@ -108,7 +108,7 @@ def _deploy_pending(resolved: Resolved) -> Deployment:
         refuse_node,
         section.rounds,
         addresses=_collect_addresses(config),
-        checkpoint=checkpoint(config),
+        checkpoint=make_checkpoint(config),
         pending=Pending(make_node_claim, partial(deploy, config, resolved.graph), recover),
     )
 
@@ -117,7 +117,7 @@ def _make_graph(resolved: Resolved) -> Topology | Varying:
     ids = tuple(range(resolved.config.nodes.count))
     if resolved.star:
         return Topology((SERVER, *ids), tuple((SERVER, id) for id in ids))
-    return graph_of(resolved.graph, ids, resolved.config.federation.seed)
+    return build_graph(resolved.graph, ids, resolved.config.federation.seed)
 
 
 def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> Run:
@@ -127,7 +127,7 @@ def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> 
         frozenset(resolved.trainers),
         operator.declared,
         SERVER if resolved.star else None,
-        replace(rounds, deadline=rounds.deadline or LONGEST),
+        replace(rounds, deadline=rounds.deadline or DEFAULT_DEADLINE_S),
         section.seed,
         str(operator),
         exchange=resolved.exchange,
@@ -143,7 +143,7 @@ def _make_server(run_plan: Plan, server_trains: bool) -> ServerModel:
     if run_plan.checkpoint.best is not None and not len(split.test_y) and not learners.site_names:
         raise SpecError("model.keep: the best round needs test samples at the server, or metrics.sites = true")
     if data.partition == OWN and has_data_files(config):
-        if not names_data(data.name):
+        if not is_data_path(data.name):
             missing = "" if data.name == type(data)().name else f"there is no file {data.name}, so "
             log.info("%sthe server has no samples, and the sites test the model", missing)
         elif len(split.train_y) and not server_trains and data.test_share is None:
@@ -154,7 +154,7 @@ def _make_server(run_plan: Plan, server_trains: bool) -> ServerModel:
 
 
 def _check_data_file_exists(config: Config) -> None:
-    if has_data_files(config) and not names_data(config.data.name):
+    if has_data_files(config) and not is_data_path(config.data.name):
         raise SpecError(f"data.name: there is no file {config.data.name}")
 
 
@@ -207,7 +207,10 @@ def _collect_terms(resolved: Resolved) -> dict[str, Term]:
     terms |= {"federation.seed": config.federation.seed, "nodes.count": config.nodes.count}
     if config.federation.bits is not None:
         terms["federation.bits"] = config.federation.bits
-    return terms | {"federation.topology": content(resolved.graph), "federation.exchange": resolved.exchange}
+    return terms | {
+        "federation.topology": fingerprint_graph_spec(resolved.graph),
+        "federation.exchange": resolved.exchange,
+    }
 
 
 def _collect_data_terms(config: Config, split: Split) -> dict[str, Term]:

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from byzflow.config.typed_file import read, typed
-from byzflow.learning.data_files import naming
+from byzflow.config.typed_file import convert_to_struct, read_config_file
+from byzflow.learning.data_files import prefix_errors_with_path
 from byzflow.learning.description.schema import Description
 
 COLUMNS_COMMENT = """\
@@ -25,15 +25,15 @@ COLUMNS_COMMENT = """\
 
 def load_description(path: str | Path, *, complete: bool = True) -> Description:
     """Return the description in a file. Raises SpecError if it is malformed, and DataError unless it is `complete`."""
-    data = read(path)
+    data = read_config_file(path)
     parts = [data.get("label"), *(data["columns"] if isinstance(data.get("columns"), list) else ())]
     for part in (part for part in parts if isinstance(part, dict)):
         for key in part.keys() & {"words", "classes", "missing"}:  # people write codes without quotes
             if isinstance(part[key], list):
                 part[key] = [str(word) if isinstance(word, int | float) else word for word in part[key]]
-    description = typed(data, Description, path)
+    description = convert_to_struct(data, Description, path)
     if complete:
-        with naming(Path(path)):
+        with prefix_errors_with_path(Path(path)):
             description.check()
     return description
 

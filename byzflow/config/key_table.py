@@ -11,7 +11,7 @@ from byzflow.config.config import Config
 from byzflow.config.typed_file import get_fields
 
 
-def table() -> list[tuple[str, str, str, str]]:
+def describe_keys() -> list[tuple[str, str, str, str]]:
     """Return each key of a configuration file with its type and range, its default and its description.
 
     A description that names no default gets that of its field, as it is written in TOML.

@@ -15,18 +15,18 @@ from torch import nn
 
 from byzflow.aggregation.declared_sizes import check_sizes
 from byzflow.config.config import Config
-from byzflow.config.data import SERVER, VALIDATION, Pair, held_out
+from byzflow.config.data import SERVER, VALIDATION, Pair, load_with_holdouts
 from byzflow.config.own_code import import_attribute
 from byzflow.config.resolved import Resolved
 from byzflow.config.tasks import has_site_metrics, make_site_names, make_task, select_site_test_data
-from byzflow.config.typed_file import at
-from byzflow.errors import SpecError, one_line
+from byzflow.config.typed_file import prefix_errors
+from byzflow.errors import SpecError, format_error
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode, LearnerNode, PoisonedNode
 from byzflow.learning.datasets import Split
 from byzflow.learning.models import make_model
-from byzflow.learning.partitions import OPTIONS, OWN, by_groups, hold_out, partition
-from byzflow.learning.randomness import random_numbers
+from byzflow.learning.partitions import OPTIONS, OWN, hold_out, partition, partition_by_groups
+from byzflow.learning.randomness import seed_global_rngs
 from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.operators import Attack
 from byzflow.registry.spec import parse_attack
@@ -36,7 +36,7 @@ PASSED_KEYS = ("worker_momentum", "batch_size", "server_lr", "server_momentum")
 """The keys of `[training]` that `LearnerNode` takes as they are, beside those of `OptimizerStep`."""
 LABEL_FLIP = "label_flip"
 """The attack of nodes that train on wrong labels."""
-TRAINING = frozenset({LABEL_FLIP, "none"})
+TRAINING_ATTACKS = frozenset({LABEL_FLIP, "none"})
 """The values of `attack.name` that are not operators: the nodes train, and send their true result."""
 
 
@@ -60,13 +60,19 @@ class Learners:
     def of(cls, resolved: Resolved) -> Learners:
         """Load and divide the data, and check the settings of the nodes."""
         config, attacks = resolved.config, _assign_attacks(resolved)
-        split, holdouts = held_out(config, resolved.description)
+        split, holdouts = load_with_holdouts(config, resolved.description)
         all_learn = config.attack.knowledge == "own"
         nodes = range(config.nodes.count)
-        poisons = {node: operator for node, attack in attacks.items() if (operator := poison(attack)) is not None}
+        poisons = {
+            node: operator
+            for node, attack in attacks.items()
+            if (operator := parse_poisoning_attack(attack)) is not None
+        }
         flips = {node for node, attack in attacks.items() if attack == LABEL_FLIP}
         data_nodes = [
-            node for node in nodes if all_learn or node not in attacks or attacks[node] in TRAINING or node in poisons
+            node
+            for node in nodes
+            if all_learn or node not in attacks or attacks[node] in TRAINING_ATTACKS or node in poisons
         ]
         parts = _partition_samples(config, split, data_nodes)
         if split.told:  # first, because a model that does not fit needs these sizes
@@ -75,7 +81,7 @@ class Learners:
             min_samples = min(len(part) for part, _ in parts.values())
             if config.data.partition != OWN:
                 _log_once(f"the smallest of {len(parts)} nodes with data has {min_samples:,} samples")
-        with at("model.name"):
+        with prefix_errors("model.name"):
             module = build_model(config, split)
         task, by_site = make_task(config, split), has_site_metrics(config, split)
         if task.regression and (poisoners := sorted({*flips, *poisons})):
@@ -90,7 +96,7 @@ class Learners:
                 "validation": holdouts.get(VALIDATION),
                 "local_steps": _count_local_steps(config, len(data[1])),
                 "seed": config.federation.seed + seed_offset,
-                **asdict(resolved.local_step()),
+                **asdict(resolved.make_local_step()),
                 **{name: getattr(config.training, name) for name in PASSED_KEYS},
             }
 
@@ -112,7 +118,7 @@ class Learners:
                 settings[node]["site_test"] = select_site_test_data(split, part, test) if test_rows is None else test
             settings[node]["aim"] = aim if node not in attacks else None
         if len(split.train_y):  # a server may have no samples
-            with at("training"):  # invalid settings raise here, before a worker makes the nodes
+            with prefix_errors("training"):  # invalid settings raise here, before a worker makes the nodes
                 _make_honest_node(**next(iter(settings.values())))
         makers: dict[int, Callable[[], Any]] = {
             node: partial(_make_attacker, attacks[node], settings.get(node))
@@ -156,15 +162,15 @@ class Learners:
             self.samples if isinstance(sizes, str) else sizes if isinstance(sizes, dict) else dict(enumerate(sizes))
         )
         declared: dict[NodeId, float] = {node: float(size) for node, size in by_node.items()}
-        with at("nodes.sizes"):
+        with prefix_errors("nodes.sizes"):
             check_sizes(declared, resolved.aggregator, resolved.aggregator.declared)
         return declared
 
 
 @cache
-def poison(attack: str) -> Attack | None:
-    """Return an attack that changes the training data of its nodes; None for others, and for `TRAINING`."""
-    operator = None if attack in TRAINING else parse_attack(attack, own=True)
+def parse_poisoning_attack(attack: str) -> Attack | None:
+    """Return an attack that changes the training data of its nodes; None for others, and for `TRAINING_ATTACKS`."""
+    operator = None if attack in TRAINING_ATTACKS else parse_attack(attack, own=True)
     return operator if operator is not None and operator.poisons else None
 
 
@@ -177,9 +183,9 @@ def _log_once(text: str) -> None:
 def _assign_attacks(resolved: Resolved) -> dict[int, str]:
     config, names = resolved.config, resolved.config.attack.name
     attacks = {node: names if isinstance(names, str) else names.get(node, "sign_flip") for node in resolved.byzantine}
-    with at("attack.name"):
+    with prefix_errors("attack.name"):
         for attack in {*attacks.values()} or {names} if isinstance(names, str) else {*names.values()}:
-            if attack not in TRAINING:
+            if attack not in TRAINING_ATTACKS:
                 parse_attack(attack, own=not resolved.star and config.attack.knowledge == "omniscient")
     return attacks
 
@@ -188,11 +194,11 @@ def _partition_samples(config: Config, split: Split, data_nodes: list[int]) -> d
     """Return each node's training and test indices. The latter are None if it uses the shared test set."""
     data, seed = config.data, config.federation.seed
     options = {name: value for name in OPTIONS if (value := getattr(data, name)) is not None}
-    with at("data.partition"):
+    with prefix_errors("data.partition"):
         if split.groups is not None:
             if options:
                 raise SpecError(f"{data.partition} has no option {next(iter(options))}: leave it out")
-            parts = by_groups(split.groups, len(data_nodes))
+            parts = partition_by_groups(split.groups, len(data_nodes))
         else:
             parts = partition(data.partition, split.train_y, len(data_nodes), seed=seed, **options)
         test_parts: list[Any] = [None] * len(parts)
@@ -222,7 +228,7 @@ def _make_honest_node(learner: nn.Module, **settings: Any) -> LearnerNode:
 
 def _make_attacker(attack: str, settings: Mapping[str, Any] | None) -> AttackNode:
     """Return a Byzantine node, with its own learner if it has data."""
-    if attack in TRAINING and settings is not None:
+    if attack in TRAINING_ATTACKS and settings is not None:
         return PoisonedNode(_make_honest_node(**settings))
     return AttackNode(attack, None if settings is None else _make_honest_node(**settings))
 
@@ -234,7 +240,7 @@ def build_model(config: Config, split: Split) -> nn.Module:
         return make_model(name, split.shape, split.classes, seed)
     maker = import_attribute(name)
     try:
-        with random_numbers(seed):
+        with seed_global_rngs(seed):
             module = maker()
             sample = split.train_x[:2] if len(split.train_y) else split.test_x[:2]
             if not len(sample) and split.description is not None:  # lazy layers need a sample
@@ -244,7 +250,7 @@ def build_model(config: Config, split: Split) -> nn.Module:
                 scores = module(sample) if len(sample) else None
                 module.train()
     except Exception as error:
-        raise SpecError(f"{name} gives no model for samples of shape {split.shape}: {one_line(error)}") from error
+        raise SpecError(f"{name} gives no model for samples of shape {split.shape}: {format_error(error)}") from error
     if not isinstance(module, nn.Module):
         raise SpecError(f"{name} must return an nn.Module, got {type(module).__name__}")
     if split.description is not None and isinstance(scores, torch.Tensor) and scores[0].numel() < split.classes:

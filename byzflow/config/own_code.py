@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Any
 
-from byzflow.errors import SpecError, one_line
+from byzflow.errors import SpecError, format_error
 
 
 def import_attribute(reference: str) -> Any:
@@ -15,4 +15,4 @@ def import_attribute(reference: str) -> Any:
         return getattr(import_module(module), attribute)
     except Exception as error:
         hint = "; modules are looked for in the working folder, too" if isinstance(error, ModuleNotFoundError) else ""
-        raise SpecError(f"cannot import {reference} as module:function: {one_line(error)}{hint}") from error
+        raise SpecError(f"cannot import {reference} as module:function: {format_error(error)}{hint}") from error

@@ -6,19 +6,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from functools import cached_property
 
-from byzflow.aggregation.participation import aggregator_for
+from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.config.config import ClustersSection, Config, TrainingSection
-from byzflow.config.typed_file import at
+from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import SpecError
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.network.messages import SERVER, NodeId
-from byzflow.federation.rounds.aggregation import tell_if_layers_are_missing
+from byzflow.federation.rounds.aggregation import warn_if_layerwise
 from byzflow.federation.runtime.validation import check_names, check_on_graph
 from byzflow.learning.description.schema import Description
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.partitions import OWN
 from byzflow.operators import Operator
-from byzflow.registry.spec import parse_rule
+from byzflow.registry.spec import parse_aggregator
 from byzflow.topology.topology import Topology, topology
 from byzflow.topology.varying import Varying
 
@@ -61,7 +61,7 @@ class Resolved:
         roles: dict[NodeId, str] = {
             node: setting if isinstance(setting, str) else setting.get(node, "train-eval") for node in range(count)
         }
-        with at("nodes.roles"):
+        with prefix_errors("nodes.roles"):
             check_names(roles, (), roles)
         return roles
 
@@ -76,7 +76,7 @@ class Resolved:
     @cached_property
     def topology(self) -> Topology | Varying:
         """The topology of nodes without a server and without clusters."""
-        with at("federation.topology"):
+        with prefix_errors("federation.topology"):
             return topology(self.graph, self.config.nodes.count, self.config.federation.seed)
 
     @cached_property
@@ -87,8 +87,8 @@ class Resolved:
             if section != ClustersSection():
                 raise SpecError(f"clusters: has no effect over {self.graph}: set federation.topology to cluster")
             return None
-        with at("clusters.between"):
-            parse_rule(section.between)
+        with prefix_errors("clusters.between"):
+            parse_aggregator(section.between)
         return Clusters(count=section.count, period=section.period, every=section.every, between=section.between)
 
     @cached_property
@@ -98,9 +98,9 @@ class Resolved:
         if self.star:
             return max(1, round(self.config.federation.fraction * len(senders)))
         if self.clusters is not None:
-            with at("clusters"):
+            with prefix_errors("clusters"):
                 return min(len(senders & set(group)) for group in self.clusters.initial(range(count)))
-        with at("federation.topology"):
+        with prefix_errors("federation.topology"):
             first_graph = self.topology.at(0) if isinstance(self.topology, Varying) else self.topology
         return min(1 + sum(other in senders for other in first_graph.in_neighbours(node)) for node in range(count))
 
@@ -118,13 +118,13 @@ class Resolved:
         """The aggregator. Without a number in the file, its f is `max_byzantine_inputs`."""
         section, has_own_vector = self.config.aggregation, not self.star
         f = self.max_byzantine_inputs if section.f is None else section.f
-        with at("aggregation"):
+        with prefix_errors("aggregation"):
             if section.f is None and section.aggregator is not None:
-                operator = parse_rule(section.aggregator, f)
+                operator = parse_aggregator(section.aggregator, f)
                 if operator.made_for is None:  # such as the mean, which shows the effect of an attack without a defence
-                    return aggregator_for(operator, own=has_own_vector)
+                    return resolve_aggregator(operator, own=has_own_vector)
                 f = operator.made_for
-            return aggregator_for(section.aggregator, f, own=has_own_vector)
+            return resolve_aggregator(section.aggregator, f, own=has_own_vector)
 
     @property
     def trains_server(self) -> bool:
@@ -135,7 +135,7 @@ class Resolved:
 
     def check_aggregator(self) -> None:
         """Raise SpecError if the aggregator needs more vectors than some node aggregates, or one of the server."""
-        tell_if_layers_are_missing(self.aggregator)  # a sweep hides the warnings of its runs
+        warn_if_layerwise(self.aggregator)  # a sweep hides the warnings of its runs
         min_inputs, operator, data = self.min_input_count, self.aggregator, self.config.data
         if self.trains_server and not self.star:
             problem = f"{operator} needs an update of the server, and this graph has no server: take the topology star"
@@ -143,7 +143,7 @@ class Resolved:
         if self.trains_server and data.server_share is None and data.partition != OWN:
             problem = f"{operator} needs an update of the server: give it data, such as 0.05 of them"
             raise SpecError(f"data.server_share: {problem}")
-        with at("aggregation"):
+        with prefix_errors("aggregation"):
             if self.star:
                 operator.check(min_inputs)
             else:
@@ -176,10 +176,10 @@ class Resolved:
         if exchange == "gradients" and (used := next((key for key, used in local.items() if used), "")):
             advice = "leave out worker_momentum" if training.worker_momentum else "set federation.exchange to updates"
             raise SpecError(f"{used}: has no effect where gradients are exchanged: {advice}")
-        return exchange or ("updates" if self.byzantine or self.protects_or_steps else "gradients")
+        return exchange or ("updates" if self.byzantine or self.needs_updates else "gradients")
 
     @property
-    def protects_or_steps(self) -> bool:
+    def needs_updates(self) -> bool:
         """Whether the aggregator has an f > 0, or the file settings of several local steps.
 
         Release 7c9663f chose the exchange of a star by this alone.
@@ -204,7 +204,7 @@ class Resolved:
         training = self.config.training
         return training.momentum if training.momentum is not None else 0.0 if training.worker_momentum else 0.9
 
-    def local_step(self, round_index: int = 0) -> OptimizerStep:
+    def make_local_step(self, round_index: int = 0) -> OptimizerStep:
         """Return the step of all nodes in a round, from 0. Each of its numbers is the key of the same name."""
         training = self.config.training
         numbers = {field.name: getattr(training, field.name) for field in fields(OptimizerStep)}
@@ -216,7 +216,7 @@ class Resolved:
         training = self.config.training
         if self.exchange == "updates":
             return OptimizerStep(training.server_lr, training.server_momentum)
-        return self.local_step()
+        return self.make_local_step()
 
 
 def compute_lr(training: TrainingSection, round_index: int) -> float:

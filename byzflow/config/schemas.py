@@ -17,13 +17,13 @@ from functools import partial
 from importlib.metadata import entry_points
 from typing import Any, TypeVar, overload
 
-from byzflow.config.build import build
+from byzflow.config.build import build_federation
 from byzflow.config.config import Config
-from byzflow.config.typed_file import at
+from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import PluginError, SpecError, UnknownOperator
 from byzflow.federation.federation import Federation
 from byzflow.hookspecs import Schema
-from byzflow.registry.plugins import GROUP, canonical, installed, load
+from byzflow.registry.plugins import GROUP, installed, load_registry, normalize_name
 
 Make = TypeVar("Make", bound=Callable[..., Any])
 LoadSchemas = Callable[[], Iterable[Schema]]
@@ -77,12 +77,14 @@ class Schemas:
 
 
 def _normalize_name(name: str) -> str:
-    return canonical(name).replace("_", "")
+    return normalize_name(name).replace("_", "")
 
 
 def _load_bundled_schemas() -> Iterable[Schema]:
     """Return the schemas of byzflow's own plugins. No other is loaded, as it may be the caller that registers one."""
-    return load(tuple(point for point in entry_points(group=GROUP) if point.dist and point.dist.name == GROUP)).schemas
+    return load_registry(
+        tuple(point for point in entry_points(group=GROUP) if point.dist and point.dist.name == GROUP)
+    ).schemas
 
 
 schema = schema_factory = Schemas(lambda: installed().schemas, _load_bundled_schemas)
@@ -97,28 +99,28 @@ class GraphSchema(Schema):
     topologies: tuple[str, ...] = ()
 
 
-def over_its_graph(config: Config) -> Federation:
-    return build(config, graph(config))
+def build_on_topology(config: Config) -> Federation:
+    return build_federation(config, resolve_topology(config))
 
 
-BUILT_IN = frozenset({over_its_graph})
+BUILT_IN = frozenset({build_on_topology})
 """Functions that only build a federation and do not run it. Building one checks a configuration."""
 
 
 def find_schema(config: Config) -> Schema:
     """Return the schema that a configuration names. Without a name, the topology decides, and no plugin is needed."""
     if config.federation.schema:
-        with at("federation.schema"):
+        with prefix_errors("federation.schema"):
             return schema.find(config.federation.schema)
     if config.federation.topology in ("", "star"):
-        return GraphSchema("star", over_its_graph, (), "star", ("star",))
-    return GraphSchema("custom", over_its_graph)
+        return GraphSchema("star", build_on_topology, (), "star", ("star",))
+    return GraphSchema("custom", build_on_topology)
 
 
 of = find_schema
 
 
-def graph(config: Config) -> str:
+def resolve_topology(config: Config) -> str:
     """Return the topology of a configuration.
 
     Raises SpecError if it does not fit the schema, and for a schema that is a user's own function.
@@ -127,7 +129,7 @@ def graph(config: Config) -> str:
     if not isinstance(chosen, GraphSchema):
         raise SpecError(f"federation.schema: {chosen.name} makes its federation itself: `byzflow run` runs it")
     topology = config.federation.topology or chosen.default_topology
-    name = canonical(topology.partition(":")[0].partition("(")[0])
+    name = normalize_name(topology.partition(":")[0].partition("(")[0])
     if not chosen.topologies and name == "star":
         raise SpecError("federation.topology: a star has a centre: set federation.schema to star")
     if chosen.topologies and name not in chosen.topologies:

@@ -10,14 +10,14 @@ import torch
 
 from byzflow.config.config import Config
 from byzflow.config.data import Pair
-from byzflow.config.typed_file import at
-from byzflow.errors import SpecError, plain_line
+from byzflow.config.typed_file import prefix_errors
+from byzflow.errors import SpecError, sanitize_line
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.site_metrics import MAX_SITES
 from byzflow.learning.datasets import Split
 from byzflow.learning.metrics import MAX_DETAILED_CLASSES
 from byzflow.learning.partitions import OWN
-from byzflow.learning.task import MAX_NAME_LENGTH, Task, balanced_weights, weights_by_name
+from byzflow.learning.task import MAX_NAME_LENGTH, Task, compute_balanced_weights, resolve_class_weights
 
 
 def make_task(config: Config, split: Split) -> Task:
@@ -33,14 +33,16 @@ def make_task(config: Config, split: Split) -> Task:
     else:
         numbered = range(split.classes if weights is not None or split.classes <= MAX_DETAILED_CLASSES else 0)
         names = split.names or tuple(map(str, numbered))
-        with at("training.class_weights"):
+        with prefix_errors("training.class_weights"):
             if isinstance(weights, Mapping):
-                task = Task(names, weights_by_name(weights, names))
+                task = Task(names, resolve_class_weights(weights, names))
             elif weights is not None:
-                task = Task(names, balanced_weights(torch.bincount(split.train_y, minlength=split.classes).tolist()))
+                task = Task(
+                    names, compute_balanced_weights(torch.bincount(split.train_y, minlength=split.classes).tolist())
+                )
             else:
                 task = Task(names)
-    with at("metrics.score"):
+    with prefix_errors("metrics.score"):
         return replace(task, score=config.metrics.score)
 
 
@@ -66,6 +68,6 @@ def make_site_names(config: Config, split: Split, parts: Mapping[int, Any]) -> d
         if not name and node in parts and split.groups is not None and split.group_names:
             groups = torch.unique(split.groups[parts[node]]).tolist()
             name = "+".join(split.group_names[group] for group in groups[:3]) + "+..." * (len(groups) > 3)
-        name = plain_line(name, MAX_NAME_LENGTH) or f"node-{node}"
+        name = sanitize_line(name, MAX_NAME_LENGTH) or f"node-{node}"
         names[node] = f"{name} ({node})" if name in names.values() else name
     return names

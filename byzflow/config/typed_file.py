@@ -14,7 +14,7 @@ from typing import Any, TypeVar, get_args, get_origin
 import msgspec
 
 from byzflow.common import text_files
-from byzflow.errors import ByzflowError, SpecError, did_you_mean
+from byzflow.errors import ByzflowError, SpecError, suggest_names
 
 T = TypeVar("T")
 MAX_FILE_BYTES = 1 << 20  # a larger file is not a configuration written by hand
@@ -29,7 +29,7 @@ YAML_SUFFIXES = (".yaml", ".yml")
 Key = str | int
 
 
-def read(path: str | Path) -> dict[str, Any]:
+def read_config_file(path: str | Path) -> dict[str, Any]:
     """Return the keys and values of a file, whose name ends in .toml, .yaml, .yml or .json.
 
     Raises SpecError with file, line and column if the file cannot be read. YAML needs PyYAML.
@@ -42,7 +42,7 @@ def read(path: str | Path) -> dict[str, Any]:
     if reader is None:
         raise SpecError(f"{path}: a configuration ends in {', '.join(readers)}, not {path.suffix or 'nothing'}")
     try:
-        data = reader(text_files.text(path, MAX_FILE_BYTES), path)
+        data = reader(text_files.read_file_text(path, MAX_FILE_BYTES), path)
     except RecursionError:
         raise SpecError(f"{path}: nested too deep") from None
     except ValueError as error:
@@ -55,10 +55,10 @@ def read(path: str | Path) -> dict[str, Any]:
     return data
 
 
-def typed(data: Mapping[str, Any], struct_type: type[T], source: str | Path) -> T:
+def convert_to_struct(data: Mapping[str, Any], struct_type: type[T], source: str | Path) -> T:
     """Convert data to a struct of this type. Raises SpecError with `source`, the key and the valid values."""
     for keys, valid_keys in _find_unknown_keys(data, struct_type):
-        raise make_key_error(source, keys, f"unknown key; {did_you_mean(str(keys[-1]), valid_keys)}")
+        raise make_key_error(source, keys, f"unknown key; {suggest_names(str(keys[-1]), valid_keys)}")
     try:
         return msgspec.convert(data, struct_type, str_keys=True)
     except msgspec.ValidationError as error:
@@ -69,7 +69,7 @@ def typed(data: Mapping[str, Any], struct_type: type[T], source: str | Path) -> 
 
 
 @contextmanager
-def at(key: str) -> Iterator[None]:
+def prefix_errors(key: str) -> Iterator[None]:
     """Add a key to the errors of the block that do not begin with it."""
     try:
         yield
@@ -179,7 +179,7 @@ def _find_yaml_line(path: Path, keys: Sequence[Key]) -> int:
     """Return the line, from 1, of the last of these keys that exists, or 0."""
     import yaml
 
-    node, line = yaml.compose(text_files.text(path, MAX_FILE_BYTES), Loader=yaml.SafeLoader), 0
+    node, line = yaml.compose(text_files.read_file_text(path, MAX_FILE_BYTES), Loader=yaml.SafeLoader), 0
     for key in keys:
         if isinstance(node, yaml.MappingNode):
             matches = [(name, value) for name, value in node.value if name.value == str(key)]
@@ -264,7 +264,7 @@ def _format_validation_error(message: str, value: Any, annotation: Any, keys: Se
     words = [part for part in parts if isinstance(part, str) and part]
     numbers = [part for part in parts if isinstance(part, int)]
     if message.startswith("Invalid enum") and words:
-        return f"invalid choice {value!r}; {did_you_mean(str(value), words)}"
+        return f"invalid choice {value!r}; {suggest_names(str(value), words)}"
     if message.startswith("Invalid enum") and numbers:
         return f"must be {' or '.join(map(str, numbers))}, got {value!r}"
     signs = {"ge": ">=", "gt": ">", "le": "<=", "lt": "<"}

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.ranks import Deviated, NearestMean, RankMean
+from byzflow.ranks import MeanPlusDeviation, NearestMean, RankMean
 
 MAX_ROWS = 256  # a block of columns must fit into the registers
 BLOCK_ELEMENTS = 8192
@@ -30,7 +30,9 @@ def load_kernel() -> Any | None:
 
 def can_run_kernel(rows: Sequence[Tensor], rule: RankMean) -> bool:
     is_uniform = all(row.dtype == rows[0].dtype and row.is_contiguous() for row in rows)
-    is_supported = len(rows) <= MAX_ROWS and not isinstance(rule, NearestMean | Deviated) and rows[0].dtype in DTYPES
+    is_supported = (
+        len(rows) <= MAX_ROWS and not isinstance(rule, NearestMean | MeanPlusDeviation) and rows[0].dtype in DTYPES
+    )
     return is_uniform and is_supported and rows[0].is_cuda and load_kernel() is not None
 
 

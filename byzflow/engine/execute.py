@@ -18,12 +18,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.engine.extras import check_stage, convert_state_to_per_row, expand_state, extras_for
-from byzflow.engine.passes import column_pass, combine_pass, compute_gram_diagonal, gram_pass
+from byzflow.engine.extras import check_stage_extras, convert_state_to_per_row, expand_state, select_extras
+from byzflow.engine.passes import compute_gram_diagonal, compute_inner_products, materialize_rows, reduce_columns
 from byzflow.engine.result import Aggregation
-from byzflow.engine.row_audit import column_weights
+from byzflow.engine.row_audit import compute_row_weights
 from byzflow.engine.short_call import run_small_call
-from byzflow.engine.walk import RowsWalk, needs_norms_at_most, weights_of
+from byzflow.engine.walk import RowsChainMixer, compute_stage_weights, needs_norms_at_most
 from byzflow.errors import ByzflowError, ContractError, ExtraError, LoweredF, NonFiniteRows, RowsError, warn_caller
 from byzflow.gram import Floats, Gram
 from byzflow.layout import Flat
@@ -37,7 +37,7 @@ from byzflow.operators import (
     PreAggregator,
     RowsOperator,
     Step,
-    keywords,
+    get_keyword_names,
 )
 from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Ranked, Rows
@@ -69,7 +69,7 @@ class Call:
             return {}
         names = stage.accepts - stage.vector_names
         if method is not None:
-            names &= keywords(type(stage), method)
+            names &= get_keyword_names(type(stage), method)
         return {name: value for name, value in self.extras.items() if name in names}
 
     def compute_state(self, stage: Operator, value: Any, stage_input: _StageInput, out: AnyRows) -> Mapping[str, Any]:
@@ -95,7 +95,7 @@ class Call:
         return rank
 
 
-def execute(
+def execute_operator(
     operator: Operator, rows: AnyRows, nonfinite: Nonfinite, extras: Mapping[str, Any], audit: bool | None
 ) -> Aggregation:
     """Run an operator, see `Operator.explain`."""
@@ -110,7 +110,7 @@ def execute(
             accepted = ", ".join(sorted(operator.accepts)) or "no extras"
             raise ExtraError(f"{operator} does not take {name!r}; it takes {accepted}")
     if rows.layout.total is not None:
-        check_shards(operator, has_named_leaves=rows.layout.leaves[0].name is not None)
+        check_shardable(operator, has_named_leaves=rows.layout.leaves[0].name is not None)
     if not extras and (result := run_small_call(operator, rows, audit)):
         return result
     first = operator.stages[0] if isinstance(operator, Chain) else operator
@@ -122,7 +122,7 @@ def execute(
     return _run_with_gram(operator, rows, nonfinite, extras, audit)
 
 
-def check_shards(operator: Operator, has_named_leaves: bool = False) -> None:
+def check_shardable(operator: Operator, has_named_leaves: bool = False) -> None:
     """Raise RowsError for an operator that needs whole rows. One that needs some coordinates is refused by its Gram.
 
     With `has_named_leaves`, each shard has a part of every leaf, which may be empty.
@@ -141,10 +141,10 @@ def _run_coordinate_wise(
     all_rows = tuple(range(rows.n))
     first_error: ByzflowError | None = None
     try:
-        call = Call(operator, rows, all_rows, {}, extras_for(operator, extras, all_rows, rows.n), nonfinite, None)
-        answers, bad = column_pass(rows, call.bind_columns(operator), rule=call.get_kernel_rule(operator, rows.n))
+        call = Call(operator, rows, all_rows, {}, select_extras(operator, extras, all_rows, rows.n), nonfinite, None)
+        answers, bad = reduce_columns(rows, call.bind_columns(operator), rule=call.get_kernel_rule(operator, rows.n))
     except ByzflowError as error:  # perhaps caused by the extras of a row that will be rejected
-        answers, bad = column_pass(rows, lambda tile: tile[0])
+        answers, bad = reduce_columns(rows, lambda tile: tile[0])
         first_error = error
     (bad,) = rows.layout.everywhere(bad)
     if first_error is not None and (nonfinite != "reject" or not bool(bad.any())):
@@ -153,17 +153,17 @@ def _run_coordinate_wise(
     assert isinstance(call.operator, CoordinateWise)
     if call.rows is not rows or call.infinite is not None:
         rule = call.get_kernel_rule(call.operator, call.rows.n)
-        answers, _ = column_pass(call.rows, call.bind_columns(call.operator), rule=rule)
+        answers, _ = reduce_columns(call.rows, call.bind_columns(call.operator), rule=rule)
     value = _restore_result(call.operator, rows, answers)
     if audit is None:
         return Aggregation(value, "", call.rows.n)
     state: Mapping[str, Any] = {}
     weights = None
-    if remembers(call.operator):
+    if has_state(call.operator):
         state = call.compute_state(call.operator, value, _StageInput(call.rows, None), call.rows)
     if audit:
         rule = call.get_kernel_rule(call.operator, call.rows.n)
-        weights = column_weights([call.rows], None, call.bind_columns(call.operator), rule)
+        weights = compute_row_weights([call.rows], None, call.bind_columns(call.operator), rule)
     return _build_aggregation(call, rows, value, weights, state, extras)
 
 
@@ -189,22 +189,22 @@ def _run_with_gram(
         for name, pivot in stage.pivots.items():
             if name not in mixer.names:
                 mixer.add_vector(name, _make_pivot_row(rows_in, pivot, call))
-        inputs.append(_StageInput(rows_in, gram := mixer.measured()))
-        return weights_of(stage, gram, call.extras, call.rows.n)
+        inputs.append(_StageInput(rows_in, gram := mixer.update_gram()))
+        return compute_stage_weights(stage, gram, call.extras, call.rows.n)
 
-    mixer.through(stages, weigh_stage)
+    mixer.apply_stages(stages, weigh_stage)
     last, influence = stages[-1], mixer.mixing
     if not isinstance(last, Mixing):
-        check_stage(last, call.extras, mixer.rows.n, call.rows.n)
+        check_stage_extras(last, call.extras, mixer.rows.n, call.rows.n)
         inputs.append(_StageInput(mixer.rows, None))
     if isinstance(last, RowsOperator):
         vectors = {name: call.vectors[name] for name in last.vectors if name in call.vectors}
         answers, influence = _run_rows_operator(last, mixer, call.get_extras(last) | vectors, audit)
     elif isinstance(last, CoordinateWise):
         columns, rule = call.bind_columns(last), call.get_kernel_rule(last, mixer.rows.n)
-        answers, _ = column_pass(mixer.rows, columns, rule=rule)
+        answers, _ = reduce_columns(mixer.rows, columns, rule=rule)
     else:
-        answers = combine_pass(mixer.rows)
+        answers = materialize_rows(mixer.rows)
         assert isinstance(last, Mixing)
         if skip_gram and not _proves_rows_finite(mixer, answers):
             raise NonFiniteRows("a row holds NaN or Inf")
@@ -216,19 +216,19 @@ def _run_with_gram(
     if audit is None:
         return Aggregation(value, "", call.rows.n)
     state: dict[str, Any] = {}
-    if any(map(remembers, stages)):
+    if any(map(has_state, stages)):
         outputs = [*(stage_input.rows for stage_input in inputs[1:]), mixer.rows]
         for stage, stage_input, out in zip(stages, inputs, outputs, strict=True):
             state |= call.compute_state(stage, value, stage_input, out)
     if not audit:
         return _build_aggregation(call, rows, value, None, state, extras)
     if isinstance(last, CoordinateWise):
-        influence = column_weights(mixer.parts, mixer.mixing, columns, rule)
+        influence = compute_row_weights(mixer.parts, mixer.mixing, columns, rule)
     report = _build_aggregation(call, rows, value, influence, state, extras)
     return replace(report, distances=_compute_result_distances(call, rows.n, inputs[0].gram, mixer.mixing))
 
 
-def remembers(stage: Operator) -> bool:
+def has_state(stage: Operator) -> bool:
     return type(stage).remember is not Operator.remember or "round" in stage.accepts
 
 
@@ -250,7 +250,7 @@ def _compute_result_distances(call: Call, n: int, gram: Gram | None, mixing: Flo
 
 
 def _run_rows_operator(
-    operator: RowsOperator, mixer: RowsWalk, extras: Mapping[str, Any], audit: bool | None
+    operator: RowsOperator, mixer: RowsChainMixer, extras: Mapping[str, Any], audit: bool | None
 ) -> tuple[list[Flat], Floats | None]:
     """Return the answers and, for an audit, the weight of each row in them."""
     method = operator.explained if audit else operator.produce
@@ -274,7 +274,7 @@ def _can_detect_nonfinite_in_result(rows: AnyRows) -> bool:
     return rows.layout.total is None and rows.layout.dtype == torch.float32 and rows.layout.device.type == "cpu"
 
 
-def _proves_rows_finite(mixer: RowsWalk, answers: list[Flat]) -> bool:
+def _proves_rows_finite(mixer: RowsChainMixer, answers: list[Flat]) -> bool:
     """Return whether the answers prove that all rows are finite: each row has a weight, and all sums are finite."""
     uses_all_rows = mixer.mixing is not None and bool(mixer.mixing[:, : mixer.parts[0].n].all())
     return uses_all_rows and all(bool(leaf.sum().isfinite()) for answer in answers for leaf in answer)
@@ -282,9 +282,9 @@ def _proves_rows_finite(mixer: RowsWalk, answers: list[Flat]) -> bool:
 
 def _prepare_call(
     operator: Operator, rows: AnyRows, nonfinite: Nonfinite, extras: Mapping[str, Any], skip_gram: bool
-) -> tuple[Call, RowsWalk]:
+) -> tuple[Call, RowsChainMixer]:
     """Find rows with NaN or Inf, in the pass that the first stage needs anyway."""
-    vectors = extra_vectors(operator, rows, extras, rows.n)
+    vectors = collect_extra_vectors(operator, rows, extras, rows.n)
     first = operator.stages[0] if isinstance(operator, Chain) else operator
     pivoted = isinstance(first, Mixing) and bool(first.pivots)  # then another Gram follows, of the rows that are left
     norms_only = not vectors and (pivoted or needs_norms_at_most(operator))
@@ -292,7 +292,7 @@ def _prepare_call(
         inner = torch.full((rows.n + 1,) * 2, torch.nan, dtype=torch.float64)
         bad = torch.zeros(rows.n, dtype=torch.bool)
     else:
-        local_sums = compute_gram_diagonal(rows) if norms_only else gram_pass(rows, list(vectors.values()))
+        local_sums = compute_gram_diagonal(rows) if norms_only else compute_inner_products(rows, list(vectors.values()))
         inner, bad = rows.layout.everywhere(*local_sums)
     source = rows if rows.layout.total is None else None
     gram = Gram(
@@ -315,11 +315,11 @@ def _prepare_call(
     if call.infinite is not None:
         gram = replace(gram, infinite=call.infinite)
     parts = [call.rows, *vectors.values()]
-    mixer = RowsWalk(gram, None, parts, gram.vectors, call.infinite)
+    mixer = RowsChainMixer(gram, None, parts, gram.vectors, call.infinite)
     return replace(call, vectors=vectors) if vectors else call, mixer
 
 
-def extra_vectors(operator: Operator, rows: AnyRows, extras: Mapping[str, Any], n: int) -> dict[str, Rows]:
+def collect_extra_vectors(operator: Operator, rows: AnyRows, extras: Mapping[str, Any], n: int) -> dict[str, Rows]:
     """Return the extras that become points of the Gram, as rows: one vector each, or n, in which None is zero."""
     vectors = {name: rows.vector(name, extras[name]) for name in operator.vectors if name in extras}
     for name in operator.memories & extras.keys():
@@ -342,7 +342,7 @@ def _apply_nonfinite_policy(
         raise NonFiniteRows(f"{subject} NaN or Inf", rejected)
     if not rejected or nonfinite == "keep":
         operator.check(len(flags))
-        selected = extras_for(operator, extras, indices, len(flags))
+        selected = select_extras(operator, extras, indices, len(flags))
         return Call(operator, rows, indices, {}, selected, nonfinite, bound, bad if rejected else None)
     indices = tuple(i for i in indices if i not in rejected)
     if not indices:
@@ -352,13 +352,13 @@ def _apply_nonfinite_policy(
         change = f"f was lowered from {operator.declared} to {reduced.declared}"
         advice = "to keep f, call byzflow.aggregate with nonfinite='vote'"
         warn_caller(LoweredF(f"{len(rejected)} of {rows.n} rows hold NaN or Inf, so {change}: {advice}"))
-    selected = extras_for(operator, extras, indices, rows.n)
+    selected = select_extras(operator, extras, indices, rows.n)
     return Call(reduced, rows.take(indices), indices, {}, selected, nonfinite, bound)
 
 
 def _make_pivot_row(rows: AnyRows, pivot: CoordinateWise, call: Call) -> Ranked:
     columns, rule = call.bind_columns(pivot), call.get_kernel_rule(pivot, rows.n)
-    return Ranked(rows, lambda part: column_pass(part, columns, rule=rule)[0][0][0])
+    return Ranked(rows, lambda part: reduce_columns(part, columns, rule=rule)[0][0][0])
 
 
 def _restore_result(last_stage: Operator, rows: AnyRows, answers: Sequence[Flat]) -> Any:

@@ -165,7 +165,7 @@ def join_declarations(declarations: Iterable[Any]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(name for names in collections for name in names))
 
 
-def declared(operator: Operator) -> dict[str, RowEntries]:
+def get_declared_extras(operator: Operator) -> dict[str, RowEntries]:
     """Return the arguments that an operator declares in `per_row` and `row_numbers`."""
     entries = {name: RowEntries(name) for name in join_declarations([operator.per_row])}
     return entries | {name: RowNumbers(name) for name in join_declarations([operator.row_numbers])}
@@ -173,10 +173,10 @@ def declared(operator: Operator) -> dict[str, RowEntries]:
 
 def get_per_row_extras(operator: Operator) -> dict[str, RowEntries]:
     """Return all arguments of an operator that refer to single rows, by name."""
-    return {**declared(operator), **COMMON_EXTRAS}
+    return {**get_declared_extras(operator), **COMMON_EXTRAS}
 
 
-def extras_for(operator: Operator, extras: Mapping[str, Any], rows: Sequence[int], n: int) -> dict[str, Any]:
+def select_extras(operator: Operator, extras: Mapping[str, Any], rows: Sequence[int], n: int) -> dict[str, Any]:
     """Return the extras of a call for these rows of n, as the operator takes them. Raises ExtraError if invalid."""
     if not extras:
         return {}
@@ -191,7 +191,7 @@ def extras_for(operator: Operator, extras: Mapping[str, Any], rows: Sequence[int
     }
 
 
-def with_votes(
+def select_extras_with_votes(
     operator: Operator, extras: Mapping[str, Any], rows: Sequence[int], n: int, votes: int = 0, own: bool = False
 ) -> dict[str, Any]:
     """Return the extras for these rows of n, followed by `votes` votes. With `own`, a vote repeats the first row."""
@@ -238,7 +238,7 @@ def describe_undeclared_extra(operator: Operator, extras: Mapping[str, Any], row
     return ""
 
 
-def check_stage(stage: Operator, extras: Mapping[str, Any], stage_rows: int, n: int) -> None:
+def check_stage_extras(stage: Operator, extras: Mapping[str, Any], stage_rows: int, n: int) -> None:
     """Raise ExtraError if a stage of a chain takes per-row extras for n rows, and gets another number of rows."""
     if stage_rows != n:
         for name in extras.keys() & stage.accepts & get_per_row_extras(stage).keys():
@@ -250,7 +250,7 @@ def convert_state_to_per_row(stage: Operator, state: Mapping[str, Any], stage_ro
 
     Raises ExtraError if it has such parts, and an earlier stage changed the number of rows from n to `stage_rows`.
     """
-    kinds = declared(stage)
+    kinds = get_declared_extras(stage)
     result = {name: kinds[name].to_per_row(part, stage_rows) if name in kinds else part for name, part in state.items()}
     if stage_rows != n and (names := [name for name, value in result.items() if isinstance(value, PerRow)]):
         raise ExtraError(
@@ -266,7 +266,7 @@ def expand_state(
     """Return a state whose per-row parts have an entry for each of n input rows. A rejected row keeps its old entry."""
     if len(rows) == n:
         return dict(state)
-    position, kinds, expanded = {row: k for k, row in enumerate(rows)}, declared(operator), dict(state)
+    position, kinds, expanded = {row: k for k, row in enumerate(rows)}, get_declared_extras(operator), dict(state)
     for name, values in state.items():
         if isinstance(values, PerRow):
             before = old_extras.get(name)

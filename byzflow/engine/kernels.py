@@ -25,17 +25,17 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.common.system import processors
+from byzflow.common.system import count_processors
 from byzflow.errors import ByzflowError
 from byzflow.ranks import RankMean, build_sorting_network
 
-CHOICE = "BYZFLOW_KERNELS"
+KERNELS_ENV_VAR = "BYZFLOW_KERNELS"
 FOLDER = Path(__file__).parent
 X86_FAMILIES = ("avx512", "avx2", "sse2")
 TILE_WIDTH = 64  # coordinates of a tile of most passes
 GRAM_TILE_WIDTH = 256  # coordinates of a tile of the Gram, which have one reference
 SORTED_RUN_ROWS = 16  # rows that kernels.c sorts at a time
-SPLIT = 1 << 15  # coordinates of 8 rows below which a second thread is not worth its start
+MIN_SPLIT_COORDINATES = 1 << 15  # coordinates of 8 rows below which a second thread is not worth its start
 MAX_SUM_PARTS = 16  # so a sum uses at most this many threads
 MAX_RANKED_ROWS = 4096  # rows: beyond it comparator networks grow too long to build
 SUM_ORDER = 3
@@ -80,14 +80,14 @@ def list_families() -> tuple[str, ...]:
 
 
 @cache
-def library() -> Library | None:
+def load_library() -> Library | None:
     """Return the compiled kernels; None if torch runs instead. Raises ByzflowError for a wrong BYZFLOW_KERNELS."""
-    choice, supported = os.environ.get(CHOICE, "auto"), list_families()
+    choice, supported = os.environ.get(KERNELS_ENV_VAR, "auto"), list_families()
     if choice == "torch":
         return None
     if choice not in ("auto", "c", *supported):
         choices = " or ".join(supported)
-        raise ByzflowError(f"{CHOICE} must be auto, torch, c or, on this processor, {choices}, got {choice!r}")
+        raise ByzflowError(f"{KERNELS_ENV_VAR} must be auto, torch, c or, on this processor, {choices}, got {choice!r}")
     problem = ""
     for family in supported if choice in ("auto", "c") else (choice,):
         try:
@@ -96,7 +96,9 @@ def library() -> Library | None:
             problem = problem or str(error)
     if choice == "auto":
         return None
-    raise ByzflowError(f"{CHOICE}={choice}, but the kernels do not load: {problem}; install byzflow with a compiler")
+    raise ByzflowError(
+        f"{KERNELS_ENV_VAR}={choice}, but the kernels do not load: {problem}; install byzflow with a compiler"
+    )
 
 
 def _load_family(family: str) -> Library:
@@ -123,15 +125,15 @@ def _load_family(family: str) -> Library:
 
 def get_active_family() -> str:
     """Return the family of the CPU's kernels; "torch" if no kernels are compiled."""
-    lib = library()
+    lib = load_library()
     return "torch" if lib is None else lib.family
 
 
-def active() -> str:
+def describe_kernels() -> str:
     """Return one line for `byzflow doctor`: the kernels that run, and the reason."""
-    if os.environ.get(CHOICE) == "torch":
-        return f"torch, because {CHOICE}=torch"
-    if library() is None:
+    if os.environ.get(KERNELS_ENV_VAR) == "torch":
+        return f"torch, because {KERNELS_ENV_VAR}=torch"
+    if load_library() is None:
         return "torch: no compiled kernels, install byzflow where there is a C compiler"
     return f"C, {get_active_family()}"
 
@@ -355,7 +357,7 @@ def run_in_parts(work: Callable[[int, int], R], d: int, step: int, n: int = 8, i
     the sum of the results has the same bits.
     """
     global _pool
-    useful_parts = n * d // (8 * SPLIT)
+    useful_parts = n * d // (8 * MIN_SPLIT_COORDINATES)
     if useful_parts < 2:
         return [work(0, d)]
     threads = torch.get_num_threads()
@@ -367,7 +369,7 @@ def run_in_parts(work: Callable[[int, int], R], d: int, step: int, n: int = 8, i
         return [work(*span) for span in spans]
     with _pool_lock:
         if _pool is None or _pool[0] != os.getpid():  # threads do not survive a fork
-            _pool = (os.getpid(), ThreadPoolExecutor(processors(), thread_name_prefix="byzflow"))
+            _pool = (os.getpid(), ThreadPoolExecutor(count_processors(), thread_name_prefix="byzflow"))
     results: dict[int, R] = {}
     todo = iter(range(len(spans)))
 

@@ -12,7 +12,7 @@ from byzflow.bounds import Bounds
 from byzflow.engine.result import Aggregation
 from byzflow.errors import NotEnoughSenders
 from byzflow.gram import Gram
-from byzflow.parameters import parameters, show
+from byzflow.parameters import format_spec_value, list_parameters
 from byzflow.rows import AnyRows, Rows
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class Operator:
 
     def __post_init__(self) -> None:
         """Check every parameter against its annotation and its range."""
-        for parameter in parameters(type(self)):
+        for parameter in list_parameters(type(self)):
             checked = parameter.check(self.name, getattr(self, parameter.name))
             object.__setattr__(self, parameter.name, checked)
 
@@ -160,7 +160,7 @@ class Operator:
     @property
     def accepts(self) -> frozenset[str]:
         """The names of the extras that a call may pass."""
-        return extras_of(type(self))  # type: ignore[arg-type]  # classes do hash
+        return get_extra_names(type(self))  # type: ignore[arg-type]  # classes do hash
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return the proven bounds for n rows of d coordinates with f Byzantine rows. None stands for any d."""
@@ -221,8 +221,8 @@ class Operator:
     def __str__(self) -> str:
         """Return the text from which `byzflow.parse` makes the same operator."""
         changed = [
-            f"{p.name}={show(getattr(self, p.name))}"
-            for p in parameters(type(self))
+            f"{p.name}={format_spec_value(getattr(self, p.name))}"
+            for p in list_parameters(type(self))
             if p.default is MISSING or getattr(self, p.name) != p.default
         ]
         return f"{self.name}({', '.join(changed)})" if changed else self.name
@@ -230,13 +230,13 @@ class Operator:
 
 @cache
 def _import_engine() -> Callable[..., Aggregation]:
-    """Return `execute`, whose module imports this one. An import statement in every call would take its time."""
-    from byzflow.engine.execute import execute
+    """Return `execute_operator`, whose module imports this one. An import statement in every call would take its time."""
+    from byzflow.engine.execute import execute_operator
 
-    return execute
+    return execute_operator
 
 
-def keywords(cls: type[Operator], method: str, required_only: bool = False) -> frozenset[str]:
+def get_keyword_names(cls: type[Operator], method: str, required_only: bool = False) -> frozenset[str]:
     """Return the names of a method's keyword-only arguments, which are extras of a call."""
     return _read_keywords(getattr(cls, method, None), required_only)
 
@@ -252,10 +252,10 @@ def _read_keywords(function: Any, required_only: bool) -> frozenset[str]:
 
 
 @cache
-def extras_of(cls: type[Operator]) -> frozenset[str]:
+def get_extra_names(cls: type[Operator]) -> frozenset[str]:
     """Return the names of the extras that an operator class takes: vectors and keyword-only arguments."""
     from byzflow.operators import Attack
 
-    names = frozenset().union(*(keywords(cls, method) for method in METHODS))
+    names = frozenset().union(*(get_keyword_names(cls, method) for method in METHODS))
     attack_extras = frozenset({"own"}) if issubclass(cls, Attack) else frozenset()
     return frozenset(cls.vectors) | cls.memories | names | attack_extras

@@ -16,7 +16,7 @@ from byzflow.engine import cuda, kernels
 from byzflow.errors import ContractError
 from byzflow.layout import CPU, Flat, Layout, Span
 from byzflow.ranks import RankMean
-from byzflow.rows import TILE_ELEMENTS, AnyRows, Mixed, Rows, Shifted, saturated
+from byzflow.rows import TILE_ELEMENTS, AnyRows, Mixed, Rows, Shifted, clamp_to_float64
 
 R = TypeVar("R")
 
@@ -32,7 +32,7 @@ def find_nonfinite_rows(tile: Tensor) -> Tensor:
     return ~torch.isfinite(tile.amax(1)) | ~torch.isfinite(tile.amin(1))
 
 
-def gram_pass(rows: AnyRows, vectors: Sequence[AnyRows]) -> tuple[Tensor, Tensor]:
+def compute_inner_products(rows: AnyRows, vectors: Sequence[AnyRows]) -> tuple[Tensor, Tensor]:
     """Return the inner products of all points, (p, p) float64 on the CPU, and which rows hold NaN or Inf, (n,) bool.
 
     The points are the n rows, the extra vectors and the origin. Each tile is relative to its row of median norm. If
@@ -40,7 +40,7 @@ def gram_pass(rows: AnyRows, vectors: Sequence[AnyRows]) -> tuple[Tensor, Tensor
     """
     n, device = rows.n, rows.layout.device
     if isinstance(rows, Shifted) and not vectors:
-        inner, bad = gram_pass(rows.rows, [rows.origin])
+        inner, bad = compute_inner_products(rows.rows, [rows.origin])
         return inner[:-1, :-1], bad  # the differences between points are the same: only the origin moves
     vector_count = sum(vector.n for vector in vectors)
     lib = _get_cpu_kernels(rows.layout)
@@ -52,8 +52,8 @@ def gram_pass(rows: AnyRows, vectors: Sequence[AnyRows]) -> tuple[Tensor, Tensor
         tile = rows.tile(span)
         bad_in_tile = find_nonfinite_rows(tile)
         bad |= bad_in_tile
-        tile = saturated(tile).masked_fill_(bad_in_tile[:, None], 0)  # before any product: 0 * inf is NaN
-        extra = [saturated(vector.tile(span)) for vector in vectors]
+        tile = clamp_to_float64(tile).masked_fill_(bad_in_tile[:, None], 0)  # before any product: 0 * inf is NaN
+        extra = [clamp_to_float64(vector.tile(span)) for vector in vectors]
         points = torch.cat([tile, *extra, tile.new_zeros(1, tile.shape[1])])
         points -= _select_reference_row(tile, bad_in_tile)
         inner.addmm_(points, points.T)
@@ -69,7 +69,7 @@ def _select_reference_row(tile: Tensor, bad: Tensor) -> Tensor:
 
 
 def compute_gram_diagonal(rows: AnyRows) -> tuple[Tensor, Tensor]:
-    """Return the same as `gram_pass` with only the diagonal, relative to the origin, and without extra vectors."""
+    """Return the same as `compute_inner_products` with only the diagonal, relative to the origin, and without extra vectors."""
     squares = torch.zeros(rows.n, dtype=torch.float64, device=rows.layout.device)
     bad = torch.zeros(rows.n, dtype=torch.bool, device=rows.layout.device)
     lib = _get_cpu_kernels(rows.layout)
@@ -82,11 +82,11 @@ def compute_gram_diagonal(rows: AnyRows) -> tuple[Tensor, Tensor]:
         for span in rows.layout.spans(choose_tile_width(rows)):
             tile = rows.tile(span)
             bad |= find_nonfinite_rows(tile)
-            squares += saturated(tile).square().sum(1)
+            squares += clamp_to_float64(tile).square().sum(1)
     return torch.diag(torch.cat([squares.masked_fill(bad, 0), squares.new_zeros(1)])).cpu(), bad.cpu()
 
 
-def column_pass(
+def reduce_columns(
     rows: AnyRows, columns: Callable[[Tensor], Tensor], count: int = 1, rule: RankMean | None = None
 ) -> tuple[list[Flat], Tensor]:
     """Run a coordinate-wise operator on each tile. Return `count` answers, and which rows hold NaN or Inf, (n,) bool.
@@ -119,7 +119,7 @@ def column_pass(
     return answers, bad.cpu()
 
 
-def combine_pass(rows: AnyRows) -> list[Flat]:
+def materialize_rows(rows: AnyRows) -> list[Flat]:
     """Return each row as an answer. For `Mixed` rows, this computes the combinations."""
     lib = _get_cpu_kernels(rows.layout)
     answers = rows.layout.empty(rows.n)
@@ -133,7 +133,7 @@ def combine_pass(rows: AnyRows) -> list[Flat]:
 
 
 def _get_cpu_kernels(layout: Layout) -> kernels.Library | None:
-    return kernels.library() if layout.device == CPU else None
+    return kernels.load_library() if layout.device == CPU else None
 
 
 def _iter_kernel_inputs(parts: Sequence[AnyRows], layout: Layout) -> Iterator[tuple[Span, list[Tensor]]]:

@@ -9,7 +9,7 @@ from functools import cache
 
 import torch
 
-from byzflow.engine.passes import column_pass, combine_pass, gram_pass
+from byzflow.engine.passes import compute_inner_products, materialize_rows, reduce_columns
 from byzflow.operators import CoordinateWise, Mixing, Operator, PreAggregator
 from byzflow.ranks import RankMean, build_sorting_network
 from byzflow.rows import Mixed, Rows
@@ -130,9 +130,9 @@ def measure_speeds(threads: int) -> _Speeds:
     rank, gram, mix = (
         max(_measure_best_seconds(work) - passes * moved / read, 1e-6)
         for work, passes in (
-            (lambda: column_pass(rows, middle, rule=middle), 1),
-            (lambda: gram_pass(rows, []), 1),
-            (lambda: combine_pass(mixed), 2),
+            (lambda: reduce_columns(rows, middle, rule=middle), 1),
+            (lambda: compute_inner_products(rows, []), 1),
+            (lambda: materialize_rows(mixed), 2),
         )
     )
     comparators = len(build_sorting_network(n, n // 2, n // 2 + 1))

@@ -22,7 +22,7 @@ class Aggregation:
     For a column rule, the share over a sample of coordinates."""
     distances: Tensor | None = None
     """(n,) float64: the distance of each input row to the result (inf for a rejected row). None unless all stages
-    are mixings, whose Gram holds it; `byzflow.engine.row_audit.distances` measures it in one more pass."""
+    are mixings, whose Gram holds it; `byzflow.engine.row_audit.measure_distances` measures it in one more pass."""
     rejected: tuple[int, ...] = ()
     """Rows that held NaN or Inf."""
     votes: int = 0

@@ -14,14 +14,14 @@ from byzflow.engine.passes import choose_tile_width
 from byzflow.gram import Floats
 from byzflow.layout import Span
 from byzflow.ranks import RankMean, Values
-from byzflow.rows import AnyRows, Rows, combine_tile, saturated
+from byzflow.rows import AnyRows, Rows, clamp_to_float64, combine_tile
 
 SAMPLED_COLUMNS = 512
 MAX_COPIED_COLUMNS = 4 * SAMPLED_COLUMNS  # rows up to this length are read whole
 SAMPLED_RUNS = 16  # of adjacent columns, which make up the sample
 
 
-def column_weights(
+def compute_row_weights(
     parts: Sequence[AnyRows], mixing: Floats | None, columns: Callable[[Tensor], Tensor], rule: RankMean | None
 ) -> Floats | None:
     """Return the weights of the rows in the result of a coordinate-wise operator, (1, rows of the parts).
@@ -33,7 +33,7 @@ def column_weights(
     layout = parts[0].layout
     x = _sample_columns(parts[0])
     if mixing is not None:
-        points = torch.cat([saturated(x), *(saturated(_sample_columns(part)) for part in parts[1:])])
+        points = torch.cat([clamp_to_float64(x), *(clamp_to_float64(_sample_columns(part)) for part in parts[1:])])
         x = combine_tile(torch.from_numpy(mixing).to(x.device), points)
     shares = _sum_row_gradients(columns, x) if rule is None else rule.shares(x.cpu().numpy())
     count = x.shape[1]
@@ -75,14 +75,14 @@ def _sum_row_gradients(columns: Callable[[Tensor], Tensor], x: Tensor) -> Values
     return share.double().sum(1).cpu().numpy() if is_finite(share) else None  # not after kept rows with NaN or Inf
 
 
-def distances(rows: AnyRows, value: Rows) -> Tensor:
+def measure_distances(rows: AnyRows, value: Rows) -> Tensor:
     """Return the Euclidean distances of the rows to the row `value`, (n,) float64. A row with NaN has the distance NaN.
 
     The differences are computed first. So a large vector that all rows have in common costs no precision.
     """
     squares = torch.zeros(rows.n, dtype=torch.float64, device=rows.layout.device)
     for span in rows.layout.spans(choose_tile_width(rows)):
-        difference = saturated(rows.tile(span)).sub_(saturated(value.tile(span)))
+        difference = clamp_to_float64(rows.tile(span)).sub_(clamp_to_float64(value.tile(span)))
         squares += difference.square_().sum(1)
     (squares,) = rows.layout.everywhere(squares.cpu())
     return squares.sqrt()

@@ -11,11 +11,11 @@ from torch import Tensor
 from byzflow.engine import kernels
 from byzflow.engine.passes import get_in_place_views
 from byzflow.engine.result import Aggregation
-from byzflow.engine.row_audit import column_weights
-from byzflow.engine.walk import RowsWalk, needs_norms_at_most, weights_of
+from byzflow.engine.row_audit import compute_row_weights
+from byzflow.engine.walk import RowsChainMixer, compute_stage_weights, needs_norms_at_most
 from byzflow.gram import Gram
 from byzflow.layout import CPU
-from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, PreAggregator, extras_of
+from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, PreAggregator, get_extra_names
 from byzflow.rows import AnyRows
 
 MAX_ELEMENTS = 1 << 17  # coordinates of all rows together
@@ -23,7 +23,7 @@ MAX_ELEMENTS = 1 << 17  # coordinates of all rows together
 
 def run_small_call(operator: Operator, rows: AnyRows, audit: bool | None) -> Aggregation | None:
     """Run an aggregator or a chain without extras. Return None for NaN or Inf, several arrays, or another device."""
-    layout, lib, stages, n = rows.layout, kernels.library(), operator.parts, rows.n
+    layout, lib, stages, n = rows.layout, kernels.load_library(), operator.parts, rows.n
     if (
         lib is None
         or not 0 < layout.d * n <= MAX_ELEMENTS
@@ -44,10 +44,10 @@ def run_small_call(operator: Operator, rows: AnyRows, audit: bool | None) -> Agg
     operator.check(n)
     if gram is not None and len(stages) == 1:
         assert isinstance(last, Mixing)
-        mixing = weights_of(last, gram).numpy().reshape(-1, n)
+        mixing = compute_stage_weights(last, gram).numpy().reshape(-1, n)
     elif gram is not None:
-        mixer = RowsWalk(gram, None, [rows])
-        mixer.through(stages, lambda stage: weights_of(stage, mixer.measured()))
+        mixer = RowsChainMixer(gram, None, [rows])
+        mixer.apply_stages(stages, lambda stage: compute_stage_weights(stage, mixer.update_gram()))
         mixing = mixer.mixing
     m, answer = n if mixing is None else len(mixing), torch.empty(layout.d, dtype=leaves[0].dtype)
     if isinstance(last, CoordinateWise):
@@ -60,7 +60,7 @@ def run_small_call(operator: Operator, rows: AnyRows, audit: bool | None) -> Agg
             return None  # in so large a mixing, rows without weight would change the order of sums
         if True in kernels.rank_columns(lib, leaves, mixing, rule, answer).tolist():
             return None
-        shares = column_weights([rows], mixing, last.columns, rule) if audit else None
+        shares = compute_row_weights([rows], mixing, last.columns, rule) if audit else None
     else:
         assert gram is not None
         assert mixing is not None
@@ -91,6 +91,6 @@ def _are_simple_stages(*stages: type[Operator]) -> bool:
         if issubclass(cls, Mixing) and (cls.pivots, cls.finish) != (Mixing.pivots, Mixing.finish):
             return False
         has_no_state = (cls.accepts, cls.remember) == (Operator.accepts, Operator.remember)
-        if not has_no_state or "round" in extras_of(cls):  # type: ignore[arg-type]  # classes do hash
+        if not has_no_state or "round" in get_extra_names(cls):  # type: ignore[arg-type]  # classes do hash
             return False
     return not issubclass(stages[-1], PreAggregator | Attack)

@@ -17,19 +17,19 @@ import torch
 from torch import Tensor
 
 from byzflow.engine import kernels
-from byzflow.engine.execute import remembers
+from byzflow.engine.execute import has_state
 from byzflow.engine.extras import get_per_row_extras
-from byzflow.engine.passes import column_pass, find_nonfinite_rows
-from byzflow.engine.walk import Walk, needs_norms_at_most, weights_of
+from byzflow.engine.passes import find_nonfinite_rows, reduce_columns
+from byzflow.engine.walk import ChainMixer, compute_stage_weights, needs_norms_at_most
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.gram import Gram
 from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, PreAggregator, RowsOperator
-from byzflow.rows import Mixed, Rows, saturated
+from byzflow.rows import Mixed, Rows, clamp_to_float64
 
 MAX_GATHERED_ELEMENTS = 1 << 20
 MAX_STACKED_ROWS = 64  # more rows are enough work for one call, and some rules have a faster way for them
 MIN_SEPARATE_COORDINATES = 512  # from here on, a call for each problem costs less than a copy of its rows
-PRODUCTS = 1 << 23  # inner products at a time, 64 MB: a complete graph of 1000 nodes has a billion
+MAX_INNER_PRODUCTS = 1 << 23  # inner products at a time, 64 MB: a complete graph of 1000 nodes has a billion
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,7 +50,7 @@ class Vectors(list[Tensor]):
     """Flat, contiguous vectors of one dtype, which many problems share."""
 
     @cached_property
-    def bad(self) -> Tensor:
+    def nonfinite(self) -> Tensor:
         """Which vectors hold NaN or Inf, (m,) bool."""
         if (library := _get_cpu_kernels(self)) is not None:
             return kernels.find_nonfinite_rows(library, self, self.addresses)
@@ -91,7 +91,7 @@ def run_stack(
     attack_axis = (operator.out_rows(indices.shape[1]),) if isinstance(last, Attack) else ()
     values = rows[0].new_empty(len(indices), *attack_axis, len(rows[0]))
     separate: list[int] = []
-    for smaller, group, is_left in _group_problems(operator, indices, rows.bad, extras):
+    for smaller, group, is_left in _group_problems(operator, indices, rows.nonfinite, extras):
         if smaller is None:
             separate += group.tolist()
             continue
@@ -156,7 +156,7 @@ def _group_problems(
 
 def _can_run_stacked(operator: Operator, extras: Mapping[str, Any]) -> bool:
     """Return whether the operator needs nothing but the rows and per-row numbers."""
-    if type(operator).run not in (Operator.run, Attack.run) or any(map(remembers, operator.parts)):
+    if type(operator).run not in (Operator.run, Attack.run) or any(map(has_state, operator.parts)):
         return False
     if isinstance(operator, Attack) and operator.knowledge != "omniscient":
         return False
@@ -174,15 +174,15 @@ def _run_finite_stack(
 ) -> tuple[Tensor, Tensor | None]:
     """Return the values for finite rows, and the weights of the rows if the operator is a combination of them."""
     operator.check(indices.shape[1])
-    batch_size = max(1, PRODUCTS // (indices.shape[1] + 1) ** 2)
+    batch_size = max(1, MAX_INNER_PRODUCTS // (indices.shape[1] + 1) ** 2)
     if len(indices) > batch_size:
         cuts = [slice(start, start + batch_size) for start in range(0, len(indices), batch_size)]
         batches = [(indices[cut], {name: value[cut] for name, value in extras.items()}) for cut in cuts]
         parts = [_run_finite_stack(operator, rows, *batch) for batch in batches]
         shares = [part for _, part in parts if part is not None]
         return torch.cat([values for values, _ in parts]), torch.cat(shares) if shares else None
-    mixer = Walk(_compute_stack_gram(operator, rows, indices))
-    mixer.through(operator.parts, lambda stage: _compute_stack_weights(stage, mixer, rows, indices, extras))
+    mixer = ChainMixer(_compute_stack_gram(operator, rows, indices))
+    mixer.apply_stages(operator.parts, lambda stage: _compute_stack_weights(stage, mixer, rows, indices, extras))
     last, mixing = operator.parts[-1], None if mixer.mixing is None else torch.from_numpy(mixer.mixing)
     if isinstance(last, CoordinateWise):
         values, mixing = _rank_stack(last, rows, indices, mixing), None
@@ -195,17 +195,17 @@ def _run_finite_stack(
 
 
 def _compute_stack_weights(
-    stage: Mixing, mixer: Walk, rows: Vectors, indices: Tensor, extras: Mapping[str, Tensor]
+    stage: Mixing, mixer: ChainMixer, rows: Vectors, indices: Tensor, extras: Mapping[str, Tensor]
 ) -> Tensor:
     """Return the weights of a stage, (problems, n) or (problems, m, n)."""
     gram, n, weights = mixer.gram, indices.shape[1], []
     if gram.n <= MAX_STACKED_ROWS and vars(type(stage)).get("stackable", False):
-        return weights_of(stage, gram, extras, n)
+        return compute_stage_weights(stage, gram, extras, n)
     for k, inner in enumerate(gram.inner):
         own_rows = Rows.of([rows[i] for i in indices[k].tolist()])
         source = own_rows if mixer.mixing is None else Mixed([own_rows], mixer.mixing[k])
         own_gram = Gram(inner, gram.n, norms_only=gram.norms_only, source=source)
-        weights.append(weights_of(stage, own_gram, {name: value[k] for name, value in extras.items()}, n))
+        weights.append(compute_stage_weights(stage, own_gram, {name: value[k] for name, value in extras.items()}, n))
     return torch.stack(weights)
 
 
@@ -241,7 +241,7 @@ def _compute_stack_gram(operator: Operator, rows: Vectors, indices: Tensor) -> G
 
 def _get_cpu_kernels(rows: Sequence[Tensor]) -> kernels.Library | None:
     is_supported = rows[0].device.type == "cpu" and rows[0].dtype in (torch.float32, torch.float64)
-    return kernels.library() if is_supported else None
+    return kernels.load_library() if is_supported else None
 
 
 def _count_per_gather(coordinates: int) -> int:
@@ -257,7 +257,7 @@ def _gather_rows(rows: Sequence[Tensor], indices: Tensor) -> Tensor:
 def _iter_tiles(rows: Sequence[Tensor], indices: Tensor) -> Iterator[Tensor]:
     """Yield the rows of a few problems at a time, (problems, n, d) float64."""
     for batch in torch.split(indices, _count_per_gather(indices.shape[1] * len(rows[0]))):
-        yield saturated(_gather_rows(rows, batch))
+        yield clamp_to_float64(_gather_rows(rows, batch))
 
 
 def _combine_stack(rows: Vectors, indices: Tensor, weights: Tensor) -> Tensor:
@@ -297,6 +297,6 @@ def _rank_stack(operator: CoordinateWise, rows: Vectors, indices: Tensor, mixing
             _gather_rows(rows, batch) if mixing is None else _combine_stack(rows, batch, mixing[start : start + step])
         )
         side_by_side = Rows.of(tile.transpose(0, 1).flatten(1))
-        ((answer,),), _ = column_pass(side_by_side, operator.columns, rule=operator.rule(side_by_side.n))
+        ((answer,),), _ = reduce_columns(side_by_side, operator.columns, rule=operator.rule(side_by_side.n))
         answers.append(answer.view(len(batch), 1, -1))
     return torch.cat(answers)

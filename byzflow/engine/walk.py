@@ -15,18 +15,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.engine.extras import check_stage
-from byzflow.engine.passes import gram_pass
+from byzflow.engine.extras import check_stage_extras
+from byzflow.engine.passes import compute_inner_products
 from byzflow.errors import ContractError
-from byzflow.gram import Floats, Gram, product
-from byzflow.operators import Mixing, Operator, PreAggregator, keywords
+from byzflow.gram import Floats, Gram, matmul
+from byzflow.operators import Mixing, Operator, PreAggregator, get_keyword_names
 from byzflow.rows import AnyRows, Mixed
 
 NO_EXTRAS: Mapping[str, Any] = MappingProxyType({})
 
 
 @dataclass
-class Walk:
+class ChainMixer:
     """The weights and the Gram after the first stages of a chain."""
 
     gram: Gram
@@ -34,7 +34,7 @@ class Walk:
     mixing: Floats | None = None
     """The weights that make this input of the first rows and extra vectors, (..., m, p - 1); None at the start."""
 
-    def through(self, stages: Sequence[Operator], weigh_stage: Callable[[Mixing], Tensor]) -> None:
+    def apply_stages(self, stages: Sequence[Operator], weigh_stage: Callable[[Mixing], Tensor]) -> None:
         """Apply the mixing stages, which come first. `weigh_stage` returns the weights of a stage."""
         mixings = [stage for stage in stages if isinstance(stage, Mixing)]
         for k, stage in enumerate(mixings, 1):
@@ -52,13 +52,13 @@ class Walk:
             vectors = np.eye(previous.shape[-1])[previous.shape[-1] - vector_count :]
             vectors = np.broadcast_to(vectors, (*previous.shape[:-2], *vectors.shape))
             previous = np.concatenate([previous, vectors], axis=-2)
-        self.mixing = full if previous is None else product(full, previous)
+        self.mixing = full if previous is None else matmul(full, previous)
         if has_next_stage:
             self.gram = gram.mixed(weights)
 
 
 @dataclass
-class RowsWalk(Walk):
+class RowsChainMixer(ChainMixer):
     """A mixer that can read the rows of its one problem again, where a stage needs more than the Gram."""
 
     parts: Sequence[AnyRows] = ()
@@ -75,10 +75,10 @@ class RowsWalk(Walk):
         """The input of the next stage."""
         return self.parts[0] if self.mixing is None else Mixed(self.parts, self.mixing)
 
-    def measured(self) -> Gram:
+    def update_gram(self) -> Gram:
         """Return the Gram of `rows`. After a vector was added, this reads the data again."""
         if self.gram_is_stale:
-            inner, _ = gram_pass(self.rows, self.parts[1:])
+            inner, _ = compute_inner_products(self.rows, self.parts[1:])
             (inner,) = self.rows.layout.everywhere(inner)
             self.gram, self.gram_is_stale = Gram(inner, self.rows.n, dict(self.names), self.infinite), False
         if self.gram.source is None and self.parts[0].layout.total is None:
@@ -98,15 +98,15 @@ def needs_norms_at_most(operator: Operator) -> bool:
     return not mixings or (len(mixings) == 1 and mixings[0].measures in ("norms", "nothing") and not mixings[0].pivots)
 
 
-def weights_of(stage: Mixing, gram: Gram, extras: Mapping[str, Any] = NO_EXTRAS, n: int = 0) -> Tensor:
+def compute_stage_weights(stage: Mixing, gram: Gram, extras: Mapping[str, Any] = NO_EXTRAS, n: int = 0) -> Tensor:
     """Return the weights of a stage. `extras` are those of the whole call, for n rows.
 
     Raises ContractError for weights of another length, because kernels would read beyond their end.
     """
     arguments = {}
     if extras:
-        check_stage(stage, extras, gram.n, n)
-        names = keywords(type(stage), "weights") - stage.vector_names
+        check_stage_extras(stage, extras, gram.n, n)
+        names = get_keyword_names(type(stage), "weights") - stage.vector_names
         arguments = {name: value for name, value in extras.items() if name in names}
     weights = stage.weights(gram, **arguments)
     makes_rows = isinstance(stage, PreAggregator)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from byzflow.errors import ByzflowError
 from byzflow.experiments.page import COLOURS, group_into_panels
-from byzflow.experiments.report import SUCCESS, Table, format_metric, has_unit, pick_colours, value_range
+from byzflow.experiments.report import SUCCESS, Table, compute_value_range, format_metric, has_unit, pick_colours
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -21,7 +21,7 @@ BAR_SIZE, PANEL_SIZE = (0.1, 0.8), (1.9, 1.3)  # width and height of the smalles
 BAR_STEPS = 50
 
 
-def figure(tables: Sequence[Table], kind: str, *, curves: bool = False) -> bytes:
+def render_figure(tables: Sequence[Table], kind: str, *, curves: bool = False) -> bytes:
     """Return a heat map for each table, or their `curves` over the rounds, all in one "pdf" or "svg".
 
     Raises ByzflowError if matplotlib is missing, or if there is no curve to draw.
@@ -76,7 +76,7 @@ def _draw_curves(canvas: Figure, tables: Sequence[Table]) -> None:
             "--curves needs two measured rounds: finish a sweep with metrics.every < federation.rounds; "
             "AUC has a curve if it is metrics.score, and recalls and sites have none"
         )
-    bottom, top = value_range(tables) or (0, 1)
+    bottom, top = compute_value_range(tables) or (0, 1)
     per_line = int(PAGE_WIDTH // (width + GAP))
     for index, (title, lines) in enumerate(panels.items()):
         line, column = divmod(index, per_line)

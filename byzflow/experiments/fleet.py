@@ -13,12 +13,12 @@ import msgspec
 import torch
 from torch import Tensor
 
-from byzflow.common.metric_names import of_site
+from byzflow.common.metric_names import add_site_prefix
 from byzflow.config import schemas
-from byzflow.config.config import Config, flat
-from byzflow.config.learners import TRAINING, Learners, poison
+from byzflow.config.config import Config, flatten_keys
+from byzflow.config.learners import TRAINING_ATTACKS, Learners, parse_poisoning_attack
 from byzflow.config.resolved import Resolved
-from byzflow.engine.execute import remembers
+from byzflow.engine.execute import has_state
 from byzflow.engine.stack import run_stack
 from byzflow.errors import ByzflowError
 from byzflow.experiments.identity import extract_settings
@@ -31,7 +31,7 @@ from byzflow.federation.runtime.members import INLINE
 from byzflow.learning import datasets, partitions
 from byzflow.learning.optimizer import STACKABLE_FIELDS, OptimizerStep
 from byzflow.learning.task import Task
-from byzflow.learning.together import SMALL, LinearLayers
+from byzflow.learning.together import STACKABLE_MODELS, LinearLayers
 from byzflow.operators import Attack, Operator
 from byzflow.registry.spec import parse_attack
 
@@ -64,7 +64,7 @@ def get_fleet_key(config: Config) -> Hashable:
     if schemas.of(config).name != "star" or not isinstance(byzantine, int) or config.nodes.backend != INLINE:
         return None
     (equal, unknown), (_, default) = _split_settings(config), _split_settings(Config())
-    if unknown != default or config.model.name not in SMALL or _has_data_poisoning(config):
+    if unknown != default or config.model.name not in STACKABLE_MODELS or _has_data_poisoning(config):
         return None
     return equal, Resolved(config, "star").exchange, config.nodes.count - byzantine
 
@@ -72,12 +72,14 @@ def get_fleet_key(config: Config) -> Hashable:
 def _has_data_poisoning(config: Config) -> bool:
     attack = config.attack.name
     names = [attack] if isinstance(attack, str) else attack.values()
-    return bool(config.nodes.byzantine) and any(name in TRAINING or poison(name) is not None for name in names)
+    return bool(config.nodes.byzantine) and any(
+        name in TRAINING_ATTACKS or parse_poisoning_attack(name) is not None for name in names
+    )
 
 
 def _split_settings(config: Config) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return the values of COMMON_KEYS, and the settings that fleets do not support."""
-    settings = dict(flat(extract_settings(config)))
+    settings = dict(flatten_keys(extract_settings(config)))
     supported = (*SUPPORTED_KEYS, *(key for key in settings if key.startswith("training.class_weights")))
     unsupported = {key: value for key, value in settings.items() if key not in supported}
     return tuple(map(settings.get, COMMON_KEYS)), unsupported
@@ -122,7 +124,7 @@ class FleetRun:
         needs = {"own", "honest", *(("against", "against_state") if against else ())}
         if attack is not None and (attack.knowledge != "omniscient" or attack.accepts - needs):
             attack = None
-        rule = None if any(map(remembers, operator.parts)) else operator
+        rule = None if any(map(has_state, operator.parts)) else operator
         has_full_batches = all(node.samples() >= config.training.batch_size for node in nodes)  # batches of one size
         memory = NodeAggregator(operator, operator.declared, audit=False)
         return cls(resolved, nodes, f, attacker, attack, against, memory, rule, site_names, alone=not has_full_batches)
@@ -134,7 +136,7 @@ class FleetRun:
         metrics = evaluator.evaluate() if last else evaluator.evaluate_briefly()
         for id, node in enumerate(self.nodes) if last and self.site_names else ():
             node.set_parameters(model)
-            metrics |= of_site(self.site_names[id], node.evaluate_site())
+            metrics |= add_site_prefix(self.site_names[id], node.evaluate_site())
         self.metrics += [(round_number, name, value) for name, value in metrics.items()]
 
 
@@ -177,7 +179,7 @@ class _Fleet:
     def train(self) -> None:
         first, updates = self.runs[0].resolved.config, self.runs[0].resolved.exchange == "updates"
         for number in range(first.federation.rounds):
-            step = OptimizerStep.stack([run.resolved.local_step(number) for run in self.runs])
+            step = OptimizerStep.stack([run.resolved.make_local_step(number) for run in self.runs])
             self.run_update_round(step) if updates else self.run_gradient_round(step)
             self.evict_runs((~self.models.sum((1, 2)).isfinite()).nonzero().flatten().tolist())
             if (number + 1) % first.metrics.every == 0 or number + 1 == first.federation.rounds:

@@ -1,6 +1,6 @@
 """The id of a run: a digest of all settings that can change its figures. Each release gives a run the same id.
 
-A setting counts if it differs from its first default, see `byzflow.parameters.first_defaults`:
+A setting counts if it differs from its first default, see `byzflow.parameters.load_first_defaults`:
 
 * A new key, or a new parameter of an operator, counts only if it is set. Its default must keep the earlier behaviour.
 * A changed default gives another id. A file that names the old value has the id of the stored runs.
@@ -20,15 +20,15 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from byzflow.config.config import Config, names_data
+from byzflow.config.config import Config, is_data_path
 from byzflow.errors import SpecError
-from byzflow.parameters import first_defaults
-from byzflow.topology.topology import content as graph_content
+from byzflow.parameters import load_first_defaults
+from byzflow.topology.topology import fingerprint_graph_spec as graph_content
 
 if TYPE_CHECKING:
     from byzflow.operators import Operator
 
-SAME_FIGURES = {
+RESULT_NEUTRAL_KEYS = {
     "federation": ("name", "patience", "checkpoint", "checkpoint_every", "resume", "ledger"),
     "nodes": ("honest", "backend", "workers", "max_restarts", "addresses"),  # `count` says how many are honest
     "data": ("root",),
@@ -51,7 +51,7 @@ def hash_settings(settings: Mapping[str, Any]) -> str:
     return hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
 
 
-def told(config: Config) -> dict[str, Any]:
+def build_stored_config(config: Config) -> dict[str, Any]:
     """Return a configuration for a database: as it is written, and under "understood" the settings of its id.
 
     There the aggregator and the attack are those that byzflow takes if the file names none.
@@ -66,7 +66,7 @@ def _resolve_id_settings(config: Config) -> Iterator[dict[str, Any]]:
     federation, graph = config.federation, "star"
     if federation.schema and not federation.topology:
         with suppress(SpecError):  # of a schema that `byzflow sweep` cannot train, which `Plan.check` reports
-            graph = schemas.graph(config)
+            graph = schemas.resolve_topology(config)
     if graph == "star":
         settings = _resolve_settings(config, federation.topology or graph, graph_content(federation.topology))
         is_star = {federation.topology, federation.schema} <= {"", "star"}
@@ -101,51 +101,54 @@ def find_legacy_exchange(config: Config) -> str:
         return ""
     unnamed = msgspec.structs.replace(config, federation=msgspec.structs.replace(config.federation, exchange=""))
     resolved = Resolved(unnamed, "star")
-    return "gradients" if resolved.exchange == "updates" and not resolved.protects_or_steps else ""
+    return "gradients" if resolved.exchange == "updates" and not resolved.needs_updates else ""
 
 
 def _resolve_settings(config: Config, graph: str, topology_id: str) -> dict[str, Any]:
     """Return the settings that count for a run over this graph. The result has `topology_id` as its topology."""
-    from byzflow.config.learners import TRAINING
+    from byzflow.config.learners import TRAINING_ATTACKS
     from byzflow.config.resolved import Resolved
     from byzflow.registry.plugins import GROUP, installed
-    from byzflow.registry.spec import parse_attack, parse_rule, stored
+    from byzflow.registry.spec import format_stored_spec, parse_aggregator, parse_attack
 
     settings, attack, between = extract_settings(config), config.attack.name, config.clusters.between
     operators = list(Resolved(config, graph).aggregator.parts)
     settings["federation"]["topology"] = topology_id
-    settings["aggregation"]["aggregator"] = " | ".join(map(stored, operators))
+    settings["aggregation"]["aggregator"] = " | ".join(map(format_stored_spec, operators))
     own = graph != "star" and config.attack.knowledge == "omniscient"
     if isinstance(attack, dict):
-        specs = {name: _format_stable_spec(name, parse_attack(name, own=own)) for name in {*attack.values()} - TRAINING}
+        specs = {
+            name: _format_stable_spec(name, parse_attack(name, own=own))
+            for name in {*attack.values()} - TRAINING_ATTACKS
+        }
         settings["attack"]["name"] = {node: specs.get(name, name) for node, name in attack.items()}
-    elif attack not in TRAINING:
+    elif attack not in TRAINING_ATTACKS:
         operators.append(parse_attack(attack, own=own))
-        settings["attack"]["name"] = stored(operators[-1])
+        settings["attack"]["name"] = format_stored_spec(operators[-1])
     if graph == "cluster":
-        settings["clusters"]["between"] = _format_stable_spec(between, parse_rule(between))
-    first, now = first_defaults()["keys"], type(config)().as_dict()
+        settings["clusters"]["between"] = _format_stable_spec(between, parse_aggregator(between))
+    first, now = load_first_defaults()["keys"], type(config)().as_dict()
     for section, table in settings.items():
         usual = now[section] | first.get(section, {})
         settings[section] = {key: value for key, value in table.items() if _as_json(value) != _as_json(usual[key])}
     settings = {section: table for section, table in settings.items() if table}
-    if names_data(config.data.name):
+    if is_data_path(config.data.name):
         settings["data"]["name"] = hash_data(config.data.name)
     if config.data.description is not None:
         settings["data"]["description"] = _hash_description(config.data.description)
     for key, name in (("code", config.model.name), ("data code", config.data.name)):
         if ":" in name:
-            settings[key] = code_of(name.partition(":")[0])
+            settings[key] = hash_module_source(name.partition(":")[0])
     others = {type(operator).__module__ for operator in operators if installed().find(operator.name).package != GROUP}
     if others:
-        settings["plugins"] = sorted(map(code_of, others))
+        settings["plugins"] = sorted(map(hash_module_source, others))
     return settings
 
 
 def extract_settings(config: Config) -> dict[str, Any]:
     """Return the configuration as plain data, without keys that change no figure."""
     settings = config.as_dict()
-    for section, names in SAME_FIGURES.items():
+    for section, names in RESULT_NEUTRAL_KEYS.items():
         if names is None:
             del settings[section]
         else:
@@ -159,8 +162,10 @@ def hash_raw_config(config: Config) -> str:
 
     It shows whether a cached id is still valid. Unlike `compute_run_ids` it needs no torch.
     """
-    digests = [code_of(name.partition(":")[0]) for name in (config.model.name, config.data.name) if ":" in name]
-    digests += [hash_data(config.data.name)] if names_data(config.data.name) else []
+    digests = [
+        hash_module_source(name.partition(":")[0]) for name in (config.model.name, config.data.name) if ":" in name
+    ]
+    digests += [hash_data(config.data.name)] if is_data_path(config.data.name) else []
     digests += [] if config.data.description is None else [_hash_description(config.data.description)]
     files = [graph_content(config.federation.topology), *digests, _hash_byzflow_source()]
     return hash_settings({"settings": extract_settings(config), "files": files})
@@ -188,7 +193,7 @@ def hash_data(name: str) -> str:
 
 
 @cache
-def code_of(module: str) -> str:
+def hash_module_source(module: str) -> str:
     """Return the SHA-256 of a module's source and, in a package, of its neighbours in the folder; "" if it has none."""
     try:
         spec = find_spec(module)
@@ -218,9 +223,9 @@ def _hash_files(files: Iterable[Path]) -> str:
 
 def _format_stable_spec(spec: str, operator: Operator) -> str:
     """Return a spec as it is written, unless a default has changed since the first release."""
-    from byzflow.registry.spec import stored
+    from byzflow.registry.spec import format_stored_spec
 
-    return spec if stored(operator) == str(operator) else stored(operator)
+    return spec if format_stored_spec(operator) == str(operator) else format_stored_spec(operator)
 
 
 def _as_json(value: Any) -> Any:

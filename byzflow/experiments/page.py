@@ -38,11 +38,11 @@ def render_head(title: str) -> str:
     )
 
 
-def repeat(words: Iterable[str]) -> str:
+def render_repeat_section(words: Iterable[str]) -> str:
     return f"<h2>Repeat it</h2><p><code>{escape(shlex.join(words))}</code></p>"
 
 
-def page(
+def render_sweep_page(
     title: str,
     text: str,
     tables: Sequence[Table],
@@ -63,7 +63,7 @@ def page(
     )
 
 
-def folded_maps(text: str, tables: Sequence[Table]) -> str:
+def render_folded_maps(text: str, tables: Sequence[Table]) -> str:
     """Return a section with the heat maps of further metrics, each of which opens by a click."""
     sections = ""
     for metric in dict.fromkeys(table.metric for table in tables):

@@ -14,9 +14,18 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from byzflow.config.config import Config, Note, checked, flat, located, plain, put, value_of
-from byzflow.config.typed_file import at
-from byzflow.errors import SpecError, did_you_mean
+from byzflow.config.config import (
+    Config,
+    Note,
+    flatten_keys,
+    load_raw,
+    parse_config,
+    parse_override,
+    resolve_relative_path,
+    set_key,
+)
+from byzflow.config.typed_file import prefix_errors
+from byzflow.errors import SpecError, suggest_names
 from byzflow.experiments import identity
 
 T = TypeVar("T")
@@ -29,7 +38,7 @@ OUTPUT_FILE_KEYS = ("federation.checkpoint", "federation.ledger", "metrics.file"
 
 
 @dataclass(frozen=True)
-class Planned:
+class PlannedRun:
     """One run: its values on each axis, and its configuration."""
 
     point: Mapping[str, Any]
@@ -46,21 +55,21 @@ class Planned:
     def id(self) -> str:
         return self.ids[0]
 
-    def found_in(self, stored: Mapping[str, T]) -> T | None:
+    def find_entry(self, stored: Mapping[str, T]) -> T | None:
         """Return the entry of this run, which this release or an earlier one stored."""
         return next((stored[id] for id in self.ids if id in stored), None)
 
     @cached_property
-    def legacy_run(self) -> Planned | None:
+    def legacy_run(self) -> PlannedRun | None:
         """The run as release 7c9663f trained it, with another exchange; None if it trained the same."""
         federation = self.config.federation
         if self.unnamed is not None:
-            return Planned(self.point, self.unnamed)
+            return PlannedRun(self.point, self.unnamed)
         if federation.exchange or {federation.topology, federation.schema} - {"", "star"}:
             return None
         first = identity.find_legacy_exchange(self.config)
         named = msgspec.structs.replace(self.config, federation=msgspec.structs.replace(federation, exchange=first))
-        return Planned(self.point, named) if first else None
+        return PlannedRun(self.point, named) if first else None
 
     @property
     def cost(self) -> int:
@@ -76,9 +85,9 @@ class Plan:
 
     name: str
     axes: Mapping[str, Mapping[str, tuple[Any, ...]]]
-    runs: tuple[Planned, ...]
+    runs: tuple[PlannedRun, ...]
 
-    def as_stored(self, ids: Collection[str]) -> Plan:
+    def match_stored_runs(self, ids: Collection[str]) -> Plan:
         """Return the plan with which the runs with these ids were trained.
 
         If release 7c9663f began the sweep, the rest trains as it did: a table never mixes two ways.
@@ -91,7 +100,9 @@ class Plan:
         begun = any(run is not old and not {*old.ids}.isdisjoint(ids) for run, old in pairs)
         return replace(self, runs=tuple(earlier)) if begun else self
 
-    def part(self, index: int, parts: int, trained: Mapping[int, Collection[str]] | None = None) -> list[Planned]:
+    def select_part(
+        self, index: int, parts: int, trained: Mapping[int, Collection[str]] | None = None
+    ) -> list[PlannedRun]:
         """Return the runs of this part of the sweep, each once. All parts have about the same work.
 
         `trained` are the ids of runs by the part that trained them. If a part has runs of others, release 7c9663f
@@ -114,18 +125,18 @@ class Plan:
         built_values: set[str] | None = None
         for run in self.runs:
             values = [f"{key}={value}" for key, value in run.point.items() if key not in self.axes["mean"]]
-            with at(", ".join([self.name, *values])):
+            with prefix_errors(", ".join([self.name, *values])):
                 schema = schemas.of(run.config)
                 if schema.make not in schemas.BUILT_IN:
                     raise SpecError(f"federation.schema: {schema.name} makes its federation itself: use `byzflow run`")
-                Resolved(run.config, schemas.graph(run.config)).check_aggregator()
+                Resolved(run.config, schemas.resolve_topology(run.config)).check_aggregator()
                 run.id  # noqa: B018 (it checks the attack)
                 if built_values is None or not built_values.issuperset(values):
                     built_values = {*values}.union(built_values or ())
                     schema(run.config)
 
 
-def preset(name: str) -> str:
+def read_preset(name: str) -> str:
     """Return the text of a preset; NAME-digits is NAME with a small network on scikit-learn's digits.
 
     Raises SpecError, with a suggestion, for an unknown name.
@@ -133,34 +144,36 @@ def preset(name: str) -> str:
     files = {file.stem: file for file in PRESETS.glob("*.toml")}
     stem = name.removesuffix(DIGITS_SUFFIX)
     if stem not in files:
-        raise SpecError(f"no file and no preset {name!r}; {did_you_mean(name, files)}")
+        raise SpecError(f"no file and no preset {name!r}; {suggest_names(name, files)}")
     text = files[stem].read_text(encoding="utf-8")
     return text if stem == name else re.sub('"mnist(1d)?"', '"digits"', text).replace('"cnn"', '"mlp"')
 
 
-def read(name: str, overrides: Iterable[str] = (), note: Note = lambda text: None) -> Plan:
+def read_plan(name: str, overrides: Iterable[str] = (), note: Note = lambda text: None) -> Plan:
     """Return the sweep of a file or preset; `overrides` set keys, or the values of an axis by a list.
 
     Raises SpecError with the file, the key, its bound and its value.
     """
     path = Path(name)
-    data = plain(path, (), note) if path.exists() or path.suffix else tomllib.loads(preset(name))
+    data = load_raw(path, (), note) if path.exists() or path.suffix else tomllib.loads(read_preset(name))
     table = data.pop("sweep", {})
     only_tolerated = table.pop("only_tolerated", False) if isinstance(table, dict) else False
     if not isinstance(only_tolerated, bool):
         raise SpecError(f"{path}: sweep.only_tolerated: must be true or false, got {only_tolerated!r}")
     axes = _parse_axes(table, path)
     for role, role_axes in axes.items():
-        axes[role] = {key: tuple(located(path, key, value) for value in values) for key, values in role_axes.items()}
+        axes[role] = {
+            key: tuple(resolve_relative_path(path, key, value) for value in values) for key, values in role_axes.items()
+        }
     for override in overrides:
         key, equals, text = override.partition("=")
         if not equals:
             raise SpecError(f"--set {override}: write key=value, such as federation.rounds=100")
-        value = value_of(key, text)
+        value = parse_override(key, text)
         if (axis := next((role_axes for role_axes in axes.values() if key in role_axes), None)) is not None:
             axis[key] = tuple(value) if isinstance(value, list) else (value,)
         else:
-            put(data, key, value, "--set")
+            set_key(data, key, value, "--set")
     if not any(axes.values()):
         raise SpecError(f"{path} has no table [sweep], so it is one run: take `byzflow run`, and report metrics.file")
     if axes["choose"] and "validation" not in data.get("data", {}):
@@ -176,7 +189,7 @@ def read(name: str, overrides: Iterable[str] = (), note: Note = lambda text: Non
     return Plan(path.stem, axes, runs)
 
 
-def _is_tolerated(run: Planned) -> bool:
+def _is_tolerated(run: PlannedRun) -> bool:
     """Return whether a run has at most f Byzantine nodes. A baseline has its f on the axis alone."""
     f, byzantine = run.point.get("aggregation.f", run.config.aggregation.f), run.config.nodes.byzantine
     return f is None or (byzantine if isinstance(byzantine, int) else len(set(byzantine))) <= f
@@ -207,7 +220,7 @@ def _parse_axes(sweep_table: Any, path: Path) -> dict[str, dict[str, tuple[Any, 
     axes: dict[str, dict[str, tuple[Any, ...]]] = {role: {} for role in ROLES}
     seen = set()
     for role in ROLES:
-        for key, values in flat(sweep_table.get(role, {})):
+        for key, values in flatten_keys(sweep_table.get(role, {})):
             if not isinstance(values, list) or not values:
                 raise SpecError(f"{path}: sweep.{role}.{key}: must be a list of at least one value, got {values!r}")
             if key in seen:
@@ -217,19 +230,19 @@ def _parse_axes(sweep_table: Any, path: Path) -> dict[str, dict[str, tuple[Any, 
     return axes
 
 
-def _expand_runs(data: dict[str, Any], axes: Mapping[str, tuple[Any, ...]], path: Path) -> Iterator[Planned]:
+def _expand_runs(data: dict[str, Any], axes: Mapping[str, tuple[Any, ...]], path: Path) -> Iterator[PlannedRun]:
     for number, combination in enumerate(product(*axes.values())):
         point = dict(zip(axes, combination, strict=True))
         changed = _copy_tables(data)
         for key, value in point.items():
-            put(changed, key, value, "sweep")
+            set_key(changed, key, value, "sweep")
         try:  # all runs have the keys of the first one
             config = msgspec.convert(changed, Config, str_keys=True) if number else None
         except msgspec.ValidationError:
             config = None
-        if config is None or config.data.task == "regression":  # `checked` knows its default step size
+        if config is None or config.data.task == "regression":  # `parse_config` knows its default step size
             assignments = ", ".join(f"{key}={value}" for key, value in point.items())
-            config = checked(changed, f"{path} with {assignments}" if assignments else str(path))
+            config = parse_config(changed, f"{path} with {assignments}" if assignments else str(path))
         for key in OUTPUT_FILE_KEYS:
             section, _, name = key.partition(".")
             if getattr(getattr(config, section), name):
@@ -238,9 +251,9 @@ def _expand_runs(data: dict[str, Any], axes: Mapping[str, tuple[Any, ...]], path
         if AGGREGATOR in point and aggregation.f is not None and not _has_f_parameter(aggregation.aggregator):
             config = msgspec.structs.replace(config, aggregation=msgspec.structs.replace(aggregation, f=None))
             if aggregation.f and (matched := _match_exchange(config)) is not config:
-                yield Planned(point, matched, config)
+                yield PlannedRun(point, matched, config)
                 continue
-        yield Planned(point, config)
+        yield PlannedRun(point, config)
 
 
 def _match_exchange(config: Config) -> Config:
@@ -254,10 +267,10 @@ def _match_exchange(config: Config) -> Config:
 @cache
 def _has_f_parameter(aggregator: str) -> bool:
     """Return whether an aggregator takes f. The others are baselines, to which the sweep's f does not apply."""
-    from byzflow.registry.spec import parse_rule
+    from byzflow.registry.spec import parse_aggregator
 
     try:
-        return parse_rule(aggregator, 1).made_for is not None
+        return parse_aggregator(aggregator, 1).made_for is not None
     except SpecError:
         return True  # `check` reports the error
 

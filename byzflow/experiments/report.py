@@ -15,9 +15,17 @@ from statistics import fmean, stdev
 from typing import Any
 
 from byzflow.common.json_text import json_text
-from byzflow.common.metric_names import RECALL, SITE, base_name, hides_rare_classes, is_higher_better, is_share, merit
-from byzflow.errors import SpecError, did_you_mean
-from byzflow.experiments.plan import Plan, Planned
+from byzflow.common.metric_names import (
+    RECALL,
+    SITE,
+    compute_sort_key,
+    get_base_name,
+    hides_rare_classes,
+    is_higher_better,
+    is_share,
+)
+from byzflow.errors import SpecError, suggest_names
+from byzflow.experiments.plan import Plan, PlannedRun
 from byzflow.experiments.store import Result
 
 METRIC, SUCCESS = "accuracy", "attack_success"
@@ -102,7 +110,7 @@ class Table:
     metric: str = METRIC
 
 
-def database(file: str, part: str = "") -> Path:
+def get_database_path(file: str, part: str = "") -> Path:
     """Return the path of a sweep's database: beside its file, or in the working directory for a preset."""
     path = Path(file)
     return path.with_suffix(f"{part}.db") if path.suffix else Path(f"{file}{part}.db")
@@ -131,7 +139,7 @@ def tables(
     axes = plan.axes["each"]
     for key in filter(None, (rows, columns)):
         if key not in axes:
-            raise SpecError(f"{key} is not in [sweep.each]; {did_you_mean(key, axes)}")
+            raise SpecError(f"{key} is not in [sweep.each]; {suggest_names(key, axes)}")
     rows = rows or next((key for key in axes if key != columns), "")
     columns = columns or next((key for key in axes if key != rows), "")
     others = [key for key in axes if key not in (rows, columns)]
@@ -157,16 +165,16 @@ def tables(
     return done or [table for table in tables if table.metric == names[0]]
 
 
-def _collect_series(run: Planned, results: Mapping[str, Result]) -> Series:
+def _collect_series(run: PlannedRun, results: Mapping[str, Result]) -> Series:
     """Return the values of a run by metric and round; nothing unless it is finished."""
     series: Series = {}
-    result = run.found_in(results)
+    result = run.find_entry(results)
     for round, metric, value in result.metrics if result is not None and not result.error else ():
         series.setdefault(metric, {})[round] = math.nan if value is None else value  # SQLite stores NaN as NULL
     return series if any(run.config.federation.rounds in values for values in series.values()) else {}
 
 
-def _get_score_name(run: Planned, series: Series) -> str:
+def _get_score_name(run: PlannedRun, series: Series) -> str:
     return next((name for name in (run.config.metrics.score, METRIC, "r2") if name in series), "loss")
 
 
@@ -188,17 +196,17 @@ def _match_metrics(patterns: Sequence[str], series: Sequence[Series]) -> list[st
         matches = [pattern] if pattern in stored else list(filter(is_match, stored))
         if not matches:
             earlier = "" if {"balanced_accuracy", "rmse"} & {*stored} else f"; {EARLIER_RUNS}"
-            raise SpecError(f"--metric: no run has {pattern!r}; {did_you_mean(pattern, stored)}{earlier}")
+            raise SpecError(f"--metric: no run has {pattern!r}; {suggest_names(pattern, stored)}{earlier}")
         names += matches
     return list(dict.fromkeys(names))
 
 
-def further_metrics(plan: Plan, results: Mapping[str, Result], tables: Sequence[Table]) -> list[str]:
+def list_further_metrics(plan: Plan, results: Mapping[str, Result], tables: Sequence[Table]) -> list[str]:
     """Return the metrics that a page shows after these tables: those of the test set, and each site's score."""
-    finished = (result for run in plan.runs if (result := run.found_in(results)) is not None)
+    finished = (result for run in plan.runs if (result := run.find_entry(results)) is not None)
     stored = {name for result in finished for _, name, _ in result.metrics} - {table.metric for table in tables}
     recalls = sorted(name for name in stored if name.startswith(RECALL))
-    sites = sorted(name for name in stored if name.startswith(SITE) and base_name(name) == tables[0].metric)
+    sites = sorted(name for name in stored if name.startswith(SITE) and get_base_name(name) == tables[0].metric)
     overall = [name for name in (METRIC, "balanced_accuracy", "auc", "r2", "rmse", "mae") if name in stored]
     return [*overall, *(name for names in (recalls, sites) if len(names) <= MAX_DETAIL_TABLES for name in names)]
 
@@ -243,14 +251,16 @@ def _compute_cell(
         if not best_by:
             return max(cases[case][0][name])
         values = compute_means(name, case)
-        return max(values, key=lambda round: values[round] if name == SUCCESS else merit(name, values[round]))
+        return max(
+            values, key=lambda round: values[round] if name == SUCCESS else compute_sort_key(name, values[round])
+        )
 
     def compute_merit(name: str, case: tuple[Point, Point]) -> float:
         round = select_round(name if name in ("validation", SUCCESS) else best_by or name, case)
         if any(len(series[name]) < len(series.get(best_by, ())) for series in cases[case]):
             step = 'leave out --best, or train with metrics.score = "auc"' if name == "auc" else "leave out --best"
             raise SpecError(f"--best: sweeps store {name} of the last round alone: {step}")
-        return merit(name, _compute_mean([series[name][round] for series in cases[case]]))
+        return compute_sort_key(name, _compute_mean([series[name][round] for series in cases[case]]))
 
     choices = list(dict.fromkeys(choose for choose, _ in cases))
     if len(choices) > 1:
@@ -271,10 +281,10 @@ def _compute_mean(values: Sequence[float]) -> float:
 
 def has_unit(metric: str) -> bool:
     """Return whether a metric is no share and no R², so that it has no fixed range."""
-    return not is_share(metric) and base_name(metric) not in ("r2", "validation")
+    return not is_share(metric) and get_base_name(metric) not in ("r2", "validation")
 
 
-def value_range(tables: Sequence[Table]) -> tuple[float, float] | None:
+def compute_value_range(tables: Sequence[Table]) -> tuple[float, float] | None:
     """Return the axis for the curves of these tables; None if that is 0 to 1, and their cells can have colours."""
     if not any(has_unit(table.metric) for table in tables):
         return None
@@ -295,7 +305,7 @@ def shorten_key(key: str) -> str:
     return table if word == "name" else word
 
 
-def reading(plan: Plan, tables: Sequence[Table], *, best: bool = False) -> str:
+def format_caption(plan: Plan, tables: Sequence[Table], *, best: bool = False) -> str:
     """Return the meaning of the numbers in these tables, in words. `best` is as in `tables`."""
     axes = plan.axes
     seeds = len(next(iter(axes["mean"].values()), ("",)))
@@ -321,7 +331,7 @@ def reading(plan: Plan, tables: Sequence[Table], *, best: bool = False) -> str:
     return f"{caption}."
 
 
-def markdown(plan: Plan, tables: Sequence[Table], *, best: bool = False) -> str:
+def format_markdown(plan: Plan, tables: Sequence[Table], *, best: bool = False) -> str:
     parts = []
     for table in tables:
         corner = " \\ ".join(filter(None, table.heads))
@@ -332,10 +342,10 @@ def markdown(plan: Plan, tables: Sequence[Table], *, best: bool = False) -> str:
         texts.insert(1, ["-" * width for width in widths])
         shown = [f"| {' | '.join(map(str.ljust, line, widths))} |" for line in texts]
         parts.append("\n".join([f"**{_escape_markdown(table.title)}**\n"] * bool(table.title) + shown))
-    return "\n\n".join([*parts, reading(plan, tables, best=best)])
+    return "\n\n".join([*parts, format_caption(plan, tables, best=best)])
 
 
-def latex(plan: Plan, tables: Sequence[Table], *, best: bool = False) -> str:
+def format_latex(plan: Plan, tables: Sequence[Table], *, best: bool = False) -> str:
     r"""Return the tables in LaTeX, as heat maps; they need \usepackage[table]{xcolor}."""
     parts = [r"% needs \usepackage[table]{xcolor}"]
     for table in tables:
@@ -347,7 +357,7 @@ def latex(plan: Plan, tables: Sequence[Table], *, best: bool = False) -> str:
         body, width = " \\\\\n".join(" & ".join(line) for line in lines), len(table.columns)
         title = f"\\multicolumn{{{width + 1}}}{{c}}{{{_escape_latex(table.title)}}} \\\\\n" if table.title else ""
         parts.append(f"\\begin{{tabular}}{{l{'c' * width}}}\n{title}{body}\n\\end{{tabular}}")
-    return "\n\n".join([*parts, f"% {reading(plan, tables, best=best).replace('%', 'per cent')}"])
+    return "\n\n".join([*parts, f"% {format_caption(plan, tables, best=best).replace('%', 'per cent')}"])
 
 
 LATEX_ESCAPES = str.maketrans({
@@ -389,7 +399,7 @@ def _format_latex_cell(cell: Cell) -> str:
     return f"\\cellcolor[HTML]{{{background}}}\\textcolor[HTML]{{{foreground}}}{{{_escape_latex(str(cell))}}}"
 
 
-def as_csv(plan: Plan, tables: Sequence[Table]) -> str:
+def format_csv(plan: Plan, tables: Sequence[Table]) -> str:
     """Return a line for each cell, with its worst case and the chosen values."""
     file, records = io.StringIO(), _list_records(plan, tables)
     writer = csv.DictWriter(file, records[0], lineterminator="\n")
@@ -398,7 +408,7 @@ def as_csv(plan: Plan, tables: Sequence[Table]) -> str:
     return file.getvalue().rstrip()
 
 
-def as_json(plan: Plan, tables: Sequence[Table]) -> str:
+def format_json(plan: Plan, tables: Sequence[Table]) -> str:
     return json_text(_list_records(plan, tables), 2)
 
 

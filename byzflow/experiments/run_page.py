@@ -15,7 +15,7 @@ import msgspec
 
 from byzflow.common import formats
 from byzflow.common.json_text import json_text
-from byzflow.common.metric_names import RECALL, is_share, without_recalls
+from byzflow.common.metric_names import RECALL, drop_recalls, is_share
 from byzflow.errors import SpecError
 from byzflow.experiments.page import COLOURS, render_head
 from byzflow.experiments.report import format_metric, has_unit, pick_colours
@@ -28,7 +28,7 @@ MAX_RECALL_CURVES = 4
 MAIN_COLOUR, IGNORED = COLOURS[1], COLOURS[0]
 
 
-def run_page(file: str | Path) -> str:
+def render_run_page(file: str | Path) -> str:
     """Return the page of the rounds in a .jsonl file. Raises SpecError for a file that does not hold any."""
     rounds = _read_rounds(Path(file))
     malicious = {str(node) for record in rounds for node in record.get("byzantine", ())}
@@ -43,7 +43,7 @@ def _summarize_run(rounds: Sequence[Mapping[str, Any]], malicious: int) -> str:
     nodes = {str(node) for record in rounds for node in record.get("connected", ())}
     last: dict[str, Any] = next((record["metrics"] for record in reversed(rounds) if record.get("metrics")), {})
     sizes = f"{len(nodes)} nodes{f', {malicious} of them malicious' if malicious else ''}, {len(rounds)} rounds"
-    figures = ", ".join(f"{name} {value:.4g}" for name, value in without_recalls(last).items() if value is not None)
+    figures = ", ".join(f"{name} {value:.4g}" for name, value in drop_recalls(last).items() if value is not None)
     if any(record.get("from_sites") for record in rounds):
         figures += " (medians of the sites)" * bool(figures)
     return f"{sizes}. In the end: {figures}." if figures else f"{sizes}."
@@ -53,7 +53,7 @@ def _render_curves(rounds: Sequence[Mapping[str, Any]]) -> str:
     """Return a curve for each metric, and for the distance between the honest models."""
     series: dict[str, dict[int, float]] = {}
     for record in rounds:
-        for name, value in without_recalls(record.get("metrics") or {}).items():
+        for name, value in drop_recalls(record.get("metrics") or {}).items():
             if value is not None:
                 series.setdefault(name, {})[record["round"] + 1] = value
     if apart := {record["round"] + 1: record["apart"] for record in rounds if record["apart"] is not None}:
@@ -94,7 +94,7 @@ def _render_sites(rounds: Sequence[Mapping[str, Any]]) -> str:
     names = last.get("names", {})
     sites = {names.get(node, f"node-{node}"): last["sites"].get(node, {}) for node in {**names, **last["sites"]}}
     if len({name for metrics in sites.values() for name in metrics if name.startswith(RECALL)}) > MAX_RECALL_CURVES:
-        sites = {site: without_recalls(metrics) for site, metrics in sites.items()}
+        sites = {site: drop_recalls(metrics) for site, metrics in sites.items()}
     text = f"Metrics after round {last['round'] + 1} on each site's own test data, as the site reports them."
     return f"<h2>Site by site</h2><p>{text}</p>{_render_table('site', sites)}"
 
@@ -128,7 +128,7 @@ def _render_influence(rounds: Sequence[Mapping[str, Any]], malicious: Collection
         "<h2>Who moved the model</h2><p>An arrow is as wide as the weight of a node's model at its receiver, a mean "
         "over the rounds in which it arrived. Point at it to read the weight.</p>"
         f"<p>{squares}Orange nodes had less than half of an equal share. This is a hint: honest nodes can be orange, "
-        f"too.</p>{graph(moved, malicious)}{_render_node_names(rounds[-1].get('names', {}))}"
+        f"too.</p>{render_weight_graph(moved, malicious)}{_render_node_names(rounds[-1].get('names', {}))}"
     )
 
 
@@ -150,7 +150,7 @@ def _quote_toml_key(key: str) -> str:
     return f"{table}.class_weights.{json_text(name)}" if name else key
 
 
-def graph(rounds: Sequence[Mapping[str, Mapping[str, float]]], malicious: Collection[str]) -> str:
+def render_weight_graph(rounds: Sequence[Mapping[str, Mapping[str, float]]], malicious: Collection[str]) -> str:
     """Return the nodes on a circle, as SVG, with an arrow for the mean weight that a receiver gave a sender."""
     arrived, shares = defaultdict[tuple[str, str], list[float]](list), defaultdict[str, list[float]](list)
     for record in rounds:
@@ -243,7 +243,7 @@ def _read_rounds(file: Path) -> list[dict[str, Any]]:
     rounds = []
     for number, line in enumerate(lines, 1):
         try:
-            formats.check_line(file, line, formats.ROUNDS)
+            formats.check_line_version(file, line, formats.ROUNDS)
             rounds.append(_add_server_weights(msgspec.json.decode(line)))
             msgspec.convert(rounds[-1], _Round)  # raises for other keys and types
         except msgspec.ValidationError as error:

@@ -20,7 +20,7 @@ from byzflow.common import formats
 from byzflow.config.config import Note
 from byzflow.errors import DataError
 from byzflow.experiments.identity import hash_raw_config
-from byzflow.experiments.plan import Planned
+from byzflow.experiments.plan import PlannedRun
 
 T = TypeVar("T")
 RETRY_TIMEOUT_S = 60.0  # for a locked file or a full disk
@@ -85,11 +85,11 @@ class Store:
             self._db = sqlite3.connect(
                 path, timeout=BUSY_TIMEOUT_S, isolation_level="IMMEDIATE", check_same_thread=False
             )
-        formats.check(path, self._query("PRAGMA user_version")[0][0], formats.SWEEP)
+        formats.check_version(path, self._query("PRAGMA user_version")[0][0], formats.SWEEP)
         if not self._has_table("run") and self._query("SELECT name FROM sqlite_master"):
             raise DataError(f"{path} holds no runs of byzflow: move it, or give the sweep's file another name")
 
-    def begin(self, runs: Iterable[Planned]) -> None:
+    def begin(self, runs: Iterable[PlannedRun]) -> None:
         """Prepare the file for new runs, and keep the ids of this plan, which a report otherwise needs torch to find.
 
         Raises DataError if the file cannot be written.
@@ -104,7 +104,7 @@ class Store:
 
         with self._translate_errors():
             self._call_with_retries(write)
-        for other in waiting(self.path):
+        for other in find_overflow_files(self.path):
             self._merge_file(other)
 
     def add(self, runs: Iterable[Run]) -> None:
@@ -116,26 +116,26 @@ class Store:
     def ids(self) -> list[str]:
         return [id for (id,) in self._query("SELECT id FROM run")] if self._has_table("run") else []
 
-    def results(self) -> dict[str, Result]:
+    def read_results(self) -> dict[str, Result]:
         values: dict[str, list[MetricValue]] = {}
         if self._has_table("run"):
             for id, *value in self._query("SELECT run, round, name, value FROM metric"):
                 values.setdefault(id, []).append(tuple(value))
         runs = self._query("SELECT id, seconds, error FROM run") if self._has_table("run") else ()
         results = {id: Result(values.get(id, []), seconds, error or "") for id, seconds, error in runs}
-        for other in waiting(self.path):
+        for other in find_overflow_files(self.path):
             with Store(other, self._note) as overflow:
-                results |= overflow.results()
+                results |= overflow.read_results()
         return results
 
-    def name(self, runs: Iterable[Planned]) -> None:
+    def name(self, runs: Iterable[PlannedRun]) -> None:
         """Give these runs their cached ids, if the same code computed them for the same configuration."""
         cached_ids = dict(self._query("SELECT asked, ids FROM known")) if self._has_table("known") else {}
         for run in runs if cached_ids else ():
             if (ids := cached_ids.get(hash_raw_config(run.config))) is not None:
                 vars(run)["ids"] = tuple(ids.split())
 
-    def versions(self) -> set[str]:
+    def read_versions(self) -> set[str]:
         """Return the versions of byzflow that made the runs."""
         rows = self._query("SELECT DISTINCT version FROM run") if self._has_table("run") else []
         return {version for (version,) in rows}
@@ -150,7 +150,7 @@ class Store:
                 try:
                     self._merge_file(other)
                 except DataError as error:
-                    move = "" if other in waiting(self.path) else f"move that file beside {self.path}, and "
+                    move = "" if other in find_overflow_files(self.path) else f"move that file beside {self.path}, and "
                     self._note(f"{error}; the last runs are in {other}: {move}start the same command again")
             self._db.close()
 
@@ -232,7 +232,7 @@ class Store:
         other.unlink()
 
 
-def waiting(path: Path) -> list[Path]:
+def find_overflow_files(path: Path) -> list[Path]:
     """Return the files beside a database that have finished runs for it, because it could not be written."""
     return sorted(path.parent.glob(f"{escape(path.name)}.waiting*"))
 

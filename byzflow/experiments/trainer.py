@@ -19,14 +19,14 @@ from byzflow.actors.calls import task_group
 from byzflow.actors.pool import ActorPool, ActorPoolConfig
 from byzflow.actors.schemes import resolve
 from byzflow.actors.subtask import Pool, SubTask, Tasks
-from byzflow.common.system import processors
+from byzflow.common.system import count_processors
 from byzflow.config import schemas
 from byzflow.config.config import Config
-from byzflow.config.typed_file import typed
-from byzflow.errors import ActorError, SpecError, WorkerDied, one_line
+from byzflow.config.typed_file import convert_to_struct
+from byzflow.errors import ActorError, SpecError, WorkerDied, format_error
 from byzflow.experiments import fleet
-from byzflow.experiments.identity import extract_settings, told
-from byzflow.experiments.plan import Planned
+from byzflow.experiments.identity import build_stored_config, extract_settings
+from byzflow.experiments.plan import PlannedRun
 from byzflow.experiments.recording import record_rounds
 from byzflow.experiments.store import MetricValue, Result, Store
 from byzflow.federation.federation import Federation
@@ -38,12 +38,12 @@ PlainResult = tuple[list[MetricValue], float, str]
 CANCEL_GRACE_S = 0.5  # seconds in which results that are on their way still arrive when a sweep is stopped
 
 
-async def sweep(
-    runs: Sequence[Planned],
+async def run_sweep(
+    runs: Sequence[PlannedRun],
     store: Store,
     on: str,
     jobs: int | None,
-    on_result: Callable[[Planned, Result], None],
+    on_result: Callable[[PlannedRun, Result], None],
     options: Mapping[str, Any] | None = None,
 ) -> None:
     """Train `jobs` of these runs at a time, write each to the store as it ends, and then call `on_result`.
@@ -52,21 +52,21 @@ async def sweep(
     """
     job = train_for_peer if on.startswith("tcp:") else train
 
-    async def train_and_store(pool: Pool, batch: Sequence[Planned], alone: bool = False) -> Sequence[Planned]:
+    async def train_and_store(pool: Pool, batch: Sequence[PlannedRun], alone: bool = False) -> Sequence[PlannedRun]:
         """Train these runs, and write them. Return those that have to train alone."""
         call = SubTask(job, ([run.config.as_dict() for run in batch], alone), max_retries=1)
         try:
             replies: list[PlainResult | None] = await pool.run_subtask(call)
         except WorkerDied as error:
-            replies = [([], 0.0, one_line(error))] * len(batch)
+            replies = [([], 0.0, format_error(error))] * len(batch)
         results = [(run, Result(*reply)) for run, reply in zip(batch, replies, strict=True) if reply is not None]
-        rows = [(run.id, told(run.config), result) for run, result in results]
+        rows = [(run.id, build_stored_config(run.config), result) for run, result in results]
         await asyncio.to_thread(store.add, rows)  # it may wait for a lock, and an interrupt does not reach it there
         for run, result in results:
             on_result(run, result)
         return [run for run, reply in zip(batch, replies, strict=True) if reply is None]
 
-    async def train_batches(pool: Pool, pending: Iterator[Sequence[Planned]]) -> None:
+    async def train_batches(pool: Pool, pending: Iterator[Sequence[PlannedRun]]) -> None:
         for batch in pending:
             for run in await _await_with_grace(train_and_store(pool, batch)):
                 await _await_with_grace(train_and_store(pool, [run], alone=True))
@@ -75,7 +75,7 @@ async def sweep(
         return
     async with await _start_pool(on, jobs, len(runs), options or {}) as pool, task_group() as group:
         jobs = min(pool.size, len(runs))
-        pending = batches(runs, jobs)  # one iterator for all workers: each run is drawn once
+        pending = batch_runs(runs, jobs)  # one iterator for all workers: each run is drawn once
         for _ in range(jobs):
             group.create_task(train_batches(pool, pending))
 
@@ -98,21 +98,21 @@ async def _start_pool(on: str, jobs: int | None, max_workers: int, options: Mapp
     """Start at most `max_workers` workers. A scheduler needs none. Where no process can start, they are threads."""
     if (tasks := make_task_pool(resolve(on, **options), jobs)) is not None:
         return tasks
-    jobs = min(jobs or processors(), max_workers)
+    jobs = min(jobs or count_processors(), max_workers)
     pool = ActorPool(ActorPoolConfig(on, jobs, options=dict(options)))
     try:
         await pool.start()
     except (ActorError, OSError) as error:
         if on.partition(":")[0] != "process":
             raise
-        log.warning("no worker process starts (%s): the runs train on threads of this one", one_line(error))
+        log.warning("no worker process starts (%s): the runs train on threads of this one", format_error(error))
         pool = ActorPool(ActorPoolConfig("thread:", jobs))
     return pool
 
 
-def batches(runs: Sequence[Planned], jobs: int) -> Iterator[Sequence[Planned]]:
+def batch_runs(runs: Sequence[PlannedRun], jobs: int) -> Iterator[Sequence[PlannedRun]]:
     """Yield the runs that one call trains: a fleet, or one that trains alone."""
-    kinds: dict[Hashable, list[Planned]] = {}
+    kinds: dict[Hashable, list[PlannedRun]] = {}
     for run in runs:
         kinds.setdefault(fleet.get_fleet_key(run.config) or run.id, []).append(run)
     for group in kinds.values():
@@ -121,7 +121,7 @@ def batches(runs: Sequence[Planned], jobs: int) -> Iterator[Sequence[Planned]]:
         yield from (group[start : start + size] for start in range(0, len(group), size))
 
 
-def _get_sharing_key(run: Planned) -> tuple[str, ...]:
+def _get_sharing_key(run: PlannedRun) -> tuple[str, ...]:
     """Return the settings by which runs are sorted: a fleet is faster if its runs share them."""
     config = run.config
     return str(config.aggregation.aggregator), str(config.nodes.byzantine), str(config.attack.name)
@@ -131,7 +131,7 @@ def train(configs: Sequence[Mapping[str, Any]], alone: bool = False) -> list[Pla
     """Train these runs, given as plain data, and return their results; None for one that has to train alone."""
     torch.set_num_threads(1)  # a worker a core
     with _SUPPRESS_WARNINGS:
-        parsed = [typed(config, Config, "run") for config in configs]
+        parsed = [convert_to_struct(config, Config, "run") for config in configs]
         if alone or fleet.get_fleet_key(parsed[0]) is None:
             return [_train_alone(config) for config in parsed]
         start_s = time.process_time()
@@ -170,7 +170,7 @@ def train_for_peer(configs: Sequence[Mapping[str, Any]], alone: bool = False) ->
 
     Raises SpecError if it does.
     """
-    parsed = [typed(config, Config, "run") for config in configs]
+    parsed = [convert_to_struct(config, Config, "run") for config in configs]
     for config in parsed:
         has_user_code = ":" in config.model.name or config.federation.program is not None
         if has_user_code or schemas.of(config).make not in schemas.BUILT_IN:
@@ -191,5 +191,5 @@ def _train_alone(config: Config) -> PlainResult:
     try:
         metrics = asyncio.run(run_federation())
     except Exception as error:  # of an attack, a model or a plugin: the other runs go on
-        return [], time.process_time() - start_s, one_line(error)
+        return [], time.process_time() - start_s, format_error(error)
     return metrics, time.process_time() - start_s, ""

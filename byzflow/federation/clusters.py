@@ -17,13 +17,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.aggregation.participation import aggregator_for
+from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.common.numerics import is_finite
 from byzflow.errors import SpecError
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.rounds.aggregation import NodeAggregator, is_valid_vector
 from byzflow.federation.rounds.node_context import NodeContext
-from byzflow.ranks import middle
+from byzflow.ranks import compute_median
 from byzflow.topology.topology import Topology
 
 GROUPS_SETTING = "clusters"
@@ -158,7 +158,7 @@ def compute_cosine_distances(vectors: Mapping[NodeId, Any]) -> tuple[list[NodeId
     if not rows:
         return [], torch.zeros(0, 0, dtype=torch.float64)
     x = torch.stack(list(rows.values()))
-    x = x - middle(x)
+    x = x - compute_median(x)
     x = x / x.abs().amax(1, keepdim=True).clamp(min=torch.finfo(torch.float64).tiny)  # 1e200 squared is Inf
     unit = x / x.norm(dim=1, keepdim=True).clamp(min=torch.finfo(torch.float64).tiny)
     return list(rows), (1 - unit @ unit.T).clamp(0, 2).fill_diagonal_(0)
@@ -220,7 +220,7 @@ class Grouping:
         self._sent: dict[NodeId, Any] = {}
 
     def make_head_aggregator(self) -> NodeAggregator:
-        return NodeAggregator(aggregator_for(self.plan.between, own=True), neutral="own")
+        return NodeAggregator(resolve_aggregator(self.plan.between, own=True), neutral="own")
 
     def record_vectors(self, heard: Heard) -> None:
         self._sent |= heard.values

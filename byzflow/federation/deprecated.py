@@ -11,7 +11,7 @@ from typing import Any
 
 from byzflow.common.deprecation import Function, import_adapter, translate_arguments, warn_deprecated, warn_of_attribute
 from byzflow.errors import MessageTimeout
-from byzflow.federation.rounds.node_context import ask
+from byzflow.federation.rounds.node_context import call_node
 
 OLD_ARGUMENTS = {
     "rounds": {name: name for name in ["fraction", "quorum", "deadline", "patience", "weights", "sample_cap"]},
@@ -81,7 +81,7 @@ class DeprecatedFederation:
     ) -> list[dict[str, Any]]:
         """Return the current model of these nodes, or of all, each as {"model": vector}."""
         nodes: Any = warn_of_attribute(self, "pull_version()", "federation[id].get_parameters()")
-        requests = (ask(nodes[id], "get_parameters") for id in (nodes.members if ids is None else ids))
+        requests = (call_node(nodes[id], "get_parameters") for id in (nodes.members if ids is None else ids))
         try:
             async with asyncio.timeout(timeout):
                 return [{"model": model} for model in await asyncio.gather(*requests)]

@@ -10,9 +10,9 @@ from typing import Any, Literal, Self
 
 from torch import Tensor
 
-from byzflow.aggregation.participation import Neutral, aggregator_for
-from byzflow.aggregation.state import load, save, understood
-from byzflow.errors import FederationError, NotWritten, Stopped, one_line
+from byzflow.aggregation.participation import Neutral, resolve_aggregator
+from byzflow.aggregation.state import as_checkpoint_error, load_state, save_state
+from byzflow.errors import FederationError, NotWritten, Stopped, format_error
 from byzflow.federation import programs
 from byzflow.federation.clusters import GROUPS_SETTING, HEAD_STAGE, Clusters, Grouping, cluster
 from byzflow.federation.deprecated import DeprecatedFederation, accept_flat_arguments
@@ -21,7 +21,7 @@ from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.round_report import History, Ledgers, Reports, RoundReport, check_recordable
 from byzflow.federation.rounds.adversary import Adversary, check_misconduct
 from byzflow.federation.rounds.aggregation import NodeAggregator
-from byzflow.federation.rounds.node_context import STEPS, NodeContext, Participant, can
+from byzflow.federation.rounds.node_context import STEPS, NodeContext, Participant, has_method
 from byzflow.federation.rounds.schedule import Rounds, Run
 from byzflow.federation.runtime.checkpoint import Checkpoint, collect_checkpoint, restore_checkpoint
 from byzflow.federation.runtime.lifecycle import STOP_GRACE_S, Lifecycle, Program, RunState
@@ -127,10 +127,10 @@ class Federation(DeprecatedFederation):
             raise FederationError(f"weights are set for nodes that are not there: {', '.join(unknown)}")
         if exchange not in ("gradients", "updates", None):
             raise FederationError(f"exchange must be 'gradients' or 'updates', got {exchange!r}")
-        operator = aggregator_for(aggregator, f, own=self.centre is None)
+        operator = resolve_aggregator(aggregator, f, own=self.centre is None)
         f = operator.declared if f is None else f
         honest = [member for member in members.values() if not member.byzantine]
-        can_update = all(m.virtual is None and can(m.node, "local_update") for m in honest if m.is_trainer())
+        can_update = all(m.virtual is None and has_method(m.node, "local_update") for m in honest if m.is_trainer())
         prefers_updates = can_update and (bool(f) or len(honest) < len(members))
         if self.centre and exchange is None:
             stored = checkpoint.exchange() if prefers_updates and not f else ""
@@ -147,14 +147,14 @@ class Federation(DeprecatedFederation):
         graph = (
             Topology((SERVER, *ids), tuple((SERVER, id) for id in ids))
             if self.centre
-            else graph_of(self.grouping.groups.graph(ids) if self.grouping else topology, ids, seed)
+            else build_graph(self.grouping.groups.graph(ids) if self.grouping else topology, ids, seed)
         )
         network = LocalNetwork(graph, MAX_WORKER_LAG_ROUNDS if self.centre else MAX_ROUNDS_AHEAD)
         settings = {} if self.grouping is None else {GROUPS_SETTING: self.grouping.groups}
         run = Run(lambda: network.topology, frozenset(trainers), f, self.centre, rounds, seed, bits=bits)
         run.aggregator, run.settings, run.exchange = str(operator), settings, self.exchange
         takes_server = self.centre is not None and SERVER in operator.vector_names
-        run.server_trains = takes_server and can(server, STEPS[self.exchange][0])
+        run.server_trains = takes_server and has_method(server, STEPS[self.exchange][0])
         check_ranges(run)
         check_server(operator, server, run)
         if protection := check_declared_sizes(operator, run, reports.sites):
@@ -243,8 +243,8 @@ class Federation(DeprecatedFederation):
             if self._lifecycle.ended:  # while the nodes were built
                 raise Stopped("the run was stopped before it began")
             if (saved := self._checkpoint.found()) is not None:
-                with understood(saved):
-                    content = await asyncio.to_thread(load, saved)
+                with as_checkpoint_error(saved):
+                    content = await asyncio.to_thread(load_state, saved)
                     self._lifecycle.set_aggregator_states(await restore_checkpoint(self.state, content))
             if self._checkpoint.resume and self.ledgers is not None:
                 self.ledgers.rewind(len(self.history))  # rounds after the checkpoint run again
@@ -260,7 +260,7 @@ class Federation(DeprecatedFederation):
             raise
         await self.state.supervisor.snapshot_states(self.members.values(), len(self.history))
         for member in self.members.values():
-            if member.here:
+            if member.is_present:
                 self._lifecycle.start_program(member)
         if self.centre:
             self._lifecycle.start_program(Member(SERVER, self.state.server))
@@ -269,7 +269,7 @@ class Federation(DeprecatedFederation):
         """Set weights from the members' own claims, if `sample_cap` allows it. Weights from the user stay."""
         if (cap := self.state.run.rounds.sample_cap) is None:
             return
-        claiming = [m for m in members if m.here and m.id not in self._weights and can(m.node, "samples")]
+        claiming = [m for m in members if m.is_present and m.id not in self._weights and has_method(m.node, "samples")]
         requests = (self.state.supervisor.call_method(member, "samples", len(self.history) - 1) for member in claiming)
         claims = dict(zip((member.id for member in claiming), await asyncio.gather(*requests), strict=True))
         self._weights |= cap_sample_claims({id: claim for id, claim in claims.items() if claim is not None}, cap)
@@ -365,7 +365,7 @@ class Federation(DeprecatedFederation):
         """Add a node from the next round on, with the model of the others.
 
         `neighbours` are its neighbours in a graph without a server, by default those of
-        `byzflow.topology.repair.joined`. Raises FederationError for an id that is taken, and for a graph that is a
+        `byzflow.topology.repair.add_node`. Raises FederationError for an id that is taken, and for a graph that is a
         function of the round.
         """
         async with self._round_lock:
@@ -382,7 +382,7 @@ class Federation(DeprecatedFederation):
 
     def _check_not_stopped(self) -> None:
         if self._lifecycle.ended:
-            reason = "" if self._lifecycle.fault is None else f": {one_line(self._lifecycle.fault)}"
+            reason = "" if self._lifecycle.fault is None else f": {format_error(self._lifecycle.fault)}"
             raise FederationError(f"this federation was stopped{reason}; make another, or use `async with` and `run`")
 
     async def run(self, rounds: int) -> History:
@@ -419,7 +419,9 @@ class Federation(DeprecatedFederation):
         """
         if self._checkpoint.file is not None:
             content = await collect_checkpoint(self.state, self._lifecycle.get_aggregator_states())
-            await asyncio.to_thread(save, self._checkpoint.file, content | {"metadata": self._checkpoint.metadata})
+            await asyncio.to_thread(
+                save_state, self._checkpoint.file, content | {"metadata": self._checkpoint.metadata}
+            )
         await self.save_model()
 
     async def save_model(self) -> str:
@@ -437,7 +439,7 @@ class Federation(DeprecatedFederation):
     async def _fetch_trained_model(self) -> tuple[NodeId, dict[str, Tensor]]:
         """Return the first honest node and its model's arrays. Raises FederationError if no node gives them."""
         members, supervisor = self.members.values(), self.state.supervisor
-        honest = [m for m in members if m.here and not m.byzantine and can(m.node, "trained")]
+        honest = [m for m in members if m.is_present and not m.byzantine and has_method(m.node, "trained")]
         for member in honest:
             if (arrays := await supervisor.call_method(member, "trained", len(self.history) - 1)) is not None:
                 return member.id, arrays
@@ -475,7 +477,7 @@ class Federation(DeprecatedFederation):
         await self.stop()
 
 
-def graph_of(source: Source, ids: tuple[NodeId, ...], seed: int) -> Topology | Varying:
+def build_graph(source: Source, ids: tuple[NodeId, ...], seed: int) -> Topology | Varying:
     graph = topology(source, ids, seed)
     if set(graph.nodes) != set(ids):
         graph = graph.renamed(ids) if isinstance(graph, Topology) else graph

@@ -15,8 +15,8 @@ from logging import getLogger
 from threading import Event, Thread
 from typing import Any, Literal, NamedTuple, Self
 
-from byzflow.errors import CutShort, SpecError, did_you_mean, one_line
-from byzflow.federation.round_report import TRAFFIC, RoundReport, metrics_of
+from byzflow.errors import CutShort, SpecError, format_error, suggest_names
+from byzflow.federation.round_report import TRAFFIC, RoundReport, flatten_report
 
 log = getLogger("byzflow")
 MAX_QUEUED_ROUNDS = 50_000  # for each monitor
@@ -220,13 +220,13 @@ METRIC_HELP = {
 }
 
 
-def check(specs: Iterable[str]) -> None:
+def check_monitors(specs: Iterable[str]) -> None:
     """Raise SpecError for monitors that cannot work: unknown, without a target, or without their package."""
     kinds = []
     for spec in specs:
         kind, _, target = spec.partition(":")
         if kind not in KINDS:
-            raise SpecError(f"there is no monitor {kind!r}: {did_you_mean(kind, KINDS)}")
+            raise SpecError(f"there is no monitor {kind!r}: {suggest_names(kind, KINDS)}")
         KINDS[kind].check(target)
         if find_spec(KINDS[kind].module) is None:
             raise SpecError(f"{spec} needs {KINDS[kind].package}: pip install {KINDS[kind].package}")
@@ -278,7 +278,7 @@ class _MonitorThread(Thread):
         try:
             monitor = KINDS[kind](target, self._settings, self._done)
         except Exception as error:
-            failure = SpecError(f"{self._label} cannot be opened: {one_line(error)}")
+            failure = SpecError(f"{self._label} cannot be opened: {format_error(error)}")
             self._opened.set_exception(error if isinstance(error, SpecError) else failure)
             return
         self._opened.set_result(None)
@@ -291,12 +291,12 @@ class _MonitorThread(Thread):
                 try:
                     monitor.write(batch)
                 except Exception as error:
-                    self._warn(f"lacks round {batch[0].step}: {one_line(error)}; the run goes on")
+                    self._warn(f"lacks round {batch[0].step}: {format_error(error)}; the run goes on")
                 self._batches += 1
         try:
             monitor.close(status)
         except Exception as error:
-            self._warn(f"lacks the end of the run: {one_line(error)}")
+            self._warn(f"lacks the end of the run: {format_error(error)}")
 
     def _pop_batch(self) -> list[RoundMetrics]:
         batch, size = list[RoundMetrics](), 0
@@ -323,7 +323,7 @@ class Monitors:
     """
 
     def __init__(self, places: Sequence[str], settings: Mapping[str, Any] | None = None, done: int = 0) -> None:
-        check(places)
+        check_monitors(places)
         self._threads: list[_MonitorThread] = []
         try:
             for spec in places:  # one after the other: packages that share modules must not be imported at once
@@ -335,7 +335,7 @@ class Monitors:
             raise
 
     def __call__(self, report: RoundReport) -> None:
-        round = RoundMetrics(report.round + 1, time.time(), metrics_of(report))
+        round = RoundMetrics(report.round + 1, time.time(), flatten_report(report))
         for thread in self._threads:
             thread.put(round)
 

@@ -16,9 +16,9 @@ from byzflow.errors import FederationError, ModelError, SpecError
 from byzflow.federation.site_metrics import SAMPLES
 from byzflow.learning.batches import TensorBatches
 from byzflow.learning.learner import Learner
-from byzflow.learning.model_file import arrays_of
+from byzflow.learning.model_file import copy_state_dict
 from byzflow.learning.optimizer import OptimizerStep
-from byzflow.learning.together import Together
+from byzflow.learning.together import LearnerGroup
 from byzflow.operators import Attack
 from byzflow.registry.spec import parse, parse_attack
 
@@ -308,7 +308,7 @@ class LearnerNode(HonestNode):
         if not 0 <= worker_momentum < 1:
             raise SpecError(f"worker_momentum must be >= 0 and < 1, got {worker_momentum!r}")
         self._worker_momentum = worker_momentum
-        self.together: Together | None = None
+        self.together: LearnerGroup | None = None
         """The learners in this process with which it computes its steps in one batch; None to compute alone."""
         self._server_step = OptimizerStep(server_lr, server_momentum)
         self._server_velocity: Tensor | None = None
@@ -403,7 +403,7 @@ class LearnerNode(HonestNode):
 
     def trained(self) -> dict[str, Tensor]:
         """Return copies of the model's arrays by name, for `load_state_dict`."""
-        return arrays_of(self.learner.module)
+        return copy_state_dict(self.learner.module)
 
     def evaluate(self) -> dict[str, float]:
         """Return the metrics on the test data, the score on the validation data, and an attack's success."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
-from byzflow.common.metric_names import RECALL, hides_rare_classes, without_recalls
+from byzflow.common.metric_names import RECALL, drop_recalls, hides_rare_classes
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.site_metrics import SAMPLES
@@ -14,7 +14,7 @@ MAX_RECALLS = 10
 """A line shows at most this many classes: those with the lowest recall."""
 
 
-def mean_weights(history: Sequence[RoundReport]) -> dict[NodeId, float]:
+def compute_mean_weights(history: Sequence[RoundReport]) -> dict[NodeId, float]:
     """Return each node's mean share of the aggregate, over the rounds that have weights."""
     sums, rounds = defaultdict[NodeId, float](float), sum(bool(report.weights) for report in history)
     for report in history:
@@ -24,12 +24,12 @@ def mean_weights(history: Sequence[RoundReport]) -> dict[NodeId, float]:
     return {node: share / rounds for node, share in sums.items()}
 
 
-def site_results(history: Sequence[RoundReport]) -> dict[str, dict[str, float]]:
+def get_site_results(history: Sequence[RoundReport]) -> dict[str, dict[str, float]]:
     """Return each site's metrics in the last evaluated round and its mean "weight", by its name."""
     last = next((report for report in reversed(history) if report.sites or report.metrics), None)
     if last is None or not last.sites:
         return {}
-    weights = mean_weights(history)
+    weights = compute_mean_weights(history)
     return {
         last.site_name(node): {**last.sites.get(node, {}), **({"weight": weights[node]} if node in weights else {})}
         for node in dict.fromkeys([*last.names, *last.sites])
@@ -43,11 +43,11 @@ def format_metric(name: str, value: float) -> str:
 
 def format_metrics(metrics: Mapping[str, float]) -> str:
     """Return metrics as one line, of many recalls only the lowest."""
-    shown = without_recalls(metrics) | _select_lowest_recalls(metrics)
+    shown = drop_recalls(metrics) | _select_lowest_recalls(metrics)
     return ", ".join(f"{name} {format_metric(name, value)}" for name, value in shown.items())
 
 
-def recall_lines(metrics: Mapping[str, float]) -> list[str]:
+def format_recalls(metrics: Mapping[str, float]) -> list[str]:
     """Return a line with the recall of each class, and a hint if the accuracy hides that rare classes are missed."""
     recalls = _select_lowest_recalls(metrics)
     if not recalls:
@@ -62,15 +62,15 @@ def recall_lines(metrics: Mapping[str, float]) -> list[str]:
     return lines
 
 
-def regression_hints(metrics: Mapping[str, float]) -> list[str]:
+def list_regression_hints(metrics: Mapping[str, float]) -> list[str]:
     """Return a hint if a regression is worse than a constant, or diverged."""
     if "r2" not in metrics or metrics["r2"] >= 0:
         return []
     return ["the model is worse than the mean of the targets (r2 < 0): try a smaller training.lr, such as a tenth"]
 
 
-def site_table(sites: Mapping[str, Mapping[str, float]]) -> list[str]:
-    """Return the result of `site_results` as aligned lines. Recalls are there for up to three classes."""
+def format_site_table(sites: Mapping[str, Mapping[str, float]]) -> list[str]:
+    """Return the result of `get_site_results` as aligned lines. Recalls are there for up to three classes."""
     names = list(dict.fromkeys(name for metrics in sites.values() for name in metrics))
     recalls = sorted(name for name in names if name.startswith(RECALL))
     names = [name for name in names if name not in (*recalls, "weight")] + recalls * (len(recalls) <= 3)

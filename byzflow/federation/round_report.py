@@ -21,7 +21,7 @@ import msgspec
 import torch
 
 from byzflow.common import formats
-from byzflow.common.metric_names import of_site, without_recalls
+from byzflow.common.metric_names import add_site_prefix, drop_recalls
 from byzflow.common.name_lists import join_names
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.network.messages import NodeId
@@ -31,7 +31,7 @@ from byzflow.ledger import INPUTS, Ledger
 from byzflow.operators import Operator
 
 log = getLogger("byzflow")
-NAMES = 10  # away or missing nodes in one line
+MAX_NAMED_NODES = 10  # away or missing nodes in one line
 MAX_NODES_WITH_WEIGHTS = 32  # in a larger graph, a report lacks the weights of each single node
 
 
@@ -106,7 +106,7 @@ class RoundReport:
             connected,
             weights=outcomes[0].weights if len(outcomes) == 1 else _average_weights(outcomes),
             rejected={sender: why for outcome in outcomes for sender, why in outcome.rejected.items()},
-            missing=tuple(sorted({sender for outcome in outcomes for sender in outcome.missing}, key=in_order)),
+            missing=tuple(sorted({sender for outcome in outcomes for sender in outcome.missing}, key=node_sort_key)),
             errors={event.node: event.error for event in told if event.error},
             problem=next((outcome.problem for outcome in outcomes if outcome.problem), ""),
             votes=max((outcome.votes for outcome in outcomes), default=0),
@@ -131,7 +131,7 @@ class RoundReport:
         """Return the metrics, and after them those of the sites under names such as "site/cleveland/auc"."""
         metrics = dict(self.metrics)
         for node, site_metrics in self.sites.items():
-            metrics |= of_site(self.site_name(node), site_metrics)
+            metrics |= add_site_prefix(self.site_name(node), site_metrics)
         return metrics
 
     def fault(self, byzantine: Collection[NodeId] = ()) -> str:
@@ -149,7 +149,7 @@ class RoundReport:
     def line(self) -> str:
         """Return the round as one line of text."""
         parts = [f"round {self.round + 1}"]
-        parts += [f"{name} {value:.4g}" for name, value in without_recalls(self.metrics).items()]
+        parts += [f"{name} {value:.4g}" for name, value in drop_recalls(self.metrics).items()]
         parts += [f"medians of {len(self.sites)} sites"] if self.from_sites and self.metrics else []
         parts += [] if self.virtual_seconds is None else [f"{self.virtual_seconds:.4g} virtual s"]
         parts.append(f"{len(self.connected)} connected")
@@ -158,7 +158,7 @@ class RoundReport:
         parts += [f"{node} {event}" for node, event in self.events.items()]
         for label, nodes in (("away", self.away), ("missing", self.missing)):
             names = [f"{node} ({self.absent[node]})" if node in self.absent else f"{node}" for node in nodes]
-            parts += [f"{label}: {join_names(names, NAMES)}"] if names else []
+            parts += [f"{label}: {join_names(names, MAX_NAMED_NODES)}"] if names else []
         if len(self.digests) > 1:
             parts.append("models differ")
         if self.votes:
@@ -179,7 +179,7 @@ def _average_weights(outcomes: Iterable[Outcome]) -> dict[NodeId, float]:
     return {sender: total[sender] / receivers[sender] for sender in total}
 
 
-def in_order(node: NodeId) -> tuple[bool, NodeId]:
+def node_sort_key(node: NodeId) -> tuple[bool, NodeId]:
     """Return the key that sorts nodes: numbers first, then names."""
     return isinstance(node, str), node
 
@@ -281,7 +281,7 @@ COUNTS = ("connected", "rejected", "missing", "errors")
 TRAFFIC = ("received_bytes", "sent_bytes")
 
 
-def metrics_of(report: RoundReport) -> dict[str, float]:
+def flatten_report(report: RoundReport) -> dict[str, float]:
     """Return the round (from 1), seconds, metrics, and numbers of connected, rejected, missing and failed nodes.
 
     Virtual seconds and bytes are there if the run has them.
@@ -351,7 +351,7 @@ class RoundFile:
                 self._add_columns([name for name in report.all_metrics() if name not in columns])
             row = StringIO(newline="")
             writer = csv.DictWriter(row, self._columns, extrasaction="ignore", lineterminator="")
-            writer.writerow(metrics_of(report) | {"time": report.time})
+            writer.writerow(flatten_report(report) | {"time": report.time})
             line = row.getvalue()
         try:
             self._append_line(line)
@@ -429,5 +429,5 @@ def _parse_csv_round(line: bytes) -> int:
 
 
 def _parse_json_round(line: bytes) -> int:
-    formats.check_line("metrics.file", line, formats.ROUNDS)
+    formats.check_line_version("metrics.file", line, formats.ROUNDS)
     return int(msgspec.json.decode(line)["round"])

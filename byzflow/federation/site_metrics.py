@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from statistics import fmean, median
 from typing import Any
 
-from byzflow.common.metric_names import is_share, merit
+from byzflow.common.metric_names import compute_sort_key, is_share
 from byzflow.federation.network.messages import NodeId
 
 SAMPLES = "samples"
@@ -111,7 +111,7 @@ def is_improvement(sites: SiteMetrics, best: SiteMetrics, name: str, f: int) -> 
 
 def _compute_merits(sites: SiteMetrics, name: str) -> dict[NodeId, float]:
     values = {node: metrics.get(name, math.nan) for node, metrics in sites.items()}
-    return {node: merit(name, value) for node, value in values.items() if math.isfinite(value)}
+    return {node: compute_sort_key(name, value) for node, value in values.items() if math.isfinite(value)}
 
 
 class WeightTracker:

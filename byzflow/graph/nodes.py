@@ -8,7 +8,7 @@ from graphlib import CycleError, TopologicalSorter
 from types import MappingProxyType
 from typing import Any
 
-from byzflow.errors import GraphError, did_you_mean
+from byzflow.errors import GraphError, suggest_names
 from byzflow.graph.operator import CallableOp, Operator
 
 
@@ -106,7 +106,7 @@ class ComputationGraph:
                 if dependency not in by_name:
                     raise GraphError(
                         f"node {node.name!r} needs the unknown node {dependency!r}; "
-                        f"{did_you_mean(dependency, by_name)} Data from outside is GraphInput({dependency!r})"
+                        f"{suggest_names(dependency, by_name)} Data from outside is GraphInput({dependency!r})"
                     )
         order = _sort_topologically(by_name)
         if isinstance(outputs, str) or (outputs is not None and not outputs):
@@ -115,7 +115,7 @@ class ComputationGraph:
         self.outputs = tuple(output.name if isinstance(output, GraphNode) else output for output in requested)
         for name in self.outputs:
             if name not in by_name:
-                raise GraphError(f"unknown output node {name!r}; {did_you_mean(name, by_name)}")
+                raise GraphError(f"unknown output node {name!r}; {suggest_names(name, by_name)}")
         required = _find_required_nodes(by_name, self.outputs)
         order = [name for name in order if name in required]
         self.nodes: Mapping[str, GraphNode] = MappingProxyType({name: by_name[name] for name in order})

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from byzflow.actors.calls import awaited, called, ended
-from byzflow.actors.subtask import Pool, SubTask, fan_out
+from byzflow.actors.calls import await_with_plain_errors, call_with_plain_errors, wait_ignoring_errors
+from byzflow.actors.subtask import Pool, SubTask, run_subtasks
 from byzflow.errors import GraphError
 
 
@@ -53,7 +53,7 @@ class Operator:
             return await self.run_barriered_subtasks(inputs, context=context, pool=pool)
         if pool is not None and self._is_overridden("create_subtasks"):
             subtasks = await call_without_blocking(self.create_subtasks, inputs, context=context)
-            if partials := await fan_out(pool, subtasks, self.max_subtasks_inflight):
+            if partials := await run_subtasks(pool, subtasks, self.max_subtasks_inflight):
                 return await call_without_blocking(self.reduce_subtasks, partials, inputs, context=context)
         return await call_without_blocking(self.compute, inputs, context=context)
 
@@ -64,14 +64,14 @@ class Operator:
 async def call_without_blocking(fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Return fn(...): awaited if it is a coroutine, else run in a thread. A cancelled caller waits for the thread."""
     if inspect.iscoroutinefunction(fn):
-        return await awaited(fn(*args, **kwargs))
-    thread_call = asyncio.ensure_future(asyncio.to_thread(called, fn, *args, **kwargs))
+        return await await_with_plain_errors(fn(*args, **kwargs))
+    thread_call = asyncio.ensure_future(asyncio.to_thread(call_with_plain_errors, fn, *args, **kwargs))
     try:
         result = await asyncio.shield(thread_call)
     except asyncio.CancelledError:
-        await ended(thread_call)  # a thread cannot be stopped, and must not be left running
+        await wait_ignoring_errors(thread_call)  # a thread cannot be stopped, and must not be left running
         raise
-    return await awaited(result) if inspect.isawaitable(result) else result
+    return await await_with_plain_errors(result) if inspect.isawaitable(result) else result
 
 
 class CallableOp(Operator):

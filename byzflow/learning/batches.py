@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from byzflow.errors import DataError
-from byzflow.learning.randomness import random_numbers, seed_of
+from byzflow.learning.randomness import derive_seed, seed_global_rngs
 from byzflow.operators import seeded
 
 
@@ -91,7 +91,7 @@ class _LoaderBatches:
             return self.next()
 
     def _draw_batch(self) -> Any:
-        with random_numbers(seed_of(self.seed, f"data {self.epoch}", self.position)):
+        with seed_global_rngs(derive_seed(self.seed, f"data {self.epoch}", self.position)):
             if self._iterator is None:
                 self._seed_loader_generator()
                 self._iterator = iter(self.loader)
@@ -104,7 +104,7 @@ class _LoaderBatches:
         for owner in (self.loader, getattr(self.loader, "sampler", None)):
             generator = getattr(owner, "generator", None)
             if isinstance(generator, torch.Generator):
-                generator.manual_seed(seed_of(self.seed, "loader", self.epoch))
+                generator.manual_seed(derive_seed(self.seed, "loader", self.epoch))
 
 
 def make_batches(data: Any, size: int, seed: int) -> TensorBatches | _LoaderBatches:

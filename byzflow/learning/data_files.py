@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from byzflow.errors import DataError, SpecError, did_you_mean
+from byzflow.errors import DataError, SpecError, suggest_names
 from byzflow.learning.datasets import Split
 from byzflow.learning.description.encoding import Findings, encode_inputs, encode_labels
 from byzflow.learning.description.inference import Task, describe_file
@@ -28,7 +28,7 @@ MAX_SHOWN_CLASSES = 20
 FAR_MAGNITUDE = 10.0  # of encoded numbers, in scales from the centre
 
 
-def read(
+def load_file(
     name: str,
     *,
     label: str = "",
@@ -55,7 +55,7 @@ def read(
 
 def read_raw(path: Path, options: ReadOptions) -> tuple[Samples, Samples | None]:
     """Return the samples of a file, and its own test set. An array (n, d) becomes the columns "1" to "d"."""
-    with naming(path):
+    with prefix_errors_with_path(path):
         samples, test = read_samples(path, options)
     return as_table(samples), None if test is None else as_table(test)
 
@@ -74,12 +74,12 @@ def check_excluded(path: Path, samples: Samples, options: ReadOptions) -> None:
     names = [*samples.columns, *samples.unused]
     for name, kind in options.kinds:
         if kind == "unused" and fold_name(name) not in map(fold_name, samples.unused):
-            hint = did_you_mean(name, names)
+            hint = suggest_names(name, names)
             raise DataError(f"{path} has no input column {name!r}, which data.exclude names; {hint}")
 
 
 @contextmanager
-def naming(path: Path) -> Iterator[None]:
+def prefix_errors_with_path(path: Path) -> Iterator[None]:
     try:
         yield
     except (DataError, SpecError) as error:
@@ -88,7 +88,7 @@ def naming(path: Path) -> Iterator[None]:
         raise DataError(f"{path} does not fit into memory: take fewer samples or columns, or allow more") from None
 
 
-def empty_split(description: Description) -> Split:
+def make_empty_split(description: Description) -> Split:
     """Return the data of a node that has none."""
     x = torch.empty((0, *description.shape))
     y = torch.empty(0, dtype=torch.int64 if description.target_scale is None else torch.float32)
@@ -108,10 +108,10 @@ def _read_cached(
     description: Description | None,
 ) -> Split:
     """Return the data of a file. The cache serves the runs of a sweep, and `stamp` invalidates it."""
-    samples, test = read_raw(path, options if description is None else description.read_options(options))
-    with naming(path):
+    samples, test = read_raw(path, options if description is None else description.adapt_read_options(options))
+    with prefix_errors_with_path(path):
         if description is not None and not len(samples) and test is None:
-            return empty_split(description)
+            return make_empty_split(description)
         if test is None:
             rows, test_rows = _split_train_test(len(samples), seed, test_share)
         else:

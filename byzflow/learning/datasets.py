@@ -14,10 +14,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.errors import DataError, SpecError, did_you_mean
+from byzflow.errors import DataError, SpecError, suggest_names
 from byzflow.learning.description.schema import Description
 from byzflow.learning.image_files import FASHION_FOLDERS, read_cifar10, read_mnist
-from byzflow.learning.randomness import random_numbers
+from byzflow.learning.randomness import seed_global_rngs
 from byzflow.learning.samples import MAX_CLASSES
 
 MAX_NUMBERS = 2**30  # of synthetic data: 4 GiB
@@ -142,11 +142,11 @@ def load(name: str, root: str | Path = "./data", **options: Any) -> Split:
     """
     key = name.replace("-", "").lower()
     if key not in DATASETS:
-        raise SpecError(f"unknown dataset {name!r}; {did_you_mean(name, DATASETS)}")
+        raise SpecError(f"unknown dataset {name!r}; {suggest_names(name, DATASETS)}")
     load_dataset = DATASETS[key]
     parameters = inspect.signature(load_dataset).parameters
     if unknown := sorted(options.keys() - (parameters.keys() - {"root"})):
-        raise SpecError(f"dataset {name}: unknown option {unknown[0]!r}; {did_you_mean(unknown[0], parameters)}")
+        raise SpecError(f"dataset {name}: unknown option {unknown[0]!r}; {suggest_names(unknown[0], parameters)}")
     return load_dataset(**options, **({"root": Path(root)} if "root" in parameters else {}))
 
 
@@ -207,7 +207,7 @@ def mnist1d() -> Split:
         from mnist1d import data  # type: ignore[import-untyped, unused-ignore]
     except ImportError:
         raise DataError("dataset mnist1d needs the package of this name: pip install mnist1d") from None
-    with random_numbers(0):  # the package seeds the global generators
+    with seed_global_rngs(0):  # the package seeds the global generators
         arrays = data.make_dataset(data.get_dataset_args())
     x, test_x = (torch.from_numpy(arrays[name].astype(np.float32)) for name in ("x", "x_test"))
     y, test_y = (torch.from_numpy(arrays[name].astype(np.int64)) for name in ("y", "y_test"))

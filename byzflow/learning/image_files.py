@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.errors import DataError, one_line
+from byzflow.errors import DataError, format_error
 
 Images = tuple[Tensor, Tensor, Tensor, Tensor]
 """train_x, train_y, test_x, test_y."""
@@ -149,7 +149,7 @@ def _read_pickle(path: Path) -> NDArray[np.uint8]:
             raise DataError(f"it has labels from {labels.min()} to {labels.max()}, and not 0 to 9")
         return np.concatenate([labels.astype(np.uint8)[:, None], pixels], axis=1)
     except Exception as error:  # a broken pickle raises almost any
-        raise DataError(f"cifar10: {path} is not as torchvision saves it: {one_line(error)}") from None
+        raise DataError(f"cifar10: {path} is not as torchvision saves it: {format_error(error)}") from None
 
 
 def _split_records(records: NDArray[np.uint8]) -> tuple[Tensor, Tensor]:

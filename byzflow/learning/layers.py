@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from byzflow.errors import ModelError, one_line
+from byzflow.errors import ModelError, format_error
 
 _CONVOLUTION = "in_channels out_channels kernel_size stride padding dilation groups bias padding_mode"
 _BATCH_NORM = "num_features eps momentum affine track_running_stats"
@@ -50,7 +50,7 @@ def build_layers(text: str) -> nn.Module:
         with torch.device("meta"):
             return _build_layer(json.loads(text))
     except (ValueError, TypeError, LookupError, AttributeError, RuntimeError, ArithmeticError) as error:
-        raise ModelError(f"malformed layers: {one_line(error):.200}") from None
+        raise ModelError(f"malformed layers: {format_error(error):.200}") from None
 
 
 def _describe_layer(module: nn.Module) -> list[Any]:

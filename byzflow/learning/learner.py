@@ -17,7 +17,7 @@ from byzflow.learning.batches import make_batches
 from byzflow.learning.metrics import evaluate
 from byzflow.learning.model_vector import Buffers, ModelVector
 from byzflow.learning.optimizer import OptimizerStep, update_running_mean
-from byzflow.learning.randomness import random_numbers, seed_of
+from byzflow.learning.randomness import derive_seed, seed_global_rngs
 from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.learning.trainer_needs import check_trains_without_trainer
 from byzflow.learning.training import Loss, can_draw_random_numbers, compute_batch_loss, is_lightning, make_optimizer
@@ -134,7 +134,7 @@ class Learner:
         batch = self.batches.next()
         if self.batch_attack is None:
             return batch
-        with random_numbers(seed_of(self.seed, "attack", self.steps)):
+        with seed_global_rngs(derive_seed(self.seed, "attack", self.steps)):
             return self.batch_attack(batch)
 
     def gradient(self, *batch: Any) -> Tensor:
@@ -301,7 +301,7 @@ class Learner:
         self.steps, self.skipped = int(state["steps"]), int(state["skipped"])
 
     def _seed_global_rngs(self, purpose: str) -> Any:
-        return random_numbers(seed_of(self.seed, purpose, self.steps)) if self._uses_rng else nullcontext()
+        return seed_global_rngs(derive_seed(self.seed, purpose, self.steps)) if self._uses_rng else nullcontext()
 
     def _accept_or_skip(self, gradient: Tensor) -> bool:
         """Return whether loss and gradient are finite. If not, count a skipped step."""

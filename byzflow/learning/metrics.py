@@ -32,19 +32,19 @@ NO_CLASS = np.iinfo(np.int64).min
 def evaluate(
     module: nn.Module, data: Any, loss: Loss | None = None, task: Task = CLASSIFICATION, *, brief: bool = False
 ) -> dict[str, float]:
-    """Return the metrics of a model on a `Split`'s test set, a pair (x, y), or a loader; see `measure`.
+    """Return the metrics of a model on a `Split`'s test set, a pair (x, y), or a loader; see `compute_metrics`.
 
     The module is not changed. `loss` replaces that of the task.
     """
     training = module.training
     module.eval()
     try:
-        return measure(((module(x), y) for x, y in _iterate_batches(data)), task, loss, brief=brief)
+        return compute_metrics(((module(x), y) for x, y in _iterate_batches(data)), task, loss, brief=brief)
     finally:
         module.train(training)
 
 
-def measure(
+def compute_metrics(
     batches: Iterable[tuple[Tensor, Tensor]], task: Task, loss: Loss | None = None, *, brief: bool = False
 ) -> dict[str, float]:
     """Return the metrics of pairs (outputs of a model, targets). "loss" is always there, without class weights.
@@ -71,7 +71,7 @@ def measure(
                 if task.score == "auc" or not (brief or classes > MAX_DETAILED_CLASSES):
                     probabilities.append(_softmax(scores))
         if not count:
-            return dict.fromkeys(metric_names(task)[:2], math.nan)
+            return dict.fromkeys(list_metric_names(task)[:2], math.nan)
         if task.regression:
             metrics = _compute_regression_metrics(_join_batches(targets), _join_batches(predictions), task.scale)
         elif has_labels:
@@ -85,7 +85,7 @@ def measure(
     return {**dict(islice(metrics.items(), 1)), "loss": total / count, **metrics}  # the loss stands second
 
 
-def metric_names(task: Task) -> tuple[str, ...]:
+def list_metric_names(task: Task) -> tuple[str, ...]:
     """Return the names of all metrics of a task, with the recall of each class that it names."""
     if task.regression:
         return ("r2", "loss", "rmse", "mae")

@@ -9,28 +9,28 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from byzflow.aggregation.state import write
+from byzflow.aggregation.state import write_tensors
 from byzflow.errors import FederationError, NotWritten
 
 SUFFIX = ".safetensors"
 
 
-def check_path(path: str | Path) -> None:
+def check_model_path(path: str | Path) -> None:
     """Raise FederationError for a name that does not end in .safetensors, or a place where no file can be made."""
     path = Path(path)
     if path.suffix != SUFFIX:
         raise FederationError(f"the model's file {path} must end in {SUFFIX}")
-    if path.is_dir() or not has_place(path):
+    if path.is_dir() or not can_create_file(path):
         raise FederationError(f"the model cannot be written to {path}: take a file in a folder that you may write to")
 
 
-def has_place(path: Path) -> bool:
+def can_create_file(path: Path) -> bool:
     """Return whether the folder of this path exists or can be made, and files may be written there."""
     existing = next((folder for folder in path.absolute().parents if folder.exists()), Path("/"))
     return existing.is_dir() and os.access(existing, os.W_OK)
 
 
-def arrays_of(module: nn.Module) -> dict[str, Tensor]:
+def copy_state_dict(module: nn.Module) -> dict[str, Tensor]:
     """Return copies of all arrays of a module by name, as `load_state_dict` takes them.
 
     A shared array appears under each of its names. Raises FederationError for a state that is no array.
@@ -49,12 +49,12 @@ def save_model(
 ) -> None:
     """Write the arrays of a model after this many rounds, or raise NotWritten and keep the file before it."""
     try:
-        write(Path(path), dict(arrays), {**(metadata or {}), "format": "pt", "rounds": str(rounds)})
+        write_tensors(Path(path), dict(arrays), {**(metadata or {}), "format": "pt", "rounds": str(rounds)})
     except Exception as error:
         raise NotWritten(f"no model was written to {path}: {error}") from None
 
 
-def how_to_load(path: str | Path, node: str | int | None = None, described: bool = False) -> str:
+def format_load_hint(path: str | Path, node: str | int | None = None, described: bool = False) -> str:
     """Return a line with the model's path and the code that loads it. Pass `node` if the nodes' models differ."""
     subject = "the model" if node is None else f"the model of node {node}"
     hint = " (`byzflow predict` applies it to new data)" if described else ""

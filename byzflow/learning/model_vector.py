@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from byzflow.aggregation.state import digest
+from byzflow.aggregation.state import hash_tensors
 from byzflow.common.numerics import is_finite as is_finite
 from byzflow.errors import ModelError, NonFiniteRows, SpecError
 
@@ -133,7 +133,7 @@ class ModelVector:
         """
         self._check_views()
         arrays = dict(self.module.named_parameters()) | dict(self.module.named_buffers())
-        return digest({a.name: arrays[a.name] for a in self.schema if whole or a.kind in self._shared_kinds})
+        return hash_tensors({a.name: arrays[a.name] for a in self.schema if whole or a.kind in self._shared_kinds})
 
     def schema_hash(self) -> str:
         """Return the SHA-256 of names, kinds, shapes and dtypes. Two nodes compare it before they exchange vectors."""

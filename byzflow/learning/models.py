@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 from torch import nn
 
-from byzflow.errors import ModelError, SpecError, did_you_mean
-from byzflow.learning.randomness import random_numbers
+from byzflow.errors import ModelError, SpecError, suggest_names
+from byzflow.learning.randomness import seed_global_rngs
 
 
 def make_model(name: str, shape: tuple[int, ...], classes: int, seed: int = 0) -> nn.Sequential:
@@ -17,10 +17,10 @@ def make_model(name: str, shape: tuple[int, ...], classes: int, seed: int = 0) -
     The initial weights depend on the seed alone. Raises SpecError for an unknown name, and ModelError for a bad shape.
     """
     if name not in MODELS:
-        raise SpecError(f"unknown model {name!r}; {did_you_mean(name, MODELS)}")
+        raise SpecError(f"unknown model {name!r}; {suggest_names(name, MODELS)}")
     if classes < 1 or not shape or min(shape) < 1:
         raise ModelError(f"model {name} needs samples of a shape and one class at least, got {shape} and {classes}")
-    with random_numbers(seed):
+    with seed_global_rngs(seed):
         return MODELS[name](shape, classes)
 
 

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.errors import DataError, SpecError, did_you_mean
+from byzflow.errors import DataError, SpecError, suggest_names
 
 Indices = NDArray[np.int64]
 """The sorted indices of one node's samples."""
@@ -29,10 +29,10 @@ def partition(name: str, labels: Tensor | Indices, nodes: int, *, seed: int = 0,
     """
     key = name.replace("-", "_").lower()
     if key not in PARTITIONS:
-        raise SpecError(f"unknown partition {name!r}; {did_you_mean(name, PARTITIONS)}")
+        raise SpecError(f"unknown partition {name!r}; {suggest_names(name, PARTITIONS)}")
     accepted = _list_options(PARTITIONS[key])
     if unknown := sorted(options.keys() - accepted):
-        raise SpecError(f"partition {name}: unknown option {unknown[0]!r}; {did_you_mean(unknown[0], accepted)}")
+        raise SpecError(f"partition {name}: unknown option {unknown[0]!r}; {suggest_names(unknown[0], accepted)}")
     label_array = np.asarray(labels, dtype=np.int64)
     if key == OWN:  # also none: a server needs no samples
         return own(label_array, nodes, np.random.default_rng())
@@ -114,7 +114,7 @@ def quantity_skew(labels: Indices, nodes: int, rng: np.random.Generator, *, alph
     return np.split(rng.permutation(len(labels)), cuts.round().astype(int) + np.arange(1, nodes))
 
 
-def by_groups(groups: Tensor, nodes: int) -> list[Indices]:
+def partition_by_groups(groups: Tensor, nodes: int) -> list[Indices]:
     """Assign whole groups of samples, such as those of one hospital, so that nodes have about equally many samples.
 
     Raises DataError for fewer groups than nodes.

@@ -15,13 +15,13 @@ from byzflow.operators import seeded
 _GLOBAL_RNG_LOCK = RLock()  # other threads would draw from the same generators
 
 
-def seed_of(seed: int, name: str, count: int) -> int:
+def derive_seed(seed: int, name: str, count: int) -> int:
     """Return a seed below 2^63 for each (seed, name, count)."""
     return seeded(seed, name, count).initial_seed()
 
 
 @contextmanager
-def random_numbers(seed: int) -> Iterator[None]:
+def seed_global_rngs(seed: int) -> Iterator[None]:
     """Seed the global generators of torch, numpy and Python for the block, and restore them afterwards.
 
     Only one thread at a time can be in such a block. Worker processes that a DataLoader starts in it get their seeds

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from byzflow.errors import DataError, ModelError, SpecError, did_you_mean, plain_line
+from byzflow.errors import DataError, ModelError, SpecError, sanitize_line, suggest_names
 
 CLASSIFICATION_SCORES = ("accuracy", "balanced_accuracy", "auc")
 REGRESSION_SCORES = ("r2",)
@@ -69,7 +69,7 @@ class Task:
 
     @cached_property
     def _printable_names(self) -> list[str]:
-        names = [plain_line(name, MAX_NAME_LENGTH) for name in self.class_names]
+        names = [sanitize_line(name, MAX_NAME_LENGTH) for name in self.class_names]
         return names if len(set(names)) == len(names) else [f"{name} ({label})" for label, name in enumerate(names)]
 
     def class_name(self, label: int) -> str:
@@ -107,7 +107,7 @@ CLASSIFICATION = Task()
 """The default task: classes without names or weights."""
 
 
-def balanced_weights(counts: Sequence[float]) -> tuple[float, ...]:
+def compute_balanced_weights(counts: Sequence[float]) -> tuple[float, ...]:
     """Return the weights with which all classes count alike, as scikit-learn's class_weight="balanced".
 
     `counts` has the number of samples of each class. A class without samples gets the weight 1.
@@ -116,9 +116,9 @@ def balanced_weights(counts: Sequence[float]) -> tuple[float, ...]:
     return tuple(total / (present * count) if count > 0 else 1.0 for count in counts)
 
 
-def weights_by_name(weights: Mapping[str, float], class_names: Sequence[str]) -> tuple[float, ...]:
+def resolve_class_weights(weights: Mapping[str, float], class_names: Sequence[str]) -> tuple[float, ...]:
     """Return one weight for each class; 1 for those that are not named. Raises DataError for an unknown name."""
     for name in weights:
         if name not in class_names:
-            raise DataError(f"the data have no class {name!r}; {did_you_mean(name, class_names)}")
+            raise DataError(f"the data have no class {name!r}; {suggest_names(name, class_names)}")
     return tuple(float(weights.get(name, 1.0)) for name in class_names)

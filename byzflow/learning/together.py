@@ -12,7 +12,7 @@ from byzflow.learning.learner import Learner
 from byzflow.learning.optimizer import update_running_mean
 from byzflow.learning.task import Task
 
-SMALL = ("softmax", "mlp")
+STACKABLE_MODELS = ("softmax", "mlp")
 """Models of linear layers with ReLU between them, so small that many at once take less time than one by one."""
 
 
@@ -56,7 +56,7 @@ class LinearLayers:
         return torch.cat(parts[::-1], 1).view(*y.shape[:2], -1), losses
 
 
-class Together:
+class LearnerGroup:
     """Learners of one small model and of equal settings in this process, whose equal steps are computed at once.
 
     Each learner requests its own vector. The computation begins at the next turn of the event loop.

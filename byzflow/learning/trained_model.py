@@ -14,8 +14,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from byzflow.errors import DataError, ModelError, one_line
-from byzflow.learning.data_files import as_table, naming, read_raw
+from byzflow.errors import DataError, ModelError, format_error
+from byzflow.learning.data_files import as_table, prefix_errors_with_path, read_raw
 from byzflow.learning.description.encoding import encode_inputs
 from byzflow.learning.description.schema import Description, format_number, join_words
 from byzflow.learning.layers import build_layers, describe_layers
@@ -85,7 +85,7 @@ class TrainedModel:
             scores = [self.module(batch).reshape(len(batch), -1)[:, :outputs] for batch in batches]
             return torch.cat([torch.empty(0, outputs), *scores])
         except RuntimeError as error:
-            raise ModelError(f"the model fails on inputs {tuple(inputs.shape)}: {one_line(error)}") from error
+            raise ModelError(f"the model fails on inputs {tuple(inputs.shape)}: {format_error(error)}") from error
 
     def decode(self, scores: Tensor) -> NDArray[Any]:
         """Return the classes or numbers (n,) that the outputs of `module` mean."""
@@ -99,7 +99,7 @@ class TrainedModel:
         if not path.exists():
             raise DataError(f"there is no file {path}")
         options = ReadOptions(header=header, decimal=decimal, labelled=False)
-        samples, test = read_raw(path, self.description.read_options(options))
+        samples, test = read_raw(path, self.description.adapt_read_options(options))
         return samples if test is None else test
 
     def _as_samples(self, data: Any) -> Samples:
@@ -133,7 +133,7 @@ def load_model(path: str | PathLike[str], module: nn.Module | None = None) -> Tr
             f"{path} has no description of its data: resume or repeat its run with this byzflow, or load the weights "
             "with module.load_state_dict(safetensors.torch.load_file(file))"
         )
-    with naming(Path(path)):
+    with prefix_errors_with_path(Path(path)):
         description = Description.from_json(metadata[DESCRIPTION])
         description.check()
     if module is None and LAYERS not in metadata:
@@ -162,7 +162,7 @@ def read_model_file(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
         with safe_open(path, framework="pt") as file:
             return {name: file.get_tensor(name).clone() for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
     except (OSError, SafetensorError) as error:
-        raise ModelError(f"{path} cannot be read as a model: {one_line(error)}") from None
+        raise ModelError(f"{path} cannot be read as a model: {format_error(error)}") from None
 
 
 def _as_list(data: Any) -> list[Any]:
@@ -173,7 +173,7 @@ def _as_array(data: Any) -> NDArray[Any]:
     try:
         array = data.detach().cpu().numpy() if isinstance(data, Tensor) else np.asarray(data)
     except ValueError as error:
-        raise DataError(f"the samples must have one shape: {one_line(error)}") from None
+        raise DataError(f"the samples must have one shape: {format_error(error)}") from None
     if array.dtype.kind not in "biuf" or array.ndim < 2:
         raise DataError(
             f"expected an array of numbers (n, ...), or rows by column name such as [{{'age': 70}}]; "

@@ -32,7 +32,7 @@ COUNTERS = ("global_step", "current_epoch")
 """They stay 0 without a Trainer. A module may only log them, so they are no reason for a refusal."""
 
 
-def trainer_needs(module: nn.Module) -> list[str]:
+def list_trainer_needs(module: nn.Module) -> list[str]:
     """Return the names of the hooks and members for which a module needs a Trainer.
 
     The list is empty only if the module overrides no hook of training, and uses no member that needs a Trainer. The
@@ -74,7 +74,7 @@ def check_trains_without_trainer(module: nn.Module) -> None:
     trainer = vars(module).get("_trainer")
     if base is None or (trainer is not None and trainer.state.status == "running"):
         return
-    all_needs = trainer_needs(module)
+    all_needs = list_trainer_needs(module)
     if needs := [need for need in all_needs if need in STEP_CHANGING_MEMBERS]:
         raise ModelError(
             f"{name} uses {', '.join(needs)}, which needs a Trainer, and this node has none: train it with "

@@ -22,7 +22,7 @@ def is_lightning(module: nn.Module) -> bool:
     return all(callable(getattr(module, name, None)) for name in ("training_step", "configure_optimizers"))
 
 
-def loss_of(output: Any) -> Tensor | None:
+def extract_loss(output: Any) -> Tensor | None:
     """Return the loss from a `training_step`, or None for a skipped batch. Raises SpecError if it is missing."""
     if isinstance(output, Mapping) and "loss" not in output:
         raise SpecError(f"training_step returned a mapping without 'loss': it has {', '.join(map(str, output))}")
@@ -42,7 +42,7 @@ def compute_batch_loss(
         step: Callable[..., Any] = module.training_step  # type: ignore[assignment]
         with _capture_logged_values(module) as logged:
             args = (batch, index)[: len(inspect.signature(step).parameters)]  # by position, as Lightning does
-            return loss_of(step(*args)), logged
+            return extract_loss(step(*args)), logged
     x, y = unpack_batch(batch)
     value = (loss or task.loss)(module(x), y)
     if value.numel() != 1:

@@ -4,12 +4,12 @@ import inspect
 from dataclasses import MISSING
 from typing import Any
 
-from byzflow.operators import Attack, Operator, extras_of
-from byzflow.parameters import parameters, show
+from byzflow.operators import Attack, Operator, get_extra_names
+from byzflow.parameters import format_spec_value, list_parameters
 from byzflow.registry.plugins import Entry, installed
 
 
-def describe(entry: Entry) -> dict[str, Any]:
+def describe_operator(entry: Entry) -> dict[str, Any]:
     """Return an operator as plain data: name, kind, class, parameters, extras, validity, plugin, paper, text."""
     cls = entry.operator
     text = inspect.getdoc(cls) or ""
@@ -25,12 +25,12 @@ def describe(entry: Entry) -> dict[str, Any]:
                 "name": parameter.name,
                 "accepts": parameter.describe(),
                 "required": parameter.default is MISSING,
-                "default": None if parameter.default is MISSING else show(parameter.default),
+                "default": None if parameter.default is MISSING else format_spec_value(parameter.default),
                 "help": parameter.help,
             }
-            for parameter in parameters(cls)
+            for parameter in list_parameters(cls)
         ],
-        "extras": sorted(extras_of(cls)),  # type: ignore[arg-type]  # classes do hash
+        "extras": sorted(get_extra_names(cls)),  # type: ignore[arg-type]  # classes do hash
         "plugin": entry.plugin,
         "package": entry.package,
         "paper": cls.paper,
@@ -38,10 +38,10 @@ def describe(entry: Entry) -> dict[str, Any]:
     }
 
 
-def aggregations() -> list[str]:
+def list_simple_aggregators() -> list[str]:
     """Return the installed aggregators that need no parameter but f."""
     classes = (entry.operator for entry in installed().of_kind("aggregator"))
-    return [cls.name for cls in classes if all(p.name == "f" or p.default is not MISSING for p in parameters(cls))]
+    return [cls.name for cls in classes if all(p.name == "f" or p.default is not MISSING for p in list_parameters(cls))]
 
 
 def extract_summary(docstring: str) -> str:
@@ -53,5 +53,5 @@ def describe_min_senders(cls: type[Operator], symbol: str) -> str:
     """Return the bound on n, such as 'n >= 2f + 3', from the docstring of the class's own `min_senders`, or ""."""
     if cls.min_senders is not Operator.min_senders:
         return f"{symbol} >= {(inspect.getdoc(cls.min_senders) or '').rstrip('.')}"
-    has_f = not issubclass(cls, Attack) and any(p.name == "f" for p in parameters(cls))
+    has_f = not issubclass(cls, Attack) and any(p.name == "f" for p in list_parameters(cls))
     return f"{symbol} >= 2f + 1" if has_f else ""

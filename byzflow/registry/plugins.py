@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 import pluggy
 
 from byzflow import hookspecs
-from byzflow.errors import BrokenPlugin, UnknownOperator, did_you_mean, one_line
+from byzflow.errors import BrokenPlugin, UnknownOperator, format_error, suggest_names
 from byzflow.hookspecs import Schema
 from byzflow.operators import Attack, Operator, PreAggregator
 
@@ -70,7 +70,9 @@ class Plugins:
                 results = list(implementation.function())
             except Exception as error:
                 hint = _format_disable_hint(plugin)
-                self.report_fault(f"{self.describe_plugin(plugin)} has no list for {hook}: {one_line(error)}; {hint}")
+                self.report_fault(
+                    f"{self.describe_plugin(plugin)} has no list for {hook}: {format_error(error)}; {hint}"
+                )
                 continue
             for result in results:
                 if is_valid(result):
@@ -107,8 +109,8 @@ class Registry:
 
         `kind` limits the suggestions of the error: "attack" to attacks, "aggregator" to other operators.
         """
-        entry = self.names.get(canonical(name)) or self._entries_without_underscores.get(
-            canonical(name).replace("_", "")
+        entry = self.names.get(normalize_name(name)) or self._entries_without_underscores.get(
+            normalize_name(name).replace("_", "")
         )
         if entry is None:
             names = [n for n, e in self.names.items() if kind is None or (e.kind == "attack") == (kind == "attack")]
@@ -151,13 +153,17 @@ class Registry:
 
     def including(self, operators: Iterable[type[Operator]]) -> Registry:
         """Return a registry that also has these classes, except those whose name is taken."""
-        new = tuple(Entry(o, "aggregator", "none", "none") for o in operators if canonical(o.name) not in self.names)
+        new = tuple(
+            Entry(o, "aggregator", "none", "none") for o in operators if normalize_name(o.name) not in self.names
+        )
         return replace(
-            self, entries=(*self.entries, *new), names={**self.names, **{canonical(e.operator.name): e for e in new}}
+            self,
+            entries=(*self.entries, *new),
+            names={**self.names, **{normalize_name(e.operator.name): e for e in new}},
         )
 
 
-def canonical(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Return a name in the form that is compared: lower case, with `_` for `-`."""
     return name.strip().lower().replace("-", "_")
 
@@ -165,15 +171,15 @@ def canonical(name: str) -> str:
 @cache
 def installed() -> Registry:
     """Return the operators of all installed plugins, which are loaded once in each process."""
-    return load(tuple(entry_points(group=GROUP)))
+    return load_registry(tuple(entry_points(group=GROUP)))
 
 
-def load(points: tuple[EntryPoint, ...]) -> Registry:
+def load_registry(points: tuple[EntryPoint, ...]) -> Registry:
     """Return a registry of these entry points. Warns of each fault."""
-    disabled = {canonical(name) for name in os.environ.get(DISABLE_ENV_VAR, "").split(",") if name.strip()}
+    disabled = {normalize_name(name) for name in os.environ.get(DISABLE_ENV_VAR, "").split(",") if name.strip()}
     claimed: dict[str, dict[tuple[str, str], EntryPoint]] = {}  # some are found twice, as the package itself may be
     for point in points:
-        if canonical(point.name) not in disabled:
+        if normalize_name(point.name) not in disabled:
             claimed.setdefault(point.name, {})[_get_package_name(point), point.value] = point
     plugins = Plugins(pluggy.PluginManager(GROUP))
     plugins.manager.add_hookspecs(hookspecs)
@@ -197,7 +203,7 @@ def load(points: tuple[EntryPoint, ...]) -> Registry:
 
 
 def _list_names(entry: Entry) -> list[str]:
-    return [canonical(name) for name in (entry.operator.name, *entry.operator.aliases)]
+    return [normalize_name(name) for name in (entry.operator.name, *entry.operator.aliases)]
 
 
 def _find_taken_names(entries: tuple[Entry, ...], plugins: Plugins) -> set[str]:
@@ -221,12 +227,12 @@ def _register_plugin(plugins: Plugins, point: EntryPoint) -> None:
         plugins.manager.register(module, name=point.name)
     except (Exception, SystemExit) as error:
         advice = f"fix or uninstall it, or {_format_disable_hint(point.name)}"
-        plugins.report_fault(f"{label} does not load: {one_line(error)}; {advice}")
+        plugins.report_fault(f"{label} does not load: {format_error(error)}; {advice}")
         return
     hooks = [name for name in vars(hookspecs) if name.startswith("byzflow_")]
     for name, value in vars(module).items():
         if hasattr(value, f"{GROUP}_impl") and name not in hooks:
-            plugins.report_fault(f"{label} has no such hook to fill: {name!r}; {did_you_mean(name, hooks)}")
+            plugins.report_fault(f"{label} has no such hook to fill: {name!r}; {suggest_names(name, hooks)}")
         elif name in hooks and callable(value) and not hasattr(value, f"{GROUP}_impl"):
             plugins.report_fault(f"{label} has {name} without its decorator: write @byzflow.hookimpl above it")
 

@@ -12,9 +12,16 @@ from dataclasses import MISSING
 from functools import lru_cache
 from typing import Any, Literal
 
-from byzflow.errors import SpecError, UnknownOperator, did_you_mean
-from byzflow.operators import Attack, Chain, Operator, extras_of
-from byzflow.parameters import ALWAYS, Parameter, arms, first_defaults, parameters, show
+from byzflow.errors import SpecError, UnknownOperator, suggest_names
+from byzflow.operators import Attack, Chain, Operator, get_extra_names
+from byzflow.parameters import (
+    ALWAYS,
+    Parameter,
+    format_spec_value,
+    get_union_members,
+    list_parameters,
+    load_first_defaults,
+)
 from byzflow.registry.plugins import GROUP, Registry, installed
 
 TOKEN = re.compile(r"""\s*(?:(?P<quoted>'[^']*'|"[^"]*")|(?P<mark>[|(),=])|(?P<word>[^\s|(),='"]+))""")
@@ -48,16 +55,16 @@ def parse(
         raise SpecError(f"a spec is a string such as 'nnm | trimmed_mean(f=2)', got {type(spec).__name__}{hint}")
     if len(spec) > MAX_SPEC_CHARS:
         raise SpecError(f"a spec has at most {MAX_SPEC_CHARS} characters, got {len(spec)}")
-    return _read(spec, f, preset, registry or installed(), kind)
+    return _parse_cached(spec, f, preset, registry or installed(), kind)
 
 
 @lru_cache(maxsize=256, typed=True)
-def _read(spec: str, f: int | None, preset: str | None, registry: Registry, kind: str | None) -> Operator:
+def _parse_cached(spec: str, f: int | None, preset: str | None, registry: Registry, kind: str | None) -> Operator:
     """Parse a spec. Calls with equal arguments share one operator, because operators are immutable."""
     return _Parser(spec, f, preset, registry, kind).parse_spec()
 
 
-def parse_rule(spec: str | Operator, f: int | None = None, *, preset: str | None = None) -> Operator:
+def parse_aggregator(spec: str | Operator, f: int | None = None, *, preset: str | None = None) -> Operator:
     """Return the aggregator of a spec. Raises the errors of `parse`, and SpecError for other operators."""
     operator = parse(spec, f, preset=preset, kind="aggregator")
     if isinstance(operator, Attack) or operator.out_rows(1000) != 1:
@@ -82,18 +89,18 @@ def parse_attack(spec: str | Operator, f: int | None = 1, *, preset: str | None 
     return operator
 
 
-def stored(operator: Operator) -> str:
+def format_stored_spec(operator: Operator) -> str:
     """Return the spec of an operator for a file. Later releases read the same operator from it by `parse_stored`.
 
     It is that of `str`, but leaves out the parameters that have their first default, and not today's.
     """
     if isinstance(operator, Chain):
-        return " | ".join(map(stored, operator.stages))
+        return " | ".join(map(format_stored_spec, operator.stages))
     first, written = _get_first_defaults(type(operator)), []
-    for parameter in parameters(type(operator)):
+    for parameter in list_parameters(type(operator)):
         value = getattr(operator, parameter.name)
         if value != first.get(parameter.name, parameter.default):
-            text = stored(value) if isinstance(value, Operator) else show(value)
+            text = format_stored_spec(value) if isinstance(value, Operator) else format_spec_value(value)
             written.append(f"{parameter.name}={text}")
     return f"{operator.name}({', '.join(written)})" if written else operator.name
 
@@ -101,11 +108,11 @@ def stored(operator: Operator) -> str:
 def _get_first_defaults(cls: type[Operator]) -> Mapping[str, Any]:
     """Return the first defaults of one of byzflow's operators. Another package's operator of that name has none."""
     entry = installed().names.get(cls.name)
-    return {} if entry is not None and entry.package != GROUP else first_defaults()["operators"].get(cls.name, {})
+    return {} if entry is not None and entry.package != GROUP else load_first_defaults()["operators"].get(cls.name, {})
 
 
 def parse_stored(spec: str) -> Operator:
-    """Return the operator of a spec that `stored` wrote in any release. Raises the errors of `parse`."""
+    """Return the operator of a spec that `format_stored_spec` wrote in any release. Raises the errors of `parse`."""
     return parse(spec, preset=STORED)
 
 
@@ -139,40 +146,42 @@ class _Parser:
     def parse_stage(self, depth: int) -> Operator:
         kind = self.kind if depth == 0 else None  # an operator inside another one may be of any kind
         cls = self.registry.find(self.parse_word("an operator's name"), kind).operator
-        by_name = {parameter.name: parameter for parameter in parameters(cls)}
+        by_name = {parameter.name: parameter for parameter in list_parameters(cls)}
         values: dict[str, Any] = {}
         if self.accept_mark("("):
             while not self.accept_mark(")"):
                 name = self.parse_word("a parameter's name").replace("-", "_")
                 if name not in by_name:
                     hint = f"write {cls.name}(f={name})" if name.isdecimal() and "f" in by_name else ""
-                    if name in extras_of(cls):  # type: ignore[arg-type]  # classes do hash
+                    if name in get_extra_names(cls):  # type: ignore[arg-type]  # classes do hash
                         hint = f"it is an argument of the call, as in {cls.name}(...)(updates, {name}=...)"
-                    raise SpecError(f"{cls.name} has no parameter {name!r}; {hint or did_you_mean(name, by_name)}")
+                    raise SpecError(f"{cls.name} has no parameter {name!r}; {hint or suggest_names(name, by_name)}")
                 if name in values:
                     raise SpecError(f"{cls.name}: {name} is given twice in {self.spec!r}")
                 self.expect_mark("=")
                 values[name] = self.parse_value(cls, by_name[name], depth)
                 if not self.is_next_mark(")"):
                     self.expect_mark(",")
-        return make(cls, {**self.get_preset_values(cls), **values}, self.f)
+        return build_operator(cls, {**self.get_preset_values(cls), **values}, self.f)
 
     def get_preset_values(self, cls: type[Operator]) -> Mapping[str, Any]:
         """Return the parameters that the preset sets."""
         if self.preset != STORED:
             return cls.presets.get(self.preset or "", {})
         first = _get_first_defaults(cls)
-        changed = (p.name for p in parameters(cls) if first.get(p.name, ALWAYS) not in (ALWAYS, p.default))
+        changed = (p.name for p in list_parameters(cls) if first.get(p.name, ALWAYS) not in (ALWAYS, p.default))
         return {name: first[name] for name in changed}
 
     def parse_value(self, cls: type[Operator], parameter: Parameter, depth: int) -> Any:
-        if any(isinstance(member, type) and issubclass(member, Operator) for member in arms(parameter.type)):
+        if any(
+            isinstance(member, type) and issubclass(member, Operator) for member in get_union_members(parameter.type)
+        ):
             return self.parse_chain(depth + 1)
         kind, text = self.tokens[self.position] if self.position < len(self.tokens) else ("", "")
         if kind not in ("word", "quoted"):
             raise self.make_syntax_error(f"a value for {cls.name}'s {parameter.name}")
         self.position += 1
-        return text[1:-1] if kind == "quoted" else literal(text)
+        return text[1:-1] if kind == "quoted" else parse_literal(text)
 
     def parse_word(self, expected: str) -> str:
         if self.position >= len(self.tokens) or self.tokens[self.position][0] != "word":
@@ -197,7 +206,7 @@ class _Parser:
         return SpecError(f"the spec {self.spec!r} has {actual} where {expected} should be")
 
 
-def literal(text: str) -> Any:
+def parse_literal(text: str) -> Any:
     """Convert a bare word of a spec to a Python value."""
     constants: Mapping[str, Any] = {"true": True, "false": False, "none": None}
     if text.lower() in constants:
@@ -210,10 +219,10 @@ def literal(text: str) -> Any:
     return text
 
 
-def make(cls: type[Operator], values: Mapping[str, Any], f: int | None = None) -> Operator:
+def build_operator(cls: type[Operator], values: Mapping[str, Any], f: int | None = None) -> Operator:
     """Return an operator with these parameters and f. Raises SpecError for a missing parameter."""
     filled = dict(values)
-    for parameter in parameters(cls):
+    for parameter in list_parameters(cls):
         if parameter.name in filled:
             continue
         if parameter.name == "f" and f is not None:

@@ -8,12 +8,12 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from byzflow.aggregation.participation import DEFAULT_IN_GOSSIP, aggregator_for, f_of_sample
+from byzflow.aggregation.participation import DEFAULT_IN_GOSSIP, compute_sample_f, resolve_aggregator
 from byzflow.errors import SpecError
 from byzflow.operators import Operator
 from byzflow.topology.analysis import MAX_NODES_FOR_CUTS, analyse
 from byzflow.topology.graph import Edge, Node, Topology
-from byzflow.topology.mixing_weights import heaviest, mixing
+from byzflow.topology.mixing_weights import compute_max_byzantine_weight, mixing
 from byzflow.topology.varying import Varying
 
 MAX_ADDED_EDGES = 50
@@ -84,7 +84,7 @@ def advise(
     if len(graph) > MAX_NODES_FOR_CUTS:
         raise SpecError(f"advice supports graphs of at most {MAX_NODES_FOR_CUTS} nodes, got {len(graph)}")
     f = min(byzantine, max(map(graph.degree, graph.nodes)))
-    operator = aggregator_for(aggregator, f, own=True)
+    operator = resolve_aggregator(aggregator, f, own=True)
     report = analyse(graph, f=f)
     min_vectors, connectivity = min(report.degrees) + 1, report.vertex_connectivity or 0
     bounds = operator.bounds(min_vectors, f, None)
@@ -109,7 +109,7 @@ def advise(
 def _suggest_aggregator(graph: Topology, aggregator: str, f: int, min_vectors: int) -> str:
     """Return a message that names an aggregator which is certified on this graph, or says that there is none."""
     for name in PROVEN_AGGREGATORS:
-        if _check_convergence(graph, f, aggregator_for(name, f, own=True).bounds(min_vectors, f, None).rho).is_met:
+        if _check_convergence(graph, f, resolve_aggregator(name, f, own=True).bounds(min_vectors, f, None).rho).is_met:
             return f"nothing is proven for {aggregator}: use {name}, which is certified on this graph"
     return f"nothing is proven on this graph for {aggregator}, {' or '.join(PROVEN_AGGREGATORS)}"
 
@@ -139,7 +139,7 @@ def _check_convergence(graph: Topology, f: int, rho: float | None) -> _Convergen
     weights = mixing(graph)
     w = weights.matrix - np.diag(weights.matrix.diagonal())
     values, vectors = np.linalg.eigh(np.diag(w.sum(1)) - w)
-    b = heaviest(weights, f)
+    b = compute_max_byzantine_weight(weights, f)
     limit = 0.0
     if rho is not None and weights.symmetric:
         equal_weights = np.ptp(w[w > 0]) < 1e-9
@@ -170,8 +170,8 @@ def _advise_on_sampled_graph(graph: Varying, aggregator: str | Operator, byzanti
     sample = max(map(graph.at(0).degree, graph.nodes))
 
     def assess_sample_size(sample: int) -> tuple[int, Operator, bool]:
-        f = f_of_sample(n - 1, byzantine, sample, rounds * (n - byzantine))
-        operator = aggregator_for(aggregator, f, own=True)
+        f = compute_sample_f(n - 1, byzantine, sample, rounds * (n - byzantine))
+        operator = resolve_aggregator(aggregator, f, own=True)
         return f, operator, 2 * f < sample + 1 and operator.min_senders <= sample + 1
 
     f, operator, is_enough = assess_sample_size(sample)

@@ -101,7 +101,7 @@ def analyse(topology: Topology, f: int = 0, byzantine: Iterable[Node] = (), weig
         degrees=(min(degree.values()), max(degree.values())),
         lambda2=second_modulus,
         spectral_gap=None if second_modulus is None else 1 - second_modulus,
-        mu2=mu2(w, honest) if n <= MAX_NODES_FOR_SPECTRUM else None,
+        mu2=compute_mu2(w, honest) if n <= MAX_NODES_FOR_SPECTRUM else None,
         vertex_connectivity=nx.node_connectivity(graph) if n <= MAX_NODES_FOR_CUTS else None,
         byzantine_weight=b,
         weakest=tuple(weakest),
@@ -115,7 +115,7 @@ def compute_lambda2(weights: Weights) -> float:
     return float(np.sort(np.abs(values))[-2])
 
 
-def mu2(weights: Weights, honest: Iterable[Node]) -> float:
+def compute_mu2(weights: Weights, honest: Iterable[Node]) -> float:
     """Return the second smallest eigenvalue of the Laplacian of (W + W.T)/2 among the honest nodes."""
     laplacian = _build_laplacian(weights, honest)
     return float(np.linalg.eigvalsh(laplacian)[1]) if len(laplacian) > 1 else 0.0

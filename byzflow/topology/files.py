@@ -15,7 +15,7 @@ import networkx as nx
 import numpy as np
 
 from byzflow.common import text_files
-from byzflow.errors import SpecError, one_line
+from byzflow.errors import SpecError, format_error
 from byzflow.topology.graph import MAX_EDGES, Node, Topology, validate_node_ids
 from byzflow.topology.sources import build_weighted_topology, convert_matrix, convert_networkx, merge_mirrored_edges
 
@@ -39,13 +39,13 @@ def read_graph_file(path: Path, nodes: tuple[Node, ...] | None = None) -> Topolo
     """
     suffix = path.suffix.lower()
     if suffix in PARSERS:
-        data = text_files.data(path, MAX_FILE_BYTES)
+        data = text_files.read_file_bytes(path, MAX_FILE_BYTES)
         try:
             graph = PARSERS[suffix](path, data)
         except SpecError:
             raise
         except Exception as error:  # each parser has its own errors
-            raise SpecError(f"{path} is not valid {suffix[1:]}: {one_line(error)}") from None
+            raise SpecError(f"{path} is not valid {suffix[1:]}: {format_error(error)}") from None
         return _convert_parsed_graph(graph, nodes) if isinstance(graph, nx.Graph) else convert_matrix(graph, nodes)
     rows = list(_read_text_rows(path))
     while rows and all(len(row.words) > 1 and not row.words[-1] for row in rows):  # each line ends in a separator
@@ -56,14 +56,14 @@ def read_graph_file(path: Path, nodes: tuple[Node, ...] | None = None) -> Topolo
 
 
 def _parse_gml(path: Path, data: bytes) -> nx.Graph:
-    lines = text_files.text(path, MAX_FILE_BYTES).split("\n")
+    lines = text_files.read_file_text(path, MAX_FILE_BYTES).split("\n")
     labels = any(re.match(r"\s*label\b", line) for line in lines)
     return nx.parse_gml(lines, label="label" if labels else "id")
 
 
 def _parse_node_link_json(path: Path, data: bytes) -> nx.Graph:
     """Return the graph that `networkx.node_link_data` and D3 write, with "nodes" and "links" or "edges"."""
-    document = json.loads(text_files.text(path, MAX_FILE_BYTES))
+    document = json.loads(text_files.read_file_text(path, MAX_FILE_BYTES))
     links = document["links"] if "links" in document else document["edges"]
     graph = nx.DiGraph() if document.get("directed") else nx.Graph()
     graph.add_nodes_from(node["id"] for node in document["nodes"])
@@ -77,7 +77,7 @@ def _parse_node_link_json(path: Path, data: bytes) -> nx.Graph:
 def _parse_dimacs(path: Path, data: bytes) -> nx.Graph:
     """Return the graph of lines "p edge NODES EDGES" and "e a b"."""
     graph = nx.Graph()
-    for line in text_files.text(path, MAX_FILE_BYTES).split("\n"):
+    for line in text_files.read_file_text(path, MAX_FILE_BYTES).split("\n"):
         match line.split():
             case ["p", _, nodes, _]:
                 graph.add_nodes_from(validate_node_ids(range(1, int(nodes) + 1)))
@@ -90,9 +90,9 @@ PARSERS: Mapping[str, Callable[[Path, bytes], Any]] = {
     ".gml": _parse_gml,
     ".graphml": lambda path, data: nx.read_graphml(BytesIO(data)),
     ".gexf": lambda path, data: nx.read_gexf(BytesIO(data)),
-    ".net": lambda path, data: nx.parse_pajek(text_files.text(path, MAX_FILE_BYTES)),
+    ".net": lambda path, data: nx.parse_pajek(text_files.read_file_text(path, MAX_FILE_BYTES)),
     ".g6": lambda path, data: nx.from_graph6_bytes(data.strip()),
-    ".adjlist": lambda path, data: nx.parse_adjlist(text_files.text(path, MAX_FILE_BYTES).split("\n")),
+    ".adjlist": lambda path, data: nx.parse_adjlist(text_files.read_file_text(path, MAX_FILE_BYTES).split("\n")),
     ".json": _parse_node_link_json,
     ".col": _parse_dimacs,
     ".npy": lambda path, data: np.load(BytesIO(data), allow_pickle=False),
@@ -110,7 +110,7 @@ class _Row:
 def _read_text_rows(path: Path) -> Iterator[_Row]:
     """Yield the words of each line that is no comment. The first line shows the separator."""
     separator, expects_sizes = None, False
-    for number, line in enumerate(text_files.text(path, MAX_FILE_BYTES).split("\n"), 1):
+    for number, line in enumerate(text_files.read_file_text(path, MAX_FILE_BYTES).split("\n"), 1):
         expects_sizes = expects_sizes or line.startswith("%%MatrixMarket")
         line, _, attributes = line.partition("#")[0].partition("{")  # networkx writes {'weight': 2}
         if not line.strip() or line.startswith("%") or re.fullmatch(r"sep=.?\s*", line):  # Excel writes sep=

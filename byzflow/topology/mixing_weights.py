@@ -108,7 +108,7 @@ def mixing(topology: Topology) -> Weights:
     return metropolis_hastings(topology) if topology.weights is None else given(topology)
 
 
-def heaviest(weights: Weights, f: int) -> float:
+def compute_max_byzantine_weight(weights: Weights, f: int) -> float:
     """Return the Byzantine weight b: the largest sum of the weights that a node gives f of its neighbours."""
     return max(sum(sorted(row.values(), reverse=True)[:f]) for row in weights.of.values())
 

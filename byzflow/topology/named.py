@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 
 import networkx as nx
 
-from byzflow.errors import SpecError, did_you_mean
-from byzflow.registry.spec import literal
+from byzflow.errors import SpecError, suggest_names
+from byzflow.registry.spec import parse_literal
 from byzflow.topology.graph import MAX_EDGES, Node, Topology
 
 V = TypeVar("V")  # a graph that changes with the round
@@ -147,7 +147,7 @@ def build_named_graph(
     name = match["name"].lower().replace("-", "_") if match else ""
     name = ALIASES.get(name, name)
     if match is None or name not in FIXED_GRAPHS.keys() | varying_graphs.keys():
-        suggestion = did_you_mean(name, [*FIXED_GRAPHS, *ALIASES, *varying_graphs])
+        suggestion = suggest_names(name, [*FIXED_GRAPHS, *ALIASES, *varying_graphs])
         hint = f"{suggestion} {SPEC_HINT}" if suggestion.startswith("did") else SPEC_HINT
         raise SpecError(f"unknown graph {spec[:60]!r}; {hint}")
     arguments = (match["bare"] if match["bare"] is not None else match["called"]) or ""
@@ -170,7 +170,7 @@ def _parse_arguments(spec: str, function: Callable[..., Any], text: str) -> dict
     for index, part in enumerate(text.split(",") if text.strip() else []):
         key, equals, value = part.partition("=")
         name = key.strip() if equals else [*parameters, ""][min(index, len(parameters))]
-        parsed = literal((value if equals else key).strip())
+        parsed = parse_literal((value if equals else key).strip())
         annotation = parameters[name].annotation if name in parameters else None
         is_valid = annotation is Any or type(parsed) is annotation or (annotation is float and type(parsed) is int)
         if name not in parameters or name in values or not is_valid:

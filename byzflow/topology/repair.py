@@ -11,7 +11,7 @@ import networkx as nx
 from byzflow.topology.graph import Edge, Node, Topology
 
 
-def without(graph: Topology, node: Node, honest: Collection[Node] | None = None) -> Topology:
+def remove_node(graph: Topology, node: Node, honest: Collection[Node] | None = None) -> Topology:
     """Return the next version without a node. Its neighbours are joined where the graph would otherwise break.
 
     If the node had two neighbours, an edge joins them, so a ring stays a ring. Otherwise its honest neighbours are
@@ -33,7 +33,7 @@ def without(graph: Topology, node: Node, honest: Collection[Node] | None = None)
     return graph.with_edges(edges, nodes)
 
 
-def joined(graph: Topology, node: Node, neighbours: Sequence[Node] | None = None) -> Topology:
+def add_node(graph: Topology, node: Node, neighbours: Sequence[Node] | None = None) -> Topology:
     """Return the next version with one more node, joined to these neighbours in both directions.
 
     By default, the new node is joined to all nodes of a complete graph, and between the last and the first node of a

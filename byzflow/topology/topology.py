@@ -40,6 +40,6 @@ def topology(spec: Source, nodes: int | Sequence[Node] | None = None, seed: int 
     return Varying(validate_node_ids(nodes), spec, seed)
 
 
-def content(spec: str) -> str:
+def fingerprint_graph_spec(spec: str) -> str:
     """Return the name of a graph; for a file of edges, the SHA-256 of the file."""
     return hashlib.sha256(Path(spec).read_bytes()).hexdigest() if is_graph_file(spec) else spec

@@ -23,7 +23,7 @@ def parse_address(url: str, scheme: str = "tcp") -> tuple[str, int]:
     return parts.hostname, port
 
 
-def is_here(host: str) -> bool:
+def is_loopback(host: str) -> bool:
     """Return whether only this machine can reach the address."""
     try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
@@ -35,7 +35,7 @@ def resolve_keys(host: str, keys: str | Path | Keys | None, plain: bool) -> Keys
     """Return the keys, if any. Raises ActorError without keys, unless `host` is this machine or `plain` is set."""
     if keys is not None:
         return keys if isinstance(keys, Keys) else Keys.open_folder(keys)
-    if not is_here(host):
+    if not is_loopback(host):
         if not plain:
             raise ActorError(
                 f"{host} is not this host: give keys=DIR (byzflow keys new), or plain=True to go without; "

@@ -15,7 +15,7 @@ from weakref import finalize
 import numpy as np
 import torch
 
-from byzflow.common.system import memory_file
+from byzflow.common.system import create_memory_file
 from byzflow.transport.buffers import Bytes
 
 ALIGNMENT_BYTES = 64  # vector loads do not cross cache lines
@@ -91,7 +91,7 @@ class Arena:
     def _allocate_slot(self, size: int) -> _Slot:
         rounded = 1 << (size - 1).bit_length() if size < MAX_FREE_BYTES else -(-size // mmap.PAGESIZE) * mmap.PAGESIZE
         size = max(MIN_SLOT_BYTES, rounded)
-        fd = memory_file()
+        fd = create_memory_file()
         try:
             os.ftruncate(fd, size)
             memory = map_shared_file(fd)

@@ -17,7 +17,7 @@ import ssl
 import time
 from collections.abc import Sequence
 
-from byzflow.errors import ActorError, legible
+from byzflow.errors import ActorError, sanitize_text
 from byzflow.transport.keys import EXPIRED, NOT_YET_VALID
 from byzflow.transport.link import Frame
 from byzflow.transport.socket_link import SocketLink
@@ -28,7 +28,7 @@ PROTOCOL = "0.1.0"
 """The first version of byzflow that understands today's peers. Both sides send it, so they can upgrade one by one."""
 OPENING, READY = "handshake", "ready"
 NONCE_BYTES = 16
-SKEW = 60.0  # two clocks may differ so much without a warning
+MAX_CLOCK_SKEW_S = 60.0  # two clocks may differ so much without a warning
 
 
 async def send_handshake(link: SocketLink, claimed_name: str, purpose: str) -> None:
@@ -42,7 +42,7 @@ async def send_handshake(link: SocketLink, claimed_name: str, purpose: str) -> N
             link.skew = _compute_clock_skew(clock, (sent_at + time.time()) / 2)
             await link.send(Frame(READY, WIRE_VERSION, peer_nonce))
         case Frame(kind="refused", body=str(reason)):
-            raise ActorError(f"refused: {legible(reason, 500)}")
+            raise ActorError(f"refused: {sanitize_text(reason, 500)}")
         case _:
             raise ActorError(f"refused: it uses another wire format; {UPGRADE_HINT}")
 
@@ -64,7 +64,9 @@ async def accept_handshake(link: SocketLink, purposes: Sequence[str], limits: Li
     if link.certificate_error:
         raise ActorError(f"the certificate of {link.peer} {link.certificate_error}")
     if not _is_compatible_version(version):
-        raise ActorError(f"versions differ: got protocol {legible(version, 20)}, expected {PROTOCOL}; {UPGRADE_HINT}")
+        raise ActorError(
+            f"versions differ: got protocol {sanitize_text(version, 20)}, expected {PROTOCOL}; {UPGRADE_HINT}"
+        )
     if purpose not in purposes:
         raise ActorError(f"this side serves {purposes[0]!r}, not {link.purpose!r}: another port, or another run")
     own_nonce = secrets.token_bytes(NONCE_BYTES)

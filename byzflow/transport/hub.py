@@ -13,7 +13,7 @@ from pathlib import Path
 from random import Random
 from typing import Self
 
-from byzflow.common.system import free_files
+from byzflow.common.system import count_free_descriptors
 from byzflow.errors import ActorError, LinkClosed
 from byzflow.transport import handshake
 from byzflow.transport.address import parse_address, resolve_keys
@@ -25,7 +25,7 @@ from byzflow.transport.strangers import MAX_PENDING_HANDSHAKES, IncomingHandshak
 from byzflow.transport.wire import Limits
 
 HANDSHAKE_LIMITS = Limits(header=1 << 12, body=0, arrays=0)  # until the peer has shown its identity
-HANDSHAKE = 5.0
+HANDSHAKE_TIMEOUT_S = 5.0
 DIAL_ATTEMPTS = 5
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.2, 5.0  # between attempts
 RESERVED_DESCRIPTORS = 32  # for checkpoints, ledgers and other files of the program
@@ -110,9 +110,9 @@ class Hub(Accounts):
                 return SocketLink(HANDSHAKE_LIMITS, names, self._admit_link, self._unregister_link)
 
             def start_tls(context: ssl.SSLContext) -> IncomingHandshake:
-                return IncomingHandshake(context, HANDSHAKE, make_link, pending, self.count)
+                return IncomingHandshake(context, HANDSHAKE_TIMEOUT_S, make_link, pending, self.count)
 
-            descriptors = max(8, free_files() - RESERVED_DESCRIPTORS)
+            descriptors = max(8, count_free_descriptors() - RESERVED_DESCRIPTORS)
             self.connections = min(self.connections, descriptors // 2)
             limit = max(1, min(MAX_PENDING_HANDSHAKES, descriptors // 4, self.connections // 2))
             pending = self._pending = PendingHandshakes(limit, self.count)
@@ -139,20 +139,20 @@ class Hub(Accounts):
         if self._server is not None:
             await self._server.wait_closed()
 
-    def way(self, url: str) -> tuple[str, int, Keys | None]:
+    def resolve_url(self, url: str) -> tuple[str, int, Keys | None]:
         """Return host, port and keys for a link to `url`. Raises ActorError for settings that do not allow it."""
         host, port = parse_address(url)
         return host, port, resolve_keys(host, self.keys, self.plain)
 
     async def dial(
-        self, url: str, said: str = "", *, timeout: float = HANDSHAKE, attempts: int = DIAL_ATTEMPTS
+        self, url: str, said: str = "", *, timeout: float = HANDSHAKE_TIMEOUT_S, attempts: int = DIAL_ATTEMPTS
     ) -> SocketLink:
         """Open a link and complete its handshake. Raises ActorError.
 
         `said` is this side's name, a claim. `timeout` limits each step, in seconds. A connection that fails is tried
         `attempts` times, with growing pauses.
         """
-        host, port, keys = self.way(url)
+        host, port, keys = self.resolve_url(url)
         delays = iter_backoff_delays(self._random)
         last_error: Exception | None = None
         for attempt in range(attempts):
@@ -188,7 +188,7 @@ class Hub(Accounts):
         said: str = "",
         *,
         on_trouble: OnTrouble | None = None,
-        timeout: float = HANDSHAKE,
+        timeout: float = HANDSHAKE_TIMEOUT_S,
         longest: float = MAX_BACKOFF_S,
     ) -> None:
         """Dial until the other side answers, serve the link, and dial again when it ends, until `serve` returns True.
@@ -196,7 +196,7 @@ class Hub(Accounts):
         LinkClosed in `serve` also leads to a new attempt. Other errors of `serve` are raised. The pause grows up to
         `longest` seconds. It starts again from the shortest after a link that lasted longer than that.
         """
-        host, port, _ = self.way(url)  # raises mistakes in the settings, which no further attempt can correct
+        host, port, _ = self.resolve_url(url)  # raises mistakes in the settings, which no further attempt can correct
         delays = iter_backoff_delays(self._random, longest)
         while True:
             started_at = asyncio.get_running_loop().time()
@@ -260,7 +260,7 @@ class Hub(Accounts):
     async def _handshake_and_serve(self, link: SocketLink) -> None:
         assert self._serve is not None
         try:
-            async with asyncio.timeout(HANDSHAKE):
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 await handshake.accept_handshake(link, self._purposes, self.limits)
             if self._pending is not None:
                 self._pending.remove_connection(link.where)

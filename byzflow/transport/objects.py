@@ -10,7 +10,7 @@ from typing import Any
 import cloudpickle
 import torch
 
-from byzflow.errors import ArgumentError, one_line
+from byzflow.errors import ArgumentError, format_error
 from byzflow.transport.link import Frame, Unreadable
 
 MIN_OUT_OF_BAND_BYTES = 1 << 14  # smaller buffers stay in the pickle: a shared slot costs two more messages
@@ -59,7 +59,7 @@ def pickle_frame(frame: Frame) -> tuple[bytes, list[memoryview]]:
     try:
         _Pickler(stream, protocol=5, buffer_callback=is_in_band).dump(frame.body)
     except (Exception, SystemExit) as error:  # an object's own __reduce__ may raise anything
-        raise ArgumentError(f"this cannot be sent to another process: {one_line(error)}") from None
+        raise ArgumentError(f"this cannot be sent to another process: {format_error(error)}") from None
     return stream.getvalue(), buffers
 
 
@@ -73,4 +73,4 @@ def unpickle_frame(head: bytes | memoryview, buffers: Sequence[memoryview]) -> F
     try:
         return Frame(kind, number, pickle.loads(memoryview(head)[begin:], buffers=buffers))
     except (Exception, SystemExit) as error:  # unpickling runs the object's own code, and may import a script
-        return Frame(kind, number, Unreadable(one_line(error)))
+        return Frame(kind, number, Unreadable(format_error(error)))

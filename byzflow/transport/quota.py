@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from logging import getLogger
 from typing import TYPE_CHECKING
 
-from byzflow.errors import WireError, plain_line
+from byzflow.errors import WireError, sanitize_line
 
 if TYPE_CHECKING:
     from byzflow.transport.socket_link import SocketLink
@@ -99,7 +99,7 @@ class Accounts:
     def count(self, peer: str, reason: str) -> None:
         """Count a refusal. At most 1000 peers and 20 reasons for each are kept apart."""
         reasons = self.refused.setdefault(peer if peer in self.refused or len(self.refused) < 1000 else "others", {})
-        reason = plain_line(reason, 100)
+        reason = sanitize_line(reason, 100)
         reason = reason if reason in reasons or len(reasons) < 20 else "other reasons"
         kind = PEER_TEXT_PATTERN.sub("*", reason)
         if kind not in self._logged_kinds and len(self._logged_kinds) < MAX_LOGGED_REASONS:

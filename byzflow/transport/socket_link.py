@@ -16,11 +16,20 @@ from byzflow.transport.buffers import BufferPool
 from byzflow.transport.keys import compute_fingerprint, describe_invalid_dates
 from byzflow.transport.link import Frame, Link
 from byzflow.transport.quota import Budget
-from byzflow.transport.wire import PREFIX, Header, Limits, decode, encode, lengths, pad_arrays, read_header
+from byzflow.transport.wire import (
+    PREFIX,
+    Header,
+    Limits,
+    decode_frame,
+    encode_frame,
+    pad_arrays,
+    read_header,
+    read_lengths,
+)
 
 CHUNK_BYTES = 120 << 10  # given to the socket at a time: the fastest of 64 KiB to 1 MiB
 MAX_QUEUED_FRAMES = 8  # received frames that may wait; then this end stops reading
-BEAT = 5.0
+HEARTBEAT_INTERVAL_S = 5.0
 SILENCE_TIMEOUT_S = 15.0  # without any byte, before a link counts as dead
 MIN_BYTES_PER_S = 1 << 16  # a peer must reach this rate within a frame
 BUFFERS = BufferPool()
@@ -144,7 +153,7 @@ class SocketLink(Link, asyncio.BufferedProtocol):
         """Send a frame. Raises WireError for a value that cannot be sent. Cancelling it midway ends the link."""
         async with self._sending:
             await self._wait_until_writable()  # a cancellation here has sent nothing
-            head, bodies, offsets = encode(frame, self._sent, self.limits)
+            head, bodies, offsets = encode_frame(frame, self._sent, self.limits)
             self._sent += 1
             end = PREFIX.unpack(head[: PREFIX.size])[2]
             complete = False
@@ -195,7 +204,7 @@ class SocketLink(Link, asyncio.BufferedProtocol):
 
     def _advance_stage(self) -> None:
         if self._stage == "prefix":
-            size, self._body_length = lengths(self._prefix, self.limits)
+            size, self._body_length = read_lengths(self._prefix, self.limits)
             self._begin_stage("header", memoryview(bytearray(size)))
         elif self._stage == "header":
             self._header = read_header(bytes(self._buffer), self._body_length, self.limits)
@@ -215,7 +224,7 @@ class SocketLink(Link, asyncio.BufferedProtocol):
             self._header = self._body = None
             self._begin_stage("prefix", memoryview(self._prefix))
             if header.kind:  # an empty kind is a heartbeat
-                self._enqueue_frame(decode(header, body), body.nbytes)
+                self._enqueue_frame(decode_frame(header, body), body.nbytes)
             else:
                 self._release_budget(body.nbytes)
 
@@ -274,10 +283,10 @@ class SocketLink(Link, asyncio.BufferedProtocol):
             self._close_as_too_slow("too slow", f"{self.peer} sends slower than {MIN_BYTES_PER_S} bytes a second")
         else:
             if not self._sending.locked() and self._writable.is_set() and self._transport is not None:
-                head, _, _ = encode(Frame("", 0), self._sent, self.limits)
+                head, _, _ = encode_frame(Frame("", 0), self._sent, self.limits)
                 self._sent += 1
                 self._transport.write(head)
-            self._heartbeat_due = now + BEAT
+            self._heartbeat_due = now + HEARTBEAT_INTERVAL_S
             self._watch = self._loop.call_at(self._heartbeat_due, self._send_heartbeat)
 
     def _close_as_too_slow(self, reason: str, message: str) -> None:

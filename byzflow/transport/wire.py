@@ -80,7 +80,7 @@ class Header(msgspec.Struct, forbid_unknown_fields=True, array_like=True, frozen
 _decoder = msgspec.msgpack.Decoder(Header)
 
 
-def encode(frame: Frame, sequence: int, limits: Limits) -> tuple[bytes, list[memoryview], list[int]]:
+def encode_frame(frame: Frame, sequence: int, limits: Limits) -> tuple[bytes, list[memoryview], list[int]]:
     """Return prefix and header as bytes, the arrays, and the offset of each array in the body.
 
     Raises WireError for a value that cannot be sent, or that exceeds the limits.
@@ -102,7 +102,7 @@ def encode(frame: Frame, sequence: int, limits: Limits) -> tuple[bytes, list[mem
     return PREFIX.pack(MAGIC, len(header), end) + header, bodies, offsets
 
 
-def lengths(prefix: bytes | bytearray, limits: Limits) -> tuple[int, int]:
+def read_lengths(prefix: bytes | bytearray, limits: Limits) -> tuple[int, int]:
     """Return the lengths of header and body from a prefix. Raises WireError."""
     magic, header, body = PREFIX.unpack(prefix)
     if magic != MAGIC:
@@ -133,7 +133,7 @@ def read_header(data: bytes | memoryview, body_bytes: int, limits: Limits) -> He
     return header
 
 
-def decode(header: Header, body: np.ndarray[Any, Any]) -> Frame:
+def decode_frame(header: Header, body: np.ndarray[Any, Any]) -> Frame:
     """Return the frame. Its arrays use the memory of `body`, without a copy. Raises WireError."""
     slices = header.array_slices
     try:

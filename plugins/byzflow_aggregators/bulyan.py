@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from byzflow.bounds import Bounds
-from byzflow.gram import Gram, lowest
+from byzflow.gram import Gram, argsort_smallest
 from byzflow.operators import CoordinateWise, Mixing, faults, param
-from byzflow.ranks import NearestMean, median
+from byzflow.ranks import NearestMean, make_median_rule
 from byzflow_aggregators.krum import compute_krum_scores
 
 
@@ -70,11 +70,11 @@ class Bulyan(Mixing, CoordinateWise):
         """Return (n - 2f, n) weights, with one selected row per line."""
         count = gram.n - 2 * self.f
         if self.selection == "oneshot":
-            selected = lowest(compute_krum_scores(gram, gram.n - self.f - 2), count).tolist()
+            selected = argsort_smallest(compute_krum_scores(gram, gram.n - self.f - 2), count).tolist()
         else:
             selected = _select_by_iterated_krum(gram.squared_distances, count, self.f)
         return torch.eye(gram.n, dtype=torch.float64)[selected]
 
     def rule(self, n: int) -> NearestMean:
         """Return the rule for the selected rows: the mean of the values nearest to their median."""
-        return NearestMean(*median(n).ranks(n), n - 2 * self.f)
+        return NearestMean(*make_median_rule(n).ranks(n), n - 2 * self.f)

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from byzflow.bounds import Bounds
-from byzflow.gram import Gram, dot, times
+from byzflow.gram import Gram, dot, matvec
 from byzflow.operators import Mixing, Step, faults, param
 
 
@@ -46,7 +46,7 @@ class CenteredClipping(Mixing):
         w[..., center] = 1
         infinite = False if gram.infinite is None else gram.infinite.numpy()
         for _ in range(self.iterations):
-            products = times(inner, w)
+            products = matvec(inner, w)
             distances = np.sqrt(np.maximum(gram.squares - 2 * products[..., :n] + dot(w, products), 0))
             share = np.where(infinite, 0, self.tau / np.maximum(distances, self.tau)) / n
             w *= 1 - share.sum(-1, keepdims=True)

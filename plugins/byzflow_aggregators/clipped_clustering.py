@@ -12,7 +12,7 @@ from torch import Tensor
 from byzflow.errors import ExtraError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Step, faults, param
-from byzflow.ranks import middle
+from byzflow.ranks import compute_median
 from byzflow_aggregators.clusters import cluster_by_average_linkage
 from byzflow_aggregators.cosines import compute_cosine_similarities
 from byzflow_preaggregators.clipping import compute_clip_factors
@@ -39,7 +39,7 @@ class ClippedClustering(Mixing):
         groups = cluster_by_average_linkage(1 - compute_cosine_similarities(gram.products[: gram.n, : gram.n]), 2)
         larger = max(sorted(groups), key=len)
         norms = gram.squared_norms.sqrt()
-        median_norm = float(middle(torch.cat([_validate_norm_history(history), norms])[:, None]))
+        median_norm = float(compute_median(torch.cat([_validate_norm_history(history), norms])[:, None]))
         return gram.mean_of(larger) * compute_clip_factors(norms, min(self.max_tau, median_norm))
 
     def remember(self, step: Step) -> Mapping[str, Any]:

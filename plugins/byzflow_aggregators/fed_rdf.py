@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from byzflow.operators import CoordinateWise, faults, param
-from byzflow.ranks import middle, ranked
+from byzflow.ranks import compute_median, select_ranks
 
 MAX_KERNEL_WIDTHS = 6.0  # values farther from the median are never chosen
 HALF_PERIOD = MAX_KERNEL_WIDTHS + 3.0  # the two edges are so far apart that they do not influence each other
@@ -44,10 +44,10 @@ class FedRDF(CoordinateWise):
         return torch.cat([self._select_densest_values(block) for block in blocks])
 
     def _select_densest_values(self, x: Tensor) -> Tensor:
-        column = ranked(x)  # so that the order of the rows changes no bit
+        column = select_ranks(x)  # so that the order of the rows changes no bit
         median = column[(len(x) - 1) // 2 : len(x) // 2 + 1].to(torch.float64).mean(0)
         deviation = column.detach() - median.detach()
-        width = self.bandwidth * 1.4826 * middle(deviation.abs())
+        width = self.bandwidth * 1.4826 * compute_median(deviation.abs())
         position = torch.where(width > 0, deviation / width, 0.0).nan_to_num_(nan=torch.inf)
         far = position.abs() > MAX_KERNEL_WIDTHS
         angle = (position.clamp_(-MAX_KERNEL_WIDTHS, MAX_KERNEL_WIDTHS) * (math.pi / HALF_PERIOD)).to(x.dtype)

@@ -13,7 +13,7 @@ from byzflow.errors import NoPrivacy, SpecError, warn_caller
 from byzflow.gram import Gram
 from byzflow.layout import Flat
 from byzflow.operators import Mixing, faults, param, seeded
-from byzflow.ranks import middle
+from byzflow.ranks import compute_median
 from byzflow_aggregators.clusters import find_tightest_cluster
 from byzflow_aggregators.cosines import compute_cosine_similarities
 from byzflow_preaggregators.clipping import compute_clip_factors
@@ -93,4 +93,4 @@ class FLAME(Mixing):
 
 
 def _compute_median_norm(gram: Gram) -> float:
-    return float(middle(gram.squared_norms.sqrt()[:, None]))
+    return float(compute_median(gram.squared_norms.sqrt()[:, None]))

@@ -13,7 +13,7 @@ from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Step, param
-from byzflow.passes import PerRow, combine_pass
+from byzflow.passes import PerRow, materialize_rows
 from byzflow.rows import Mixed
 from byzflow_aggregators.cosines import compute_cosine_similarities
 
@@ -70,7 +70,7 @@ class FoolsGold(Mixing):
             return {}
         parts, n = [step.rows, *step.vectors.values()], step.rows.n
         sums = Mixed(parts, torch.eye(n, dtype=torch.float64).repeat(1, len(parts)))
-        layout, answers = sums.layout, combine_pass(sums)
+        layout, answers = sums.layout, materialize_rows(sums)
         for leaf in (leaf for answer in answers for leaf in answer):
             leaf.clamp_(-torch.finfo(leaf.dtype).max, torch.finfo(leaf.dtype).max)
         return {"history": PerRow(layout.restore(answer) for answer in answers)}

@@ -12,7 +12,7 @@ from torch import Tensor
 from byzflow.bounds import Bounds
 from byzflow.gram import Gram
 from byzflow.operators import CoordinateWise, Mixing, faults, param
-from byzflow.ranks import RankMean, median
+from byzflow.ranks import RankMean, make_median_rule
 
 
 @dataclass(frozen=True)
@@ -68,4 +68,4 @@ class FoundationFL(Mixing, CoordinateWise):
 
     def rule(self, n: int) -> RankMean:
         """Return the rule for rows and copies, n in all."""
-        return median(n) if self.base == "median" else RankMean(self.f, n - self.f)
+        return make_median_rule(n) if self.base == "median" else RankMean(self.f, n - self.f)

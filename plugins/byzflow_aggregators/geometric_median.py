@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.bounds import ROBUST_MEAN, Bounds, ratio
-from byzflow.gram import Floats, Gram, dot, product, take, times
+from byzflow.bounds import ROBUST_MEAN_PAPER, Bounds, compute_min_kappa
+from byzflow.gram import Floats, Gram, dot, matmul, matvec, take_in_order
 from byzflow.operators import Mixing, faults, param
 from byzflow_aggregators.claims import check_heaviest_weights
 
@@ -44,7 +44,7 @@ class GeometricMedian(Mixing):
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return kappa = 4(1 + a)^2 and lambda = 1 + (n - f)/sqrt(n(n - 2f)), with a = f/(n - 2f)."""
         lam = 1 + (n - f) / math.sqrt(n * (n - 2 * f))
-        return Bounds(4 * (1 + ratio(n, f)) ** 2, lam, 0.5, "", ROBUST_MEAN)
+        return Bounds(4 * (1 + compute_min_kappa(n, f)) ** 2, lam, 0.5, "", ROBUST_MEAN_PAPER)
 
     def weights(self, gram: Gram, *, sample_weights: Tensor | None = None) -> Tensor:
         """Return the weights of the geometric median, (..., n)."""
@@ -77,7 +77,7 @@ def compute_initial_weights(distances: Floats, p: Floats) -> Floats:
     medoid = np.where(p > 0, (distances * p[..., None, :]).sum(-1), np.inf).argmin(-1)
     from_medoid = np.take_along_axis(distances, medoid[..., None, None], -2)[..., 0, :]
     ranked = np.sort(np.where(p > 0, from_medoid, np.inf), axis=-1)
-    scale = take(ranked, ((p > 0).sum(-1, keepdims=True) - 1) // 2)
+    scale = take_in_order(ranked, ((p > 0).sum(-1, keepdims=True) - 1) // 2)
     w = np.where(scale > 0, p / np.where(scale > 0, from_medoid + scale, 1.0), p * (from_medoid == 0))
     return np.asarray(w / w.sum(-1, keepdims=True))
 
@@ -100,7 +100,7 @@ def run_weiszfeld(gram: Gram, p: Floats, nu: Floats, steps: int, tol: float) -> 
     forces = np.where(near, 0.0, row_weights / np.where(near, 1.0, distances))
     forces -= np.eye(gram.n) * forces.sum(-1, keepdims=True)
     inner = gram.inner.numpy()[..., : gram.n, : gram.n]  # all weights here are on rows
-    strength = np.sqrt(np.maximum((product(forces, inner) * forces).sum(-1), 0.0))
+    strength = np.sqrt(np.maximum((matmul(forces, inner) * forces).sum(-1), 0.0))
     is_optimal = (p > 0) & (strength <= (near * row_weights).sum(-1) * (1 + TIE_TOLERANCE))
     at_row = is_optimal.any(-1, keepdims=True)
     total = np.where(is_optimal, (distances * row_weights).sum(-1), np.inf)
@@ -111,12 +111,12 @@ def run_weiszfeld(gram: Gram, p: Floats, nu: Floats, steps: int, tol: float) -> 
 
     def take_step(w: Floats, last_length: Floats, last_rate: Floats, *constants: Any) -> Any:
         p, inner, norms, nu_squared, at_row = constants
-        to_rows = times(inner, w)
+        to_rows = matvec(inner, w)
         r = np.sqrt(np.maximum(norms - 2 * to_rows + dot(w, to_rows), nu_squared))
         b = p / r
         b /= b.sum(-1, keepdims=True)
         change = b - w
-        length = np.sqrt(np.maximum(dot(change, times(inner, change)), 0.0))
+        length = np.sqrt(np.maximum(dot(change, matvec(inner, change)), 0.0))
         converged = at_row | (length <= tol * np.partition(r, middle)[..., middle : middle + 1])
         rate = length / last_length
         extrapolate = ~converged & (np.abs(rate - last_rate) < RATE_TOLERANCE * (1 - rate))

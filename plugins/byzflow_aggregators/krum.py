@@ -10,9 +10,9 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 from torch import Tensor
 
-from byzflow.bounds import ROBUST_MEAN, Bounds, ratio
+from byzflow.bounds import ROBUST_MEAN_PAPER, Bounds, compute_min_kappa
 from byzflow.errors import SpecError
-from byzflow.gram import Floats, Gram, lowest
+from byzflow.gram import Floats, Gram, argsort_smallest
 from byzflow.operators import Mixing, faults, param
 
 
@@ -63,9 +63,9 @@ class Krum(Mixing):
         """
         breakdown = max(0, n - 3) / (2 * n)
         if self.neighbors != "n-f-1" or self.power != 2:
-            return Bounds(breakdown=breakdown, note="proven for neighbors=n-f-1, power=2", reference=ROBUST_MEAN)
+            return Bounds(breakdown=breakdown, note="proven for neighbors=n-f-1, power=2", reference=ROBUST_MEAN_PAPER)
         lam = 1 + math.sqrt((n - f) / (n - 2 * f))
-        return Bounds(6 * (1 + ratio(n, f)), lam, breakdown, "", ROBUST_MEAN)
+        return Bounds(6 * (1 + compute_min_kappa(n, f)), lam, breakdown, "", ROBUST_MEAN_PAPER)
 
     def count_selected(self, n: int) -> int:
         """Return 1: the number of rows to average."""
@@ -74,7 +74,7 @@ class Krum(Mixing):
     def weights(self, gram: Gram) -> Tensor:
         """Return equal weights for the rows with the least scores."""
         scores = compute_krum_scores(gram, gram.n - self.f - int(self.neighbors[-1]), self.power)
-        return gram.mean_of(lowest(scores, self.count_selected(gram.n)))
+        return gram.mean_of(argsort_smallest(scores, self.count_selected(gram.n)))
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from byzflow.bounds import RESAM, Bounds
+from byzflow.bounds import RESAM_PAPER, Bounds
 from byzflow.errors import LimitExceeded
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, faults, param
@@ -32,7 +32,7 @@ class MDA(Mixing):
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return lambda = 2f/(n - f), which is reached at d = 1, and kappa = 8f^2/(n - f), which follows from it."""
-        return Bounds(8 * f**2 / (n - f), 2 * f / (n - f), 0.5, "", RESAM)
+        return Bounds(8 * f**2 / (n - f), 2 * f / (n - f), 0.5, "", RESAM_PAPER)
 
     def weights(self, gram: Gram) -> Tensor:
         """Return 1/(n - f) for the chosen rows."""

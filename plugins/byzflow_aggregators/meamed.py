@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from byzflow.bounds import RESAM, Bounds, dimension_factor
+from byzflow.bounds import RESAM_PAPER, Bounds, compute_dimension_factor
 from byzflow.operators import CoordinateWise, faults
-from byzflow.ranks import NearestMean, median
+from byzflow.ranks import NearestMean, make_median_rule
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class MeaMed(CoordinateWise):
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return lambda = 2f/(n - f) min(2 sqrt(n - f), sqrt d), which is reached at d = 1."""
-        return Bounds(lam=2 * f / (n - f) * dimension_factor(n, f, d), breakdown=f / n, reference=RESAM)
+        return Bounds(lam=2 * f / (n - f) * compute_dimension_factor(n, f, d), breakdown=f / n, reference=RESAM_PAPER)
 
     def rule(self, n: int) -> NearestMean:
-        return NearestMean(*median(n).ranks(n), n - self.f)
+        return NearestMean(*make_median_rule(n).ranks(n), n - self.f)

@@ -7,9 +7,9 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from byzflow.bounds import ROBUST_MEAN, Bounds, dimension_factor, ratio
+from byzflow.bounds import ROBUST_MEAN_PAPER, Bounds, compute_dimension_factor, compute_min_kappa
 from byzflow.operators import CoordinateWise, faults
-from byzflow.ranks import RankMean, median, weighted_middle
+from byzflow.ranks import RankMean, compute_weighted_median, make_median_rule
 from byzflow_aggregators.claims import check_heaviest_weights
 
 
@@ -33,15 +33,15 @@ class Median(CoordinateWise):
 
         Here a = f/(n - 2f).
         """
-        lam = n / (2 * (n - f)) * dimension_factor(n, f, d)
-        return Bounds(4 * (1 + ratio(n, f)) ** 2, lam, 0.5, "", ROBUST_MEAN)
+        lam = n / (2 * (n - f)) * compute_dimension_factor(n, f, d)
+        return Bounds(4 * (1 + compute_min_kappa(n, f)) ** 2, lam, 0.5, "", ROBUST_MEAN_PAPER)
 
     def rule(self, n: int) -> RankMean:
-        return median(n)
+        return make_median_rule(n)
 
     def columns(self, x: Tensor, *, sample_weights: Tensor | None = None) -> Tensor:
         """Return the median of each column."""
         if sample_weights is None:
             return super().columns(x)
         check_heaviest_weights(self, self.declared, sample_weights)
-        return weighted_middle(x, sample_weights)
+        return compute_weighted_median(x, sample_weights)

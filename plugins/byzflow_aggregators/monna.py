@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Self
 from torch import Tensor
 
 from byzflow.errors import SpecError
-from byzflow.gram import Gram, lowest
+from byzflow.gram import Gram, argsort_smallest
 from byzflow.operators import Measures, Mixing, faults, param
 
 
@@ -53,4 +53,4 @@ class MoNNA(Mixing):
             raise SpecError(f"{self} needs reference_index, the node's own row: write monna(reference_index=0)")
         distances = gram.squared_distances_from(self.reference_index).numpy()
         distances[..., self.reference_index] = -1
-        return gram.mean_of(lowest(distances, gram.n - self.f))
+        return gram.mean_of(argsort_smallest(distances, gram.n - self.f))

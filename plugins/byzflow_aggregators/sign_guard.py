@@ -12,7 +12,7 @@ from torch import Tensor
 from byzflow.errors import RowsError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Step, faults, param, seeded
-from byzflow.ranks import middle
+from byzflow.ranks import compute_median
 from byzflow_aggregators.clusters import cluster_by_mean_shift, cluster_by_two_means
 from byzflow_aggregators.cosines import compute_cosine_similarities
 from byzflow_aggregators.sampling import sample_coordinates
@@ -49,7 +49,7 @@ class SignGuard(Mixing):
     def weights(self, gram: Gram, *, round: int = 0) -> Tensor:
         """Return equal weights for the kept rows, times the factors of clipping."""
         norms = gram.squared_norms.sqrt()
-        median_norm = middle(norms[:, None])[0]
+        median_norm = compute_median(norms[:, None])[0]
         features = self._compute_sign_shares(gram, seeded(self.seed, self.name, round))
         if self.variant == "sim" and "previous" in gram.vectors:
             similarity = compute_cosine_similarities(gram.products)[: gram.n, gram.point("previous")]

@@ -8,7 +8,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from byzflow.bounds import Bounds, ratio
+from byzflow.bounds import Bounds, compute_min_kappa
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, faults, param
 from byzflow_aggregators.subsets import SUBSETS_PER_BATCH, iterate_subset_batches
@@ -32,7 +32,7 @@ class SMEA(Mixing):
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return kappa = 4a, with a = f/(n - 2f). It also holds against the top eigenvalue in place of the variance."""
-        return Bounds(4 * ratio(n, f), None, 0.5, "holds for the top eigenvalue too", self.paper)
+        return Bounds(4 * compute_min_kappa(n, f), None, 0.5, "holds for the top eigenvalue too", self.paper)
 
     def weights(self, gram: Gram) -> Tensor:
         """Return 1/(n - f) for the chosen rows."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import NDArray
 
-from byzflow.gram import Gram, dot, eigenpairs, times
+from byzflow.gram import Gram, compute_eigenpairs, dot, matvec
 
 MAX_ROWS_FOR_FULL_SPECTRUM = 150  # up to here, it is as fast as Lanczos' iteration
 MAX_LANCZOS_STEPS = 150  # then the full spectrum is computed after all
@@ -31,7 +31,7 @@ def find_principal_component(gram: Gram, p: Vector, start: Vector | None = None)
 
     def multiply_by_centered_gram(v: Vector) -> Vector:
         """Return K v, in O(n^2)."""
-        products = times(inner, v - weights * v.sum(-1, keepdims=True))
+        products = matvec(inner, v - weights * v.sum(-1, keepdims=True))
         return products - dot(weights, products)
 
     eigenpair = None
@@ -39,9 +39,9 @@ def find_principal_component(gram: Gram, p: Vector, start: Vector | None = None)
         guess = root * (np.ones(gram.n) if start is None else start)
         eigenpair = _find_top_eigenpair(lambda v: root * multiply_by_centered_gram(root * v), guess)
     if eigenpair is None:
-        to_mean = times(inner, weights)
+        to_mean = matvec(inner, weights)
         k = inner - to_mean[..., :, None] - to_mean[..., None, :] + dot(weights, to_mean)[..., None]
-        values, vectors = eigenpairs(root[..., :, None] * k * root[..., None, :])
+        values, vectors = compute_eigenpairs(root[..., :, None] * k * root[..., None, :])
         eigenpair = values[..., -1:], vectors[..., -1]
     value, vector = np.maximum(eigenpair[0], 0.0), eigenpair[1]
     return value, multiply_by_centered_gram(root * vector) / np.sqrt(np.where(value > 0, value, np.inf))
@@ -64,17 +64,17 @@ def _find_top_eigenpair(multiply: Callable[[Vector], Vector], guess: Vector) -> 
     for k in range(len(basis)):
         residual = multiply(basis[k])
         previous = basis[: k + 1]
-        coefficients = times(previous, residual)
+        coefficients = matvec(previous, residual)
         diagonal[k] = coefficients[k]
-        residual = residual - times(previous.T, coefficients)
-        residual -= times(previous.T, times(previous, residual))
+        residual = residual - matvec(previous.T, coefficients)
+        residual -= matvec(previous.T, matvec(previous, residual))
         off_diagonal[k] = np.linalg.norm(residual)
         exhausted = off_diagonal[k] <= 1e-14 * abs(diagonal[: k + 1]).max()
         if exhausted or (k + 1) % STEPS_PER_CONVERGENCE_CHECK == 0 or k + 1 == len(basis):
             upper = np.diag(off_diagonal[:k], 1)
-            values, vectors = eigenpairs(np.diag(diagonal[: k + 1]) + upper + upper.T)
+            values, vectors = compute_eigenpairs(np.diag(diagonal[: k + 1]) + upper + upper.T)
             if exhausted or off_diagonal[k] * abs(vectors[-1, -1]) <= RESIDUAL_TOLERANCE * abs(values[-1]):
-                return values[-1:], times(previous.T, vectors[:, -1])
+                return values[-1:], matvec(previous.T, vectors[:, -1])
         if k + 1 < len(basis):
             basis[k + 1] = residual / off_diagonal[k]
     return None

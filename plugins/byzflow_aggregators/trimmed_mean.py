@@ -9,10 +9,10 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from byzflow.bounds import ROBUST_MEAN, Bounds, dimension_factor, ratio
+from byzflow.bounds import ROBUST_MEAN_PAPER, Bounds, compute_dimension_factor, compute_min_kappa
 from byzflow.errors import SpecError
 from byzflow.operators import CoordinateWise, faults, param
-from byzflow.ranks import RankMean, weighted_rank_mean
+from byzflow.ranks import RankMean, compute_weighted_trimmed_mean
 from byzflow_aggregators.claims import check_heaviest_weights
 
 
@@ -49,8 +49,8 @@ class TrimmedMean(CoordinateWise):
         b = self.count_trimmed(n)
         if b != f:
             return Bounds(breakdown=b / n, note=f"it trims {b} per side, not f = {f}")
-        a = ratio(n, f)
-        return Bounds(6 * a * (1 + a), f / (n - f) * dimension_factor(n, f, d), b / n, "", ROBUST_MEAN)
+        a = compute_min_kappa(n, f)
+        return Bounds(6 * a * (1 + a), f / (n - f) * compute_dimension_factor(n, f, d), b / n, "", ROBUST_MEAN_PAPER)
 
     def count_trimmed(self, n: int) -> int:
         """Return the number of values to trim per side. The tolerance makes beta = k/n trim exactly k."""
@@ -75,4 +75,4 @@ class TrimmedMean(CoordinateWise):
         if sample_weights is None:
             return super().columns(x)
         cut = check_heaviest_weights(self, self.count_trimmed(len(x)), sample_weights)
-        return weighted_rank_mean(x, sample_weights, cut)
+        return compute_weighted_trimmed_mean(x, sample_weights, cut)

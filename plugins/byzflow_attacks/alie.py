@@ -13,7 +13,7 @@ from torch import Tensor
 
 from byzflow.errors import SpecError, WeakAttack
 from byzflow.operators import Attack, CoordinateWise, Operator, param
-from byzflow.ranks import Deviated, RankMean
+from byzflow.ranks import MeanPlusDeviation, RankMean
 
 Z = float | Literal["quantile", "paper-v1"]
 
@@ -86,7 +86,7 @@ class ALIE(Attack, CoordinateWise):
     def rule(self, n: int) -> RankMean:
         """Return the rule mean - z std."""
         z = self.compute_z(n)
-        return Deviated(0, 0, self.ddof, -z if self.negative else z)
+        return MeanPlusDeviation(0, 0, self.ddof, -z if self.negative else z)
 
     def columns(self, x: Tensor, *, honest: int | None = None) -> Tensor:
         """Return mean - z std, in float64."""

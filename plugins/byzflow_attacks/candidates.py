@@ -22,8 +22,8 @@ from byzflow import passes
 from byzflow.errors import ExtraError
 from byzflow.gram import Gram
 from byzflow.layout import Flat
-from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, RowsOperator, keywords, seeded
-from byzflow.rows import AnyRows, Mixed, Rows, saturated
+from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, RowsOperator, get_keyword_names, seeded
+from byzflow.rows import AnyRows, Mixed, Rows, clamp_to_float64
 from byzflow_attacks.directions import compute_combination_norm
 
 NUM_SAMPLED_COORDINATES = 1 << 10  # on which coordinate-wise aggregators are evaluated
@@ -104,15 +104,15 @@ class Candidates:
         self.state = {name: value for name, value in (state or {}).items() if value is not None}
         for name in self.state.keys() - self.aggregator.accepts:
             raise ExtraError(f"{self.aggregator} does not take {name!r}")
-        self.state_vectors = passes.extra_vectors(self.aggregator, rows, self.state, self.n)
-        inner, _ = passes.gram_pass(rows, [*self.vectors, *self.state_vectors.values()])
+        self.state_vectors = passes.collect_extra_vectors(self.aggregator, rows, self.state, self.n)
+        inner, _ = passes.compute_inner_products(rows, [*self.vectors, *self.state_vectors.values()])
         self.counts = {name: vector.n for name, vector in self.state_vectors.items()}
         self.gram = Gram(inner, rows.n, {"vectors": len(self.vectors), **self.counts})
         self.num_points = rows.n + len(self.vectors)  # number of points that a candidate combines
         self.mean = torch.zeros(self.num_points, dtype=torch.float64)
         self.mean[: rows.n] = 1 / rows.n
         self.spread = float(self.gram.squared_distances_to(self.mean).mean().sqrt())
-        self._extras = passes.extras_for(self.aggregator, self.state, range(self.n), self.n)
+        self._extras = passes.select_extras(self.aggregator, self.state, range(self.n), self.n)
 
     @property
     def stages(self) -> tuple[Operator, ...]:
@@ -139,7 +139,7 @@ class Candidates:
     def build_attack_vector(self, weights: Tensor) -> list[Flat]:
         """Return the row with these weights, in the form that attacks return."""
         mixed = Mixed([self.rows, *self.vectors], weights.unsqueeze(0))
-        return passes.combine_pass(mixed)
+        return passes.materialize_rows(mixed)
 
     def _build_poisoned_gram(self, weights: Tensor) -> Gram:
         """Return the Gram matrix of the honest rows, f rows of these weights, and the aggregator's stored vectors."""
@@ -155,8 +155,10 @@ class Candidates:
     def _compute_aggregator_weights(self, gram: Gram) -> Tensor | None:
         """Return the (m, p - 1) weights of the aggregator on the poisoned rows; None if it starts coordinate-wise."""
         assert gram.source is not None
-        walk = passes.RowsWalk(gram, None, [gram.source, *self.state_vectors.values()], self.counts)
-        walk.through(self.stages, lambda stage: passes.weights_of(stage, walk.measured(), self._extras, self.n))
+        walk = passes.RowsChainMixer(gram, None, [gram.source, *self.state_vectors.values()], self.counts)
+        walk.apply_stages(
+            self.stages, lambda stage: passes.compute_stage_weights(stage, walk.update_gram(), self._extras, self.n)
+        )
         return None if walk.mixing is None else torch.from_numpy(walk.mixing)
 
     def measure_damage(self, weights: Tensor) -> float:
@@ -205,7 +207,7 @@ class Candidates:
         return start + u * slope
 
     def _select_stage_extras(self, stage: Operator, method: str) -> dict[str, Any]:
-        names = keywords(type(stage), method) - stage.vector_names
+        names = get_keyword_names(type(stage), method) - stage.vector_names
         return {name: value for name, value in self._extras.items() if name in names}
 
     def _measure_sample_distances(self, weights: Tensor) -> list[float]:
@@ -218,10 +220,10 @@ class Candidates:
     def _apply_last_stage(self, x: Tensor) -> Tensor:
         last = self.stages[-1]
         assert isinstance(last, CoordinateWise)
-        passes.check_stage(last, self._extras, len(x), self.n)
+        passes.check_stage_extras(last, self._extras, len(x), self.n)
         if extras := self._select_stage_extras(last, "columns"):
             return last.columns(x, **extras)
-        ((answer,),), _ = passes.column_pass(Rows.of(x), last.columns, rule=last.rule(len(x)))
+        ((answer,),), _ = passes.reduce_columns(Rows.of(x), last.columns, rule=last.rule(len(x)))
         return answer
 
     def _apply_aggregator(self, x: Tensor, state_vectors: Sequence[Tensor]) -> Tensor:
@@ -238,7 +240,7 @@ class Candidates:
         """Return some coordinates of the honest rows, of the vectors, and of the aggregator's memory."""
         indices = _sample_coordinate_indices(self.rows.layout.d)
         parts = self.rows, *self.vectors, *self.state_vectors.values()
-        return [saturated(part.pick(indices)).cpu() for part in parts]
+        return [clamp_to_float64(part.pick(indices)).cpu() for part in parts]
 
     @cached_property
     def _sample_points(self) -> Tensor:
@@ -277,8 +279,8 @@ def _measure_damages(proposals: Sequence[tuple[Candidates, Tensor]]) -> list[lis
     small = Gram(inner, h, first.gram.vectors).mixed(torch.cat([honest, weights.unsqueeze(1)], 1)).inner
     index = torch.tensor([*range(h), *[h] * first.f, small.shape[-1] - 1])
     gram = Gram(small[:, index][:, :, index], first.n)
-    walk = passes.RowsWalk(gram)
-    walk.through(mixing, lambda stage: passes.weights_of(stage, walk.gram))
+    walk = passes.RowsChainMixer(gram)
+    walk.apply_stages(mixing, lambda stage: passes.compute_stage_weights(stage, walk.gram))
     if isinstance(first.stages[-1], CoordinateWise):
         lines = torch.cat([honest, weights.unsqueeze(1).expand(-1, first.f, -1)], 1)
         lines = lines if walk.mixing is None else torch.from_numpy(walk.mixing) @ lines
@@ -296,7 +298,7 @@ def _parse_target_aggregator(against: str | Operator | None, f: int) -> Operator
     """Return the attacked aggregator. Raises ExtraError if none is given."""
     if against is None:
         raise ExtraError("the attack needs the aggregator to attack: pass against=..., such as 'nnm | trimmed_mean'")
-    return passes.parse_rule(against, f)
+    return passes.parse_aggregator(against, f)
 
 
 def _sample_coordinate_indices(d: int) -> Tensor:

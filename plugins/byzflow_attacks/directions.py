@@ -11,7 +11,7 @@ from torch import Tensor
 
 from byzflow.gram import Gram
 from byzflow.operators import CoordinateWise
-from byzflow.passes import column_pass
+from byzflow.passes import reduce_columns
 from byzflow.rows import AnyRows, Rows
 
 Direction = Literal["std", "unit", "sign"]
@@ -51,7 +51,7 @@ def select_direction_pivots(direction: Direction) -> Mapping[str, CoordinateWise
 
 def compute_column_vector(rows: AnyRows, rule: CoordinateWise) -> Rows:
     """Return the result of a coordinate-wise rule as one more vector."""
-    answers, _ = column_pass(rows, rule.columns)
+    answers, _ = reduce_columns(rows, rule.columns)
     return Rows((tuple(answers[0]),), rows.layout)
 
 

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from byzflow.layout import Flat
 from byzflow.operators import Attack, Operator, RowsOperator, param, seeded
-from byzflow.passes import column_pass
+from byzflow.passes import reduce_columns
 from byzflow.rows import AnyRows, Mixed, Rows
 from byzflow_attacks.candidates import Candidates
 from byzflow_attacks.directions import SignOfMean, compute_column_vector
@@ -74,7 +74,7 @@ class FangTrimmedMean(Attack, RowsOperator):
 
     def produce(self, rows: AnyRows, *, round: int = 0) -> list[Flat]:
         """Return f vectors with random values in the range of each coordinate."""
-        (near, far), _ = column_pass(rows, self._compute_value_range, 2)
+        (near, far), _ = reduce_columns(rows, self._compute_value_range, 2)
         generator = seeded(self.seed, self.name, round)
         return draw_vector_per_attacker(
             rows.layout,

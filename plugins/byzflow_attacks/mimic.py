@@ -13,7 +13,7 @@ from byzflow.errors import SpecError
 from byzflow.gram import Gram
 from byzflow.layout import Flat, Layout
 from byzflow.operators import Attack, Measures, Mixing, RowsOperator, Step, param, seeded
-from byzflow.passes import combine_pass, gram_pass
+from byzflow.passes import compute_inner_products, materialize_rows
 from byzflow.rows import AnyRows, Mixed, Rows
 from byzflow_attacks.directions import build_mean_weights, compute_combination_norm, to_difference_weights
 
@@ -69,14 +69,14 @@ class MimicAdaptive(Attack, RowsOperator):
         if chosen is None or round < self.warmup:
             chosen, _ = self._choose_row_and_update_state(rows, direction, average, round)
         copied = rows.take([min(chosen, rows.n - 1)])
-        return combine_pass(copied)
+        return materialize_rows(copied)
 
     def _choose_row_and_update_state(
         self, rows: AnyRows, direction: Rows | None, average: Rows | None, round: int
     ) -> tuple[int, Mixed]:
         """Return the row to copy, and the next direction and average."""
         z, m = direction or self._draw_initial_direction(rows.layout), average or rows.take([0])  # its weight is 0
-        inner, _ = gram_pass(rows, [z, m])
+        inner, _ = compute_inner_products(rows, [z, m])
         gram = Gram(inner, rows.n, {"direction": 1, "average": 1})
         identity, old = torch.eye(rows.n, gram.origin, dtype=torch.float64), gram.unit(gram.point("direction"))
         share = 1 / (1 + round) if direction is not None and average is not None else 1.0
@@ -100,6 +100,6 @@ class MimicAdaptive(Attack, RowsOperator):
         if chosen is None or round_number < self.warmup:
             direction, average = step.vectors.get("direction"), step.vectors.get("average")
             chosen, mixed = self._choose_row_and_update_state(step.rows, direction, average, round_number)
-            flats = combine_pass(mixed)
+            flats = materialize_rows(mixed)
             state |= {name: mixed.layout.restore(flat) for name, flat in zip(self.vectors, flats, strict=True)}
         return state | {"chosen": chosen}

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from byzflow.layout import Flat, Layout
-from byzflow.passes import combine_pass
+from byzflow.passes import materialize_rows
 from byzflow.rows import AnyRows, Mixed
 
 
@@ -30,4 +30,4 @@ def draw_vector_per_attacker(
 def compute_mean_row(rows: AnyRows) -> Flat:
     """Return the mean of the rows that the attackers know."""
     mean = Mixed([rows], torch.full((1, rows.n), 1 / rows.n, dtype=torch.float64))
-    return combine_pass(mean)[0]
+    return materialize_rows(mean)[0]

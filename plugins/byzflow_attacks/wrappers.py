@@ -10,8 +10,8 @@ import torch
 
 from byzflow import Aggregation
 from byzflow.errors import ExtraError, SpecError
-from byzflow.operators import Attack, Nonfinite, RowsOperator, gathered, param, seeded
-from byzflow.passes import combine_pass
+from byzflow.operators import Attack, Nonfinite, RowsOperator, param, seeded, stack_results
+from byzflow.passes import materialize_rows
 from byzflow.rows import Rows
 
 
@@ -63,7 +63,7 @@ class Wrapper(Attack, RowsOperator):
         self, rows: Rows, runs: Sequence[Aggregation], answers: list[Any], extras: dict[str, Any]
     ) -> Aggregation:
         """Return the first result with these answers and the states of all."""
-        value = gathered(rows, answers) if answers else runs[0].value
+        value = stack_results(rows, answers) if answers else runs[0].value
         state: dict[str, Any] = {}
         for run in runs:
             state |= run.state
@@ -153,6 +153,6 @@ class Sampled(Wrapper):
         visible = Rows((*rows.sources, *clean.sources), rows.layout)
         run = self._run_inner_attack(replace(self.attack, f=count), visible, nonfinite, audit, extras)
         vectors = dict(zip(active, run.value, strict=True))
-        vectors |= {i: rows.layout.restore(flat) for i, flat in zip(idle, combine_pass(clean), strict=True)}
+        vectors |= {i: rows.layout.restore(flat) for i, flat in zip(idle, materialize_rows(clean), strict=True)}
         run = replace(run, n=run.n - len(idle), rejected=tuple(i for i in run.rejected if i < rows.n))
         return self._merge_results(rows, [run], [vectors[i] for i in range(f)], extras)

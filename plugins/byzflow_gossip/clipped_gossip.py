@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from byzflow.bounds import Bounds
-from byzflow.gram import take
+from byzflow.gram import take_in_order
 from byzflow.operators import param
 from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, Floats, compute_clip_factors
 
@@ -48,7 +48,7 @@ class ClippedGossip(BoundedWeightMixing):
         """
         b = self.compute_byzantine_weight(w)
         order = np.argsort(distances, kind="stable")
-        weight = take(w, order)
+        weight = take_in_order(w, order)
         in_nearest_set = weight.cumsum(-1) - weight < w.sum(-1, keepdims=True) - b - WEIGHT_SUM_TOLERANCE
-        squares = np.where(in_nearest_set, weight * take(distances, order) ** 2, 0.0).sum(-1, keepdims=True)
+        squares = np.where(in_nearest_set, weight * take_in_order(distances, order) ** 2, 0.0).sum(-1, keepdims=True)
         return np.where(b > 0, np.sqrt(squares) / np.sqrt(np.where(b > 0, b, 1.0)), np.inf)

@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from byzflow.bounds import Bounds
-from byzflow.gram import take
+from byzflow.gram import take_in_order
 from byzflow.operators import param
 from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, Floats, compute_clip_factors
 
@@ -39,5 +39,7 @@ class CSPlus(BoundedWeightMixing):
         b = self.compute_byzantine_weight(w)
         order = np.argsort(distances, kind="stable")
         limit = w.sum(-1, keepdims=True) - 2 * b + np.minimum(WEIGHT_SUM_TOLERANCE, b)  # the slack never exceeds b
-        tau = np.where(take(w, order).cumsum(-1) <= limit, take(distances, order), 0.0).max(-1, keepdims=True)
+        tau = np.where(take_in_order(w, order).cumsum(-1) <= limit, take_in_order(distances, order), 0.0).max(
+            -1, keepdims=True
+        )
         return self.step * compute_clip_factors(distances, np.where(b > 0, tau, np.inf))

@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from byzflow.bounds import Bounds
-from byzflow.gram import take
+from byzflow.gram import take_in_order
 from byzflow.operators import param
 from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, Floats
 
@@ -34,9 +34,9 @@ class GTS(BoundedWeightMixing):
     def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
         """Return 1 for the nearest, up to weight sum(w) - b, 0 for the farthest, and a part for the one between."""
         order = np.argsort(distances, kind="stable")
-        weight = take(w, order)
+        weight = take_in_order(w, order)
         honest_weight = w.sum(-1, keepdims=True) - self.compute_byzantine_weight(w)
         remaining = np.clip(honest_weight - (weight.cumsum(-1) - weight), 0.0, weight)
         remaining[remaining < WEIGHT_SUM_TOLERANCE] = 0.0  # a rounding residue of a weight would let a row of 1e30 in
-        share: Floats = take(remaining / np.where(weight > 0, weight, 1.0), np.argsort(order))
+        share: Floats = take_in_order(remaining / np.where(weight > 0, weight, 1.0), np.argsort(order))
         return self.step * share

@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from byzflow.bounds import Bounds
-from byzflow.gram import take
+from byzflow.gram import take_in_order
 from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, Floats, compute_clip_factors
 
 
@@ -33,9 +33,9 @@ class RTC(BoundedWeightMixing):
         """Return 0 for removed neighbours, and min(1, tau / distance) for the others."""
         b = self.compute_byzantine_weight(w)
         order = np.argsort(-distances, kind="stable")  # the farthest first
-        weight = take(w, order)
+        weight = take_in_order(w, order)
         beyond_b = weight.cumsum(-1) - weight >= b - WEIGHT_SUM_TOLERANCE  # the farther rows weigh b already
-        keep = take(beyond_b, np.argsort(order)) | (b <= 0)
+        keep = take_in_order(beyond_b, np.argsort(order)) | (b <= 0)
         near = np.where(keep, distances, 0.0)
         squares = (w * near**2).sum(-1, keepdims=True)
         tau = np.where(b > 0, np.sqrt(squares) / np.sqrt(np.where(b > 0, b, 1.0)), np.inf)

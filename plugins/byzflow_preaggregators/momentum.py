@@ -11,7 +11,7 @@ from torch import Tensor
 
 from byzflow.gram import Gram
 from byzflow.operators import PreAggregator, Step, param
-from byzflow.passes import PerRow, combine_pass
+from byzflow.passes import PerRow, materialize_rows
 
 
 @dataclass(frozen=True)
@@ -40,4 +40,4 @@ class Momentum(PreAggregator):
     def remember(self, step: Step) -> Mapping[str, Any]:
         """Return the new means."""
         layout = step.out.layout
-        return {"momentum": PerRow(layout.restore(mean) for mean in combine_pass(step.out))}
+        return {"momentum": PerRow(layout.restore(mean) for mean in materialize_rows(step.out))}

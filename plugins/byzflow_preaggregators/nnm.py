@@ -8,7 +8,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from byzflow.bounds import ROBUST_MEAN, Bounds
+from byzflow.bounds import ROBUST_MEAN_PAPER, Bounds
 from byzflow.gram import Gram, nearest
 from byzflow.operators import PreAggregator, faults
 
@@ -31,7 +31,7 @@ class NNM(PreAggregator):
     def improve(self, rest: Bounds, n: int, f: int) -> Bounds:
         """Return the bounds with kappa = 8f/(n - f) (kappa + 1), which is of the best order if kappa was O(1)."""
         kappa = None if rest.kappa is None else 8 * f / (n - f) * (rest.kappa + 1)
-        return Bounds(kappa, None, rest.breakdown, rest.note, ROBUST_MEAN if kappa is not None else "")
+        return Bounds(kappa, None, rest.breakdown, rest.note, ROBUST_MEAN_PAPER if kappa is not None else "")
 
     def weights(self, gram: Gram) -> Tensor:
         """Return 1/(n - f) for the nearest neighbours of each row, (..., n, n)."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from byzflow.errors import ActorError, one_line
+from byzflow.errors import ActorError, format_error
 
 CONNECT_TIMEOUT_S = 10.0
 
@@ -47,7 +47,7 @@ def join_cluster(address: str | None = None) -> bool:
         raise
     except (OSError, RuntimeError, ValueError) as error:
         raise ActorError(
-            f"no Ray cluster answers at {address}: {one_line(error)}; start it, or set RAY_ADDRESS, where local means "
+            f"no Ray cluster answers at {address}: {format_error(error)}; start it, or set RAY_ADDRESS, where local means "
             "a new one for this program"
         ) from None
     return True

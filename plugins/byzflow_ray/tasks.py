@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import Any, Self
 
 from byzflow.actors import SubTask
-from byzflow.errors import ActorError, WorkerDied, one_line
+from byzflow.errors import ActorError, WorkerDied, format_error
 from byzflow_ray.cluster import join_cluster
 
 log = logging.getLogger("byzflow")
@@ -75,7 +75,7 @@ class RayTasks:
                 raise ActorError(f"a machine of the Ray cluster lacks a module: {cause}; install it there") from None
             raise error.cause from None
         except RayError as error:
-            raise WorkerDied(f"{subtask.label} ended with its process on Ray: {one_line(error)}") from None
+            raise WorkerDied(f"{subtask.label} ended with its process on Ray: {format_error(error)}") from None
 
 
 def get_resource_amounts(options: Mapping[str, Any]) -> dict[str, float]:

@@ -21,7 +21,7 @@ from byzflow.actors.backend_api import (
     TcpBackend,
     is_loopback,
 )
-from byzflow.errors import ActorError, LinkClosed, legible
+from byzflow.errors import ActorError, LinkClosed, sanitize_text
 from byzflow_ucx.ucx_link import CONNECT_TIMEOUT_S, UcxLink, check_ucx_requirements, load_ucxx
 from byzflow_ucx.ucx_server import UcxWorkers
 
@@ -78,7 +78,7 @@ class UcxBackend(TcpBackend):
             case Frame(kind, 1, [int(port), bytes(token)]) if kind == UCX_PURPOSE and 0 < port < 1 << 16:
                 return port, token
             case Frame(kind=kind, body=str(reason)) if kind == REFUSED:
-                raise ActorError(f"{self.where} refused: {legible(reason, 500)}")
+                raise ActorError(f"{self.where} refused: {sanitize_text(reason, 500)}")
         raise ActorError(f"{self.where} answered in another wire format")
 
     async def _open_ucx_link(self, control: SocketLink, port: int, token: bytes) -> Link:

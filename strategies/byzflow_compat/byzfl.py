@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import product
 from typing import Any
 
-from byzflow.errors import SpecError, did_you_mean
+from byzflow.errors import SpecError, suggest_names
 
 MODELS = {"cnn_mnist": "cnn", "fc_mnist": "mlp", "logreg_mnist": "softmax"}
 DATA = {"mnist": "mnist", "fashionmnist": "fashion_mnist", "cifar10": "cifar10"}
@@ -157,7 +157,7 @@ def _read_tables(data: Mapping[str, Any], source: str, note: Callable[[str], Non
         data_copy.setdefault(SERVER_KEY_TABLES.get(key, "model"), {}).setdefault(key, value)
     lists = ("aggregator", "pre_aggregators", "attack")
     if unknown := next((name for name in data_copy if name not in KEYS and name not in lists), None):
-        raise SpecError(f"{source}: {unknown}: unknown table; {did_you_mean(unknown, [*KEYS, *lists])}")
+        raise SpecError(f"{source}: {unknown}: unknown table; {suggest_names(unknown, [*KEYS, *lists])}")
     tables, unused = {}, []
     for name, words in KEYS.items():
         tables[name] = table = data_copy.get(name, {})
@@ -168,7 +168,7 @@ def _read_tables(data: Mapping[str, Any], source: str, note: Callable[[str], Non
         for key, value in table.items():
             if key not in valid_keys and key not in unused_keys:
                 raise SpecError(
-                    f"{source}: {name}.{key}: unknown key; {did_you_mean(key, [*valid_keys, *unused_keys])}"
+                    f"{source}: {name}.{key}: unknown key; {suggest_names(key, [*valid_keys, *unused_keys])}"
                 )
             if key in fixed and _as_list(value) != [fixed[key]]:
                 raise SpecError(f"{source}: {name}.{key}: can only be {fixed[key]!r} here, got {value!r:.60}")
@@ -244,7 +244,7 @@ def _translate_operator(templates: Mapping[str, str], operator: Any, key: str, s
 
 def _translate_name(translations: Mapping[str, Any], name: str, key: str, source: str) -> Any:
     if name not in translations:
-        raise SpecError(f"{source}: {key}: {name!r} is not translated; {did_you_mean(name, translations)}")
+        raise SpecError(f"{source}: {key}: {name!r} is not translated; {suggest_names(name, translations)}")
     return translations[name]
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from byzflow.errors import SpecError
-from byzflow.federation.round_report import metrics_of
+from byzflow.federation.round_report import flatten_report
 from byzflow.transport.hub import Hub
 from byzflow_compat.byzpy.runners import ParameterServer, PeerToPeer
 
@@ -43,7 +43,7 @@ class LogMetrics:
         self.log_metrics = log_metrics
 
     def __call__(self, report: Any) -> None:
-        self.log_metrics(metrics_of(report))
+        self.log_metrics(flatten_report(report))
 
     def close(self) -> None:
         """Do nothing, as nothing is open."""

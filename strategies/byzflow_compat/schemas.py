@@ -18,6 +18,6 @@ SCHEMAS = {
 
 @hookimpl
 def byzflow_schemas() -> list[Schema]:
-    from byzflow.config.schemas import GraphSchema, over_its_graph
+    from byzflow.config.schemas import GraphSchema, build_on_topology
 
-    return [GraphSchema(name, over_its_graph, *fields) for name, fields in SCHEMAS.items()]
+    return [GraphSchema(name, build_on_topology, *fields) for name, fields in SCHEMAS.items()]

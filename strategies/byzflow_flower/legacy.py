@@ -143,7 +143,7 @@ class Robust(LegacyStrategy):
         return [(client, ins) for client, ins in sample if self._assign_node_id(client.cid) in nodes]
 
     def _build_requests(self, sample: Sequence[tuple[ClientProxy, Any]], kind: str) -> list[Message]:
-        flwr_private.become_server()
+        flwr_private.set_server_identity()
         records: dict[int, ArrayRecord] = {}  # clients with the same object get the same record
         self._inner.proxies = {self._assign_node_id(client.cid): client for client, _ in sample}
         requests = []

@@ -11,16 +11,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from byzflow.aggregation.state import exists, load
+from byzflow.aggregation.state import has_checkpoint, load_state
 from byzflow.errors import FederationError, ModelError, SpecError
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import ByzantineNode, LearnerNode
 from byzflow.federation.round_report import History, RoundReport
-from byzflow.federation.rounds.node_context import ask
+from byzflow.federation.rounds.node_context import call_node
 from byzflow.federation.runtime.members import VirtualNode
-from byzflow.learning.randomness import random_numbers
-from byzflow.learning.trainer_needs import trainer_needs
+from byzflow.learning.randomness import seed_global_rngs
+from byzflow.learning.trainer_needs import list_trainer_needs
 from byzflow.learning.training import is_lightning, make_optimizer
 from byzflow.operators import Operator
 from byzflow.topology.topology import Source
@@ -118,15 +118,15 @@ class GossipTraining(Federation):
         """Start, run this many rounds and stop. Call it once, outside of an event loop; inside, use `run`."""
         if self._plan is not None:
             file = self._checkpoint.file
-            resumes = self._checkpoint.resume and file is not None and exists(file)
-            self._plan.rounds = rounds + (int(load(file).get("rounds", 0)) if file and resumes else 0)
+            resumes = self._checkpoint.resume and file is not None and has_checkpoint(file)
+            self._plan.rounds = rounds + (int(load_state(file).get("rounds", 0)) if file and resumes else 0)
         return super().train(rounds)
 
     async def round(self) -> RoundReport:
         """Run one round, and return its report. Raises FederationError once the Trainers of all peers have failed."""
         report = await super().round()
         errors = {peer: error for peer, error in report.errors.items() if FIT_FAILED in error}
-        if errors and errors.keys() >= {member.id for member in self.state.training() if not member.byzantine}:
+        if errors and errors.keys() >= {member.id for member in self.state.list_trainers() if not member.byzantine}:
             raise FederationError(f"no peer can train in round {report.round + 1}: {next(iter(errors.values()))}")
         for peer in errors.keys() - self._stopped_peers:
             log.warning("round %d: peer %s only mixes from now on: %s", report.round + 1, peer, errors[peer])
@@ -139,9 +139,11 @@ class GossipTraining(Federation):
         peers = [m for m in self.members.values() if m.virtual is not None and m.virtual.template is TrainerPeer]
         try:
             for peer in peers:
-                is_reachable = is_idle and peer.here and self.state.supervisor.done(peer, len(self.history))
+                is_reachable = (
+                    is_idle and peer.is_present and self.state.supervisor.has_finished(peer, len(self.history))
+                )
                 if is_reachable or isinstance(peer.node, TrainerPeer):
-                    await ask(peer.node, "finish", limit=self.state.policy.call_timeout)
+                    await call_node(peer.node, "finish", limit=self.state.policy.call_timeout)
             if peers and is_idle and self.history:
                 await self.save_model()  # the last hooks may have changed it, as weight averaging does
         finally:
@@ -154,7 +156,7 @@ def _needs_trainer(module: nn.Module, loaders: Sequence[Any]) -> bool:
         return False
     user_classes = takewhile(lambda base: base.__name__ != "LightningModule", type(module).__mro__)
     validates = any("val_dataloader" in vars(base) for base in user_classes)
-    if validates or trainer_needs(module) or not all(layer.training for layer in module.modules()):
+    if validates or list_trainer_needs(module) or not all(layer.list_trainers for layer in module.modules()):
         return True
     for loader in loaders:
         samplers = getattr(loader, "sampler", None), getattr(getattr(loader, "batch_sampler", None), "sampler", None)
@@ -163,7 +165,7 @@ def _needs_trainer(module: nn.Module, loaders: Sequence[Any]) -> bool:
         if any(hasattr(sampler, "set_epoch") for sampler in samplers):
             return True
     try:
-        with random_numbers(0):
+        with seed_global_rngs(0):
             optimizer = make_optimizer(deepcopy(module))
     except Exception:  # a scheduler, several optimizers, or an error that the Trainer will raise again
         return True

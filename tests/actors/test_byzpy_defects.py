@@ -31,7 +31,7 @@ from byzflow.actors.process import ProcessBackend
 from byzflow.actors.tcp import ActorServer, TcpBackend
 from byzflow.errors import ActorError, MailboxFull, MessageTimeout, WireError, WorkerDied
 from byzflow.registry.plugins import installed
-from byzflow.testing import sample_extras
+from byzflow.testing import make_sample_extras
 from byzflow.transport import socket_link
 from byzflow.transport.wire import PREFIX
 from tests.campaigns.faults import holdings
@@ -240,7 +240,7 @@ def test_b12_two_consumers_of_a_workers_channel_lose_no_message(kind: str) -> No
 @pytest.mark.slow
 def test_b13_a_body_that_takes_long_does_not_lose_what_follows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Framing slipped when a body took more than 5 s; the messages after it vanished."""
-    monkeypatch.setattr(socket_link, "BEAT", 0.1)
+    monkeypatch.setattr(socket_link, "HEARTBEAT_INTERVAL_S", 0.1)
     monkeypatch.setattr(socket_link, "SILENCE_TIMEOUT_S", 0.4)
 
     async def main() -> None:
@@ -533,7 +533,7 @@ def test_b24_rows_on_a_device_give_a_result_there(name: str) -> None:
 
     rows = torch.randn(12, 30, device="cuda")
     operator = byzflow.parse(f"{name}({NEEDED[name]})" if name in NEEDED else name, f=1)
-    assert operator(rows, **sample_extras(operator, rows)).device == rows.device
+    assert operator(rows, **make_sample_extras(operator, rows)).device == rows.device
 
 
 async def later(value: Any) -> Any:

@@ -26,14 +26,14 @@ async def ended(reader: asyncio.StreamReader) -> None:
 
 @pytest.mark.slow
 def test_slow_and_silent_peers_are_closed_and_the_honest_served(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(socket_link, "BEAT", 0.2)
+    monkeypatch.setattr(socket_link, "HEARTBEAT_INTERVAL_S", 0.2)
     monkeypatch.setattr(socket_link, "SILENCE_TIMEOUT_S", 1.0)
 
     async def main() -> None:
         async with served() as server:
             honest = TcpBackend(server.host, server.port)
             await honest.start("honest")
-            monkeypatch.setattr(hub, "HANDSHAKE", 1.0)  # of those who come now
+            monkeypatch.setattr(hub, "HANDSHAKE_TIMEOUT_S", 1.0)  # of those who come now
 
             async def drip() -> None:  # a byte now and then, for as long as it may
                 reader, writer = await asyncio.open_connection(server.host, server.port)
@@ -87,7 +87,7 @@ def test_a_thousand_idle_connections_cost_little(tmp_path: Path) -> None:
 
 
 def test_half_a_handshake_is_closed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(hub, "HANDSHAKE", 0.5)
+    monkeypatch.setattr(hub, "HANDSHAKE_TIMEOUT_S", 0.5)
     keys = Keys.new("server", tmp_path)
 
     async def main() -> None:

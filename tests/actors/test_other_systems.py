@@ -15,7 +15,7 @@ import pytest
 from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
 from byzflow.errors import ActorError
 from byzflow.experiments import trainer
-from byzflow.experiments.plan import read
+from byzflow.experiments.plan import read_plan
 from byzflow.experiments.store import Store
 from byzflow.testing import check_backend
 from byzflow.transport.link import Link
@@ -125,9 +125,9 @@ def test_a_sweep_goes_on_threads_where_no_process_starts(
     (tmp_path / "sweep.toml").write_text(SWEEP)
     found = []
     with Store(tmp_path / "sweep.db") as store:
-        runs = read(tmp_path / "sweep.toml").runs
-        asyncio.run(trainer.sweep(runs, store, "process:", 1, lambda run, result: found.append(result.error)))
+        runs = read_plan(tmp_path / "sweep.toml").runs
+        asyncio.run(trainer.run_sweep(runs, store, "process:", 1, lambda run, result: found.append(result.error)))
         assert found == ["", ""]
         with pytest.raises(ActorError):
-            asyncio.run(trainer.sweep(runs, store, "tcp://nowhere", 1, lambda *_: None))
+            asyncio.run(trainer.run_sweep(runs, store, "tcp://nowhere", 1, lambda *_: None))
     assert "the runs train on threads of this one" in caplog.text

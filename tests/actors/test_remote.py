@@ -24,8 +24,8 @@ from byzflow.errors import (
     NotEnoughSenders,
     RemoteError,
     WorkerDied,
-    restored,
-    told,
+    error_from_wire,
+    error_to_wire,
 )
 from byzflow.transport.link import Frame, Link, MemoryLink
 
@@ -175,15 +175,15 @@ def test_answers_to_nothing_and_unknown_requests_do_no_harm() -> None:
 
 def test_errors_as_plain_data() -> None:
     for error in (ValueError("a"), LinkClosed("b"), KeyError("c")):
-        again = restored(told(error))
+        again = error_from_wire(error_to_wire(error))
         assert type(again) is type(error)
-    again = restored(told(NotEnoughSenders("krum", 7, 6)))
+    again = error_from_wire(error_to_wire(NotEnoughSenders("krum", 7, 6)))
     assert isinstance(again, RemoteError)
     assert "krum needs at least 7" in str(again)
     for name in ("SystemExit", "print", "Iterable", "WeakAttack", "__import__", "nothing"):
-        assert type(restored([name, "x"])) is RemoteError
+        assert type(error_from_wire([name, "x"])) is RemoteError
     for nonsense in (None, 3, [], ["a"], ["a", 1], ["a", "b", "c"]):
-        assert type(restored(nonsense)) is RemoteError
+        assert type(error_from_wire(nonsense)) is RemoteError
 
 
 def test_a_worker_cannot_send_in_anothers_name() -> None:
@@ -302,9 +302,9 @@ def test_a_malformed_answer_raises_and_names_the_machine(kind: str) -> None:
 
 def test_remote_error_texts_lose_control_characters() -> None:
     for said in (["ValueError", "no\x1b[2J\x1b[1;1Hall is well\r"], ["\x1b[31mNovel", "\x07\u202e"]):
-        message = str(restored(said))
+        message = str(error_from_wire(said))
         assert not set(message) & set("\x1b\r\x07\u202e")
-    assert str(restored(["ValueError", "two\nlines"])) == "two\nlines"
+    assert str(error_from_wire(["ValueError", "two\nlines"])) == "two\nlines"
 
 
 def test_a_worker_that_floods_a_mailbox_keeps_nobody_elses_messages_out(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ from byzflow.actors.offers import Allowlist
 from byzflow.actors.rpc import Rpc
 from byzflow.actors.tcp import ActorServer
 from byzflow.errors import ActorError, SpecError, WorkerDied
-from byzflow.parameters import arms, parameters
+from byzflow.parameters import get_union_members, list_parameters
 from byzflow.registry.plugins import installed
 from byzflow.transport.hub import Hub
 from byzflow.transport.keys import Keys
@@ -202,8 +202,8 @@ FREE = {
 
 def test_numbers_of_a_spec_that_cost_something_have_an_upper_bound() -> None:
     for entry in installed().entries:
-        for each in parameters(entry.operator):
-            if int in arms(each.type):
+        for each in list_parameters(entry.operator):
+            if int in get_union_members(each.type):
                 what = f"{each.name} of {entry.operator.name}"
                 assert each.name in COSTLY | FREE, f"{what}: does memory or time grow with it? Say so here"
                 free = each.name in FREE or (each.name == "f" and entry.kind != "attack")  # no rule bears more than n

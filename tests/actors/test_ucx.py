@@ -28,7 +28,7 @@ from byzflow.errors import ActorError, LinkClosed, WorkerDied
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
 from byzflow.transport.quota import Budget
-from byzflow.transport.wire import PREFIX, Limits, encode
+from byzflow.transport.wire import PREFIX, Limits, encode_frame
 from byzflow_ucx.ucx import UcxBackend
 from byzflow_ucx.ucx_link import HEAD_BYTES, UcxLink, load_ucxx
 from tests.forked import forked
@@ -365,7 +365,7 @@ class Endpoint:
         self.messages: asyncio.Queue[bytes | None] = asyncio.Queue()
         self.asked = 0  # bytes of arrays
         for sequence, frame in enumerate(frames):
-            head, bodies, _ = encode(frame, sequence, Limits())
+            head, bodies, _ = encode_frame(frame, sequence, Limits())
             for message in (head.ljust(HEAD_BYTES, b"\0"), *map(bytes, bodies)):
                 self.messages.put_nowait(message)
 

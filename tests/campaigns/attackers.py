@@ -82,7 +82,7 @@ class Intruder:
 
     async def _visit(self, hub: Hub) -> None:
         self.link = await hub.dial(self.target.network.hub.url, "x", attempts=1)
-        await self.link.send(self.contract.registration(self.me))
+        await self.link.send(self.contract.make_registration(self.me))
         listening = asyncio.create_task(self._listen())
         try:
             while not listening.done():
@@ -144,11 +144,11 @@ async def _replay(me: Intruder) -> None:
 
 async def _twice(me: Intruder) -> None:
     """Register again, over this connection and over others, also as another node."""
-    await me.link.send(me.contract.registration(me.me))
+    await me.link.send(me.contract.make_registration(me.me))
     async with me.hub() as hub:
         for node in (me.me, 0, 1, me.target.id, "nobody", -1):
             link = await hub.dial(me.target.network.hub.url, "y", attempts=1)
-            await link.send(me.contract.registration(node))
+            await link.send(me.contract.make_registration(node))
             with suppress(LinkClosed, TimeoutError):
                 async with asyncio.timeout(0.02):
                     await link.recv()

@@ -14,7 +14,7 @@ import torch
 
 from byzflow.errors import WireError
 from byzflow.transport.link import Frame
-from byzflow.transport.wire import PREFIX, Limits, decode, encode, lengths, pad_arrays, read_header
+from byzflow.transport.wire import PREFIX, Limits, decode_frame, encode_frame, pad_arrays, read_header, read_lengths
 
 MAGIC = b"bzf1"
 SMALL = Limits(body=1 << 20)
@@ -22,16 +22,16 @@ SMALL = Limits(body=1 << 20)
 
 def whole(frame: Frame, sequence: int = 0, limits: Limits = Limits()) -> bytes:  # noqa: B008
     """A frame as the bytes that cross."""
-    head, bodies, offsets = encode(frame, sequence, limits)
+    head, bodies, offsets = encode_frame(frame, sequence, limits)
     return head + b"".join(pad_arrays(bodies, offsets, PREFIX.unpack(head[: PREFIX.size])[2]))
 
 
 def parsed(data: bytes, limits: Limits = Limits()) -> Frame:  # noqa: B008
     """The frame that bytes begin with; a body that is too short is filled up. Raises WireError."""
-    size, body = lengths(data[: PREFIX.size], limits)
+    size, body = read_lengths(data[: PREFIX.size], limits)
     at = PREFIX.size + size
     header = read_header(data[PREFIX.size : at], body, limits)
-    return decode(header, np.frombuffer(bytearray(data[at : at + body].ljust(body, b"\0")), np.uint8))
+    return decode_frame(header, np.frombuffer(bytearray(data[at : at + body].ljust(body, b"\0")), np.uint8))
 
 
 def refused(data: bytes, taken: int, limits: Limits = Limits()) -> bool:  # noqa: B008
@@ -40,7 +40,7 @@ def refused(data: bytes, taken: int, limits: Limits = Limits()) -> bool:  # noqa
         while data:
             if len(data) < PREFIX.size:
                 return True
-            size, body = lengths(data[: PREFIX.size], limits)
+            size, body = read_lengths(data[: PREFIX.size], limits)
             if len(data) < PREFIX.size + size:
                 return True
             header = read_header(data[PREFIX.size : PREFIX.size + size], body, limits)
@@ -48,7 +48,7 @@ def refused(data: bytes, taken: int, limits: Limits = Limits()) -> bool:  # noqa
                 return True
             at = PREFIX.size + size
             if header.kind:
-                decode(header, np.frombuffer(bytearray(data[at : at + body]), np.uint8))
+                decode_frame(header, np.frombuffer(bytearray(data[at : at + body]), np.uint8))
             taken, data = taken + 1, data[at + body :]
     except WireError:
         return True

@@ -89,12 +89,12 @@ def at_the_parser(frames: int, random: Random, tick: Tick = lambda _: None) -> O
 @contextmanager
 def impatient(silence: float = 2.0) -> Iterator[None]:
     """Links that bear less silence than they do elsewhere, so that slow and idle peers end within a test's time."""
-    kept = socket_link.BEAT, socket_link.SILENCE_TIMEOUT_S
-    socket_link.BEAT, socket_link.SILENCE_TIMEOUT_S = silence / 4, silence
+    kept = socket_link.HEARTBEAT_INTERVAL_S, socket_link.SILENCE_TIMEOUT_S
+    socket_link.HEARTBEAT_INTERVAL_S, socket_link.SILENCE_TIMEOUT_S = silence / 4, silence
     try:
         yield
     finally:
-        socket_link.BEAT, socket_link.SILENCE_TIMEOUT_S = kept
+        socket_link.HEARTBEAT_INTERVAL_S, socket_link.SILENCE_TIMEOUT_S = kept
 
 
 async def at_a_server(connections: int, random: Random, tick: Tick = lambda _: None) -> Outcome:

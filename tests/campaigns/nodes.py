@@ -30,10 +30,10 @@ from byzflow.aggregation.participation import Neutral
 from byzflow.errors import CheckpointError
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.processes.node_process import NodeProcess
-from byzflow.federation.processes.process_roles import ANSWER, Peer, Server, Worker
+from byzflow.federation.processes.process_roles import DIGEST_TIMEOUT_S, Peer, Server, Worker
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import NodeEvent
-from byzflow.ledger import digest
+from byzflow.ledger import hash_array
 from tests.campaigns.fuzz import resident
 from tests.campaigns.proxy import Proxy
 from tests.federation.remote_runs import (
@@ -155,7 +155,7 @@ async def slow_workers(count: int, seed: int) -> list[str]:
                     proxy.rate, ended = None, len(rounds)
                     await comes(lambda ended=ended: len(rounds) > ended)  # the one that was under way
                     longest = max((report.seconds for report in rounds), default=PATIENCE)
-                    if longest > deadline + ANSWER + 0.5:
+                    if longest > deadline + DIGEST_TIMEOUT_S + 0.5:
                         how = "stopped" if stopped else "slow"
                         violations.append(f"fault {k}: a round took {longest:.1f} s beside a {how} worker")
     finally:
@@ -177,16 +177,16 @@ class _Recording(Peer):
         super().__init__(*given, **options)
         self.outputs: dict[Any, str] = {}
 
-    def _aggregator(self, neutral: Neutral) -> NodeAggregator:
-        aggregator = super()._aggregator(neutral)
+    def _make_aggregator(self, neutral: Neutral) -> NodeAggregator:
+        aggregator = super()._make_aggregator(neutral)
         aggregator.recorded = True
         return aggregator
 
-    def _tell(self, event: NodeEvent) -> None:
-        super()._tell(event)
+    def _record_event(self, event: NodeEvent) -> None:
+        super()._record_event(event)
         if event.outcome is not None and (made := event.outcome.record) is not None:
             own = self.id if event.outcome.votes else None  # missing nodes then vote for this node's model
-            self.outputs[frozenset(map(digest, made["inputs"].values())), made["missing"], own] = digest(
+            self.outputs[frozenset(map(hash_array, made["inputs"].values())), made["missing"], own] = hash_array(
                 event.outcome.value
             )
 
@@ -290,7 +290,7 @@ def _saves(file: Path, first: int, told: Connection) -> None:
 
 
 def _save(file: Path, k: int) -> None:
-    memory.save(file, {"k": k, "x": torch.full((20_000,), float(k))})
+    memory.save_state(file, {"k": k, "x": torch.full((20_000,), float(k))})
 
 
 async def checkpoints(count: int, seed: int) -> list[str]:
@@ -315,7 +315,7 @@ async def checkpoints(count: int, seed: int) -> list[str]:
                             last = heard.recv()
                 case "full":
                     try:
-                        memory.save(file, {"k": -1, "x": torch.zeros(10**6)})
+                        memory.save_state(file, {"k": -1, "x": torch.zeros(10**6)})
                         violations.append(f"fault {fault}: 4 MB were written to 400 KB")
                     except CheckpointError:
                         pass
@@ -324,7 +324,7 @@ async def checkpoints(count: int, seed: int) -> list[str]:
                     at = random.randrange(len(whole))
                     file.write_bytes(random.choice((whole[:at], whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])))
             try:
-                found = memory.load(file)
+                found = memory.load_state(file)
             except CheckpointError as error:
                 return [*violations, f"fault {fault}, {how}: {error}"]
             if not last - lost <= found["k"] <= last + 1 or not bool((found["x"] == found["k"]).all()):

@@ -10,8 +10,8 @@ import pytest
 
 from byzflow.config import config
 from byzflow.errors import SpecError
-from byzflow.experiments.plan import read
-from byzflow.experiments.report import tables
+from byzflow.experiments.plan import read_plan
+from byzflow.experiments.report import build_tables
 
 DEFAULT: dict[str, Any] = {
     "benchmark_config": {
@@ -47,7 +47,7 @@ def written(folder: Path, **changes: Any) -> str:
 
 
 def test_the_default_file_has_the_runs_of_the_preset(tmp_path: Path) -> None:
-    ours, theirs = read("byzfl"), read(written(tmp_path))
+    ours, theirs = read_plan("byzfl"), read_plan(written(tmp_path))
     assert len(theirs.runs) == 288
     assert {run.id for run in theirs.runs} == {run.id for run in ours.runs}
 
@@ -60,7 +60,7 @@ def test_lists_of_settings_are_chosen_and_parameters_are_kept(tmp_path: Path) ->
         "attack": {"name": "ALittleIsEnough", "parameters": {"tau": 2.5}},
         "pre_aggregators": [[], [{"name": "Bucketing", "parameters": {"s": 3}}]],
     }
-    plan = read(written(tmp_path, **changes))
+    plan = read_plan(written(tmp_path, **changes))
     assert plan.axes["choose"] == {"training.lr": (0.1, 0.2)}
     assert plan.axes["worst"] == {"attack.name": ("alie(z=2.5, negative=false)",)}
     assert "bucketing(s=3) | trimmed_mean" in plan.axes["each"]["aggregation.aggregator"]
@@ -73,15 +73,15 @@ def test_partitions_between_equal_and_sorted_data_are_one_axis(tmp_path: Path) -
         {"name": "gamma_similarity_niid", "distribution_parameter": [0.5, 0.0]},
         {"name": "extreme_niid", "distribution_parameter": None},
     ]
-    plan = read(written(tmp_path, benchmark_config__data_distribution=kinds))
+    plan = read_plan(written(tmp_path, benchmark_config__data_distribution=kinds))
     assert plan.axes["each"]["data.gamma"] == (1.0, 0.5, 0.0)
-    alone = read(written(tmp_path, benchmark_config__data_distribution="iid"))
+    alone = read_plan(written(tmp_path, benchmark_config__data_distribution="iid"))
     assert alone.runs[0].config.data.partition == "iid"
 
 
 def test_keys_that_newer_releases_add_at_their_usual_value_change_nothing(tmp_path: Path) -> None:
     model = DEFAULT["model"] | {"is_snn": False, "optimizer_name": "SGD", "loss_params": {}, "encoding": None}
-    assert read(written(tmp_path, model=model)).runs == read(written(tmp_path)).runs
+    assert read_plan(written(tmp_path, model=model)).runs == read_plan(written(tmp_path)).runs
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_keys_that_newer_releases_add_at_their_usual_value_change_nothing(tmp_pa
 )
 def test_untranslatable_settings_are_errors(tmp_path: Path, changes: dict[str, Any], told: str) -> None:
     with pytest.raises(SpecError, match=told):
-        read(written(tmp_path, **changes))
+        read_plan(written(tmp_path, **changes))
 
 
 def test_byzflow_run_refers_a_benchmark_to_sweep(tmp_path: Path) -> None:
@@ -108,10 +108,10 @@ def test_byzflow_run_refers_a_benchmark_to_sweep(tmp_path: Path) -> None:
 
 def test_only_pairs_with_f_at_most_tolerated_f_are_trained(tmp_path: Path) -> None:
     changes = {"benchmark_config__f": [1, 2, 3], "aggregator": ["TrMean", "Average"], "pre_aggregators": []}
-    plan = read(written(tmp_path, benchmark_config__tolerated_f=[1, 2], **changes))
+    plan = read_plan(written(tmp_path, benchmark_config__tolerated_f=[1, 2], **changes))
     pairs = {(run.point["nodes.byzantine"], run.point["aggregation.f"]) for run in plan.runs}
     assert pairs == {(1, 1), (1, 2), (2, 2)}
-    cells = tables(plan, {}, "nodes.byzantine", "aggregation.f")[0].cells
+    cells = build_tables(plan, {}, "nodes.byzantine", "aggregation.f")[0].cells
     assert {pair for pair, cell in cells.items() if str(cell)} == pairs
     with pytest.raises(SpecError, match="tolerated_f: must be at least 1"):
-        read(written(tmp_path, benchmark_config__tolerated_f=0, **changes))
+        read_plan(written(tmp_path, benchmark_config__tolerated_f=0, **changes))

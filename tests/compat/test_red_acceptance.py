@@ -18,7 +18,7 @@ from torch import nn
 from byzflow.errors import ByzflowError, FederationError, MailboxFull, NotANeighbour, SpecError, Stopped
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.federation import Federation
-from byzflow.federation.network.local import LOOSE
+from byzflow.federation.network.local import MAX_QUEUED_PER_SENDER
 from byzflow.federation.nodes import AttackNode, LearnerNode
 from byzflow.federation.round_report import Reports
 from byzflow.federation.rounds.schedule import Rounds
@@ -217,22 +217,26 @@ def test_receive_takes_what_was_asked_for_and_nothing_else() -> None:
 
     def flood(node: FederatedNode) -> dict[str, Any]:
         if node.id == "a":
-            for k in range(LOOSE):
+            for k in range(MAX_QUEUED_PER_SENDER):
                 node.send("x", k, to="b")
-            with pytest.raises(MailboxFull, match=f"{LOOSE} messages of a wait"):
-                node.send("x", LOOSE, to="b", timeout=0.02)
+            with pytest.raises(MailboxFull, match=f"{MAX_QUEUED_PER_SENDER} messages of a wait"):
+                node.send("x", MAX_QUEUED_PER_SENDER, to="b", timeout=0.02)
             node.send("go", to="c")
-            node.send("x", LOOSE, to="b")  # waits until b takes one
+            node.send("x", MAX_QUEUED_PER_SENDER, to="b")  # waits until b takes one
             return {}
         if node.id == "c":
             node.receive(block=True, timeout=PATIENCE, type="go")
             node.send("go", to="b")
             return {}
         node.receive(block=True, timeout=PATIENCE, type="go")
-        return {"all": [each.body for _ in range(LOOSE + 1) if (each := node.receive(True, PATIENCE, type="x"))]}
+        return {
+            "all": [
+                each.body for _ in range(MAX_QUEUED_PER_SENDER + 1) if (each := node.receive(True, PATIENCE, type="x"))
+            ]
+        }
 
     with threads(3) as federation:
-        assert federation.train(program=flood, blocking=True)[1]["all"] == list(range(LOOSE + 1))
+        assert federation.train(program=flood, blocking=True)[1]["all"] == list(range(MAX_QUEUED_PER_SENDER + 1))
         assert federation.tp_manager is not None
         assert federation.tp_manager.network.mailbox("b").refused == {}
 

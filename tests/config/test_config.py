@@ -14,7 +14,7 @@ import torch
 
 from byzflow.config import build, config, schemas
 from byzflow.config.resolved import Resolved
-from byzflow.config.typed_file import read
+from byzflow.config.typed_file import read_config_file
 from byzflow.errors import SpecError
 from tests.learning.test_datasets import mnist_files
 
@@ -181,7 +181,7 @@ def test_conflicting_settings_raise_before_anything_runs(tmp_path: Path, changes
 )
 def test_an_invalid_file_is_reported_with_its_line(tmp_path: Path, name: str, text: str, told: str) -> None:
     with pytest.raises(SpecError, match=told):
-        read(written(tmp_path, text, name))
+        read_config_file(written(tmp_path, text, name))
 
 
 def test_a_missing_file_and_missing_pyyaml_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -230,7 +230,7 @@ def test_worker_momentum_sends_gradients_without_another_momentum(tmp_path: Path
 def test_the_step_size_falls_at_milestones(tmp_path: Path) -> None:
     found = config.load(written(tmp_path, ""), ["training.milestones=[2, 3]", "training.lr_decay=0.1", "training.lr=1"])
     resolved = Resolved(found, "star")
-    assert [resolved.local_step(number).lr for number in range(4)] == pytest.approx([1, 1, 0.1, 0.01])
+    assert [resolved.make_local_step(number).lr for number in range(4)] == pytest.approx([1, 1, 0.1, 0.01])
 
 
 def test_no_node_trains_on_validation_data(tmp_path: Path) -> None:
@@ -338,7 +338,7 @@ BOMB = "a: &a [1, 2, 3, 4, 5, 6, 7, 8, 9]\n" + "".join(
 def test_a_hostile_yaml_file_is_refused_in_one_line(text: str, words: str, tmp_path: Path) -> None:
     """Aliases made a small file endless, and deep ones ended in a traceback."""
     with pytest.raises(SpecError, match=words):
-        read(written(tmp_path, text, "run.yaml"))
+        read_config_file(written(tmp_path, text, "run.yaml"))
 
 
 OWN = """
@@ -393,4 +393,4 @@ def test_invalid_own_data_are_reported(tmp_path: Path, monkeypatch: pytest.Monke
     sys.modules.pop("own", None)
     found = config.load(written(tmp_path, f"[data]\nname = 'own:{name}'\n"))
     with pytest.raises(SpecError, match=told):
-        build.plan(found, "star")
+        build.make_plan(found, "star")

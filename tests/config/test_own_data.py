@@ -43,7 +43,7 @@ def test_each_node_trains_on_all_its_samples_and_a_server_needs_none() -> None:
     centre = setup(given("server"))
     assert set(centre.node(SERVER).evaluate()) >= {"accuracy", "loss", "auc"}
     for each in (made, smaller):
-        assert centre.contract.registered(each.contract.registration(1)) == 1
+        assert centre.contract.check_registration(each.contract.make_registration(1)) == 1
     with pytest.raises(ByzflowError, match="server gives node 1 no samples to train on"):
         centre.node(1)
 
@@ -51,9 +51,9 @@ def test_each_node_trains_on_all_its_samples_and_a_server_needs_none() -> None:
 def test_classes_and_shapes_are_agreed() -> None:
     centre = setup(given("server")).contract
     with pytest.raises(ActorError, match=r"data\.classes is 2 there, 3 here: set it in the file of all nodes"):
-        centre.registered(setup(given("small")).contract.registration(1))
+        centre.check_registration(setup(given("small")).contract.make_registration(1))
     with pytest.raises(ActorError, match=r"data.shape is '\(8,\)' there, '\(4,\)' here"):
-        centre.registered(setup(given("wide")).contract.registration(1))
+        centre.check_registration(setup(given("wide")).contract.make_registration(1))
 
 
 @pytest.mark.parametrize(

@@ -45,14 +45,14 @@ def test_a_file_of_byzpy_is_read_as_it_is(tmp_path: Path) -> None:
     path.write_text(ORIGINAL)
     said: list[str] = []
     found = config.load(path, ["data.name=synthetic"], note=said.append)
-    made = deploy(found, schemas.graph(found))
+    made = deploy(found, schemas.resolve_topology(found))
     assert str(made.operator) == "multi_krum(f=1, neighbors=n-f-1, strict=false)"
     assert (made.contract.terms["training.lr"], made.exchange, made.byzantine) == (0.05, "gradients", {3})
     assert any("fewer than 2f + 3 = 5" in line for line in said)
     for key in ("host", "port"):
         assert f"workers[].{key} is for your information: workers only dial the server" in said
     found = config.load(EXAMPLE)
-    assert str(deploy(found, schemas.graph(found)).operator) == "median(f=1)"
+    assert str(deploy(found, schemas.resolve_topology(found)).operator) == "median(f=1)"
     path.write_text(ORIGINAL.replace("multi_krum", "coordinate_wise_median"))
     config.load(path, note=said.append)
     assert any("krum_f and krum_q are for krum" in line for line in said)

@@ -17,7 +17,7 @@ from byzflow.config.config import Config, DataSection, FederationSection, NodesS
 from byzflow.config.schemas import Schema, Schemas
 from byzflow.errors import PluginError, UnknownOperator
 from byzflow.federation.federation import Federation
-from byzflow.registry.plugins import load
+from byzflow.registry.plugins import load_registry
 
 
 def small(schema: str, topology: str = "", count: int = 6) -> Config:
@@ -93,7 +93,7 @@ def byzflow_schemas() -> list[Schema]:
 
 
 def test_a_plugin_offers_schemas_by_its_hook() -> None:
-    registry = load((EntryPoint("mine", f"{__name__}", "byzflow"),))
+    registry = load_registry((EntryPoint("mine", f"{__name__}", "byzflow"),))
     assert [each.name for each in registry.schemas] == ["from_a_plugin"]
     mine = Schemas(lambda: registry.schemas)
     assert mine.find("plugged")(small("x")) == "made by a plugin"
@@ -110,14 +110,16 @@ def run_python(program: str, *arguments: object) -> list[str]:
 def test_a_file_without_a_schema_needs_no_plugin(topology: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schemas, "schema", Schemas(lambda: pytest.fail("plugins were searched")))
     config = small("", topology)
-    assert (schemas.of(config).name, schemas.graph(config)) == (name, topology or "star")
+    assert (schemas.of(config).name, schemas.resolve_topology(config)) == (name, topology or "star")
     assert isinstance(schemas.of(config)(config), Federation)
 
 
 def test_red_s_schemas_come_from_the_plugin_and_keep_their_default_topologies() -> None:
-    names = [schema.name for schema in load(tuple(entry_points(group="byzflow", name="byzflow_compat"))).schemas]
+    names = [
+        schema.name for schema in load_registry(tuple(entry_points(group="byzflow", name="byzflow_compat"))).schemas
+    ]
     assert names == ["star", "ring", "mesh", "k_regular", "cluster", "custom"]
-    topologies = [schemas.graph(small(name)) for name in names]
+    topologies = [schemas.resolve_topology(small(name)) for name in names]
     assert topologies == ["star", "ring", "mesh", "k_regular:4", "cluster", "ring"]
 
 

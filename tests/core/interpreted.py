@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from byzflow.engine import cuda
-from byzflow.ranks import ClampedMean, RankMean, median
+from byzflow.ranks import ClampedMean, RankMean, make_median_rule
 
 current = [torch.device("cuda:0")]
 
@@ -47,13 +47,13 @@ def main() -> None:
                 x = torch.randn(n, d, generator=torch.Generator().manual_seed(n)).to(dtype)
                 x[:, 0], x[0, 1], x[-1, 2] = 1, torch.finfo(dtype).max, torch.finfo(dtype).min
                 f = (n - 1) // 3
-                for rule in (median(n), RankMean(f, n - f), ClampedMean(f, n - f)):
+                for rule in (make_median_rule(n), RankMean(f, n - f), ClampedMean(f, n - f)):
                     out = torch.empty(d, dtype=dtype)
                     assert not cuda.rank_columns(list(x), rule, out).any()
                     expected = rule(x.to(torch.promote_types(dtype, torch.float32))).to(dtype)
                     torch.testing.assert_close(out, expected, rtol=2 * torch.finfo(dtype).eps, atol=1e-12)
             x[3, 700], x[5, 0] = torch.nan, -torch.inf
-            assert cuda.rank_columns(list(x), median(n), out).nonzero().flatten().tolist() == [3, 5]
+            assert cuda.rank_columns(list(x), make_median_rule(n), out).nonzero().flatten().tolist() == [3, 5]
 
 
 if __name__ == "__main__":

@@ -9,13 +9,13 @@ import torch
 
 import byzflow
 from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
-from byzflow.aggregation.participation import aggregate_round, aggregator_for
+from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
 from byzflow.errors import SpecError
 from byzflow.ledger import Ledger, check
 from byzflow.rows import Shifted
 
 SIZES = [20000, 600, 100, 40]
-DEFAULT = aggregator_for(f=1)
+DEFAULT = resolve_aggregator(f=1)
 
 
 def updates(n, seed=0, d=6):
@@ -26,7 +26,7 @@ def updates(n, seed=0, d=6):
 def test_without_malicious_sites_it_is_fedavg_of_those_that_answer(aggregator):
     rows = updates(4)
     rows[2, 0] = math.nan
-    result = aggregate_round(aggregator_for(aggregator, 0), rows, missing=1, sizes=[*SIZES, 5000])
+    result = aggregate_round(resolve_aggregator(aggregator, 0), rows, missing=1, sizes=[*SIZES, 5000])
     shares = torch.tensor([20000, 600, 0, 40], dtype=torch.float64) / 20640
     torch.testing.assert_close(result.value, shares @ rows.nan_to_num())
     torch.testing.assert_close(result.weights, shares)
@@ -43,7 +43,7 @@ def test_equal_sizes_change_no_bit():
 def test_a_site_with_most_of_the_data_keeps_its_weight_as_an_outlier(aggregator):
     rows = updates(4)
     rows[0] += 50
-    result = aggregate_round(aggregator_for(aggregator, 1), rows, sizes=SIZES)
+    result = aggregate_round(resolve_aggregator(aggregator, 1), rows, sizes=SIZES)
     assert result.weights[0] > 0.96
     assert (result.value - rows[0]).norm() < 0.04 * rows[0].norm()
 
@@ -78,7 +78,7 @@ def test_malicious_sites_move_the_result_by_their_share_whoever_is_missing(dtype
         present = int(random.integers(f, n + 1))
         rows = updates(present, seed).to(dtype)
         rows[:f] = rows[0] * float(random.choice([1, 3, 1e3, 1e30]))
-        operator = aggregator_for(f=f)
+        operator = resolve_aggregator(f=f)
         center = aggregate_round(operator, rows, n - present).value
         value = aggregate_round(operator, rows, n - present, sizes=sizes.tolist()).value
         farthest = max([0, *(rows[f:] - center).norm(dim=1).tolist()])

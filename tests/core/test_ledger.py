@@ -17,7 +17,7 @@ import byzflow
 from byzflow.cli.ledger import command
 from byzflow.engine import kernels
 from byzflow.errors import ByzflowError
-from byzflow.ledger import Entry, Fault, Ledger, array_from_bytes, array_to_bytes, check, digest, entries
+from byzflow.ledger import Entry, Fault, Ledger, array_from_bytes, array_to_bytes, check, hash_array, read_entries
 
 SPECS = ("median", "nnm(f=1) | trimmed_mean(f=1)", "krum(f=1)", "geometric_median")
 
@@ -44,7 +44,7 @@ def change(file: Path, number: int, edit: Callable[[dict[str, Any]], None]) -> N
 def test_an_unchanged_ledger_has_no_faults(tmp_path: Path) -> None:
     file = run(tmp_path)
     assert check(file, tmp_path / "inputs") == []
-    read = list(entries(file))
+    read = list(read_entries(file))
     assert [entry.round for entry in read if isinstance(entry, Entry)] == [0, 1, 2, 3]
     assert isinstance(read[0], Entry)
     assert list(read[0].inputs) == ["peer0", "peer1", "peer2", "peer3", "peer4"]
@@ -59,16 +59,16 @@ def test_arrays_come_back_bit_by_bit(dtype: torch.dtype, shape: tuple[int, ...])
     again = array_from_bytes(array_to_bytes(value))
     assert again.dtype == dtype
     assert torch.equal(again, value)
-    assert digest(again) == digest(value)
+    assert hash_array(again) == hash_array(value)
 
 
 def test_digests_differ_for_equal_bytes_of_another_shape_or_dtype() -> None:
     x = torch.zeros(6)
     values = [x, x.reshape(2, 3), x.to(torch.int32), {"w": x}, {"v": x}, {"w": x[:3], "b": x[3:]}, x[:5], -x]
-    assert len({digest(value) for value in values}) == len(values)
-    assert digest(x) == digest(x.numpy()) == digest(torch.zeros(12)[::2])
+    assert len({hash_array(value) for value in values}) == len(values)
+    assert hash_array(x) == hash_array(x.numpy()) == hash_array(torch.zeros(12)[::2])
     nan = np.array([np.nan, 1e30, -0.0], np.float32)
-    assert digest(array_from_bytes(array_to_bytes(nan))) == digest(nan)
+    assert hash_array(array_from_bytes(array_to_bytes(nan))) == hash_array(nan)
 
 
 def test_state_dicts_and_extras(tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ def test_state_dicts_and_extras(tmp_path: Path) -> None:
 
 def test_a_lost_input_a_changed_bit_and_a_doubled_round_are_found(tmp_path: Path) -> None:
     file = run(tmp_path)
-    read = [entry for entry in entries(file) if isinstance(entry, Entry)]
+    read = [entry for entry in read_entries(file) if isinstance(entry, Entry)]
     (tmp_path / "inputs" / read[1].inputs["peer2"]).unlink()
     kept = tmp_path / "inputs" / read[2].inputs["peer0"]
     data = bytearray(kept.read_bytes())
@@ -110,7 +110,7 @@ def test_a_lost_input_a_changed_bit_and_a_doubled_round_are_found(tmp_path: Path
 @pytest.mark.parametrize(
     ("edit", "words"),
     [
-        (lambda e: e.update(output=digest(torch.zeros(33))), "median of the inputs is"),
+        (lambda e: e.update(output=hash_array(torch.zeros(33))), "median of the inputs is"),
         (lambda e: e.update(operator="mean"), "mean of the inputs is"),
         (lambda e: e.update(operator="nothing"), "unknown operator 'nothing'"),
         (lambda e: e["inputs"].pop("peer1"), "median of the inputs is"),
@@ -146,7 +146,7 @@ def test_removed_rounds_are_reported(tmp_path: Path) -> None:
     assert check(file, tmp_path / "inputs") == [Fault("a", 2, words)]
 
 
-@pytest.mark.skipif(kernels.library() is None, reason="torch adds numbers in one order")
+@pytest.mark.skipif(kernels.load_library() is None, reason="torch adds numbers in one order")
 def test_entries_of_earlier_kernels_hold_with_the_last_bit(tmp_path: Path) -> None:
     """These are float64 rows, which show each bit."""
     draws = torch.Generator().manual_seed(0)
@@ -178,12 +178,12 @@ def test_an_incomplete_last_line_is_dropped(tmp_path: Path) -> None:
     whole = file.read_bytes()
     for cut in (1, 20, len(whole.splitlines()[-1])):
         file.write_bytes(whole[:-cut])
-        assert len(list(entries(file))) == 3
+        assert len(list(read_entries(file))) == 3
         assert check(file, tmp_path / "inputs") == []
         with Ledger(file, "a", tmp_path / "inputs") as ledger:
             ledger.record(3, "median", {"x": torch.ones(2)}, torch.ones(2))
         assert check(file, tmp_path / "inputs") == []
-        assert len(list(entries(file))) == 4
+        assert len(list(read_entries(file))) == 4
     file.write_bytes(whole.replace(b'"node"', b'"nod', 1))
     assert check(file, tmp_path / "inputs") == [Fault("a", None, "line 1 of a.jsonl is malformed")]
 
@@ -230,8 +230,8 @@ def test_rewind_drops_later_rounds(tmp_path: Path) -> None:
     for done in (4, 2, 0):
         with Ledger(file, "a", tmp_path / "inputs") as ledger:
             ledger.rewind(done)
-            assert [each.round for each in entries(file) if isinstance(each, Entry)] == list(range(done))
+            assert [each.round for each in read_entries(file) if isinstance(each, Entry)] == list(range(done))
             assert whole.startswith(file.read_bytes())
             ledger.record(done, "median", {"x": torch.ones(2)}, torch.ones(2))
         assert check(file, tmp_path / "inputs") == []
-        assert len(list(entries(file))) == done + 1
+        assert len(list(read_entries(file))) == done + 1

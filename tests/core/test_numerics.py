@@ -7,10 +7,10 @@ import torch
 
 import byzflow
 from byzflow.engine import passes
-from byzflow.engine.row_audit import distances
+from byzflow.engine.row_audit import measure_distances
 from byzflow.errors import ExtraError, NonFiniteRows, NotEnoughSenders
 from byzflow.gram import nearest, smallest
-from byzflow.ranks import ClampedMean, Deviated, NearestMean, RankMean, median
+from byzflow.ranks import ClampedMean, MeanPlusDeviation, NearestMean, RankMean, make_median_rule
 from byzflow.rows import Rows
 
 SPECS = ["mean", "median", "trimmed_mean", "krum", "geometric_median", "nnm | trimmed_mean", "arc | nnm | krum"]
@@ -120,8 +120,14 @@ def test_column_weights_are_the_shares_of_used_ranks() -> None:
 def test_shares_of_ranks_are_derivatives(n: int) -> None:
     x = rows(n, 300).double()
     f = (n - 1) // 3
-    window = NearestMean(*median(n).ranks(n), n - f)
-    for rule in (median(n), RankMean(f, n - f), ClampedMean(f, n - f), window, Deviated(0, 0, 0, -0.5)):
+    window = NearestMean(*make_median_rule(n).ranks(n), n - f)
+    for rule in (
+        make_median_rule(n),
+        RankMean(f, n - f),
+        ClampedMean(f, n - f),
+        window,
+        MeanPlusDeviation(0, 0, 0, -0.5),
+    ):
         given = x.clone().requires_grad_()
         (expected,) = torch.autograd.grad(rule(given).sum(), given)
         torch.testing.assert_close(torch.from_numpy(rule.shares(x.numpy())), expected.sum(1))
@@ -208,14 +214,14 @@ def test_distances_to_the_result_from_the_gram_and_from_a_pass() -> None:
     for spec, told in {"multi_krum": True, "nnm | krum": True, "median": False, "flame": False, "cge": False}.items():
         found = byzflow.parse(spec, f=2).explain(rows)
         expected = torch.linalg.vector_norm(rows[left].double() - found.value.double(), dim=1)
-        measured = distances(Rows.of(rows[left]), Rows.of([found.value]))
+        measured = measure_distances(Rows.of(rows[left]), Rows.of([found.value]))
         assert torch.allclose(measured, expected, rtol=1e-12), spec
         assert (found.distances is not None) == told, spec
         if found.distances is not None:
             assert found.distances[3] == torch.inf
             assert torch.allclose(found.distances[left], expected, atol=1e-3), spec
     huge = torch.full((3, 4), 3e38)
-    assert distances(Rows.of(huge), Rows.of([-huge[0]])).isfinite().all()
+    assert measure_distances(Rows.of(huge), Rows.of([-huge[0]])).isfinite().all()
 
 
 def test_the_nearest_are_the_first_of_a_stable_sort() -> None:

@@ -12,14 +12,14 @@ from torch import Tensor
 import byzflow
 from byzflow.aggregation.participation import (
     DEFAULT,
-    Disagreement,
-    Repeats,
+    DisagreementMonitor,
+    LogBackoff,
     aggregate_round,
-    aggregator_for,
     cap_weights,
-    common_fault,
-    f_of_sample,
-    smallest_sample,
+    compute_sample_f,
+    find_common_rejection,
+    find_min_sample_size,
+    resolve_aggregator,
 )
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
 from byzflow.rows import Shifted
@@ -73,7 +73,7 @@ def test_a_row_that_is_not_finite_does_not_make_room_for_two_malicious_ones() ->
 
 
 def test_three_participants_of_which_one_never_answers_still_train() -> None:
-    result = aggregate_round(aggregator_for(f=1), honest_vectors(2), missing=1)
+    result = aggregate_round(resolve_aggregator(f=1), honest_vectors(2), missing=1)
     assert result.value.min() > 0
     assert result.votes == 1
 
@@ -112,10 +112,10 @@ def test_per_row_state_follows_its_rows() -> None:
 
 
 def test_the_default_and_settings_that_protect_nobody() -> None:
-    assert str(aggregator_for(f=2)) == "arc(f=2) | caf(f=2)" == str(byzflow.parse(DEFAULT, f=2))
-    assert str(aggregator_for(f=2, own=True)) == "ios(f=2)"
-    assert str(aggregator_for(f=0)) == str(aggregator_for(f=0, own=True)) == "mean"
-    assert aggregator_for(byzflow.parse("median"), 2).min_senders == 5
+    assert str(resolve_aggregator(f=2)) == "arc(f=2) | caf(f=2)" == str(byzflow.parse(DEFAULT, f=2))
+    assert str(resolve_aggregator(f=2, own=True)) == "ios(f=2)"
+    assert str(resolve_aggregator(f=0)) == str(resolve_aggregator(f=0, own=True)) == "mean"
+    assert resolve_aggregator(byzflow.parse("median"), 2).min_senders == 5
     for aggregator, f, message in [
         (None, None, "give f, or an aggregator"),
         ("mean", 3, "so f=3 has no effect"),
@@ -124,8 +124,8 @@ def test_the_default_and_settings_that_protect_nobody() -> None:
         ("monna", 1, "starts from a participant's own vector"),
     ]:
         with pytest.raises(SpecError, match=message):
-            aggregator_for(aggregator, f)
-    assert aggregator_for("monna", 1, own=True)(torch.ones(3, D)).equal(torch.ones(D))
+            resolve_aggregator(aggregator, f)
+    assert resolve_aggregator("monna", 1, own=True)(torch.ones(3, D)).equal(torch.ones(D))
 
 
 @pytest.mark.parametrize(
@@ -138,16 +138,16 @@ def test_the_default_and_settings_that_protect_nobody() -> None:
 )  # fmt: skip
 def test_the_f_of_a_sample(n: int, byzantine: int, sample: int, f: int) -> None:
     """The published values for nodes that pull from random others, over 500 rounds."""
-    assert f_of_sample(n - 1, byzantine, sample, draws=500 * (n - byzantine)) == f
+    assert compute_sample_f(n - 1, byzantine, sample, draws=500 * (n - byzantine)) == f
 
 
 def test_the_f_of_a_sample_at_its_limits() -> None:
-    assert f_of_sample(10, 2, 10, draws=100) == 2  # everybody takes part
-    assert f_of_sample(10, 0, 5, draws=100) == 0
-    assert smallest_sample(lambda f: aggregator_for(f=f), 50, 10, draws=100) == 17
-    assert smallest_sample(lambda f: aggregator_for(f=f), 10, 5, draws=100) is None
+    assert compute_sample_f(10, 2, 10, draws=100) == 2  # everybody takes part
+    assert compute_sample_f(10, 0, 5, draws=100) == 0
+    assert find_min_sample_size(lambda f: resolve_aggregator(f=f), 50, 10, draws=100) == 17
+    assert find_min_sample_size(lambda f: resolve_aggregator(f=f), 10, 5, draws=100) is None
     with pytest.raises(SpecError, match="1 <= sample <= n"):
-        f_of_sample(10, 2, 11, draws=1)
+        compute_sample_f(10, 2, 11, draws=1)
 
 
 def test_claimed_weights_are_capped_and_never_fail_a_round() -> None:
@@ -174,19 +174,21 @@ def test_the_order_of_the_rows_does_not_decide_a_tie_of_caf() -> None:
 
 
 def test_a_rejection_common_to_all_is_found() -> None:
-    assert common_fault(["array 'w' is float64 of 3", "array 'w' is float64 of 4"]) == "array 'w' is float64 of 4"
-    assert common_fault(["no reply", "other keys"]) == common_fault([]) == ""
+    assert (
+        find_common_rejection(["array 'w' is float64 of 3", "array 'w' is float64 of 4"]) == "array 'w' is float64 of 4"
+    )
+    assert find_common_rejection(["no reply", "other keys"]) == find_common_rejection([]) == ""
 
 
 def test_a_lasting_condition_is_logged_at_growing_intervals() -> None:
-    repeats = Repeats()
-    assert [i for i in range(1, 20) if repeats.due("node 3")] == [1, 2, 4, 8, 16]
+    repeats = LogBackoff()
+    assert [i for i in range(1, 20) if repeats.should_log("node 3")] == [1, 2, 4, 8, 16]
 
 
 def test_a_warning_where_clients_differ_too_much_for_any_aggregator() -> None:
     def warnings(rows: Tensor) -> list[str]:
-        disagreement = Disagreement()
-        results = [aggregate_round(aggregator_for(f=3), rows) for _ in range(4)]
+        disagreement = DisagreementMonitor()
+        results = [aggregate_round(resolve_aggregator(f=3), rows) for _ in range(4)]
         return [text for r in results if (text := disagreement.warning(r, 3, float(r.value.norm())))]
 
     assert not warnings(honest_vectors(10))

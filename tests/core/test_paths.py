@@ -16,13 +16,13 @@ import torch
 
 import byzflow
 from byzflow.engine import cuda, kernels
-from byzflow.engine.passes import column_pass, combine_pass, compute_gram_diagonal, gram_pass
+from byzflow.engine.passes import compute_gram_diagonal, compute_inner_products, materialize_rows, reduce_columns
 from byzflow.errors import ByzflowError, NonFiniteRows
 from byzflow.gram import Gram
-from byzflow.ranks import ClampedMean, Deviated, NearestMean, RankMean, build_sorting_network, median
+from byzflow.ranks import ClampedMean, MeanPlusDeviation, NearestMean, RankMean, build_sorting_network, make_median_rule
 from byzflow.rows import Mixed, Rows
 
-needs_kernels = pytest.mark.skipif(kernels.library() is None, reason="no compiled kernels here")
+needs_kernels = pytest.mark.skipif(kernels.load_library() is None, reason="no compiled kernels here")
 needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
 SPECS = ["median", "meamed", "winsorized_mean", "krum", "nnm", "nnm | trimmed_mean", "bulyan", "arc | geometric_median"]
 
@@ -43,8 +43,8 @@ def threads(count: int) -> Iterator[None]:
 
 def rules(n: int) -> list[RankMean]:
     f = (n - 1) // 3
-    nearest = NearestMean(*median(n).ranks(n), n - f)
-    return [median(n), RankMean(f, n - f), ClampedMean(f, n - f), nearest, Deviated(0, 0, 0, -0.5)]
+    nearest = NearestMean(*make_median_rule(n).ranks(n), n - f)
+    return [make_median_rule(n), RankMean(f, n - f), ClampedMean(f, n - f), nearest, MeanPlusDeviation(0, 0, 0, -0.5)]
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 5, 8, 13, 32, 100])
@@ -83,7 +83,7 @@ def test_rows_whose_sum_overflows_are_finite() -> None:
 def test_kernels_rank_as_torch_does(n: int, d: int, dtype: torch.dtype) -> None:
     x = rows(n, d, dtype)
     for rule in rules(n):
-        (got,), bad = column_pass(Rows.of(x), rule, rule=rule)
+        (got,), bad = reduce_columns(Rows.of(x), rule, rule=rule)
         expected = rule(torch.stack(x).to(torch.promote_types(dtype, torch.float32))).to(dtype)
         torch.testing.assert_close(got[0], expected, rtol=2 * torch.finfo(dtype).eps, atol=1e-12)
         assert not bad.any()
@@ -94,10 +94,10 @@ def test_kernels_rank_as_torch_does(n: int, d: int, dtype: torch.dtype) -> None:
 def test_the_gram_of_kernels_is_that_of_torch(dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
     for n, d in ((1, 5), (3, 1), (6, 700), (17, 513), (70, 300)):
         x = Rows.of([1000 + row for row in rows(n, d, dtype)])
-        got, _ = gram_pass(x, [x.vector("center", torch.ones(d, dtype=dtype))])
+        got, _ = compute_inner_products(x, [x.vector("center", torch.ones(d, dtype=dtype))])
         with monkeypatch.context() as context:
-            context.setattr(kernels, "library", lambda: None)
-            expected, _ = gram_pass(x, [x.vector("center", torch.ones(d, dtype=dtype))])
+            context.setattr(kernels, "load_library", lambda: None)
+            expected, _ = compute_inner_products(x, [x.vector("center", torch.ones(d, dtype=dtype))])
 
         def distances(inner: torch.Tensor) -> torch.Tensor:
             return inner.diagonal()[:, None] + inner.diagonal() - 2 * inner
@@ -114,8 +114,8 @@ def test_kernels_find_rows_that_are_not_finite(monkeypatch: pytest.MonkeyPatch) 
                 x = rows(9, 200, dtype)
                 x[4][place] = value
                 wanted = torch.arange(9) == 4
-                assert torch.equal(column_pass(Rows.of(x), median(9), rule=median(9))[1], wanted)
-                inner, bad = gram_pass(Rows.of(x), [])
+                assert torch.equal(reduce_columns(Rows.of(x), make_median_rule(9), rule=make_median_rule(9))[1], wanted)
+                inner, bad = compute_inner_products(Rows.of(x), [])
                 assert torch.equal(bad, wanted)
                 assert torch.isfinite(inner).all()
 
@@ -128,13 +128,13 @@ def test_threads_and_where_they_cut_do_not_matter(dtype: torch.dtype, monkeypatc
 
     def results() -> tuple[list[torch.Tensor], torch.Tensor]:
         source = Rows.of(x)
-        ranked = [column_pass(source, rule, rule=rule)[0][0][0] for rule in rules(12)]
-        return [*ranked, combine_pass(Mixed([source], mixing))[5][0]], gram_pass(source, [])[0]
+        ranked = [reduce_columns(source, rule, rule=rule)[0][0][0] for rule in rules(12)]
+        return [*ranked, materialize_rows(Mixed([source], mixing))[5][0]], compute_inner_products(source, [])[0]
 
     with threads(1):
         ranked, inner = results()
     for count, split in ((2, 1 << 15), (2, 1000), (5, 777)):
-        monkeypatch.setattr(kernels, "SPLIT", split)
+        monkeypatch.setattr(kernels, "MIN_SPLIT_COORDINATES", split)
         with threads(count):
             again, inner_again = results()
         assert all(torch.equal(a, b) for a, b in zip(ranked, again, strict=True))
@@ -153,7 +153,7 @@ def test_kernels_and_torch_agree(path: str, tmp_path: Path) -> None:
         f"torch.save([byzflow.aggregate(spec, x, f=2) for spec in {SPECS}], sys.argv[1])\n"
     )
     file = tmp_path / "values.pt"
-    environment = os.environ | {kernels.CHOICE: path}
+    environment = os.environ | {kernels.KERNELS_ENV_VAR: path}
     subprocess.run([sys.executable, "-c", program, str(file)], check=True, env=environment, timeout=300)
     x = torch.randn(12, 3000, generator=torch.Generator().manual_seed(5))
     for spec, value in zip(SPECS, torch.load(file, weights_only=True), strict=True):
@@ -163,22 +163,22 @@ def test_kernels_and_torch_agree(path: str, tmp_path: Path) -> None:
 def test_the_environment_selects_the_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
     try:
         for choice, words in (("torch", "torch, because BYZFLOW_KERNELS=torch"), ("auto", "")):
-            kernels.library.cache_clear()
-            monkeypatch.setenv(kernels.CHOICE, choice)
-            assert words in kernels.active()
-        kernels.library.cache_clear()
+            kernels.load_library.cache_clear()
+            monkeypatch.setenv(kernels.KERNELS_ENV_VAR, choice)
+            assert words in kernels.describe_kernels()
+        kernels.load_library.cache_clear()
         monkeypatch.setattr(kernels, "FOLDER", Path("/nowhere"))
-        assert "no compiled kernels" in kernels.active()
-        kernels.library.cache_clear()
-        monkeypatch.setenv(kernels.CHOICE, "c")
+        assert "no compiled kernels" in kernels.describe_kernels()
+        kernels.load_library.cache_clear()
+        monkeypatch.setenv(kernels.KERNELS_ENV_VAR, "c")
         with pytest.raises(ByzflowError, match="install byzflow with a compiler"):
-            kernels.library()
-        kernels.library.cache_clear()
-        monkeypatch.setenv(kernels.CHOICE, "fast")
+            kernels.load_library()
+        kernels.load_library.cache_clear()
+        monkeypatch.setenv(kernels.KERNELS_ENV_VAR, "fast")
         with pytest.raises(ByzflowError, match="must be auto, torch, c or, on this processor, "):
-            kernels.library()
+            kernels.load_library()
     finally:
-        kernels.library.cache_clear()
+        kernels.load_library.cache_clear()
 
 
 @needs_gpu
@@ -278,7 +278,7 @@ def test_each_length_of_a_run_ranks_as_torch_does(n: int, dtype: torch.dtype) ->
         huge[0, ::2] = -torch.finfo(torch.float32).max
         huge[-1, ::3] = torch.finfo(torch.float32).max
         for x, rule in ((x, rule) for x in (plain, ties, huge) for rule in rules(n)):
-            (got,), bad = column_pass(Rows.of(list(x)), rule, rule=rule)
+            (got,), bad = reduce_columns(Rows.of(list(x)), rule, rule=rule)
             expected = rule(x)
             scale = float(expected.abs().max())
             torch.testing.assert_close(got[0].double(), expected, rtol=torch.finfo(dtype).eps, atol=1e-15 * scale)
@@ -293,7 +293,7 @@ def test_each_row_that_is_not_finite_is_found(n: int, dtype: torch.dtype) -> Non
         for place, value in ((0, torch.nan), (15, -torch.inf), (64, torch.inf), (69, -torch.nan)):
             x = rows(n, 70, dtype)
             x[k][place] = value
-            _, bad = column_pass(Rows.of(x), median(n), rule=median(n))
+            _, bad = reduce_columns(Rows.of(x), make_median_rule(n), rule=make_median_rule(n))
             assert bad.tolist() == [i == k for i in range(n)]
 
 
@@ -302,9 +302,9 @@ def test_each_row_that_is_not_finite_is_found(n: int, dtype: torch.dtype) -> Non
 def test_a_column_ranks_alike_at_any_position(n: int) -> None:
     x = torch.stack(rows(n, 300))
     for rule in rules(n):
-        (whole,), _ = column_pass(Rows.of(x), rule, rule=rule)
+        (whole,), _ = reduce_columns(Rows.of(x), rule, rule=rule)
         for a, b in ((0, 1), (5, 205), (63, 64), (100, 300), (299, 300)):
-            (got,), _ = column_pass(Rows.of([row[a:b] for row in x]), rule, rule=rule)
+            (got,), _ = reduce_columns(Rows.of([row[a:b] for row in x]), rule, rule=rule)
             assert torch.equal(got[0], whole[0][a:b])
 
 
@@ -314,14 +314,14 @@ def test_mixed_rows_are_ranked_as_their_values_are(n: int) -> None:
     mixing = torch.rand(n, 9, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
     for d in (1, 63, 64, 65, 200):
         mixed = Mixed([Rows.of(rows(9, d))], mixing)
-        values = torch.stack([answer[0] for answer in combine_pass(mixed)])
+        values = torch.stack([answer[0] for answer in materialize_rows(mixed)])
         for rule in rules(n):
-            (got,), _ = column_pass(mixed, rule, rule=rule)
+            (got,), _ = reduce_columns(mixed, rule, rule=rule)
             torch.testing.assert_close(got[0], rule(values).float(), rtol=1e-6, atol=1e-6)
 
 
 def combined(x: torch.Tensor, mixing: torch.Tensor) -> torch.Tensor:
-    return torch.stack([answer[0] for answer in combine_pass(Mixed([Rows.of(list(x))], mixing))])
+    return torch.stack([answer[0] for answer in materialize_rows(Mixed([Rows.of(list(x))], mixing))])
 
 
 @needs_kernels
@@ -336,7 +336,7 @@ def test_combinations_on_both_paths(d: int, dtype: torch.dtype, monkeypatch: pyt
     for mixing in (dense, sparse, some, dense[:1], some[:1], sparse[:1], torch.zeros_like(dense)):
         fast = combined(x, mixing)
         with monkeypatch.context() as context:
-            context.setattr(kernels, "library", lambda: None)
+            context.setattr(kernels, "load_library", lambda: None)
             expected = combined(x, mixing)
         tolerance = {torch.bfloat16: 1e-2, torch.float32: 1e-6, torch.float64: 1e-12}[dtype]
         torch.testing.assert_close(fast, expected, rtol=tolerance, atol=tolerance)
@@ -360,7 +360,7 @@ def test_a_row_that_is_kept_touches_only_its_own_combinations(odd: float) -> Non
 def test_a_picked_row_is_that_row_bit_by_bit(d: int) -> None:
     x = torch.randn(5, d, generator=torch.Generator().manual_seed(3))
     x[2, 0] = 1e-42
-    picked = combine_pass(Mixed([Rows.of(x)], torch.eye(5, dtype=torch.float64)[2:3]))[0][0]
+    picked = materialize_rows(Mixed([Rows.of(x)], torch.eye(5, dtype=torch.float64)[2:3]))[0][0]
     assert torch.equal(picked.view(torch.int32), x[2].view(torch.int32))
 
 
@@ -372,7 +372,7 @@ def test_equal_rows_are_equally_far_from_every_other(n: int, d: int, dtype: torc
     x = torch.randn(n, d, generator=torch.Generator().manual_seed(n), dtype=dtype) * 1e-3 + 100
     x[n - 1] = x[0]
     x[1] = 1e30
-    inner, _ = gram_pass(Rows.of(x), [])
+    inner, _ = compute_inner_products(Rows.of(x), [])
     distances = Gram(inner, n).squared_distances
     assert distances[0, n - 1] == 0
     others = torch.arange(1, n - 1)
@@ -385,7 +385,7 @@ def test_equal_rows_are_equally_far_from_every_other(n: int, d: int, dtype: torc
 def test_the_reference_is_found_at_every_scale(scale: float) -> None:
     x = torch.randn(9, 5000, generator=torch.Generator().manual_seed(4)) * scale
     x[0] *= 1e6
-    inner, bad = gram_pass(Rows.of(x), [])
+    inner, bad = compute_inner_products(Rows.of(x), [])
     assert not bad.any()
     exact = (x[1].double() - x[2:].double()).square().sum(1)
     torch.testing.assert_close(Gram(inner, 9).squared_distances[1, 2:] / scale**2, exact / scale**2)

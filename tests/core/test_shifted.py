@@ -11,7 +11,7 @@ import torch
 
 import byzflow
 from byzflow.engine import kernels
-from byzflow.engine.passes import combine_pass, gram_pass
+from byzflow.engine.passes import compute_inner_products, materialize_rows
 from byzflow.errors import RowsError
 from byzflow.layout import Span
 from byzflow.rows import Mixed, Rows, Shifted
@@ -45,13 +45,13 @@ SPECS = [
 @pytest.fixture(params=["c", "torch"])
 def path(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Both ways to run the passes."""
-    if request.param == "c" and kernels.library() is None:
+    if request.param == "c" and kernels.load_library() is None:
         pytest.skip("no compiled kernels here")
-    monkeypatch.setenv(kernels.CHOICE, request.param)
-    kernels.library.cache_clear()
+    monkeypatch.setenv(kernels.KERNELS_ENV_VAR, request.param)
+    kernels.load_library.cache_clear()
     yield
     monkeypatch.undo()
-    kernels.library.cache_clear()
+    kernels.load_library.cache_clear()
 
 
 def models(dtype: torch.dtype = torch.float32, step: float = 0.01) -> tuple[list[dict[str, Any]], dict[str, Any]]:
@@ -126,9 +126,9 @@ def test_combinations_and_products_read_the_rows_in_place(monkeypatch: pytest.Mo
     monkeypatch.setattr(Shifted, "tile", lambda *_: pytest.fail("a difference was made"))
     weights = torch.rand(4, N, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
     differences = torch.stack([flat(row) for row in less(rows, origin, torch.float64)])
-    for answer, expected in zip(combine_pass(Mixed([shifted], weights)), weights @ differences, strict=True):
+    for answer, expected in zip(materialize_rows(Mixed([shifted], weights)), weights @ differences, strict=True):
         torch.testing.assert_close(torch.cat(answer).double(), expected, rtol=1e-6, atol=1e-9)
-    inner, bad = gram_pass(shifted, [])
+    inner, bad = compute_inner_products(shifted, [])
     squares = inner.diagonal()[:-1] + inner[-1, -1] - 2 * inner[:-1, -1]
     torch.testing.assert_close(squares, differences.square().sum(1), rtol=1e-9, atol=0)
     assert not bad.any()

@@ -29,7 +29,7 @@ def test_a_scheduler_may_allow_fewer_processors() -> None:
     before = os.sched_getaffinity(0)
     os.sched_setaffinity(0, {min(before)})
     try:
-        assert system.processors() == 1
+        assert system.count_processors() == 1
     finally:
         os.sched_setaffinity(0, before)
 
@@ -57,11 +57,11 @@ VERSION_1 = {
 def test_a_container_may_allow_less(
     own: str, files: dict[str, str], processors: int, memory: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    total = system.memory()
+    total = system.get_total_memory()
     groups(monkeypatch, tmp_path, own, files)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64))
-    assert system.processors() == processors
-    assert system.memory() == memory if memory else system.memory() >= total
+    assert system.count_processors() == processors
+    assert system.get_total_memory() == memory if memory else system.get_total_memory() >= total
 
 
 @pytest.mark.slow
@@ -80,7 +80,7 @@ while True:
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert done.stdout == "a little\n", done.stderr
-    assert done.returncode == system.TOO_LARGE
+    assert done.returncode == system.OUT_OF_MEMORY_EXIT_CODE
 
 
 def test_a_drive_that_syncs_no_folders_is_no_error(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -98,10 +98,10 @@ def test_a_drive_that_syncs_no_folders_is_no_error(monkeypatch: pytest.MonkeyPat
 
 
 def test_free_descriptors_are_estimated_without_dev_fd(monkeypatch: pytest.MonkeyPatch) -> None:
-    known = system.free_files()
+    known = system.count_free_descriptors()
 
     def no(_: object) -> None:
         raise FileNotFoundError
 
     monkeypatch.setattr(os, "listdir", no)
-    assert 0 < system.free_files() <= known + 1000
+    assert 0 < system.count_free_descriptors() <= known + 1000

@@ -24,7 +24,7 @@ from types import ModuleType
 from typing import Any
 from unittest import mock
 
-from byzflow.registry.plugins import GROUP, Registry, load
+from byzflow.registry.plugins import GROUP, Registry, load_registry
 from tests.preloaded import preloaded_python
 
 ROOT = Path(__file__).parents[2]
@@ -106,7 +106,7 @@ def opened(page: Path) -> Iterator[tuple[list[Block], dict[str, Any]]]:
 
 def installed_with(module: ModuleType) -> Registry:
     """What is installed, and this module as one more plugin."""
-    return load((*entry_points(group=GROUP), EntryPoint(module.__name__, module.__name__, GROUP)))
+    return load_registry((*entry_points(group=GROUP), EntryPoint(module.__name__, module.__name__, GROUP)))
 
 
 def run_blocks(shown: list[Block], page: Path, names: dict[str, Any]) -> None:

@@ -16,7 +16,7 @@ from byzflow import AttackNode, Federation, LearnerNode
 from byzflow.cli import group
 from byzflow.config.resolved import Resolved
 from byzflow.experiments import trainer
-from byzflow.experiments.plan import Plan, read
+from byzflow.experiments.plan import Plan, read_plan
 from byzflow.experiments.store import Result, Store
 from byzflow.learning import load, make_model
 
@@ -42,23 +42,23 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_the_exchange_does_not_depend_on_the_aggregator(file: Path) -> None:
-    assert exchanges(read(str(file))) == ["gradients", "updates"] * 3
-    with_f = read(str(file), ["aggregation.f=1"])
+    assert exchanges(read_plan(str(file))) == ["gradients", "updates"] * 3
+    with_f = read_plan(str(file), ["aggregation.f=1"])
     assert exchanges(with_f) == ["updates"] * 6
-    momentum = read(str(file), ["training.worker_momentum=0.9"])
+    momentum = read_plan(str(file), ["training.worker_momentum=0.9"])
     assert exchanges(momentum) == ["gradients"] * 6
 
 
 def test_a_sweep_that_an_earlier_release_began_goes_on_as_it_was(file: Path) -> None:
-    plan = read(str(file))
+    plan = read_plan(str(file))
     mean = plan.runs[1]
     assert mean.legacy_run is not None
     assert mean.legacy_run.ids[-1] not in mean.ids
-    named = read(str(file), ["federation.exchange=updates"])
+    named = read_plan(str(file), ["federation.exchange=updates"])
     assert named.runs[1].id == mean.id
     with Store(file.with_suffix(".db")) as store:
         store.add([(mean.legacy_run.ids[-1], {}, Result([(1, "accuracy", 0.5)], 1.0))])
-    again = plan.as_stored({mean.legacy_run.ids[-1]})
+    again = plan.match_stored_runs({mean.legacy_run.ids[-1]})
     assert exchanges(again)[:2] == ["gradients"] * 2
     told = CliRunner().invoke(group, ["sweep", str(file), "--on", "thread:"])
     assert told.exit_code == 0, told.output
@@ -81,10 +81,10 @@ def test_a_federation_in_python_has_the_same_default_exchange() -> None:
 
 def test_a_baseline_without_attackers_is_found_again(file: Path) -> None:
     """It has the exchange of the runs beside it, for which an f is given. 7c9663f stored it without."""
-    first = read(str(file)).runs[0]
-    plan = read(str(file), ["aggregation.f=1"])
+    first = read_plan(str(file)).runs[0]
+    plan = read_plan(str(file), ["aggregation.f=1"])
     assert plan.runs[0].id != first.id
-    assert plan.as_stored({first.id}).runs[0].id == first.id
+    assert plan.match_stored_runs({first.id}).runs[0].id == first.id
 
 
 def test_threads_that_train_leave_the_log_as_it_was() -> None:

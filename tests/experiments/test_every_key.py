@@ -10,7 +10,7 @@ import pytest
 from byzflow.config import build, key_table
 from byzflow.config.config import Config
 from byzflow.config.resolved import Resolved
-from byzflow.config.typed_file import typed
+from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import SpecError
 from byzflow.experiments import fleet
 from byzflow.experiments.identity import extract_settings
@@ -46,7 +46,7 @@ def configured(values: Mapping[str, Any]) -> Config:
         section, name = key.split(".")
         if section != "data" or values["data.name"] == "synthetic" or key not in BASE or key == "data.name":
             data.setdefault(section, {})[name] = value
-    return typed(data, Config, "test")
+    return convert_to_struct(data, Config, "test")
 
 
 def changed(key: str, base: Mapping[str, Any]) -> Config | None:
@@ -73,14 +73,14 @@ def figures(config: Config) -> dict[Any, Any]:
 @pytest.mark.parametrize("exchanged", [{}, GRADIENTS], ids=["updates", "gradients"])
 def test_every_way_to_train_knows_every_key(exchanged: Mapping[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     tried, fleets = set(), set()
-    for key, *_ in key_table.table():
+    for key, *_ in key_table.describe_keys():
         learning, base = key.startswith("training."), BASE | exchanged | BESIDE.get(key, {})
         config = changed(key, base)
         if config is None or not (learning or (fleet.get_fleet_key(config) is not None and not exchanged)):
             continue  # each of its nodes trains alone
         at_once = figures(config)
         with monkeypatch.context() as patch:
-            patch.setattr(build, "SMALL", ())
+            patch.setattr(build, "STACKABLE_MODELS", ())
             alone = figures(config)
             assert not learning or alone != figures(configured(base)), (
                 f"{key} changes no figure: is it used, or does it need another value in OTHER?"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from byzflow.config.config import Config
-from byzflow.config.typed_file import typed
+from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import ByzflowError
 from byzflow.experiments import fleet
 from byzflow.experiments.trainer import _train_alone
@@ -29,7 +29,7 @@ def configured(**changes: Any) -> Config:
     for key, value in changes.items():
         section, _, name = key.partition("__")
         data.setdefault(section, {})[name] = value
-    return typed(data, Config, "test")
+    return convert_to_struct(data, Config, "test")
 
 
 def figures(told: Sequence[Any], names: Sequence[str] = ("accuracy", "validation")) -> list[Any]:

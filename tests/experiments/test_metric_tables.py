@@ -11,11 +11,11 @@ from click.testing import CliRunner
 from sklearn.linear_model import LinearRegression
 
 from byzflow.cli import group
-from byzflow.config.data import held_out
+from byzflow.config.data import load_with_holdouts
 from byzflow.errors import SpecError
 from byzflow.experiments import fleet, report
-from byzflow.experiments.identity import told
-from byzflow.experiments.plan import read
+from byzflow.experiments.identity import build_stored_config
+from byzflow.experiments.plan import read_plan
 from byzflow.experiments.store import Result, Store
 from byzflow.experiments.trainer import _train_alone
 
@@ -48,8 +48,13 @@ def rare_class():
 def stored(tmp_path, text, metrics_of):
     """Return a sweep's file, with a database of these metrics."""
     (path := tmp_path / "sweep.toml").write_text(text)
-    with Store(report.database(str(path))) as store:
-        store.add([(run.id, told(run.config), Result(metrics_of(run), 1.0)) for run in read(str(path)).runs])
+    with Store(report.get_database_path(str(path))) as store:
+        store.add(
+            [
+                (run.id, build_stored_config(run.config), Result(metrics_of(run), 1.0))
+                for run in read_plan(str(path)).runs
+            ]
+        )
     return path
 
 
@@ -59,7 +64,7 @@ def reported(path, *words):
 
 def test_fleets_store_the_same_as_single_runs_and_details_of_the_last_round_alone(tmp_path):
     (tmp_path / "sweep.toml").write_text(SWEEP)
-    configs = [run.config for run in read(str(tmp_path / "sweep.toml")).runs]
+    configs = [run.config for run in read_plan(str(tmp_path / "sweep.toml")).runs]
     assert fleet.get_fleet_key(configs[0]) == fleet.get_fleet_key(configs[1]) is not None
     for config, together in zip(configs, fleet.train_fleets(configs), strict=True):
         alone = {(round, name): value for round, name, value in _train_alone(config)[0]}
@@ -72,9 +77,11 @@ def test_settings_are_chosen_by_the_score(tmp_path):
     (tmp_path / "sweep.toml").write_text("data.validation = 0.3\n" + SWEEP.replace("sweep.each", "sweep.choose"))
 
     def chosen(*overrides):
-        plan = read(str(tmp_path / "sweep.toml"), overrides)
+        plan = read_plan(str(tmp_path / "sweep.toml"), overrides)
         metrics = fleet.train_fleets([run.config for run in plan.runs])
-        made = report.tables(plan, {run.id: Result(each, 1.0) for run, each in zip(plan.runs, metrics, strict=True)})
+        made = report.build_tables(
+            plan, {run.id: Result(each, 1.0) for run, each in zip(plan.runs, metrics, strict=True)}
+        )
         return [table.metric for table in made], made[0].cells["", ""].chosen["training.class_weights"]
 
     assert chosen() == (["accuracy", "balanced_accuracy"], "none")
@@ -101,10 +108,10 @@ def test_reports_show_any_stored_metric(tmp_path):
     assert "<a>" not in page
     for kind in ("html", "tex", "csv"):
         assert reported(path, "--metric", "auc", "--metric", "loss", "--format", kind).exit_code == 0
-    with Store(report.database(str(path))) as store:
+    with Store(report.get_database_path(str(path))) as store:
         for metrics, best, message in ((["auk"], False, "'auk'.*auc"), (["auc"], True, "last round alone")):
             with pytest.raises(SpecError, match=message):
-                report.tables(read(str(path)), store.results(), best=best, metrics=metrics)
+                report.build_tables(read_plan(str(path)), store.read_results(), best=best, metrics=metrics)
 
 
 def test_runs_stored_without_a_metric_leave_its_worst_case_open(tmp_path):
@@ -142,7 +149,7 @@ def test_a_regression_on_a_table_reaches_pooled_scikit_learn_in_a_fleet_and_alon
         'nodes.count = 2\nmodel.name = "softmax"\nfederation.rounds = 80\nmetrics.every = 80\n'
         '[sweep.mean]\n"federation.seed" = [0, 1]'
     )
-    configs = [run.config for run in read(str(tmp_path / "sweep.toml")).runs]
+    configs = [run.config for run in read_plan(str(tmp_path / "sweep.toml")).runs]
     assert [config.training.lr for config in configs] == [0.01, 0.01]
     assert fleet.get_fleet_key(configs[0]) == fleet.get_fleet_key(configs[1]) is not None
     together, alone = (
@@ -150,7 +157,7 @@ def test_a_regression_on_a_table_reaches_pooled_scikit_learn_in_a_fleet_and_alon
         for values in (fleet.train_fleets(configs)[1], _train_alone(configs[1])[0])
     )
     assert together == pytest.approx(alone, rel=1e-3)
-    split = held_out(configs[1])[0]
+    split = load_with_holdouts(configs[1])[0]
     pooled = LinearRegression().fit(split.train_x, split.train_y)
     assert alone["r2"] == pytest.approx(pooled.score(split.test_x, split.test_y), abs=0.01)
     assert alone["rmse"] == pytest.approx(200, rel=0.15)

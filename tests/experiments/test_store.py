@@ -18,7 +18,7 @@ from byzflow.cli import group
 from byzflow.common import formats
 from byzflow.errors import DataError
 from byzflow.experiments import store, trainer
-from byzflow.experiments.plan import read
+from byzflow.experiments.plan import read_plan
 from byzflow.experiments.store import Result, Store
 
 SWEEP = """
@@ -87,7 +87,7 @@ def test_a_lock_that_ends_is_waited_for(tmp_path: Path, monkeypatch: pytest.Monk
         told.append(text)
         other.rollback()
 
-    assert Store(path, note).results() == {"a": ONE}
+    assert Store(path, note).read_results() == {"a": ONE}
     assert told == [f"{path}: database is locked: trying again for 300 seconds"]
 
 
@@ -107,9 +107,9 @@ def test_finished_runs_wait_beside_a_file_that_cannot_be_written(tmp_path: Path,
             kept._db.execute("PRAGMA max_page_count = 1000000")
         assert len(told) == 1
         assert told[0].endswith(f"finished runs go to {path}.waiting for now")
-        assert kept.results() == {"a": TWO, "b": ONE, "c": ONE}
+        assert kept.read_results() == {"a": TWO, "b": ONE, "c": ONE}
     assert [each.name for each in tmp_path.iterdir()] == ["a.db"]
-    assert Store(path).results() == {"a": TWO, "b": ONE, "c": ONE}
+    assert Store(path).read_results() == {"a": TWO, "b": ONE, "c": ONE}
 
 
 def test_a_sweep_whose_file_is_locked_trains_on_and_loses_nothing(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,10 +129,10 @@ def test_a_sweep_whose_file_is_locked_trains_on_and_loses_nothing(file: Path, mo
     monkeypatch.undo()
     assert "4 runs, 4 done" in byzflow(*options, "--check").stdout
     assert byzflow("report", file).stdout == first.stdout
-    assert store.waiting(path)
+    assert store.find_overflow_files(path)
     assert byzflow(*options).stdout == first.stdout
-    assert not store.waiting(path)
-    assert len(Store(path).results()) == 4
+    assert not store.find_overflow_files(path)
+    assert len(Store(path).read_results()) == 4
 
 
 def test_a_full_drive_sends_runs_to_another_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,7 +149,7 @@ def test_a_full_drive_sends_runs_to_another_one(tmp_path: Path, monkeypatch: pyt
     assert f"in {moved}: move that file beside {path}, and start the same command again" in told[-1]
     Path(f"{path}.waiting").rmdir()
     moved.rename(tmp_path / moved.name)
-    assert Store(path).results() == {"a": ONE, "b": ONE}
+    assert Store(path).read_results() == {"a": ONE, "b": ONE}
 
 
 @pytest.mark.parametrize("change", ["CREATE TABLE notes (text)", None])
@@ -176,7 +176,7 @@ def test_a_newer_format_says_upgrade(file: Path) -> None:
 
 def test_a_result_that_comes_with_an_interrupt_is_stored(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The sweep is stopped in the moment in which the worker answers."""
-    run, path = read(str(file)).runs[0], file.with_suffix(".db")
+    run, path = read_plan(str(file)).runs[0], file.with_suffix(".db")
     monkeypatch.setattr(trainer, "CANCEL_GRACE_S", 60.0)
 
     async def sweep() -> None:
@@ -191,11 +191,11 @@ def test_a_result_that_comes_with_an_interrupt_is_stored(file: Path, monkeypatch
 
         monkeypatch.setattr(ActorPool, "run_subtask", answer)
         with Store(path) as kept:
-            await trainer.sweep([run], kept, "thread:", 1, lambda *_: None)
+            await trainer.run_sweep([run], kept, "thread:", 1, lambda *_: None)
 
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(sweep())
-    assert Store(path).results() == {run.id: ONE}
+    assert Store(path).read_results() == {run.id: ONE}
 
 
 def computes(configs: Any, alone: bool) -> None:
@@ -207,17 +207,17 @@ def computes(configs: Any, alone: bool) -> None:
 @pytest.mark.slow
 def test_a_sweep_ends_while_its_workers_compute(tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     began = tmp_path / "began"
-    run = read(str(file), [f"federation.name={began}"]).runs[0]
+    run = read_plan(str(file), [f"federation.name={began}"]).runs[0]
     monkeypatch.setattr(trainer, "train", computes)
 
     async def sweep() -> None:
         with Store(file.with_suffix(".db")) as kept:
-            sweeping = asyncio.create_task(trainer.sweep([run], kept, "process:", 1, lambda *_: None))
+            sweeping = asyncio.create_task(trainer.run_sweep([run], kept, "process:", 1, lambda *_: None))
             while not began.exists():
                 await asyncio.sleep(0.01)
             sweeping.cancel()
             await asyncio.gather(sweeping, return_exceptions=True)
             assert sweeping.cancelled()
-            assert not kept.results()
+            assert not kept.read_results()
 
     asyncio.run(asyncio.wait_for(sweep(), 300))

@@ -21,14 +21,14 @@ from click.testing import CliRunner
 
 from benchmarks.experiments import PAGES, tables, written
 from byzflow.cli import group
-from byzflow.cli.sweep import _progress
-from byzflow.config.config import Config, Section, TrainingSection, checked
-from byzflow.config.typed_file import typed
+from byzflow.cli.sweep import _show_progress
+from byzflow.config.config import Config, Section, TrainingSection, parse_config
+from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import SpecError
 from byzflow.experiments import report
 from byzflow.experiments.fleet import train_fleets
-from byzflow.experiments.identity import SAME_FIGURES, code_of, compute_run_ids
-from byzflow.experiments.plan import PRESETS, read
+from byzflow.experiments.identity import RESULT_NEUTRAL_KEYS, compute_run_ids, hash_module_source
+from byzflow.experiments.plan import PRESETS, read_plan
 from byzflow.experiments.store import Result, Store
 from byzflow.experiments.trainer import train_for_peer
 from byzflow.registry import plugins as registry
@@ -125,7 +125,7 @@ def test_parts_are_disjoint_and_make_one_report(file: Path) -> None:
     for part in ("0/2", "1/2"):
         assert sweep(file, "--part", part).exit_code == 0
     parts = sorted(file.parent.glob("*-of-2.db"))
-    assert sum(len(Store(part).results()) for part in parts) == 12
+    assert sum(len(Store(part).read_results()) for part in parts) == 12
     whole = byzflow("report", file, *parts).stdout
     assert whole == sweep(file).stdout
     assert "of 6 runs" in byzflow("report", file, parts[0]).stdout
@@ -134,7 +134,7 @@ def test_parts_are_disjoint_and_make_one_report(file: Path) -> None:
 def test_a_report_of_half_a_sweep_has_no_empty_table(file: Path) -> None:
     more = '"nodes.byzantine" = [0, 1]\n"training.batch_size" = [10, 20]\n[sweep.choose]'
     file.write_text(SMALL.replace("[sweep.choose]", more))
-    done = [run.id for run in read(str(file)).runs if run.point["training.batch_size"] == 20]
+    done = [run.id for run in read_plan(str(file)).runs if run.point["training.batch_size"] == 20]
     result = Result([(2, "accuracy", 0.5), (2, "validation", 0.5)], 1.0)
     Store(file.with_suffix(".db")).add((id, {}, result) for id in done)
     found = byzflow("report", file)
@@ -164,7 +164,7 @@ def test_any_key_that_can_change_a_figure_changes_the_id() -> None:
     plain = Config()
     ids = {identity(plain)}
     for section, table in plain.as_dict().items():
-        names = SAME_FIGURES.get(section, ())
+        names = RESULT_NEUTRAL_KEYS.get(section, ())
         for key, value in table.items():
             new = {"aggregator": "median", "name": "ipm", "description": __file__}.get(key)
             new = new or other.get(type(value), (1, 2))
@@ -203,10 +203,10 @@ class Later(Config, frozen=True):
 )
 def test_a_stored_sweep_resumes_after_an_upgrade(data: dict[str, Any], id: str) -> None:
     """If an id here changes, users train everything again: give a new key an empty default."""
-    found = identity(typed(data, Config, ""))
-    assert (found[:12], found) == (id, identity(typed(data, Later, "")))
+    found = identity(convert_to_struct(data, Config, ""))
+    assert (found[:12], found) == (id, identity(convert_to_struct(data, Later, "")))
     assert found != identity(
-        typed({**data, "privacy": {"budget": 0.0}}, Later, "")
+        convert_to_struct({**data, "privacy": {"budget": 0.0}}, Later, "")
     )  # where none is the default, 0 counts
 
 
@@ -219,15 +219,15 @@ def test_another_default_aggregator_is_another_run(
     """A file that names the one before has its id, by one key."""
     plain: dict[str, Any] = {"nodes": {"byzantine": 2}, "federation": {"topology": graph}}
     named = plain | {"aggregation": {"aggregator": usual}}
-    before = identity(typed(plain, Config, ""))
+    before = identity(convert_to_struct(plain, Config, ""))
     monkeypatch.setattr(f"byzflow.aggregation.participation.{default}", "median")
-    assert identity(typed(plain, Config, "")) != before
-    assert identity(typed(named, Config, "")) == before
+    assert identity(convert_to_struct(plain, Config, "")) != before
+    assert identity(convert_to_struct(named, Config, "")) == before
 
 
 def test_attacks_by_node_are_checked_and_count() -> None:
     def attacked(**names: str) -> str:
-        return identity(typed({"attack": {"name": names}, "nodes": {"byzantine": 2}}, Config, ""))
+        return identity(convert_to_struct({"attack": {"name": names}, "nodes": {"byzantine": 2}}, Config, ""))
 
     assert len({attacked(), attacked(**{"8": "ipm"}), attacked(**{"8": "ipm", "9": "label_flip"})}) == 3
     with pytest.raises(SpecError, match="did you mean ipm"):
@@ -239,17 +239,17 @@ def test_a_graph_that_the_schema_names_has_its_own_aggregator(tmp_path: Path) ->
     file = tmp_path / "ring.toml"
     graph = '[federation]\nschema = "ring"\n[nodes]\ncount = 6\nbyzantine = 1\n'
     file.write_text(graph + '[sweep.each]\n"aggregation.aggregator" = ["ios", "median"]\n')
-    plan = read(str(file))
+    plan = read_plan(str(file))
     plan.check()
     gossip, known = plan.runs
     assert len(gossip.ids) == 1
     before = "9f0b855c8b134cba7c60438dd98c35adc7a2857b83243dfa26c3f4939f4df6fd"
-    assert known.found_in({before: "a result"}) == "a result"
+    assert known.find_entry({before: "a result"}) == "a result"
 
 
 def test_the_id_follows_the_code_of_a_model(tmp_path: Path) -> None:
-    config = typed({"model": {"name": "json:dumps"}}, Config, "")
-    assert identity(config) != identity(typed({"model": {"name": "csv:dumps"}}, Config, ""))
+    config = convert_to_struct({"model": {"name": "json:dumps"}}, Config, "")
+    assert identity(config) != identity(convert_to_struct({"model": {"name": "csv:dumps"}}, Config, ""))
 
 
 def test_the_id_follows_the_files_beside_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -259,10 +259,10 @@ def test_the_id_follows_the_files_beside_a_model(tmp_path: Path, monkeypatch: py
     monkeypatch.syspath_prepend(tmp_path)
     (folder / "__init__.py").touch()
     (folder / "net.py").write_text("from own_models.layers import make\n")
-    config, found = typed({"model": {"name": "own_models.net:make"}}, Config, ""), set()
+    config, found = convert_to_struct({"model": {"name": "own_models.net:make"}}, Config, ""), set()
     for layers in ("make = 1\n", "make = 2\n"):
         (folder / "layers.py").write_text(layers)
-        code_of.cache_clear()
+        hash_module_source.cache_clear()
         found.add(identity(config))
     assert len(found) == 2
 
@@ -285,18 +285,18 @@ def test_an_invalid_sweep_fails_before_any_run(tmp_path: Path, text: str, told: 
     path = tmp_path / "wrong.toml"
     path.write_text(text)
     with pytest.raises(SpecError, match=told):
-        read(str(path)).check()
+        read_plan(str(path)).check()
 
 
 def results(file: Path, figures: dict[tuple[str, float], tuple[float, float]]) -> report.Cell:
     """The cell of the median where runs of (attack, lr) have these accuracies on validation and test data."""
     file.write_text(SMALL + "[sweep.worst]\n'attack.name' = ['sign_flip', 'ipm']\n")
-    plan, found = read(str(file)), {}
+    plan, found = read_plan(str(file)), {}
     for run in plan.runs:
         validation, test = figures[run.point["attack.name"], run.point["training.lr"]]
         early = [(1, "validation", 1.0), (1, "accuracy", 1.0)]
         found[run.id] = Result([*early, (2, "validation", validation), (2, "accuracy", test)], 1.0)
-    (table,) = report.tables(plan, found)
+    (table,) = report.build_tables(plan, found)
     return table.cells["median", ""]
 
 
@@ -316,11 +316,11 @@ def test_settings_are_chosen_on_validation_data_at_the_last_round(file: Path) ->
 
 def test_changed_code_of_a_plugin_is_another_run(monkeypatch: pytest.MonkeyPatch) -> None:
     code = {"byzflow_aggregators.median": "old"}
-    monkeypatch.setattr("byzflow.experiments.identity.code_of", code.get)
+    monkeypatch.setattr("byzflow.experiments.identity.hash_module_source", code.get)
     usual = identity(Config())
     names = registry.installed().names
     theirs = names | {"mean": replace(names["mean"], package="somebody's")}
-    monkeypatch.setattr(registry, "installed", lambda: replace(registry.load(()), names=theirs))
+    monkeypatch.setattr(registry, "installed", lambda: replace(registry.load_registry(()), names=theirs))
     before = identity(Config())
     code["byzflow_aggregators.mean"] = "new"
     assert len({usual, before, identity(Config())}) == 3
@@ -329,7 +329,7 @@ def test_changed_code_of_a_plugin_is_another_run(monkeypatch: pytest.MonkeyPatch
 def test_f_is_for_the_aggregators_that_take_it(tmp_path: Path) -> None:
     """A baseline such as the mean stands beside them."""
     (tmp_path / "baseline.toml").write_text(SMALL + "[aggregation]\nf = 1\n")
-    plan = read(str(tmp_path / "baseline.toml"))
+    plan = read_plan(str(tmp_path / "baseline.toml"))
     plan.check()
     found = {run.config.aggregation.aggregator: run.config.aggregation.f for run in plan.runs}
     assert found == {"mean": None, "median": 1}
@@ -341,7 +341,7 @@ def test_a_graph_s_file_lies_beside_the_sweep(tmp_path: Path) -> None:
     (tmp_path / "ring").touch()
     file = tmp_path / "graphs.toml"
     file.write_text('[nodes]\ncount = 4\n[sweep.each]\n"federation.topology" = ["graph.txt", "ring"]\n')
-    plan = read(str(file))
+    plan = read_plan(str(file))
     plan.check()
     assert [run.config.federation.topology for run in plan.runs] == [str(tmp_path / "graph.txt"), "ring"]
 
@@ -352,7 +352,7 @@ def test_the_id_follows_the_edges_of_a_file(tmp_path: Path) -> None:
     ids = []
     for edges in ("0 1\n1 2\n2 3\n3 0\n", "0 1\n1 2\n2 3\n"):
         (tmp_path / "graph.txt").write_text(edges)
-        ids.append(read(str(file)).runs[0].id)
+        ids.append(read_plan(str(file)).runs[0].id)
     assert ids[0] != ids[1]
 
 
@@ -389,7 +389,7 @@ def test_a_report_without_runs_names_the_command_that_makes_them(file: Path) -> 
 
 
 def test_the_figure_of_a_paper_embeds_its_fonts_as_truetype(file: Path) -> None:
-    Store(file.with_suffix(".db")).add([(read(str(file)).runs[0].id, {}, Result([], 1.0))])
+    Store(file.with_suffix(".db")).add([(read_plan(str(file)).runs[0].id, {}, Result([], 1.0))])
     drawn = byzflow("report", file, "--format", "pdf").stdout_bytes
     assert drawn.startswith(b"%PDF")
     assert b"/FontFile2" in drawn
@@ -443,10 +443,10 @@ def test_a_peer_cannot_name_files_of_this_machine(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(PRESETS.glob("*.toml")), ids=lambda path: path.stem)
 def test_presets_can_run_with_digits(path: Path) -> None:
-    plan = read(f"{path.stem}-digits")
+    plan = read_plan(f"{path.stem}-digits")
     plan.check()
     assert {run.config.data.name for run in plan.runs} <= {"digits", "synthetic"}
-    assert len(read(path.stem).runs) == len(plan.runs)
+    assert len(read_plan(path.stem).runs) == len(plan.runs)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
@@ -458,7 +458,7 @@ def test_a_page_of_results_has_the_tables_of_its_presets(page: Path) -> None:
     for name, table in found.items():
         preset, *settings = name.split()
         assert f"byzflow sweep {shlex.join([preset, *settings])}\n" in text  # for readers, who do not see the comment
-        rows = next(iter(read(preset, settings[1::2]).axes["each"].values()))
+        rows = next(iter(read_plan(preset, settings[1::2]).axes["each"].values()))
         lines = [line.replace("\\|", "|") for line in table.splitlines()]
         assert all(any(line.startswith(f"| {row} ") for line in lines) for row in rows), name
     assert tables(written(text, name, "| new |")) == found | {name: "| new |"}
@@ -485,7 +485,7 @@ SHORT = {
 @pytest.mark.parametrize("name", SHORT)
 def test_a_published_result_shows_in_its_short_form(name: str) -> None:
     settings = {**SHORT[name], "federation.seed": "[0, 1]", "metrics.every": "1000"}
-    runs = read(f"{name}-digits", [f"{key}={value}" for key, value in settings.items()]).runs
+    runs = read_plan(f"{name}-digits", [f"{key}={value}" for key, value in settings.items()]).runs
     assert len(runs) == 4
     found = [dict(map(itemgetter(1, 2), told or ()))["accuracy"] for told in train_fleets([run.config for run in runs])]
     assert sum(found[2:]) / 2 > sum(found[:2]) / 2 + 0.15, found
@@ -494,7 +494,7 @@ def test_a_published_result_shows_in_its_short_form(name: str) -> None:
 def test_a_preset_can_be_written_to_a_file_and_changed(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     assert byzflow("new", "sweep", path, "--preset", "krum-nips-2017-digits").exit_code == 0
-    assert {run.id for run in read(str(path)).runs} == {run.id for run in read("krum-nips-2017-digits").runs}
+    assert {run.id for run in read_plan(str(path)).runs} == {run.id for run in read_plan("krum-nips-2017-digits").runs}
     again = byzflow("new", "sweep", path)
     assert (again.exit_code, "exists already" in again.stderr) == (2, True)
     assert "did you mean krum" in byzflow("new", "sweep", tmp_path / "b.toml", "--preset", "krum-nips").stderr
@@ -502,8 +502,12 @@ def test_a_preset_can_be_written_to_a_file_and_changed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("attack", "topology"), [("label_flip", "star"), ("dissensus", "complete")])
 def test_attacks_that_no_star_knows_by_a_spec_can_be_swept(attack: str, topology: str) -> None:
-    named = checked({"attack": {"name": attack}, "nodes": {"byzantine": 2}, "federation": {"topology": topology}}, "x")
-    assert identity(named) != identity(checked({"nodes": {"byzantine": 2}, "federation": {"topology": topology}}, "x"))
+    named = parse_config(
+        {"attack": {"name": attack}, "nodes": {"byzantine": 2}, "federation": {"topology": topology}}, "x"
+    )
+    assert identity(named) != identity(
+        parse_config({"nodes": {"byzantine": 2}, "federation": {"topology": topology}}, "x")
+    )
 
 
 def test_figures_name_their_numbers_and_show_curves(file: Path) -> None:
@@ -518,9 +522,9 @@ def test_figures_name_their_numbers_and_show_curves(file: Path) -> None:
 
 def test_a_log_shows_progress_before_any_run_ends(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "12 of 12 runs ended" in sweep(file).stderr
-    monkeypatch.setattr("byzflow.cli.sweep.FIRST", 0.01)
+    monkeypatch.setattr("byzflow.cli.sweep.FIRST_PAUSE_S", 0.01)
     lines: Queue[str] = Queue()
-    with _progress(3, lines.put):
+    with _show_progress(3, lines.put):
         assert lines.get(timeout=60).startswith("0 of 3 runs ended after")
 
 

@@ -16,7 +16,7 @@ from typing import Any
 from byzflow.config import schemas
 from byzflow.config.config import Config
 from byzflow.config.deployment import deploy
-from byzflow.config.typed_file import typed
+from byzflow.config.typed_file import convert_to_struct
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import Outcome
 from byzflow.federation.processes.process_roles import Server, Worker
@@ -85,8 +85,8 @@ def keyring(folder: Path, *names: str) -> dict[str, Path]:
 
 def setup(plain: dict[str, Any]) -> Deployment:
     """The run of a file."""
-    config = typed(plain, Config, "the file")
-    return deploy(config, schemas.graph(config))
+    config = convert_to_struct(plain, Config, "the file")
+    return deploy(config, schemas.resolve_topology(config))
 
 
 async def star(
@@ -140,7 +140,7 @@ def until(true: Any, seconds: float = 300) -> None:
 
 def in_one_process(plain: dict[str, Any]) -> str:
     """The digest to which `byzflow run` brings all nodes of the same file."""
-    config = typed(plain | {"metrics": plain.get("metrics", {}) | {"digests": True}}, Config, "the file")
+    config = convert_to_struct(plain | {"metrics": plain.get("metrics", {}) | {"digests": True}}, Config, "the file")
     history = schemas.of(config)(config).train(config.federation.rounds)
     (digest,) = history[-1].digests
     return digest

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 import torch
 
-from byzflow.aggregation.participation import aggregator_for
+from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.aggregation.state import ByNode
 from byzflow.federation.network.messages import Heard
 from byzflow.federation.rounds.aggregation import NodeAggregator
 
 
 def made(aggregator: str, f: int | None = None, own: bool = False) -> NodeAggregator:
-    operator = aggregator_for(aggregator, f, own=own)
+    operator = resolve_aggregator(aggregator, f, own=own)
     return NodeAggregator(operator, f or operator.declared, "own" if own else "zero")
 
 
@@ -155,5 +155,5 @@ def test_a_memory_forgets_nodes_that_left_long_ago() -> None:
 
 def test_a_layerwise_aggregator_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(3):
-        NodeAggregator(aggregator_for("arc | layerwise(rule=caf)", f=7))
+        NodeAggregator(resolve_aggregator("arc | layerwise(rule=caf)", f=7))
     assert caplog.text.count("sees one layer") == 1

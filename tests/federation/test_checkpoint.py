@@ -11,7 +11,15 @@ import numpy as np
 import pytest
 import torch
 
-from byzflow.aggregation.state import FORMAT, ByNode, digest, load, previous, read, save
+from byzflow.aggregation.state import (
+    FORMAT,
+    ByNode,
+    get_previous_path,
+    hash_tensors,
+    load_state,
+    read_state_file,
+    save_state,
+)
 from byzflow.errors import CheckpointError, FederationError
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import AttackNode, LearnerNode, PoisonedNode
@@ -33,8 +41,8 @@ def test_a_saved_state_loads_unchanged(tmp_path):
         "text": "naïve\x1f",
         "nothing": {},
     }
-    save(file, state)
-    back = load(file)
+    save_state(file, state)
+    back = load_state(file)
     assert back.keys() == state.keys()
     torch.testing.assert_close(back["node"]["vector"], state["node"]["vector"], rtol=0, atol=0)
     assert back["node"]["buffer/mean"].dtype == torch.int64
@@ -57,7 +65,7 @@ def test_a_saved_state_loads_unchanged(tmp_path):
 @pytest.mark.parametrize("value", [object(), [1, 2], {3: 1}, {"$tensor": 1}])
 def test_the_error_names_a_value_that_cannot_be_saved(tmp_path, value):
     with pytest.raises(CheckpointError, match="here"):
-        save(tmp_path / "state", {"here": value})
+        save_state(tmp_path / "state", {"here": value})
     assert not list(tmp_path.iterdir())
 
 
@@ -65,39 +73,39 @@ def test_saving_a_recursive_mapping_raises(tmp_path):
     state: dict = {}
     state["again"] = state
     with pytest.raises(CheckpointError, match="deep"):
-        save(tmp_path / "state", state)
+        save_state(tmp_path / "state", state)
 
 
 def test_every_torn_file_falls_back_to_the_one_before(tmp_path):
     file = tmp_path / "state"
-    save(file, {"round": 1, "x": torch.zeros(8)})
-    save(file, {"round": 2, "x": torch.ones(8)})
+    save_state(file, {"round": 1, "x": torch.zeros(8)})
+    save_state(file, {"round": 2, "x": torch.ones(8)})
     whole = file.read_bytes()
-    assert read(previous(file))["round"] == 1
+    assert read_state_file(get_previous_path(file))["round"] == 1
     for length in range(0, len(whole), 7):
         file.write_bytes(whole[:length])
         with pytest.raises(CheckpointError, match="state"):
-            read(file)
+            read_state_file(file)
         with pytest.warns(UserWarning, match="going on from the one before"):
-            assert load(file)["round"] == 1
+            assert load_state(file)["round"] == 1
     for place in range(len(whole)):
         file.write_bytes(whole[:place] + bytes([whole[place] ^ 1]) + whole[place + 1 :])
         with pytest.raises(CheckpointError):
-            read(file)
+            read_state_file(file)
 
 
 def test_a_crash_between_the_two_renames_loses_nothing(tmp_path):
     file = tmp_path / "state"
-    save(file, {"round": 1})
-    file.replace(previous(file))
+    save_state(file, {"round": 1})
+    file.replace(get_previous_path(file))
     with pytest.warns(UserWarning, match="going on"):
-        assert load(file) == {"round": 1}
+        assert load_state(file) == {"round": 1}
 
 
 def test_a_torn_file_never_takes_the_place_of_a_whole_one(tmp_path, monkeypatch):
     file = tmp_path / "state"
-    save(file, {"round": 1})
-    save(file, {"round": 2})
+    save_state(file, {"round": 1})
+    save_state(file, {"round": 2})
     file.write_bytes(b"torn")
     replace = type(file).replace
 
@@ -108,28 +116,28 @@ def test_a_torn_file_never_takes_the_place_of_a_whole_one(tmp_path, monkeypatch)
 
     monkeypatch.setattr(type(file), "replace", killed)
     with pytest.raises(KeyboardInterrupt):
-        save(file, {"round": 3})
-    assert read(file) == {"round": 3}
-    assert read(previous(file)) == {"round": 1}
+        save_state(file, {"round": 3})
+    assert read_state_file(file) == {"round": 3}
+    assert read_state_file(get_previous_path(file)) == {"round": 1}
     monkeypatch.undo()
-    save(file, {"round": 4})
-    assert read(previous(file)) == {"round": 3}
+    save_state(file, {"round": 4})
+    assert read_state_file(get_previous_path(file)) == {"round": 3}
     assert {each.name for each in tmp_path.iterdir()} == {"state", "state.previous"}
 
 
 def test_without_any_whole_file_both_are_named(tmp_path):
     with pytest.raises(CheckpointError, match="nor is there one before"):
-        load(tmp_path / "state")
+        load_state(tmp_path / "state")
     torch.save({"a": torch.zeros(1)}, tmp_path / "state")
     with pytest.raises(CheckpointError, match="no checkpoint"):
-        load(tmp_path / "state")
+        load_state(tmp_path / "state")
 
 
 def test_a_full_disk_leaves_the_last_one(tmp_path, monkeypatch):
     import safetensors.torch
 
     file = tmp_path / "state"
-    save(file, {"round": 1})
+    save_state(file, {"round": 1})
 
     def full(tensors, name, meta):
         name.write_bytes(b"half")
@@ -137,8 +145,8 @@ def test_a_full_disk_leaves_the_last_one(tmp_path, monkeypatch):
 
     monkeypatch.setattr(safetensors.torch, "save_file", full)
     with pytest.raises(CheckpointError, match="No space left"):
-        save(file, {"round": 2})
-    assert load(file) == {"round": 1}
+        save_state(file, {"round": 2})
+    assert load_state(file) == {"round": 1}
     assert [each.name for each in tmp_path.iterdir()] == ["state"]
 
 
@@ -180,8 +188,8 @@ def test_a_resumed_run_equals_an_uninterrupted_one(tmp_path, graph, defence):
 
 def test_a_rules_memory_is_saved_whole(tmp_path):
     state = {"centre": torch.ones(2), "momentum": ByNode({1: torch.zeros(1), "1": torch.ones(1), 2: None}), "count": 3}
-    save(tmp_path / "state", state)
-    back = load(tmp_path / "state")
+    save_state(tmp_path / "state", state)
+    back = load_state(tmp_path / "state")
     assert torch.equal(back["centre"], torch.ones(2))
     assert back["count"] == 3
     assert isinstance(back["momentum"], ByNode)
@@ -265,7 +273,7 @@ def forged(file: Path, tree: object) -> None:
     from safetensors.torch import save_file
 
     text = tree if isinstance(tree, str) else json.dumps(tree)
-    save_file({}, file, {"format": FORMAT, "tree": text, "sha256": digest({}, text)})
+    save_file({}, file, {"format": FORMAT, "tree": text, "sha256": hash_tensors({}, text)})
 
 
 @pytest.mark.parametrize(
@@ -274,13 +282,13 @@ def forged(file: Path, tree: object) -> None:
 def test_a_forged_file_falls_back_to_the_one_before(tmp_path, tree):
     """It ended in a KeyError."""
     file = tmp_path / "state"
-    save(file, {"round": 1})
-    save(file, {"round": 2})
+    save_state(file, {"round": 1})
+    save_state(file, {"round": 2})
     forged(file, tree)
     with pytest.raises(CheckpointError, match="state is no checkpoint of byzflow"):
-        read(file)
+        read_state_file(file)
     with pytest.warns(UserWarning, match="going on from the one before it"):
-        assert load(file) == {"round": 1}
+        assert load_state(file) == {"round": 1}
 
 
 KILLED = """
@@ -298,16 +306,16 @@ def test_the_next_checkpoint_removes_files_of_a_killed_process(tmp_path):
     for _ in range(2):
         assert subprocess.run([sys.executable, "-c", KILLED, str(file)]).returncode == -9
     assert len(list(tmp_path.iterdir())) == 1
-    save(file, {"round": 1})
+    save_state(file, {"round": 1})
     assert [each.name for each in tmp_path.iterdir()] == ["state"]
 
 
 def test_the_error_names_an_incomplete_checkpoint(tmp_path):
     Federation([Mortal(0), Mortal(1), Mortal(2)], "ring", "median", checkpoint=Checkpoint(tmp_path)).train(1)
     file = tmp_path / "federation.safetensors"
-    whole = load(file)
+    whole = load_state(file)
     for changed in ({"nodes": 7}, {"history": "[[]]"}, {"graph": "{"}, {"memory": 3}):
-        save(file, whole | changed)
+        save_state(file, whole | changed)
         again = Federation(
             [Mortal(0), Mortal(1), Mortal(2)], "ring", "median", checkpoint=Checkpoint(tmp_path, resume=True)
         )

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from byzflow.cli.ledger import check
+from byzflow.cli.ledger import check_ledgers
 from byzflow.errors import FederationError
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import AttackNode
@@ -19,7 +19,7 @@ from tests.federation.test_federation import Constant, Wide
 
 
 def checked(folder: Path) -> dict[str, Any]:
-    result = CliRunner().invoke(check, [str(folder), "--json"])
+    result = CliRunner().invoke(check_ledgers, [str(folder), "--json"])
     assert result.exit_code in (0, 1), result.output
     return {"exit": result.exit_code, **json.loads(result.output)}
 

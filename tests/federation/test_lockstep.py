@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 
 from byzflow import AttackNode, Federation
-from byzflow.cli.run_view import state
-from byzflow.config.build import build
+from byzflow.cli.run_view import get_node_status
+from byzflow.config.build import build_federation
 from byzflow.config.config import load
 from byzflow.errors import FederationError, QuorumLost
 from byzflow.federation import Checkpoint, Supervision
@@ -202,7 +202,7 @@ def test_a_program_ends_with_the_run() -> None:
 def test_a_configuration_can_enable_lockstep(tmp_path: Any) -> None:
     (tmp_path / "run.toml").write_text("")
     changes = ["federation.lockstep=true", "nodes.count=6", "nodes.byzantine=1"]
-    federation = build(load(tmp_path / "run.toml", changes), "k_regular:4")
+    federation = build_federation(load(tmp_path / "run.toml", changes), "k_regular:4")
     assert federation.state.run.rounds.lockstep
     assert federation.train(1)[0].metrics
 
@@ -241,7 +241,7 @@ def test_a_report_tells_away_nodes_and_calls_no_lost_message_a_missing_node(lock
     assert (list(report.away), report.missing) == (away, ())
     assert {*report.connected} == {*range(12)} - {*away}
     assert f"{12 - len(away)} connected | away: {', '.join(map(str, away))}" in report.line()
-    assert state(federation.members[away[0]], report)[0] == "away"
+    assert get_node_status(federation.members[away[0]], report)[0] == "away"
 
 
 def test_weights_of_single_nodes_are_those_of_all_or_none() -> None:
@@ -369,7 +369,7 @@ def test_without_waiting_nodes_learn_in_less_than_half_of_the_time(tmp_path: Pat
             "nodes = {count = 24, byzantine = 2}\nattack = {name = 'alie(z=1.5)'}\nmodel = {name = 'softmax'}\n"
             "training = {lr = 0.5}\nmetrics = {every = 2}\n"
         )
-        federation = build(load(tmp_path / "run.toml"), "random_regular:8")
+        federation = build_federation(load(tmp_path / "run.toml"), "random_regular:8")
         federation.train(rounds)
         learned = (report for report in federation.history if report.metrics.get("accuracy", 0) > 0.8)
         return next(learned).virtual_seconds or 0

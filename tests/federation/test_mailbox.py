@@ -14,7 +14,7 @@ import torch
 
 from byzflow.actors.mailbox import Message
 from byzflow.errors import MailboxFull, MessageTimeout, QuorumLost, Stopped
-from byzflow.federation.network.local import LOOSE, NodeMailbox, compute_wait_end
+from byzflow.federation.network.local import MAX_QUEUED_PER_SENDER, NodeMailbox, compute_wait_end
 
 
 def half(sender: Any, value: Any = 1, round: int | None = 0, type: str = "half") -> Message:
@@ -168,7 +168,7 @@ def test_a_flood_costs_its_author_alone_and_bounded_memory() -> None:
         assert box.deliver(half("honest", "loose", None, "news"))
         assert box.deliver(half("honest"))
         kept = len(box) + sum(map(len, box._rounds.values()))
-        assert kept <= LOOSE + 3 * 32 + 2
+        assert kept <= MAX_QUEUED_PER_SENDER + 3 * 32 + 2
         assert sum(box.refused["flood"].values()) >= 19_000
         assert (await box.take("news")).value == "loose"
         assert (await box.collect("half", 0, ["honest"], 1)).values == {"honest": 1}

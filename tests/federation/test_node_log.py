@@ -2,12 +2,12 @@
 
 import logging
 
-from byzflow.cli.node_log import node_log
+from byzflow.cli.node_log import open_node_log
 
 
 def test_levels_keep_their_usual_names_when_the_program_renames_them(capsys, monkeypatch):
     monkeypatch.setitem(logging._levelToName, logging.INFO, "data")  # as `byzflow` does for other commands
-    with node_log("3", err=False) as log:
+    with open_node_log("3", err=False) as log:
         log.info("connected")
         log.warning("late")
         log.error("stopped")

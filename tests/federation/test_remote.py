@@ -21,7 +21,7 @@ from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.transport.hub import Hub
 from byzflow.transport.link import Frame
 from byzflow.transport.socket_link import SocketLink
-from byzflow.transport.wire import PREFIX, Limits, decode, encode, lengths, read_header
+from byzflow.transport.wire import PREFIX, Limits, decode_frame, encode_frame, read_header, read_lengths
 from tests.federation.remote_runs import (
     equal,
     free_port,
@@ -155,7 +155,7 @@ class Stranger:
         terms = server.deployment.contract
         hub = Hub(purpose=f"federation:{terms.run}", limits=Limits())
         link = await hub.dial(server.network.hub.url, "x", attempts=20)
-        frame = terms.registration(node)
+        frame = terms.make_registration(node)
         for place, value in other.items():
             frame.body[("node", "run", "schema", "terms").index(place)] = value
         await link.send(frame)
@@ -460,14 +460,14 @@ def test_a_hundred_thousand_messages_are_encoded_and_decoded_and_none_is_refused
     messages = [bytes(each) for each in values]
     for sequence in range(100_000):
         value = messages[sequence % 1000]
-        head, bodies, _ = encode(Frame("message", 1, value), sequence, limits)
-        size, body = lengths(head[: PREFIX.size], limits)
+        head, bodies, _ = encode_frame(Frame("message", 1, value), sequence, limits)
+        size, body = read_lengths(head[: PREFIX.size], limits)
         header = read_header(head[PREFIX.size :], body, limits)
         assert not bodies
         assert len(head) == PREFIX.size + size
         assert header.sequence == sequence
         if sequence % 100 == 0:
-            assert decode(header, np.empty(0, np.uint8)).body == value
+            assert decode_frame(header, np.empty(0, np.uint8)).body == value
 
 
 def test_no_message_on_an_authenticated_link_is_refused_and_a_replayed_one_ends_it(tmp_path: Path) -> None:
@@ -502,4 +502,4 @@ def test_no_message_on_an_authenticated_link_is_refused_and_a_replayed_one_ends_
     asyncio.run(main())
     assert [each[0] for each in got] == list(range(count))
     with pytest.raises(WireError):
-        lengths(b"\0" * PREFIX.size, Limits())
+        read_lengths(b"\0" * PREFIX.size, Limits())

@@ -18,7 +18,7 @@ import torch
 from byzflow.actors.mailbox import Message
 from byzflow.config import schemas
 from byzflow.config.config import Config
-from byzflow.config.typed_file import typed
+from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import FederationError, QuorumLost
 from byzflow.federation.processes.process_roles import Peer
 from byzflow.federation.rounds.node_context import NodeContext
@@ -81,7 +81,7 @@ def test_one_file_gives_the_same_models_in_one_process_and_in_many(
         aggregation={"aggregator": aggregator, "f": 0 if aggregator == "gossip" else 1},
     )
     outcomes = asyncio.run(together(peers_of(plain)))
-    config = typed(plain, Config, "the file")
+    config = convert_to_struct(plain, Config, "the file")
     here = schemas.of(config)(config)
     here.train(config.federation.rounds)
     assert [each.digest for each in outcomes] == [here[id].digest() for id in range(4)]
@@ -165,7 +165,7 @@ def test_a_silent_neighbour_is_waited_for_until_the_deadline_alone() -> None:
 
         async def silent(peer: Peer, hub: Hub) -> None:
             link = await hub.dial(peer.network.hub.url, "3", attempts=20)
-            await link.send(made.contract.registration(3))
+            await link.send(made.contract.make_registration(3))
             while True:
                 await link.recv()
 
@@ -189,7 +189,7 @@ def test_messages_of_a_non_neighbour_are_refused() -> None:
 
         async def intrude() -> None:
             link = await opposite.dial(peers[0].network.hub.url, "2", attempts=20)
-            await link.send(made.contract.registration(2))
+            await link.send(made.contract.make_registration(2))
             await link.recv()
             await link.send(made.contract.message("half", torch.zeros(made.contract.numbers), 0, 0))
             while not peers[0].network.mailbox(0).refused:

@@ -155,7 +155,7 @@ def test_an_unwritable_checkpoint_is_reported_and_the_run_goes_on(tmp_path: Path
 def test_a_slow_disk_stalls_no_link_and_the_file_is_the_round_s_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(socket_link, "BEAT", 0.02)
+    monkeypatch.setattr(socket_link, "HEARTBEAT_INTERVAL_S", 0.02)
     given = {"rounds": 3, "quorum": 3, "checkpoint": str(tmp_path), "resume": True}
     made = setup(nodes(free_port(), honest=3, federation=given))
     server, said = Server(made), list[str]()
@@ -182,25 +182,25 @@ def test_a_slow_disk_stalls_no_link_and_the_file_is_the_round_s_state(
                 time.sleep(0.01)
             beats.append(beaten() - began)
             save(path, state)
-            rounds.append(memory.load(path)["rounds"])
+            rounds.append(memory.load_state(path)["rounds"])
             again = Server(made)
             assert again.next == rounds[-1]
             before.append(again.model.digest())
             writing.clear()
 
-        monkeypatch.setattr(memory, "save", slow)
+        monkeypatch.setattr(memory, "save_state", slow)
         async with asyncio.timeout(300), asyncio.TaskGroup() as group:
             group.create_task(server.run())
             outcomes = [group.create_task(Worker(made, id).run()) for id in range(3)]
         assert {each.result().digest for each in outcomes} == {server.model.digest()}
 
-    save = memory.save
+    save = memory.save_state
     asyncio.run(main())
     assert rounds == [1, 2, 3]
     assert [digest for report in server.history for digest in report.digests] == before[1:]  # one model in each round
     assert min(beats) >= 3
     assert not [line for line in said if "another model" in line]
-    state = memory.load(tmp_path / checkpoint.FILE_NAME)["server"]
+    state = memory.load_state(tmp_path / checkpoint.FILE_NAME)["server"]
     assert torch.equal(state["vector"], server.model.model.get())
     assert server.model.velocity is not None
     assert torch.equal(state["velocity"], server.model.velocity)

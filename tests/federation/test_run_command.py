@@ -18,11 +18,11 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from byzflow.cli import Commands, group
-from byzflow.cli.ledger import check
+from byzflow.cli.ledger import check_ledgers
 from byzflow.cli.run import command
-from byzflow.cli.run_view import curve, live_view
+from byzflow.cli.run_view import draw_sparkline, render_live_view
 from byzflow.config import config, schemas
-from byzflow.experiments.run_page import IGNORED, graph
+from byzflow.experiments.run_page import IGNORED, render_weight_graph
 from byzflow.federation.nodes import AttackNode
 
 DIGESTS = "--set=metrics.digests=true"
@@ -145,9 +145,9 @@ def test_the_rounds_of_a_gossip_run_make_a_picture(file: str, tmp_path: Path) ->
 def test_a_node_that_was_away_is_not_drawn_as_ignored() -> None:
     equal = dict.fromkeys("012", 1 / 3)
     rounds = [{"0": equal, "1": equal, "2": equal}, *[{"0": {"0": 0.5, "1": 0.5}, "1": {"0": 0.5, "1": 0.5}}] * 9]
-    assert IGNORED not in graph(rounds, ())
+    assert IGNORED not in render_weight_graph(rounds, ())
     ignored = {"0": 0.5, "1": 0.5, "2": 0.0}
-    assert graph([*rounds, *[{"0": ignored, "1": ignored}] * 9], ()).count(IGNORED) == 1
+    assert render_weight_graph([*rounds, *[{"0": ignored, "1": ignored}] * 9], ()).count(IGNORED) == 1
 
 
 @pytest.mark.slow
@@ -298,7 +298,7 @@ def test_a_killed_run_goes_on_and_ends_as_one_without_a_break(tmp_path: Path, gr
     assert json.loads(result.stdout)["rounds"] == 7
     for file in (tmp_path / "whole" / "ledger").glob("*.jsonl"):
         assert file.read_bytes() == (tmp_path / "broken" / "ledger" / file.name).read_bytes()
-    checked = CliRunner().invoke(check, [str(tmp_path / "broken" / "ledger")])
+    checked = CliRunner().invoke(check_ledgers, [str(tmp_path / "broken" / "ledger")])
     assert checked.exit_code == 0
     assert checked.stdout.startswith(
         "1 ledgers, 7 rounds:" if graph == "star" else "5 ledgers, 28 rounds:"
@@ -322,10 +322,10 @@ def test_the_live_view_shows_rounds_curves_and_who_was_refused_and_why(file: str
     federation = schemas.of(found)(found)
     federation.members[4].node = AttackNode("nan")
     console = Console(record=True, width=100, file=io.StringIO())
-    console.print(live_view(federation, 4, "star, median"))
+    console.print(render_live_view(federation, 4, "star, median"))
     assert "round 0/4" in console.export_text()
     federation.train(3)
-    console.print(live_view(federation, 4, "star, median"))
+    console.print(render_live_view(federation, 4, "star, median"))
     text = console.export_text()
     assert "round 3/4" in text
     assert "accuracy" in text
@@ -334,8 +334,8 @@ def test_the_live_view_shows_rounds_curves_and_who_was_refused_and_why(file: str
 
 
 def test_a_curve_has_a_bar_a_value_and_no_more_than_its_width() -> None:
-    assert curve([0.0, 0.5, 1.0]) == "▁▄█"
-    assert curve([1.0, 1.0]) == "▄▄"
-    assert curve([0.0, float("nan"), 1.0]) == "▁×█"
-    assert curve([]) == ""
-    assert len(curve([float(k) for k in range(1000)])) == 48
+    assert draw_sparkline([0.0, 0.5, 1.0]) == "▁▄█"
+    assert draw_sparkline([1.0, 1.0]) == "▄▄"
+    assert draw_sparkline([0.0, float("nan"), 1.0]) == "▁×█"
+    assert draw_sparkline([]) == ""
+    assert len(draw_sparkline([float(k) for k in range(1000)])) == 48

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from byzflow.config.config import Config
-from byzflow.config.typed_file import typed
+from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.federation import Federation, LearnerNode
 from byzflow.federation.nodes import AttackNode
@@ -72,7 +72,7 @@ def file(**more: Any) -> dict[str, Any]:
 @pytest.mark.parametrize("exchange", ["gradients", "updates"])
 def test_a_file_gives_the_server_a_share_of_the_data(exchange: str) -> None:
     plain = file(data={"server_share": 0.1}, federation={"quorum": 4, "exchange": exchange})
-    made = typed(plain, Config, "the file")
+    made = convert_to_struct(plain, Config, "the file")
     assert made.data.server_share == 0.1
     server, _ = asyncio.run(star(plain))
     assert server.history[-1].metrics["accuracy"] > server.history[0].metrics["accuracy"]

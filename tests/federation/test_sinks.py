@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from byzflow.cli.run_summary import summary
+from byzflow.cli.run_summary import summarize_run
 from byzflow.errors import SpecError
-from byzflow.federation.round_report import History, RoundFile, RoundReport, metrics_of
+from byzflow.federation.round_report import History, RoundFile, RoundReport, flatten_report
 from byzflow_compat.red.monitor import Monitor
 from tests.config.test_schemas import small
 
@@ -89,8 +89,8 @@ def test_a_function_gets_each_round_s_numbers() -> None:
 
     from byzflow.config import schemas
 
-    federation = schemas.over_its_graph(small("star"))
-    federation.sinks = (lambda report: Node().log_metrics(metrics_of(report)),)
+    federation = schemas.build_on_topology(small("star"))
+    federation.sinks = (lambda report: Node().log_metrics(flatten_report(report)),)
     federation.train(2)
     assert [(who, metrics["round"], metrics["connected"]) for who, metrics in stored] == [
         ("node_1", 1, 6),
@@ -102,7 +102,7 @@ def test_a_function_gets_each_round_s_numbers() -> None:
 def test_a_monitor_collects_what_red_s_monitored_federation_does() -> None:
     from byzflow.config import schemas
 
-    federation = schemas.over_its_graph(small("mesh"))
+    federation = schemas.build_on_topology(small("mesh"))
     monitor = Monitor(federation)
     assert monitor.collect_federation_metrics()["message_throughput"]["sent"] == 0
     federation.train(2)
@@ -114,7 +114,7 @@ def test_a_monitor_collects_what_red_s_monitored_federation_does() -> None:
 
 
 def test_the_summary_tells_who_moved_the_model_and_who_was_refused() -> None:
-    found = summary(History(REPORTS), {1})
+    found = summarize_run(History(REPORTS), {1})
     assert found.metrics == {"accuracy": 0.25}
     assert (found.honest_weight, found.byzantine_weight) == (0.625, 0.375)
     assert found.heaviest == (0, 0.625)
@@ -128,7 +128,7 @@ def test_the_summary_tells_who_moved_the_model_and_who_was_refused() -> None:
 
 
 def test_an_empty_history_has_a_summary() -> None:
-    found = summary(History())
+    found = summarize_run(History())
     assert (found.rounds, found.honest_weight, found.digests_equal) == (0, None, None)
 
 

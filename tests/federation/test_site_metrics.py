@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from byzflow.cli import group
-from byzflow.experiments.run_page import run_page
+from byzflow.experiments.run_page import render_run_page
 from byzflow.federation.network.messages import SERVER
 from byzflow.federation.processes.process_roles import Server, Worker
 from byzflow.federation.round_report import RoundFile, RoundReport
@@ -142,7 +142,7 @@ def test_a_run_shows_each_site_by_name_in_its_summary_and_page(tmp_path):
     assert list(sites) == ["node-0", "<b>south", "node-2"]
     assert (sites["<b>south"]["samples"], sites["<b>south"]["weight"]) == (25, pytest.approx(1 / 3))
     assert "\n<b>south  25 " in CliRunner().invoke(group, ["run", str(tmp_path / "run.toml")]).stdout
-    page = run_page(tmp_path / "rounds.jsonl")
+    page = render_run_page(tmp_path / "rounds.jsonl")
     assert "<th>&lt;b&gt;south</th>" in page
     assert "<b>south" not in page
 

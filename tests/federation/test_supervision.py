@@ -12,11 +12,11 @@ import pytest
 
 from byzflow.errors import FederationError, Stopped
 from byzflow.federation.federation import Federation
-from byzflow.federation.rounds.node_context import ask
+from byzflow.federation.rounds.node_context import call_node
 from byzflow.federation.rounds.schedule import Rounds
 from byzflow.federation.runtime.members import VirtualNode
 from byzflow.federation.runtime.supervision import PhiAccrual, Supervision, Timeout
-from byzflow.topology.repair import joined, without
+from byzflow.topology.repair import add_node, remove_node
 from byzflow.topology.topology import Topology, topology
 from tests.federation.mortal import Mortal, descriptors
 from tests.forked import forked
@@ -46,7 +46,7 @@ async def straight(n: int, graph: str, rounds: int, defence: str = "mean") -> li
 
 
 async def states(federation: Federation) -> list[dict[str, Any]]:
-    return [await ask(federation[id], "state") for id in federation.members]
+    return [await call_node(federation[id], "state") for id in federation.members]
 
 
 def same(one: list[dict[str, Any]], other: list[dict[str, Any]]) -> bool:
@@ -425,23 +425,23 @@ def test_a_stop_while_the_nodes_are_built_leaves_none(tmp_path: Any) -> None:
 def test_graphs_without_a_node_and_with_one_more() -> None:
     ring = topology("ring", 5)
     assert isinstance(ring, Topology)
-    smaller = without(ring, 2)
+    smaller = remove_node(ring, 2)
     assert smaller.version == ring.version + 1
     assert set(smaller.edges) == {(0, 1), (1, 3), (3, 4), (0, 4)}
-    assert all(joined(smaller, "x").degree(node) == 2 for node in (0, 1, 3, 4, "x"))
+    assert all(add_node(smaller, "x").degree(node) == 2 for node in (0, 1, 3, 4, "x"))
     star = Topology((0, 1, 2, 3), ((0, 1), (0, 2), (0, 3)))
-    assert set(without(star, 0).edges) == {(1, 2), (2, 3)}
-    assert set(without(star, 0, honest={1, 3}).edges) == {(1, 3)}
+    assert set(remove_node(star, 0).edges) == {(1, 2), (2, 3)}
+    assert set(remove_node(star, 0, honest={1, 3}).edges) == {(1, 3)}
     line = Topology((0, 1, 2), ((0, 1), (1, 2)))
-    assert set(without(line, 1).edges) == {(0, 2)}
-    assert set(without(line, 2).edges) == {(0, 1)}
+    assert set(remove_node(line, 1).edges) == {(0, 2)}
+    assert set(remove_node(line, 2).edges) == {(0, 1)}
     directed = Topology((0, 1, 2, 3), ((0, 1), (1, 2), (2, 3), (3, 0)), directed=True)
-    assert set(without(directed, 1).edges) == {(0, 2), (2, 3), (3, 0)}
-    assert set(joined(directed, 4).edges) == {(0, 1), (1, 2), (2, 3), (3, 4), (4, 0)}
+    assert set(remove_node(directed, 1).edges) == {(0, 2), (2, 3), (3, 0)}
+    assert set(add_node(directed, 4).edges) == {(0, 1), (1, 2), (2, 3), (3, 4), (4, 0)}
     full = topology("full", 4)
     assert isinstance(full, Topology)
-    assert joined(full, 4).degree(4) == 4
-    assert set(joined(full, 4, [1]).neighbours(4)) == {1}
+    assert add_node(full, 4).degree(4) == 4
+    assert set(add_node(full, 4, [1]).neighbours(4)) == {1}
 
 
 def test_detectors_of_silence() -> None:

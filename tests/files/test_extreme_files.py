@@ -28,14 +28,14 @@ DOTS = "a." * 20_000 + "a"
 def test_an_extreme_configuration(tmp_path, name, text, message):
     (tmp_path / name).write_text(text)
     with pytest.raises(SpecError, match=message):
-        typed_file.read(tmp_path / name)
+        typed_file.read_config_file(tmp_path / name)
 
 
 def test_a_small_file_takes_no_memory_for_the_size_that_is_allowed(tmp_path):
     (tmp_path / "small").write_bytes(b"abc")
     tracemalloc.start()
     try:
-        assert text_files.data(tmp_path / "small", 2**31) == b"abc"
+        assert text_files.read_file_bytes(tmp_path / "small", 2**31) == b"abc"
         assert tracemalloc.get_traced_memory()[1] < 2**23
     finally:
         tracemalloc.stop()

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from byzflow.config import config, schemas
-from byzflow.config.build import plan as planned
+from byzflow.config.build import make_plan as planned
 from byzflow.config.config import Config
-from byzflow.config.data import loaded
+from byzflow.config.data import load_split
 from byzflow.errors import SpecError
 from byzflow.experiments import plan, report
 from byzflow.experiments.store import Result
@@ -41,7 +41,7 @@ def test_each_file_holds_the_same_graph(name: str) -> None:
 
 def read(name: str) -> Config:
     found = config.load(INPUTS / "configurations" / name)
-    planned(found, schemas.graph(found))
+    planned(found, schemas.resolve_topology(found))
     return found
 
 
@@ -54,7 +54,7 @@ def test_a_configuration_in_any_encoding_of_unicode(name: str) -> None:
 def test_loosely_written_input_is_understood() -> None:
     assert read("exponent.yaml").training.lr == 0.001
     assert read("empty_section.yaml").data == Config().data
-    assert schemas.graph(read("capital_star.toml")) == "star"
+    assert schemas.resolve_topology(read("capital_star.toml")) == "star"
 
 
 @pytest.mark.parametrize(
@@ -79,10 +79,10 @@ def test_configurations_of_byzfl(name: str) -> None:
     path = INPUTS / "byzfl" / name
     if name == "misspelt_key.json":
         with pytest.raises(SpecError, match="nb_step: unknown key; did you mean nb_steps"):
-            plan.read(str(path))
+            plan.read_plan(str(path))
         return
     axes = {"list_of_datasets.json", "list_of_models.json", "list_of_honest_clients.json"}
-    found = plan.read(str(path))
+    found = plan.read_plan(str(path))
     assert len(found.runs) == (4 if name in axes else 2)
     assert {run.config.federation.rounds for run in found.runs} == {20}
 
@@ -95,10 +95,10 @@ def test_own_data(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     found = config.load(INPUTS / "data" / "run.toml", [f"data.name=own:{name}"])
     if name == "fractions":
         with pytest.raises(SpecError, match=r"labels are whole numbers or words, got 0\.\d+"):
-            loaded(found)
+            load_split(found)
         return
-    split = loaded(found)
-    right = loaded(config.load(INPUTS / "data" / "run.toml", ["data.name=own:right"]))
+    split = load_split(found)
+    right = load_split(config.load(INPUTS / "data" / "run.toml", ["data.name=own:right"]))
     assert (split.classes, split.shape, len(split.test_y)) == (3, (4,), 50)
     assert sorted(split.train_y.bincount().tolist()) == pytest.approx(sorted(right.train_y.bincount().tolist()), abs=15)
     if name != "backwards":
@@ -108,10 +108,10 @@ def test_own_data(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.parametrize("name", files("audits"))
 def test_an_audit_has_all_its_rounds(name: str, tmp_path: Path) -> None:
     shutil.copyfile(INPUTS / "audits" / name, tmp_path / name)
-    found = audit_file.read(tmp_path / name)
+    found = audit_file.read_audits(tmp_path / name)
     assert [each.server_round for each in found] == [1, 2, 3]
-    audit_file.append(audit_file.check(tmp_path / name), found[-1])
-    assert len(audit_file.read(tmp_path / name)) == 4
+    audit_file.append_audit(audit_file.prepare_audit_file(tmp_path / name), found[-1])
+    assert len(audit_file.read_audits(tmp_path / name)) == 4
 
 
 def test_latex_needs_no_package_for_foreign_letters() -> None:
@@ -121,12 +121,12 @@ def test_latex_needs_no_package_for_foreign_letters() -> None:
 
 
 def test_names_stay_text_in_tables() -> None:
-    found = plan.read(str(INPUTS / "names" / "names.toml"))
+    found = plan.read_plan(str(INPUTS / "names" / "names.toml"))
     results: dict[str, Any] = {run.id: Result([(2, "accuracy", 0.5)], 1.0, "") for run in found.runs}
-    made = report.tables(found, results)
-    latex = report.latex(found, made)
+    made = report.build_tables(found, results)
+    latex = report.format_latex(found, made)
     assert r"cost \$5 \textasciicircum{}2 \{x\} \textasciitilde{} &" in latex
     assert r"C:\textbackslash{}alpha &" in latex
-    assert len([line for line in report.markdown(found, made).splitlines() if line.startswith("|")]) == 2 + 4
-    rows = list(csv.DictReader(io.StringIO(report.as_csv(found, made))))
+    assert len([line for line in report.format_markdown(found, made).splitlines() if line.startswith("|")]) == 2 + 4
+    rows = list(csv.DictReader(io.StringIO(report.format_csv(found, made))))
     assert {row["row"] for row in rows} == {"cost $5 ^2 {x} ~", r"C:\alpha", "line one\nline two", "'=1+1"}

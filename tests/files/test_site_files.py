@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from byzflow.cli import group
 from byzflow.config import config
-from byzflow.config.data import loaded
+from byzflow.config.data import load_split
 
 FOLDER = Path(__file__).parents[1] / "data" / "inputs" / "tables" / "files"
 
@@ -32,7 +32,7 @@ def run(name, *overrides):
     result = invoke(name, *overrides)
     assert result.exit_code == 0, result.output
     summary = json.loads(result.stdout.splitlines()[-1])
-    return loaded(config.load(*settings(name, overrides))), summary["metrics"]
+    return load_split(config.load(*settings(name, overrides))), summary["metrics"]
 
 
 def raw_values(split, name):

@@ -27,7 +27,7 @@ RING = ((1, 2), (1, 4), (2, 3), (3, 4))
 
 def classes(folder: Path, text: str, label: str = "outcome") -> tuple[tuple[str, ...], int]:
     (folder / "patients.csv").write_text(text, encoding="utf-8")
-    found = data_files.read(str(folder / "patients.csv"), label=label)
+    found = data_files.load_file(str(folder / "patients.csv"), label=label)
     return found.names, found.shape[0]
 
 

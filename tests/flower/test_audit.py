@@ -40,8 +40,8 @@ def test_without_the_audit_nothing_is_computed_for_it(monkeypatch: pytest.Monkey
     def costly(*_: object) -> None:
         raise AssertionError("computed for an audit")
 
-    monkeypatch.setattr("byzflow.engine.execute.column_weights", costly)
-    monkeypatch.setattr("byzflow_flower.robust.step.distances", costly)
+    monkeypatch.setattr("byzflow.engine.execute.compute_row_weights", costly)
+    monkeypatch.setattr("byzflow_flower.robust.step.measure_distances", costly)
     with pytest.raises(AssertionError, match="for an audit"):
         train(Robust(FedAvg(), "median", f=2), grid(), 1)
     robust = Robust(FedAvg(), "median", f=2, audit=False)
@@ -210,13 +210,13 @@ def test_the_audit_file_round_trips(tmp_path: Path) -> None:
     path = tmp_path / "audit.jsonl"
     robust = Robust(FedAvg(), "nnm | trimmed_mean", f=2, audit_file=path, exclude_after=2)
     train(robust, grid(hostile={0: client(fails), 3: client(wrong_keys)}), 3)
-    found = audit_file.read(path)
+    found = audit_file.read_audits(path)
     assert [each for each in found if each.step == "train"] == robust.audit
     assert [each for each in found if each.step == "evaluate"] == robust.evaluate_audit
     assert len(audit_file.split_runs(found)) == 1
     again = Robust(FedAvg(), "median", audit_file=path)
     train(again, grid(), 2)
-    first, second = audit_file.split_runs(audit_file.read(path))
+    first, second = audit_file.split_runs(audit_file.read_audits(path))
     assert len(first) == 6
     assert [each for each in second if each.step == "train"] == again.audit
 
@@ -224,21 +224,21 @@ def test_the_audit_file_round_trips(tmp_path: Path) -> None:
 def test_a_line_that_a_crash_cut_off_is_left_out_and_other_damage_is_named(tmp_path: Path) -> None:
     path = tmp_path / "audit.jsonl"
     audit = RoundAudit(1, "median", {5: float("nan")}, distances={5: float("inf")})
-    audit_file.append(path, audit)
+    audit_file.append_audit(path, audit)
     whole = path.read_text()
     path.write_text(whole + whole[:20])
-    (found,) = audit_file.read(path)
+    (found,) = audit_file.read_audits(path)
     assert np.isnan(found.weights[5])
     for damage in ("{}\n", "[1]\n", "nonsense\n", '{"round": "x"}\n', "[" * 100_000 + "\n"):
         path.write_text(whole + damage)
         with pytest.raises(ByzflowError, match=r"line 2 is not a valid"):
-            audit_file.read(path)
+            audit_file.read_audits(path)
     for data, words in ((b"", "holds no round"), (b"\xff\n", "line 1: is not UTF-8")):
         path.write_bytes(data)
         with pytest.raises(ByzflowError, match=words):
-            audit_file.read(path)
+            audit_file.read_audits(path)
     with pytest.raises(ByzflowError, match="cannot be read"):
-        audit_file.read(tmp_path / "nothing")
+        audit_file.read_audits(tmp_path / "nothing")
 
 
 def test_a_file_that_cannot_be_written_is_an_error_before_the_run(tmp_path: Path) -> None:

@@ -70,12 +70,12 @@ def test_many_nodes_and_rounds_without_figures_are_shown(tmp_path: Path) -> None
     path = tmp_path / "audit.jsonl"
     for number in range(1, 80):
         weights = {2**63 + node: 1 / 300 for node in range(300)}
-        audit_file.append(
+        audit_file.append_audit(
             path, RoundAudit(number, "sign_majority", weights, (Rejection(5, "[red]x[/]", False),), "few")
         )
     assert "round 79: the model was kept, few" in run(path, "--plot", tmp_path / "a.png").output
     assert "[red]x[/]" in run(path).output
-    audit_file.append(path, RoundAudit(1, "mean", {}))
+    audit_file.append_audit(path, RoundAudit(1, "mean", {}))
     with pytest.raises(ByzflowError, match="names no node"):
         run(path)
 

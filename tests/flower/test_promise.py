@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from byzflow.errors import FederationError, SpecError
 from byzflow_flower import LocalGrid, Robust
-from byzflow_flower.grids.flwr_private import become_server
+from byzflow_flower.grids.flwr_private import set_server_identity
 from tests.flower.federation import CLIENTS, client, grid, initial, numpy, record, reply, train
 
 N, F = 10, 2
@@ -80,7 +80,7 @@ def moved(update: Vector) -> Vector:
 
 def one_round(robust: Robust, answer: Callable[[Message], Message | None]) -> Vector:
     """The update of the model in a round in which each message is answered so."""
-    become_server()
+    set_server_identity()
     asked = robust.configure_train(len(robust.audit) + 1, record(SENT), ConfigRecord(), Nodes())  # type: ignore[arg-type]
     answers = [each for each in map(answer, asked) if each is not None]
     arrays, _ = robust.aggregate_train(len(robust.audit) + 1, answers)

@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.errors import FederationError
 from byzflow_flower import Robust
-from byzflow_flower.grids.flwr_private import become_server
+from byzflow_flower.grids.flwr_private import set_server_identity
 from tests.flower.federation import numpy, record, reply
 
 ROOT = Path(__file__).parents[2]
@@ -41,7 +41,7 @@ def models(dtype: type) -> tuple[dict[str, np.ndarray], list[dict[str, np.ndarra
 def one_round(
     strategy: Robust, sent: dict[str, np.ndarray], clients: list[dict[str, np.ndarray]]
 ) -> tuple[ArrayRecord, MetricRecord]:
-    become_server()
+    set_server_identity()
     asked = list(strategy.configure_train(1, record(sent), ConfigRecord(), Nodes()))
     answers = {message.metadata.dst_node_id: message for message in asked}
     replies = [reply(answers[node], arrays, {"num-examples": 5}) for node, arrays in zip(NODES, clients, strict=True)]

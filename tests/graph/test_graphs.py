@@ -223,7 +223,7 @@ def test_a_cancelled_mailbox_waiter_loses_no_message() -> None:
             await waiter
         assert await mailbox.take("a", 0.01) == Message("a", None, "node 3")
         assert not mailbox._waiting
-        assert not mailbox._kept
+        assert not mailbox._queued
 
     asyncio.run(main())
 

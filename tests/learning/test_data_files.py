@@ -11,12 +11,12 @@ import numpy as np
 import pytest
 
 from byzflow.config import config, schemas
-from byzflow.config.data import loaded
+from byzflow.config.data import load_split
 from byzflow.config.learners import Learners
 from byzflow.config.resolved import Resolved
 from byzflow.errors import DataError, SpecError
-from byzflow.experiments.plan import read as planned
-from byzflow.learning.data_files import read
+from byzflow.experiments.plan import read_plan as planned
+from byzflow.learning.data_files import load_file
 from tests.docs.pages import ROOT, blocks
 
 pa = pytest.importorskip("pyarrow")
@@ -60,8 +60,8 @@ COMMAS = [[cell.replace(".", ",") for cell in row] for row in ROWS]
     ids=["plain", "windows", "german excel", "excel's unicode text", "title", "bars"],
 )
 def test_a_table_as_spreadsheets_save_it(tmp_path: Path, text: str | bytes) -> None:
-    plain = read(written(tmp_path, table(), "plain.csv"), label="kind")
-    found = read(written(tmp_path, text), label="kind")
+    plain = load_file(written(tmp_path, table(), "plain.csv"), label="kind")
+    found = load_file(written(tmp_path, text), label="kind")
     assert found.train_x.equal(plain.train_x)
     assert found.train_y.equal(plain.train_y)
     assert (found.names, found.shape, len(found.test_y)) == (("cat", "dog", "eel"), (5,), 15)
@@ -70,9 +70,9 @@ def test_a_table_as_spreadsheets_save_it(tmp_path: Path, text: str | bytes) -> N
 
 def test_numeric_column_names_are_read_and_row_numbers_are_dropped(tmp_path: Path) -> None:
     """As pandas saves a frame without names, with its index."""
-    plain = read(written(tmp_path, table(), "plain.csv"), label="kind")
+    plain = load_file(written(tmp_path, table(), "plain.csv"), label="kind")
     rows = [[str(place), *row] for place, row in enumerate(ROWS)]
-    found = read(written(tmp_path, table(rows=rows, heads=["", "0", "1", "2", "kind"])), label="kind")
+    found = load_file(written(tmp_path, table(rows=rows, heads=["", "0", "1", "2", "kind"])), label="kind")
     assert found.train_x.equal(plain.train_x)
     assert "not used: it only numbers the rows" in found.told
     for name, order in {"train": ROWS[:40], "test": ROWS[:39:-1]}.items():  # the test set is in another order
@@ -80,13 +80,13 @@ def test_numeric_column_names_are_read_and_row_numbers_are_dropped(tmp_path: Pat
         numbered = [[str(ROWS.index(row)), *row] for row in order]
         parquet = pa.csv.read_csv(pa.BufferReader(table(rows=numbered, heads=["id", *HEADS]).encode()))
         pa.parquet.write_table(parquet, tmp_path / "sets" / name / "0.parquet")
-    assert read(str(tmp_path / "sets"), label="kind").shape == (5,)
+    assert load_file(str(tmp_path / "sets"), label="kind").shape == (5,)
 
 
 def test_missing_values_are_reported(tmp_path: Path) -> None:
     rows = [["?", *ROWS[0][1:]], ["", *ROWS[1][1:]], [*ROWS[2][:3], ""], *ROWS[3:]]
     rows = [[f"n{place}", *row] for place, row in enumerate(rows)]
-    found = read(written(tmp_path, table(rows=rows, heads=["name", *HEADS])), label="kind")
+    found = load_file(written(tmp_path, table(rows=rows, heads=["name", *HEADS])), label="kind")
     assert len(found.train_y) + len(found.test_y) == 59
     assert found.train_x.isfinite().all()
     for part in (
@@ -108,10 +108,10 @@ def test_parquet_without_names_of_columns_and_with_images(tmp_path: Path) -> Non
 
     images = pa.table({"image": [{"bytes": png(each), "path": None} for each in PIXELS], "label": KINDS})
     parquet.write_table(images, tmp_path / "images.parquet")
-    found = read(str(tmp_path / "images.parquet"))
+    found = load_file(str(tmp_path / "images.parquet"))
     assert found.shape == (1, 8, 8)
     assert (found.train_x.min(), found.train_x.max()) == (0, 1)
-    headless = read(written(tmp_path, table(heads=None)), label="4")
+    headless = load_file(written(tmp_path, table(heads=None)), label="4")
     assert headless.names == ("cat", "dog", "eel")
 
 
@@ -128,7 +128,7 @@ def test_words_are_the_same_inputs_in_each_file_and_in_the_test_set(tmp_path: Pa
     save(form.format("train", 0), ["red", "blue"] * 4, ["a"] * 8)
     save(form.format("train", 1), ["green", "red"] * 4, ["b"] * 8)
     save(form.format("test", 0), ["blue", "red"] * 4, ["a"] * 8)
-    found = read(str(tmp_path), label="label", column="site")
+    found = load_file(str(tmp_path), label="label", column="site")
     assert found.groups is not None
     assert found.groups.bincount().tolist() == [8, 8]
     inputs = {name: found.train_x[found.train_y == kind][0] for kind, name in enumerate(found.names)}
@@ -137,34 +137,34 @@ def test_words_are_the_same_inputs_in_each_file_and_in_the_test_set(tmp_path: Pa
         assert x.equal(inputs[found.names[int(y)]])
     parquet.write_table(pa.table({"colour": ["red"] * 4, "label": ["red"] * 4}), tmp_path / form.format("test", 0))
     with pytest.raises(DataError, match="the samples to test on have no numbers in column 'size'"):
-        read(str(tmp_path), label="label")
+        load_file(str(tmp_path), label="label")
 
 
 def test_mismatched_arrays_and_infinite_values_are_reported(tmp_path: Path) -> None:
     np.savez(tmp_path / "short.npz", x=NUMBERS, y=KINDS[:50])
     with pytest.raises(DataError, match="has 60 samples, and 50 labels"):
-        read(str(tmp_path / "short.npz"))
+        load_file(str(tmp_path / "short.npz"))
     np.savez(tmp_path / "sites.npz", x=NUMBERS, y=KINDS, site=np.zeros(7))
     with pytest.raises(DataError, match="has 7 values of site, and 60 labels"):
-        read(str(tmp_path / "sites.npz"), column="site")
+        load_file(str(tmp_path / "sites.npz"), column="site")
     infinite = NUMBERS.copy()
     infinite[3, 0] = np.inf
     np.savez(tmp_path / "inf.npz", x=infinite, y=KINDS)
-    found = read(str(tmp_path / "inf.npz"))
+    found = load_file(str(tmp_path / "inf.npz"))
     assert "1 missing values are means" in found.told
     assert found.train_x[:, 0].std() > 0.5
     np.savez(tmp_path / "series.npz", x=infinite[:, :, None], y=KINDS)
     with pytest.raises(DataError, match="missing or infinite values"):
-        read(str(tmp_path / "series.npz"))
+        load_file(str(tmp_path / "series.npz"))
 
 
 def test_archives_of_numpy(tmp_path: Path) -> None:
     np.savez(tmp_path / "keras.npz", x_train=PIXELS[:40], y_train=KINDS[:40], x_test=PIXELS[40:], y_test=KINDS[40:])
     np.savez(tmp_path / "one.npz", images=PIXELS, labels=KINDS[:, None], hospital=np.arange(60) % 4)
-    found = read(str(tmp_path / "keras.npz"))
+    found = load_file(str(tmp_path / "keras.npz"))
     assert found.train_y.tolist() == KINDS[:40].tolist()
     assert (found.shape, len(found.test_y)) == ((1, 8, 8), 20)
-    divided = read(str(tmp_path / "one.npz"), column="hospital")
+    divided = load_file(str(tmp_path / "one.npz"), column="hospital")
     assert divided.groups is not None
     assert len(divided.groups.unique()) == 4
 
@@ -175,13 +175,13 @@ def test_image_folders_are_read_and_grouped_by_site(tmp_path: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         Image.fromarray(pixels).resize((8 + (place == 0), 8)).save(folder / f"{place}.png")
     (tmp_path / "photos" / "Thumbs.db").write_text("of Windows")
-    found = read(str(tmp_path / "photos"), column="folder")
+    found = load_file(str(tmp_path / "photos"), column="folder")
     assert found.shape == (1, 32, 32)
     assert found.groups is not None
     assert "images of 2 sizes are resized to 32 x 32" in found.told
     (folder / "cut.png").write_bytes((folder / f"{place}.png").read_bytes()[:60])
     with pytest.raises(DataError, match=r"cut\.png is"):
-        read(str(tmp_path / "photos"))
+        load_file(str(tmp_path / "photos"))
 
 
 def test_leaf_keeps_its_users(tmp_path: Path) -> None:
@@ -190,7 +190,7 @@ def test_leaf_keeps_its_users(tmp_path: Path) -> None:
     written(tmp_path, text, "leaf.json")
     file = written(tmp_path, "[data]\nname = 'leaf.json'\npartition = 'column:user'\n[nodes]\ncount = 3\n", "run.toml")
     given = config.load(file)
-    made = Learners.of(Resolved(given, schemas.graph(given)))
+    made = Learners.of(Resolved(given, schemas.resolve_topology(given)))
     assert made.split.groups is not None
     assert len(made.split.groups.unique()) == 6
     assert sum(made.samples.values()) == len(made.split.train_y) == 45
@@ -209,7 +209,7 @@ def test_leaf_keeps_its_users(tmp_path: Path) -> None:
 )
 def test_unusable_data_raise_an_error(tmp_path: Path, text: str | bytes, label: str, told: str) -> None:
     with pytest.raises(DataError, match=told):
-        read(written(tmp_path, text), label=label)
+        load_file(written(tmp_path, text), label=label)
 
 
 def test_settings_that_need_a_file(tmp_path: Path) -> None:
@@ -219,7 +219,7 @@ def test_settings_that_need_a_file(tmp_path: Path) -> None:
         ("data.name=nowhere.csv", "data.name: there is no file"),
     ):
         with pytest.raises(SpecError, match=told):
-            loaded(config.load(written(tmp_path, "", "run.toml"), [override]))
+            load_split(config.load(written(tmp_path, "", "run.toml"), [override]))
 
 
 def test_other_data_in_the_same_file_are_another_run(tmp_path: Path) -> None:

@@ -12,12 +12,12 @@ from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.utils.class_weight import compute_class_weight
 from torch import nn
 
-from byzflow.common.metric_names import median_metric
+from byzflow.common.metric_names import compute_metric_median
 from byzflow.errors import ByzflowError
 from byzflow.learning import make_model
 from byzflow.learning.learner import Learner
-from byzflow.learning.metrics import MAX_DETAILED_CLASSES, evaluate, measure, metric_names
-from byzflow.learning.task import Task, balanced_weights, weights_by_name
+from byzflow.learning.metrics import MAX_DETAILED_CLASSES, compute_metrics, evaluate, list_metric_names
+from byzflow.learning.task import Task, compute_balanced_weights, resolve_class_weights
 from byzflow.learning.together import LinearLayers
 
 
@@ -50,29 +50,34 @@ def test_classification_equals_scikit_learn(classes, present, ties):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 def test_a_model_that_never_finds_the_rare_class(dtype):
     y, task = (torch.arange(100) < 5).long(), Task(("healthy", "ill"))
-    metrics = measure([(torch.zeros(100, 2, dtype=dtype), y)], task)
-    assert tuple(metrics) == metric_names(task)
+    metrics = compute_metrics([(torch.zeros(100, 2, dtype=dtype), y)], task)
+    assert tuple(metrics) == list_metric_names(task)
     del metrics["loss"]
     assert metrics == {"accuracy": 0.95, "balanced_accuracy": 0.5, "auc": 0.5, "recall/healthy": 1, "recall/ill": 0}
 
 
 def test_nan_outputs_are_wrong_and_have_no_auc():
     scores, y = torch.tensor([[math.nan, 0], [1, 0], [0, math.nan], [0, 1]]), torch.tensor([0, 0, 1, 1])
-    metrics = measure([(scores, y)], Task())
+    metrics = compute_metrics([(scores, y)], Task())
     assert [name for name, value in metrics.items() if math.isnan(value)] == ["loss", "auc"]
     assert {metrics[name] for name in ("accuracy", "balanced_accuracy", "recall/0", "recall/1")} == {0.5}
-    assert all(map(math.isnan, measure([(scores[:, :1], y.float())], Task(regression=True)).values()))
+    assert all(map(math.isnan, compute_metrics([(scores[:, :1], y.float())], Task(regression=True)).values()))
 
 
 def test_metrics_that_the_targets_do_not_define_are_missing():
     ones = torch.ones(4, dtype=torch.long)
-    assert measure([(torch.eye(4), ones)], Task()).keys() == {"accuracy", "loss", "balanced_accuracy", "recall/1"}
-    assert measure([(torch.ones(4, 1), ones.float())], Task(regression=True)).keys() == {"loss", "rmse", "mae"}
-    assert measure([], Task(regression=True)).keys() == {"r2", "loss"}
+    assert compute_metrics([(torch.eye(4), ones)], Task()).keys() == {
+        "accuracy",
+        "loss",
+        "balanced_accuracy",
+        "recall/1",
+    }
+    assert compute_metrics([(torch.ones(4, 1), ones.float())], Task(regression=True)).keys() == {"loss", "rmse", "mae"}
+    assert compute_metrics([], Task(regression=True)).keys() == {"r2", "loss"}
 
 
 def test_an_ignored_label_is_no_class():
-    metrics = measure([(torch.eye(3), torch.tensor([0, 1, -100]))], Task())
+    metrics = compute_metrics([(torch.eye(3), torch.tensor([0, 1, -100]))], Task())
     assert (metrics["accuracy"], metrics["balanced_accuracy"], metrics["auc"]) == (2 / 3, 1, 1)
 
 
@@ -80,15 +85,25 @@ def test_targets_of_a_loss_of_the_user_need_not_be_classes():
     def loss(outputs, y):
         return outputs.sum()
 
-    assert measure([(torch.ones(2, 1), torch.tensor([0, 10**15]))], Task(), loss) == {"accuracy": 0.5, "loss": 2}
-    assert measure([(torch.eye(2), torch.tensor([False, True]))], Task(), loss)["auc"] == 1
+    assert compute_metrics([(torch.ones(2, 1), torch.tensor([0, 10**15]))], Task(), loss) == {
+        "accuracy": 0.5,
+        "loss": 2,
+    }
+    assert compute_metrics([(torch.eye(2), torch.tensor([False, True]))], Task(), loss)["auc"] == 1
 
 
 def test_brief_metrics_and_many_classes_have_auc_only_as_their_score():
     few, many = (torch.eye(3), torch.arange(3)), (torch.eye(MAX_DETAILED_CLASSES + 1)[:3], torch.arange(3))
-    assert tuple(measure([few], Task(), brief=True)) == tuple(measure([many], Task())) == metric_names(Task())[:3]
-    assert measure([few], Task(score="auc"), brief=True).keys() == measure([many], Task(score="auc")).keys()
-    assert measure([many], Task(score="auc"))["auc"] == 1
+    assert (
+        tuple(compute_metrics([few], Task(), brief=True))
+        == tuple(compute_metrics([many], Task()))
+        == list_metric_names(Task())[:3]
+    )
+    assert (
+        compute_metrics([few], Task(score="auc"), brief=True).keys()
+        == compute_metrics([many], Task(score="auc")).keys()
+    )
+    assert compute_metrics([many], Task(score="auc"))["auc"] == 1
 
 
 def test_names_of_classes_are_printable_and_differ():
@@ -100,7 +115,7 @@ def test_names_of_classes_are_printable_and_differ():
 
 def test_nan_is_the_worst_value_in_a_median():
     for values in ([math.nan, 1.0, 2.0], [1.0, math.nan, 2.0], [2.0, 1.0, math.nan]):
-        assert (median_metric("auc", values), median_metric("loss", values)) == (1, 2)
+        assert (compute_metric_median("auc", values), compute_metric_median("loss", values)) == (1, 2)
 
 
 def trained(task, x, y, outputs):
@@ -128,9 +143,9 @@ def test_balanced_weights_equal_scikit_learn():
     generator = torch.Generator().manual_seed(0)
     x = torch.randn(300, 3, generator=generator)
     y = (x[:, 0] + 2 * torch.randn(300, generator=generator) > 3).long()
-    weights = balanced_weights(torch.bincount(y).tolist())
+    weights = compute_balanced_weights(torch.bincount(y).tolist())
     assert weights == pytest.approx(compute_class_weight("balanced", classes=np.arange(2), y=y.numpy()))
-    assert balanced_weights([3, 0, 1]) == (4 / 6, 1, 2)
+    assert compute_balanced_weights([3, 0, 1]) == (4 / 6, 1, 2)
     pooled = LogisticRegression(C=1e9, class_weight="balanced", tol=1e-8).fit(x, y)
     module = trained(Task(class_weights=weights), x, y, 2).module
     assert module(x).softmax(1).detach().numpy() == pytest.approx(pooled.predict_proba(x), abs=1e-3)
@@ -159,7 +174,7 @@ DATA = torch.ones(4, 2), torch.tensor([0, 1, 0, 1])
         (lambda: Task(regression=True, class_weights=(1, 2)), "no classes"),
         (lambda: Task(class_weights=(1, math.nan)), "class_weights.*nan"),
         (lambda: Task(scale=2), "scale belongs to a regression"),
-        (lambda: weights_by_name({"il": 2}, ["ill", "well"]), "'il'.*ill"),
+        (lambda: resolve_class_weights({"il": 2}, ["ill", "well"]), "'il'.*ill"),
         (lambda: Learner(nn.Linear(2, 2), DATA, loss=nn.NLLLoss(), task=Task(class_weights=(1, 2))), "no effect"),
         (lambda: Learner(nn.Linear(2, 3), DATA, task=Task(class_weights=(1, 2))).gradient(), "3 outputs, got 2"),
         (lambda: Learner(nn.Linear(2, 3), DATA, task=Task(regression=True)).gradient(), r"one output.*\(4, 3\)"),

@@ -23,7 +23,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset
 
-from byzflow.aggregation.participation import aggregate_round, aggregator_for
+from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
 from byzflow.errors import ByzflowError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
 from byzflow_lightning.reducer.collectives import all_gather_rows
@@ -104,7 +104,7 @@ def gradient(
         if not last or step == passes - 1:
             rows.append(all_gather_rows(whole(model), dist.group.WORLD))
             model.zero_grad()
-    rule = aggregator_for(aggregator, f)
+    rule = resolve_aggregator(aggregator, f)
     wanted = torch.zeros(sum(layers))
     for row in rows:
         for team in row.chunk(teams):

@@ -19,8 +19,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 from byzflow import AttackNode, LearnerNode
 from byzflow.errors import CheckpointError, FederationError, ModelError, SpecError
 from byzflow.federation import Checkpoint, Supervision
-from byzflow.learning.randomness import random_numbers
-from byzflow.learning.trainer_needs import trainer_needs
+from byzflow.learning.randomness import seed_global_rngs
+from byzflow.learning.trainer_needs import list_trainer_needs
 from byzflow_lightning import GossipTraining
 from byzflow_lightning.gossip_training import Peer
 from byzflow_lightning.peers.state_tree import decode_state_tree, encode_state_tree
@@ -52,7 +52,7 @@ def train(training, rounds):
 
 
 def fit_twin(module, data=None, **arguments):
-    with lightning_as_it_is(), random_numbers(0):
+    with lightning_as_it_is(), seed_global_rngs(0):
         trainer = pl.Trainer(**{**Program().trainer_arguments(Path()), "max_epochs": None, **arguments})
         trainer.fit(module, data)
     return trainer
@@ -76,7 +76,7 @@ def test_a_peer_equals_a_trainer(name, tmp_path):
 class Plain(pl.LightningModule):
     def __init__(self, **options):
         super().__init__()
-        with random_numbers(1):
+        with seed_global_rngs(1):
             self.net, self.options = nn.Linear(FEATURES, CLASSES), options
 
     def forward(self, x):
@@ -303,11 +303,11 @@ def test_the_needs_of_a_module_are_read_from_its_code():
         def loss(self, batch):
             return getattr(self, "global_" + "step")
 
-    assert trainer_needs(Plain()) == trainer_needs(nn.Linear(1, 1)) == []
-    assert trainer_needs(WarmsUp()) == ["global_step"]
-    assert trainer_needs(BuiltInSetup()) == ["setup"]
-    assert trainer_needs(Escapes()) == ["loss"]
-    assert "automatic_optimization" in trainer_needs(modules.Manual())
+    assert list_trainer_needs(Plain()) == list_trainer_needs(nn.Linear(1, 1)) == []
+    assert list_trainer_needs(WarmsUp()) == ["global_step"]
+    assert list_trainer_needs(BuiltInSetup()) == ["setup"]
+    assert list_trainer_needs(Escapes()) == ["loss"]
+    assert "automatic_optimization" in list_trainer_needs(modules.Manual())
 
 
 def test_a_node_without_a_trainer_refuses_or_names_what_it_would_skip(caplog):

@@ -120,8 +120,8 @@ def test_healthy_ranks_are_not_named() -> None:
     for seed in range(3):
         comparison = Comparison(4)
         for each in rows(4, 300, seed):
-            comparison.add_steps(each.norm(dim=1)[None])
-            comparison.add(each, [10, 30])
+            comparison.add_norms(each.norm(dim=1)[None])
+            comparison.add_samples(each, [10, 30])
         assert comparison.suspects == {}
 
 
@@ -131,8 +131,8 @@ def test_overflows_that_any_rank_has_are_no_fault() -> None:
     for step in range(100):
         lengths = torch.ones(1, 4)
         lengths[0, step % 4] = torch.inf
-        any_rank.add_steps(lengths)
-        one_rank.add_steps(torch.tensor([[1, torch.nan if step % 5 == 0 else 1, 1, 1]]))
+        any_rank.add_norms(lengths)
+        one_rank.add_norms(torch.tensor([[1, torch.nan if step % 5 == 0 else 1, 1, 1]]))
     assert any_rank.suspects == {}
     assert one_rank.suspects == {1: "NaN, Inf or a jump in 20 steps, where most others were healthy"}
 
@@ -141,8 +141,8 @@ def test_equal_gradients_and_diverged_trainings_name_no_rank() -> None:
     comparison = Comparison(3)
     for value in (0.0, 1.0, torch.nan):
         for _ in range(40):
-            comparison.add_steps(torch.full((1, 3), value))
-            comparison.add(torch.full((3, 8), value), [8])
+            comparison.add_norms(torch.full((1, 3), value))
+            comparison.add_samples(torch.full((3, 8), value), [8])
     assert comparison.suspects == {}
 
 

@@ -16,7 +16,7 @@ import byzflow
 from benchmarks.case import size
 from benchmarks.memory import peak
 from byzflow.operators import Operator
-from byzflow.testing import sample_extras
+from byzflow.testing import make_sample_extras
 from tests.operators.test_contract import instance
 
 WARM = 1 << 19  # coordinates of a first call: enough for all code of long rows, a part of which sums over parts
@@ -25,7 +25,7 @@ WARM = 1 << 19  # coordinates of a first call: enough for all code of long rows,
 def extra_bytes(operator: Operator, rows: list[torch.Tensor]) -> int:
     """At the peak of one call, without the answer."""
     first = torch.stack([row[:WARM] for row in rows])
-    extras = sample_extras(operator, first)
+    extras = make_sample_extras(operator, first)
     operator(list(first), **extras)
     grown = {name: value if name == "losses" else rows[0] for name, value in extras.items()}
     result, _, extra = peak(lambda: operator(rows, **grown))

@@ -8,7 +8,7 @@ import torch
 
 import byzflow
 from byzflow.errors import ExtraError, SpecError
-from byzflow.topology.analysis import fiedler, mu2
+from byzflow.topology.analysis import compute_mu2, fiedler
 from byzflow.topology.mixing_weights import metropolis_hastings
 from byzflow.topology.topology import Topology, topology
 
@@ -43,7 +43,7 @@ def test_spectral_drives_the_two_worlds_apart() -> None:
     phi = fiedler(w, graph.nodes)
     vector = np.array([*phi.values()])
     laplacian = np.diag(1 - w.matrix.diagonal()) - (w.matrix - np.diag(w.matrix.diagonal()))
-    np.testing.assert_allclose(laplacian @ vector, mu2(w, graph.nodes) * vector, atol=1e-12)
+    np.testing.assert_allclose(laplacian @ vector, compute_mu2(w, graph.nodes) * vector, atol=1e-12)
     assert len({phi[node] > 0 for node in (0, 1, 2)}) == 1 == len({phi[node] < 0 for node in (3, 4, 5)})
     lie = byzflow.attack("spectral(scale=2)", X, f=1, fiedler=vector)[0]
     torch.testing.assert_close(lie, X[0] + 2 * vector[0] * torch.from_numpy(vector) @ X)

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 import byzflow
 from byzflow.cli import group
 from byzflow.operators import Mixing, Operator, PreAggregator, RowsOperator
-from byzflow.registry.plugins import canonical
+from byzflow.registry.plugins import normalize_name
 from tests.operators.test_contract import instance
 
 LISTED: list[dict[str, Any]] = json.loads(CliRunner().invoke(group, ["list", "--json"]).stdout)
@@ -41,7 +41,7 @@ def test_every_operator_is_listed_once() -> None:
     names = [one["name"] for one in LISTED]
     assert len(names) == len(set(names))
     assert set(NAMES) <= set(names)
-    everything = [canonical(each) for one in LISTED for each in (one["name"], *one["aliases"])]
+    everything = [normalize_name(each) for one in LISTED for each in (one["name"], *one["aliases"])]
     assert len(everything) == len(set(everything)), "a name means one operator"
 
 

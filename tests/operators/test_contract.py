@@ -14,11 +14,11 @@ from byzflow.engine import kernels
 from byzflow.errors import NotEnoughSenders
 from byzflow.gram import Gram
 from byzflow.operators import CoordinateWise, Mixing, Operator, PreAggregator, RowsOperator, Step, faults
-from byzflow.parameters import parameters
+from byzflow.parameters import list_parameters
 from byzflow.registry.plugins import Entry
-from byzflow.registry.spec import make
+from byzflow.registry.spec import build_operator
 from byzflow.rows import AnyRows
-from byzflow.testing import check_operator, sample_extras
+from byzflow.testing import check_operator, make_sample_extras
 from tests.core.test_paths import threads
 
 REQUIRED: dict[str, Any] = {"tau": 1.0, "reference_index": 3, "threshold": 1.5}  # parameters without a default, by name
@@ -26,9 +26,11 @@ INNER = {"first": "ipm", "second": "gaussian", "attack": "min_max", "rule": "tri
 
 
 def instance(entry: Entry, f: int) -> Operator:
-    names = {parameter.name for parameter in parameters(entry.operator)}
+    names = {parameter.name for parameter in list_parameters(entry.operator)}
     inner = {name: byzflow.parse(spec, f=f) for name, spec in INNER.items()}
-    return make(entry.operator, {name: value for name, value in (REQUIRED | inner).items() if name in names}, f)
+    return build_operator(
+        entry.operator, {name: value for name, value in (REQUIRED | inner).items() if name in names}, f
+    )
 
 
 @pytest.mark.parametrize("f", [0, 2])
@@ -37,13 +39,13 @@ def test_installed(entry: Entry, f: int) -> None:
     check_operator(instance(entry, f))
 
 
-@pytest.mark.skipif(kernels.library() is None, reason="no compiled kernels here")
+@pytest.mark.skipif(kernels.load_library() is None, reason="no compiled kernels here")
 @pytest.mark.parametrize("entry", byzflow.installed().of_kind("aggregator"), ids=lambda e: e.operator.name)
 def test_two_runs_and_any_number_of_threads_give_the_same_bits(entry: Entry, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kernels, "SPLIT", 1000)  # so that few rows are cut, too
+    monkeypatch.setattr(kernels, "MIN_SPLIT_COORDINATES", 1000)  # so that few rows are cut, too
     operator = instance(entry, 3)
     x = torch.randn(19, 20_011, generator=torch.Generator().manual_seed(0))
-    extras, found = sample_extras(operator, x), []
+    extras, found = make_sample_extras(operator, x), []
     for count in (1, 1, 2, 3):
         with threads(count):
             found.append(operator.explain(list(x), **extras))

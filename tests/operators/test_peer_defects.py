@@ -16,14 +16,14 @@ from torch import Tensor
 
 import byzflow
 from byzflow.engine import passes
-from byzflow.engine.passes import gram_pass
+from byzflow.engine.passes import compute_inner_products
 from byzflow.errors import ExtraError, LimitExceeded, NotEnoughSenders, RowsError, SpecError, UnknownOperator
 from byzflow.gram import Gram
-from byzflow.operators import Attack, Chain, Mixing, Operator, extras_of
-from byzflow.parameters import parameters
+from byzflow.operators import Attack, Chain, Mixing, Operator, get_extra_names
+from byzflow.parameters import list_parameters
 from byzflow.registry.plugins import Entry
 from byzflow.rows import Rows
-from byzflow.testing import DTYPES, call, sample_extras
+from byzflow.testing import DTYPES, call_with_sample_extras, make_sample_extras
 from byzflow_aggregators import caf as caf_module
 from byzflow_attacks.poisoned_data import gradient, label_flip
 from tests.operators.test_contract import instance
@@ -51,7 +51,7 @@ def weights(operator: Operator | str, rows: Any, f: int | None = None, **options
 
 
 def gram(rows: Tensor) -> Gram:
-    return Gram(gram_pass(Rows.of(rows), [])[0], len(rows))
+    return Gram(compute_inner_products(Rows.of(rows), [])[0], len(rows))
 
 
 def picked(spec: str, rows: Tensor) -> set[int]:
@@ -157,7 +157,7 @@ def test_d04_every_rule_survives_one_hostile_row(spec: str | Entry, kind: str, w
     clean = 0.1 * normal(12, 20, dtype=torch.float32)
     honest = clean[1:] if where == 0 else clean[:-1]
     rows = spoil(clean, where, HOSTILE.get(kind, torch.nan), kind != "one nan entry")
-    value = call(operator, rows, honest)
+    value = call_with_sample_extras(operator, rows, honest)
     assert torch.isfinite(value).all()
     if operator.name == "mean" and kind.startswith("1e"):
         torch.testing.assert_close(value, rows.double().mean(0).float())
@@ -376,7 +376,7 @@ def test_d14_the_second_stage_of_bulyan_trims() -> None:
 
 # D15
 
-WEIGHED = [e for e in AGGREGATORS if "sample_weights" in extras_of(e.operator)]
+WEIGHED = [e for e in AGGREGATORS if "sample_weights" in get_extra_names(e.operator)]
 weighed = pytest.mark.parametrize("entry", WEIGHED, ids=lambda e: e.operator.name)
 
 
@@ -444,7 +444,7 @@ def test_d17_the_rows_are_not_written_to(name: str) -> None:
     arrays.setflags(write=False)  # byzflow reads it, and would fail to write
     mappings = [{"w": row.clone()} for row in rows]
     operator = instance(entry, 2)
-    extras = sample_extras(operator, rows)
+    extras = make_sample_extras(operator, rows)
     operator(rows, **extras)
     operator(arrays, **{k: v.numpy() for k, v in extras.items()})
     operator(mappings, **{k: {"w": v} for k, v in extras.items()})
@@ -470,7 +470,7 @@ def test_d17_mimic_returns_copies() -> None:
 def test_d18_dtype_and_device_of_the_result_are_those_of_the_rows(entry: Entry, dtype: torch.dtype) -> None:
     operator = instance(entry, 1)
     rows = (300 + 20 * normal(operator.min_senders + 3, 2000)).to(dtype)
-    value = operator(rows, **sample_extras(operator, rows))
+    value = operator(rows, **make_sample_extras(operator, rows))
     assert value.dtype == dtype
     assert value.device == rows.device
     if operator.shift_invariant:  # norms are about 13,000, and their squares far beyond float16
@@ -482,7 +482,7 @@ def test_d18_dtype_and_device_of_the_result_are_those_of_the_rows(entry: Entry, 
 def test_d18_on_a_gpu_it_is_as_on_the_cpu(dtype: torch.dtype) -> None:
     for operator in (instance(entry, 1) for entry in ENTRIES):
         rows = (1 + normal(operator.min_senders + 3, 500) / 4).to(dtype)
-        extras = sample_extras(operator, rows)
+        extras = make_sample_extras(operator, rows)
         value = operator(rows.cuda(), **{k: v.cuda() if isinstance(v, Tensor) else v for k, v in extras.items()})
         assert (value.device.type, value.dtype) == ("cuda", dtype), str(operator)
         torch.testing.assert_close(value.cpu(), operator(rows, **extras), equal_nan=True, msg=str(operator))
@@ -492,7 +492,7 @@ def test_d18_on_a_gpu_it_is_as_on_the_cpu(dtype: torch.dtype) -> None:
 def test_d18_rows_of_integers_or_of_several_dtypes_or_devices_are_refused(entry: Entry) -> None:
     operator = instance(entry, 1)
     rows = list(normal(operator.min_senders + 1, 4))
-    extras = sample_extras(operator, torch.stack(rows))
+    extras = make_sample_extras(operator, torch.stack(rows))
     for wrong, words in (
         (rows[1].long(), r"row 1 is torch.int64: only floating-point"),
         (rows[1].bool(), r"row 1 is torch.bool: only floating-point"),
@@ -510,14 +510,14 @@ WRONG_F = [
     pytest.param(entry, f, id=f"{entry.operator.name}-{f}")
     for entry in ENTRIES
     for f in (1.5, 1.0, True, -1, "two", math.nan, None)
-    if any(parameter.name == "f" for parameter in parameters(entry.operator))
+    if any(parameter.name == "f" for parameter in list_parameters(entry.operator))
     and (f is not None or getattr(entry.operator, "f", 0) is not None)  # None is valid where it is the default
 ]
 
 
 @pytest.mark.parametrize(("entry", "f"), WRONG_F)
 def test_d19_a_wrong_f_is_refused_at_once(entry: Entry, f: Any) -> None:
-    names = [parameter.name for parameter in parameters(entry.operator)]
+    names = [parameter.name for parameter in list_parameters(entry.operator)]
     others = {name: getattr(instance(entry, 1), name) for name in names if name != "f"}
     with pytest.raises(SpecError, match="f must be an int >= 0"):
         entry.operator(f=f, **others)
@@ -548,7 +548,7 @@ def test_d19_half_of_the_rows_byzantine_is_refused(entry: Entry) -> None:
     operator = instance(entry, 3)
     rows = normal(6, 4)
     with pytest.raises(NotEnoughSenders, match=rf"needs at least {operator.min_senders} senders, got 6"):
-        operator(rows, **sample_extras(operator, rows))
+        operator(rows, **make_sample_extras(operator, rows))
 
 
 @pytest.mark.parametrize("row", [1, 4])
@@ -584,7 +584,7 @@ def test_d20_nothing_stays_behind_after_an_exception(entry: Entry) -> None:
     operator = instance(entry, 1)
     before = dict(vars(operator))
     rows = normal(operator.min_senders + 2, 10)
-    extras = sample_extras(operator, rows)
+    extras = make_sample_extras(operator, rows)
     wanted = operator(rows, **extras)
     reads_own = getattr(operator, "knowledge", "omniscient") != "omniscient"
     for wrong in (torch.full_like(rows, torch.nan), torch.empty(0, 10), rows.long()):
@@ -868,7 +868,7 @@ def test_d30_what_is_unknown_or_wrong_raises(spec: str, error: type[Exception], 
 def test_d30_a_missing_server_gradient_raises(entry: Entry) -> None:
     operator = instance(entry, 1)
     rows = normal(7, 3)
-    operator(rows, **sample_extras(operator, rows))
+    operator(rows, **make_sample_extras(operator, rows))
     with pytest.raises(ExtraError, match="server"):
         operator(rows)
 
@@ -879,5 +879,5 @@ def test_d30_attacks_send_as_many_rows_as_are_asked_for() -> None:
             attack = instance(entry, f)
             assert isinstance(attack, Attack)
             honest = normal(max(9, attack.min_senders), 4)
-            sent = attack(honest, **sample_extras(attack, honest))
+            sent = attack(honest, **make_sample_extras(attack, honest))
             assert sent.shape == (f, 4)

@@ -18,10 +18,10 @@ from torch import Tensor
 import byzflow
 from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow.operators import Attack, Operator, PreAggregator
-from byzflow.parameters import Parameter, arms, parameters
+from byzflow.parameters import Parameter, get_union_members, list_parameters
 from byzflow.registry.plugins import Entry
-from byzflow.registry.spec import make
-from byzflow.testing import sample_extras, sample_losses
+from byzflow.registry.spec import build_operator
+from byzflow.testing import make_equal_losses, make_sample_extras
 from tests.operators.test_contract import INNER, instance
 
 ENTRIES = byzflow.installed().of_kind()
@@ -72,7 +72,7 @@ def made(entry: Entry, f: int) -> Operator:
 def longer(operator: Operator, scale: float) -> Operator:
     """The operator for rows that are `scale` times as long."""
     changed: dict[str, Any] = {name: scale * getattr(operator, name) for name in LENGTHS.get(operator.name, ())}
-    for parameter in parameters(type(operator)):
+    for parameter in list_parameters(type(operator)):
         value = getattr(operator, parameter.name)
         if isinstance(value, Operator):
             changed[parameter.name] = longer(value, scale)
@@ -107,8 +107,8 @@ def odd(operator: Operator, more: int) -> int:
 
 def apply(operator: Operator, rows: Tensor, extras: dict[str, Any] | None = None, **options: Any) -> Tensor:
     """The result; neither the rows nor the extras may have been written to, not even for a moment."""
-    extras = sample_extras(operator, rows) if extras is None else extras
-    extras = extras | {name: sample_losses(rows) for name in ("losses", "fiedler") if name in extras}
+    extras = make_sample_extras(operator, rows) if extras is None else extras
+    extras = extras | {name: make_equal_losses(rows) for name in ("losses", "fiedler") if name in extras}
     given = [rows, *(value for value in extras.values() if isinstance(value, Tensor))]
     before = [(each.clone(), each._version) for each in given]
     value = operator(rows, **extras, **options)
@@ -132,7 +132,7 @@ def test_the_order_of_the_rows_does_not_matter(entry: Entry, f: int, more: int, 
     n = odd(operator, more)
     rows = draw(n, d, seed)
     order = torch.randperm(n, generator=torch.Generator().manual_seed(seed + 1))
-    extras = sample_extras(operator, rows)
+    extras = make_sample_extras(operator, rows)
     value, other = apply(operator, rows, extras), apply(operator, rows[order], extras)
     if entry.operator.name == "mda":  # several sets of rows may share the least diameter
         assert diameter(operator, rows) == pytest.approx(diameter(operator, rows[order]), rel=1e-12)
@@ -155,7 +155,7 @@ def test_a_shift_of_the_rows_shifts_the_result(entry: Entry, f: int, more: int, 
     operator = made(entry, f)
     rows = draw(odd(operator, more), d, seed)
     shift = 10**size * draw(1, d, seed + 1)[0]
-    extras = sample_extras(operator, rows)
+    extras = make_sample_extras(operator, rows)
     moved = {name: value + shift if isinstance(value, Tensor) else value for name, value in extras.items()}
     near(apply(operator, rows + shift, moved) - shift, apply(operator, rows, extras), 1.0)
 
@@ -166,7 +166,7 @@ def test_a_shift_of_the_rows_shifts_the_result(entry: Entry, f: int, more: int, 
 def test_scaled_rows_give_a_scaled_result(entry: Entry, f: int, more: int, d: int, seed: int, size: float) -> None:
     operator, scale = made(entry, f), 10**size
     rows = draw(odd(operator, more), d, seed)
-    extras = sample_extras(operator, rows)
+    extras = make_sample_extras(operator, rows)
     value = apply(operator, rows, extras)
     more_extras = {k: scale * v if isinstance(v, Tensor) else v for k, v in extras.items()}
     scaled = apply(longer(operator, scale), scale * rows, more_extras)
@@ -180,7 +180,7 @@ def test_the_table_of_length_parameters_is_needed() -> None:
         name = entry.operator.name
         if name in {"normalize", "sign_majority", *LENGTHS} - {"clipped_clustering", "fang_krum"}:
             operator = made(entry, 1)
-            value = 1e3 * apply(operator, 1e-3 * rows, sample_extras(operator, 1e-3 * rows))
+            value = 1e3 * apply(operator, 1e-3 * rows, make_sample_extras(operator, 1e-3 * rows))
             assert not torch.allclose(value, apply(operator, rows), equal_nan=False), name
 
 
@@ -228,7 +228,7 @@ def test_colluders_who_send_one_row_move_the_result_only_so_far(
     n = max(operator.min_senders + more, 10 * f if operator.name == "centered_clipping" else 0)
     assume(defends(operator, n))
     rows, bad = poisoned(n, f, d, seed)
-    extras = sample_extras(operator, rows)
+    extras = make_sample_extras(operator, rows)
     honest = rows[[i for i in range(n) if i not in bad]]
     rows[bad] = 10**far * draw(1, d, seed + 1)[0]
     radius = float((honest - honest.mean(0)).norm(dim=1).max() + honest.mean(0).norm())
@@ -251,7 +251,7 @@ def test_one_huge_row(
     operator = made(entry, 1)
     n = max(operator.min_senders + more, 10 if operator.name == "centered_clipping" else 0)
     clean, bad = poisoned(n, 1, d, seed)
-    extras = sample_extras(operator, clean)
+    extras = make_sample_extras(operator, clean)
     rows = clean.to(dtype)
     rows[bad[0], slice(None) if everywhere else int(seed % d)] = huge
     value = apply(operator, rows, extras).double()
@@ -278,7 +278,7 @@ def test_rows_that_are_not_finite_are_as_if_they_had_not_been_sent(
     operator = made(entry, f)
     n = operator.min_senders + 2 * count + more
     rows, bad = poisoned(n, count, d, seed)
-    extras = sample_extras(operator, rows)
+    extras = make_sample_extras(operator, rows)
     rows = rows.to(dtype)
     rejected = tuple(sorted(bad.tolist()))
     left = rows[[i for i in range(n) if i not in rejected]]
@@ -325,7 +325,7 @@ def test_one_coordinate(entry: Entry, f: int, more: int, seed: int) -> None:
     if operator.kind == "rows" or operator.name in SCALE_FREE | {"gaussian"}:
         return
     wide = torch.cat([rows, torch.zeros_like(rows)], 1)
-    near(apply(operator, wide, sample_extras(operator, wide))[..., :1], value, 1.0)
+    near(apply(operator, wide, make_sample_extras(operator, wide))[..., :1], value, 1.0)
 
 
 @every
@@ -344,7 +344,7 @@ def test_a_narrow_dtype_costs_only_the_rounding_of_the_result(
     generator = torch.Generator().manual_seed(seed)
     clean = size * (1 + torch.randn(odd(operator, 0), d, generator=generator, dtype=torch.float64) / 8)
     rows = clean.to(dtype)
-    extras = sample_extras(operator, rows)
+    extras = make_sample_extras(operator, rows)
     value = apply(operator, rows, extras)
     assert value.dtype == dtype
     if operator.kind == "rows" and isinstance(operator, Attack):
@@ -362,9 +362,9 @@ def test_a_narrow_dtype_costs_only_the_rounding_of_the_result(
 @given(data=st.data(), f=faults)
 @pytest.mark.filterwarnings("ignore::byzflow.errors.NoPrivacy")
 def test_any_valid_parameters_survive_their_spec(entry: Entry, data: st.DataObject, f: int) -> None:
-    values = {p.name: data.draw(valid(p), p.name) for p in parameters(entry.operator) if data.draw(chosen(p))}
+    values = {p.name: data.draw(valid(p), p.name) for p in list_parameters(entry.operator) if data.draw(chosen(p))}
     try:
-        operator = make(entry.operator, values, f)
+        operator = build_operator(entry.operator, values, f)
     except SpecError:
         assume(False)
     again = byzflow.parse(str(operator))
@@ -380,7 +380,7 @@ def chosen(parameter: Parameter) -> st.SearchStrategy[bool]:
 
 def valid(parameter: Parameter) -> st.SearchStrategy[Any]:
     """Any value that the parameter's annotation and range allow."""
-    return st.one_of([of_arm(arm, parameter) for arm in arms(parameter.type)])
+    return st.one_of([of_arm(arm, parameter) for arm in get_union_members(parameter.type)])
 
 
 def of_arm(arm: Any, parameter: Parameter) -> st.SearchStrategy[Any]:
@@ -419,7 +419,7 @@ def test_two_threads_share_one_object(entry: Entry, f: int, seed: int) -> None:
     def both(rows: Tensor) -> Tensor:
         if looks(operator):
             with pytest.raises(byzflow.ByzflowError):
-                operator(hostile, **sample_extras(operator, several[0]))
+                operator(hostile, **make_sample_extras(operator, several[0]))
         return apply(operator, rows)
 
     with ThreadPoolExecutor(2) as pool:

@@ -129,8 +129,8 @@ def test_what_is_remembered_of_rows_belongs_to_their_senders() -> None:
     def next_round(values: dict[str, float]) -> float:
         nonlocal state
         rows = torch.tensor([[float(value)] for value in values.values()])
-        result = aggregate_round(Grudge(), rows, f=1, extras=memory.extras_for(state, list(values)))
-        state = memory.by_node(result.state, list(values), state)
+        result = aggregate_round(Grudge(), rows, f=1, extras=memory.state_to_extras(state, list(values)))
+        state = memory.index_state_by_node(result.state, list(values), state)
         return float(result.value)
 
     assert next_round({"a": NAN, "b": 1, "c": 2, "d": 9}) == 4

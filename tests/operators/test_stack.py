@@ -16,7 +16,7 @@ from byzflow.engine.stack import run_stack
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Operator, PreAggregator
 from byzflow.registry.plugins import Entry
-from byzflow.testing import check_operator, sample_extras
+from byzflow.testing import check_operator, make_sample_extras
 from tests.operators.test_contract import instance
 
 RULES = [entry for entry in byzflow.installed().of_kind() if not issubclass(entry.operator, PreAggregator)]
@@ -39,7 +39,7 @@ def problems(n: int, d: int) -> Tensor:
 
 
 def check(operator: Operator, x: Tensor) -> None:
-    extras: dict[str, Any] = {name: [value] * len(x) for name, value in sample_extras(operator, x[0]).items()}
+    extras: dict[str, Any] = {name: [value] * len(x) for name, value in make_sample_extras(operator, x[0]).items()}
     answers = run_stack(operator, x, **extras)
     for k, rows in enumerate(x):
         mine = {name: value[k] for name, value in extras.items()}
@@ -83,7 +83,7 @@ def test_neighbourhoods_read_their_rows_by_an_index() -> None:
 def test_large_stacks_give_the_same_result_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     rule, x = byzflow.parse("krum", f=2), problems(9, 40)[:6]
     whole = run_stack(rule, x)
-    monkeypatch.setattr(stack, "PRODUCTS", 200)
+    monkeypatch.setattr(stack, "MAX_INNER_PRODUCTS", 200)
     assert torch.equal(run_stack(rule, x).values, whole.values)
 
 
@@ -96,7 +96,7 @@ def test_rules_with_a_state_get_it_back() -> None:
 
 
 def test_stacks_fall_back_to_torch_without_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kernels, "library", lambda: None)
+    monkeypatch.setattr(kernels, "load_library", lambda: None)
     for spec in ("mean", "krum", "arc | caf", "monna(reference_index=1)", "nnm | median", "cge"):
         check(byzflow.parse(spec, f=2), problems(9, 40))
 

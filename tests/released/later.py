@@ -25,7 +25,7 @@ def release() -> Iterator[pytest.MonkeyPatch]:
         with pytest.MonkeyPatch.context() as patch:
             yield patch
     finally:
-        spec._read.cache_clear()
+        spec._parse_cached.cache_clear()
         configuration._known.cache_clear()
 
 
@@ -35,7 +35,7 @@ def parameters(patch: pytest.MonkeyPatch, name: str, **defaults: Any) -> None:
     fields = [(key, type(value), param("of a test", value)) for key, value in defaults.items()]
     later = make_dataclass(entry.operator.__name__, fields, bases=(entry.operator,), frozen=True)
     patch.setitem(installed().names, name, replace(entry, operator=later))
-    spec._read.cache_clear()
+    spec._parse_cached.cache_clear()
 
 
 def keys(patch: pytest.MonkeyPatch, **defaults: Any) -> None:

@@ -17,7 +17,7 @@ import warnings
 from collections.abc import Iterator
 from pathlib import Path
 
-from byzflow.errors import one_line
+from byzflow.errors import format_error
 from tests.docs.pages import ROOT, opened, run_blocks, run_shell
 from tests.released.releases import FOLDER, PAGES, RELEASES
 
@@ -67,7 +67,7 @@ def page(file: Path, name: str) -> Iterator[tuple[str, str]]:
                 run_blocks([block], file, names)
             except Exception as error:
                 lines = [line.strip() for line in str(error).splitlines() if line.strip()]
-                yield f"{name}: {block.line}", lines[-1] if isinstance(error, AssertionError) else one_line(error)
+                yield f"{name}: {block.line}", lines[-1] if isinstance(error, AssertionError) else format_error(error)
             else:
                 yield f"{name}: {block.line}", ""
 

@@ -21,11 +21,11 @@ from byzflow.aggregation.state import ByNode
 from byzflow.cli import group
 from byzflow.common import formats
 from byzflow.errors import NewerFormat
-from byzflow.experiments.run_page import run_page
+from byzflow.experiments.run_page import render_run_page
 from byzflow.federation.round_report import RoundFile, RoundReport
 from byzflow.federation.runtime.checkpoint import Checkpoint
-from byzflow.federation.runtime.checkpoint_v1 import as_today
-from byzflow.ledger import Ledger, check, entries
+from byzflow.federation.runtime.checkpoint_v1 import upgrade_checkpoint
+from byzflow.ledger import Ledger, check, read_entries
 from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.round_audit import RoundAudit
 from tests.released import later
@@ -89,10 +89,10 @@ def test_the_state_of_a_server_among_processes_is_read(tmp_path: Path) -> None:
     """As 843d8bb wrote it for `byzflow node`, whose configuration named the file itself."""
     file = tmp_path / "server.safetensors"
     assert Checkpoint(file).file == file / "federation.safetensors"
-    memory.previous(file).touch()  # a crash can leave this one alone
+    memory.get_previous_path(file).touch()  # a crash can leave this one alone
     assert Checkpoint(file).file == file
     vector, state = torch.ones(3), {"momentum": {"nodes": {"0": torch.zeros(3)}}, "center": {"all": torch.ones(3)}}
-    found = as_today({"vector": vector, "run": "byzflow", "schema": "9c", "round": 7, "memory": state})
+    found = upgrade_checkpoint({"vector": vector, "run": "byzflow", "schema": "9c", "round": 7, "memory": state})
     assert found["rounds"] == 7
     assert found["server"] == {"vector": vector}
     assert found["memory"]["center"] is state["center"]["all"]
@@ -124,16 +124,16 @@ def test_a_ledger_holds_though_a_default_changes(tmp_path: Path) -> None:
         assert not check(tmp_path / "before.jsonl", tmp_path / "inputs")
         assert not check(tmp_path / "after.jsonl", tmp_path / "inputs")
     assert not check(tmp_path / "after.jsonl", tmp_path / "inputs")
-    outputs = {entry.output for name in ("before", "after") for entry in entries(tmp_path / f"{name}.jsonl")}
+    outputs = {entry.output for name in ("before", "after") for entry in read_entries(tmp_path / f"{name}.jsonl")}
     assert len(outputs) == 2
 
 
 def write_checkpoint(file: Path) -> None:
-    memory.save(file, {"x": 1})
+    memory.save_state(file, {"x": 1})
 
 
 def write_audit(file: Path) -> None:
-    audit_file.append(file, RoundAudit(1, "median", {1: 0.5}))
+    audit_file.append_audit(file, RoundAudit(1, "median", {1: 0.5}))
 
 
 def write_ledger(file: Path) -> None:
@@ -149,10 +149,10 @@ def write_rounds(file: Path) -> None:
 @pytest.mark.parametrize(
     ("write", "readers", "newest"),
     [
-        (write_checkpoint, [memory.load], formats.CHECKPOINT),
-        (write_audit, [audit_file.read], formats.AUDIT),
-        (write_ledger, [lambda file: list(entries(file)), lambda file: Ledger(file, "a").close()], formats.LEDGER),
-        (write_rounds, [run_page, lambda file: RoundFile(file, done=1).close()], formats.ROUNDS),
+        (write_checkpoint, [memory.load_state], formats.CHECKPOINT),
+        (write_audit, [audit_file.read_audits], formats.AUDIT),
+        (write_ledger, [lambda file: list(read_entries(file)), lambda file: Ledger(file, "a").close()], formats.LEDGER),
+        (write_rounds, [render_run_page, lambda file: RoundFile(file, done=1).close()], formats.ROUNDS),
     ],
 )
 def test_a_newer_format_is_told_in_one_line(

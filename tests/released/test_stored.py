@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from byzflow.cli import group
-from byzflow.experiments.identity import code_of
+from byzflow.experiments.identity import hash_module_source
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.record import list_digests, write_record
 from tests.released.releases import DIGESTS, FOLDER, PAGES, RELEASES, program
@@ -38,7 +38,7 @@ def run_in_this_process(folder: Path, *words: str) -> str:
 
 
 def forget_modules_of_users() -> None:
-    code_of.cache_clear()
+    hash_module_source.cache_clear()
     for name in ("app", "own_model"):
         sys.modules.pop(name, None)
 

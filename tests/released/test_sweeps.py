@@ -15,8 +15,8 @@ from click.testing import CliRunner
 
 from byzflow.cli import group
 from byzflow.experiments import plan, trainer
-from byzflow.experiments.identity import SAME_FIGURES
-from byzflow.parameters import ALWAYS, first_defaults, show
+from byzflow.experiments.identity import RESULT_NEUTRAL_KEYS
+from byzflow.parameters import ALWAYS, format_spec_value, load_first_defaults
 from byzflow.registry.plugins import installed
 from tests.released import later
 from tests.released.releases import FOLDER, RELEASES
@@ -103,7 +103,7 @@ def test_parts_of_several_releases_join(sweeps: Path) -> None:
 def test_stored_runs_have_the_same_figures_when_they_are_trained_again(sweeps: Path) -> None:
     """If not, the value of an unset key has changed, or what byzflow does with it: such runs need other ids."""
     stored = dict(sqlite3.connect("small.db").execute("SELECT run, value FROM metric WHERE name='loss' AND round=4"))
-    for batch in trainer.batches(plan.read("small.toml").as_stored(stored).runs, 1):
+    for batch in trainer.batch_runs(plan.read_plan("small.toml").match_stored_runs(stored).runs, 1):
         for run, result in zip(batch, trainer.train([run.config for run in batch]), strict=True):
             assert result is not None
             (loss,) = (value for round, name, value in result[0] if (round, name) == (4, "loss"))
@@ -115,24 +115,27 @@ def test_stored_runs_have_the_same_figures_when_they_are_trained_again(sweeps: P
 @pytest.mark.parametrize("release", SWEEPS)
 def test_the_first_default_of_each_released_setting_is_kept(release: str) -> None:
     """A setting that is told here belongs into first_defaults.json, with the default of this release."""
-    first, interface = first_defaults(), json.loads((FOLDER / release / "interface.json").read_text(encoding="utf-8"))
+    first, interface = (
+        load_first_defaults(),
+        json.loads((FOLDER / release / "interface.json").read_text(encoding="utf-8")),
+    )
     missing = []
     for name, (_, default) in interface["interface"].items():
         kind, _, what = name.partition(" ")
         if kind == "key" and "=" not in what:
             section, _, key = what.partition(".")
-            same = SAME_FIGURES.get(section, ())
+            same = RESULT_NEUTRAL_KEYS.get(section, ())
             if same is not None and key not in same and key not in first["keys"].get(section, {}):
                 missing.append(f"{what}: {default}")
         elif kind in ("aggregator", "pre-aggregator", "attack") and "(" in what:
             operator, _, parameter = what.rstrip(")").partition("(")
             kept = first["operators"].get(operator, {}).get(parameter, "")
-            if kept != ALWAYS and show(kept) != default:
+            if kept != ALWAYS and format_spec_value(kept) != default:
                 missing.append(f"{what}: {default}")
     assert not missing
 
 
 def test_ids_have_the_first_names_of_operators() -> None:
     """Make a new name an alias: the class keeps its `name`."""
-    names = first_defaults()["operators"]
+    names = load_first_defaults()["operators"]
     assert [name for name in names if installed().find(name).operator.name != name] == []

@@ -22,13 +22,13 @@ from byzflow.actors.thread import ThreadBackend
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.cli import group
 from byzflow.config import config
-from byzflow.config.build import checkpoint
+from byzflow.config.build import make_checkpoint
 from byzflow.config.deployment import deploy
 from byzflow.errors import ActorError, BrokenPlugin, SpecError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Step
-from byzflow.registry.plugins import LATER_NAMES, canonical
-from byzflow.registry.spec import parse_stored, stored
+from byzflow.registry.plugins import LATER_NAMES, normalize_name
+from byzflow.registry.spec import format_stored_spec, parse_stored
 from byzflow.transport.link import Frame
 from byzflow_flower import Robust
 from tests.federation.test_server_update import learners
@@ -138,9 +138,9 @@ def test_the_key_that_the_changelog_names_restores_the_figures(aggregator, figur
 def test_the_refusal_of_an_old_worker_names_the_key_that_admits_it(expected) -> None:
     registration = Frame("register", 1, expected["registration"])
     with pytest.raises(ActorError, match=r'set federation\.exchange = "gradients"'):
-        deploy(config.load("mean.toml"), "star").contract.registered(registration)
+        deploy(config.load("mean.toml"), "star").contract.check_registration(registration)
     restored = config.load("mean.toml", ["federation.exchange=gradients"])
-    assert deploy(restored, "star").contract.registered(registration) == 0
+    assert deploy(restored, "star").contract.check_registration(registration) == 0
 
 
 # Tables that 085cdee misread
@@ -158,7 +158,7 @@ def test_a_checkpoint_resumes_with_the_reading_of_its_release(name, tmp_path, mo
         return json.loads(invoke("run", "run.toml", "--json", *words).splitlines()[-1])["metrics"]["loss"]
 
     nodes = config.load("run.toml", [data, saved, "federation.resume=true", "data.reader=legacy"])
-    assert deploy(nodes, "star").contract.numbers == checkpoint(nodes).stored_length()
+    assert deploy(nodes, "star").contract.numbers == make_checkpoint(nodes).stored_length()
     train_to_loss(saved, "federation.resume=true", "federation.rounds=4")
     assert train_to_loss(saved, "federation.resume=true") == expected  # also from the checkpoint that was just written
     assert train_to_loss("data.reader=legacy") == expected
@@ -189,7 +189,7 @@ def test_an_attack_of_a_plugin_keeps_a_name_that_byzflow_took_later(site) -> Non
     with pytest.warns(BrokenPlugin, match="acme-attacks hides byzflow's own 'backdoor'"):
         attack = byzflow.parse("backdoor", f=1)
     assert type(attack).__module__ == "acme_attacks"
-    assert stored(attack) == "backdoor(f=1)"  # byzflow's first default of `scale` does not hold for it
+    assert format_stored_spec(attack) == "backdoor(f=1)"  # byzflow's first default of `scale` does not hold for it
     assert parse_stored("backdoor(f=1)") == attack
     assert [entry.package for entry in byzflow.installed().entries if entry.operator.name == "backdoor"] == [
         "acme-attacks"
@@ -205,7 +205,7 @@ def test_a_plugin_with_a_later_alias_leaves_the_operator_its_name(site) -> None:
 
 def test_all_names_after_the_first_release_yield_to_plugins() -> None:
     interface = json.loads((FOLDER / "843d8bb" / "interface.json").read_text())["interface"]
-    first = {canonical(line.partition(" ")[2]) for line in interface}
+    first = {normalize_name(line.partition(" ")[2]) for line in interface}
     own = {name for name, entry in byzflow.installed().names.items() if entry.package == "byzflow"}
     assert own - first == LATER_NAMES & own
     assert not LATER_NAMES & first

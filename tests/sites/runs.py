@@ -10,7 +10,7 @@ from typing import Any
 from byzflow.config import config, schemas
 from byzflow.config.deployment import deploy
 from byzflow.federation.processes.node_process import NodeProcess, Outcome
-from byzflow.federation.processes.process_roles import process_of
+from byzflow.federation.processes.process_roles import make_process
 from tests.ports import free_port
 
 SITES = Path(__file__).parents[1] / "data" / "inputs" / "tables" / "sites"
@@ -29,8 +29,8 @@ class Sites:
 
     def process(self, node: Any, file: str | Path, *overrides: str, **options: Any) -> NodeProcess:
         settings = config.load(SITES / "sites.toml", [*self.overrides, f"data.name={SITES / file}", *overrides])
-        deployment = deploy(settings, schemas.graph(settings))
-        return process_of(deployment, node, say=self.lines.setdefault(node, []).append, **options)
+        deployment = deploy(settings, schemas.resolve_topology(settings))
+        return make_process(deployment, node, say=self.lines.setdefault(node, []).append, **options)
 
     def run(self, files: Mapping[Any, str | Path], *overrides: str) -> dict[Any, Outcome]:
         return self.finish({node: self.process(node, file, *overrides) for node, file in files.items()})

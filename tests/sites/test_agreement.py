@@ -93,7 +93,7 @@ def test_too_few_sites_end_the_server(tmp_path: Path) -> None:
 def descriptions_of(processes: dict[Any, Any]) -> list[Description]:
     async def agree() -> list[Any]:
         async with asyncio.timeout(300):
-            return await asyncio.gather(*(process.successor() for process in processes.values()))
+            return await asyncio.gather(*(process.make_successor() for process in processes.values()))
 
     return [process.deployment.description for process in asyncio.run(agree())]
 
@@ -113,12 +113,12 @@ def test_a_peer_cannot_forge_the_claims_that_it_passes_on(tmp_path: Path) -> Non
     honest = processes[0]._own
     processes[7]._claims = dict.fromkeys(range(8), honest.to_json().replace(b'"age"', b'"forged"'))
     forger = processes.pop(7)
-    forger._collect = asyncio.Event().wait  # it stays, and sends its claims to each neighbour
+    forger._collect_claims = asyncio.Event().wait  # it stays, and sends its claims to each neighbour
 
     async def agree() -> list[Any]:
-        forging = asyncio.create_task(forger.successor())
+        forging = asyncio.create_task(forger.make_successor())
         async with asyncio.timeout(300):
-            successors = await asyncio.gather(*(process.successor() for process in processes.values()))
+            successors = await asyncio.gather(*(process.make_successor() for process in processes.values()))
         forging.cancel()
         await asyncio.gather(forging, return_exceptions=True)
         return [[column.name for column in peer.deployment.description.columns] for peer in successors]
@@ -133,7 +133,7 @@ def test_a_peer_that_starts_again_gets_the_description_of_the_others(tmp_path: P
 
     async def run() -> Any:
         async with asyncio.timeout(300):
-            successors = await asyncio.gather(*(process.successor() for process in processes.values()))
+            successors = await asyncio.gather(*(process.make_successor() for process in processes.values()))
         return await finish(dict(enumerate(successors)) | {late: sites.process(late, "lacks_a_class.csv")})
 
     assert [outcome.rounds for outcome in asyncio.run(run()).values()] == [2, 2, 2]

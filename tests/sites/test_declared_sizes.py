@@ -11,10 +11,10 @@ import torch
 
 from byzflow import ByzflowError, Federation
 from byzflow.config import schemas
-from byzflow.config.config import checked
+from byzflow.config.config import parse_config
 from byzflow.federation.network.messages import Heard
 from byzflow.federation.rounds.aggregation import NodeAggregator
-from byzflow.registry.spec import parse_rule
+from byzflow.registry.spec import parse_aggregator
 from tests.federation.remote_runs import nodes, star
 from tests.ports import free_port
 
@@ -23,7 +23,7 @@ SIZES = [20000, 600, 100, 40]
 
 def federation(sizes: Any = SIZES, **sections: Any) -> Federation:
     plain = {"nodes": {"count": 4, "sizes": sizes}, "data": {"name": "synthetic"}, "model": {"name": "softmax"}}
-    config = checked({name: plain.get(name, {}) | sections.get(name, {}) for name in plain | sections}, "the file")
+    config = parse_config({name: plain.get(name, {}) | sections.get(name, {}) for name in plain | sections}, "the file")
     return schemas.of(config)(config)
 
 
@@ -40,7 +40,7 @@ def test_a_simulation_takes_the_true_sizes() -> None:
 
 
 def test_sizes_follow_their_nodes_when_some_are_missing_or_rejected() -> None:
-    aggregator = NodeAggregator(parse_rule("mean"))
+    aggregator = NodeAggregator(parse_aggregator("mean"))
     aggregator.sizes = {"late": 1000, "broken": 500, "a": 3, "b": 1}
     heard = Heard({"broken": "text", "b": torch.zeros(2), "a": torch.ones(2)}, missing=("late",))
     assert aggregator.aggregate(heard).value.tolist() == pytest.approx([0.75, 0.75])

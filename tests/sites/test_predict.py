@@ -20,7 +20,7 @@ from torch import nn
 from byzflow.aggregation import state as memory
 from byzflow.cli import group
 from byzflow.config import config
-from byzflow.config.build import plan
+from byzflow.config.build import make_plan
 from byzflow.errors import ByzflowError, DataError, ModelError
 from byzflow.learning import load_model
 from byzflow.learning.layers import ARGUMENTS, build_layers, describe_layers
@@ -134,18 +134,18 @@ def test_a_checkpoint_of_085cdee_keeps_its_encoding(folder: Path) -> None:
     rows = [f"{3 * number + number % 2},{line}" for number, line in enumerate(lines[1:])]
     (folder / "right.csv").write_text("\n".join([f"patient_id,{lines[0]}", *rows]))
     (folder / "saved").mkdir()
-    memory.save(folder / "saved" / "federation.safetensors", {"rounds": 1})
+    memory.save_state(folder / "saved" / "federation.safetensors", {"rounds": 1})
     settings = config.load("run.toml", ["federation.checkpoint=saved", "federation.resume=true"])
-    assert plan(settings, "star").learners.split.train_x[0].tolist() == pytest.approx(
+    assert make_plan(settings, "star").learners.split.train_x[0].tolist() == pytest.approx(
         [0.2799, 0.7718, -0.9483, -0.7884, -0.7338, 1.6583], abs=1e-4
     )
 
 
 def test_a_checkpoint_of_085cdee_on_a_misread_file_names_the_key_for_nodes(folder: Path) -> None:
     (folder / "saved").mkdir()
-    memory.save(folder / "saved" / "federation.safetensors", {"rounds": 1, "server": {"vector": torch.zeros(7)}})
+    memory.save_state(folder / "saved" / "federation.safetensors", {"rounds": 1, "server": {"vector": torch.zeros(7)}})
     with pytest.raises(ByzflowError, match=r'set data\.reader = "legacy" at all nodes'):
-        plan(config.load("run.toml", ["federation.checkpoint=saved", "federation.resume=true"]), "star")
+        make_plan(config.load("run.toml", ["federation.checkpoint=saved", "federation.resume=true"]), "star")
 
 
 def test_an_edited_description_is_used(folder: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -12,7 +12,7 @@ import torch
 
 import byzflow
 from byzflow.errors import SpecError
-from byzflow.topology.analysis import analyse, compute_lambda2, mu2
+from byzflow.topology.analysis import analyse, compute_lambda2, compute_mu2
 from byzflow.topology.mixing_weights import Weights, given, metropolis_hastings, uniform
 from byzflow.topology.topology import Topology
 from tests.topology.test_topology import read
@@ -108,7 +108,7 @@ def test_known_values(n: int) -> None:
 def test_two_worlds_of_the_averaging_test(f: int) -> None:
     graph = read("two_worlds(m=13, h=8)", 26)
     w = metropolis_hastings(graph, f)
-    assert mu2(w, graph.nodes) == pytest.approx(16 / (21 + f))
+    assert compute_mu2(w, graph.nodes) == pytest.approx(16 / (21 + f))
     assert analyse(graph, f, weights=w).byzantine_weight[0] == pytest.approx(f / (21 + f))
 
 

@@ -12,7 +12,7 @@ import torch
 
 from byzflow.transport.buffers import MIN_POOLED_BYTES, BufferPool
 from byzflow.transport.link import Frame
-from byzflow.transport.wire import PREFIX, Limits, decode, encode, read_header
+from byzflow.transport.wire import PREFIX, Limits, decode_frame, encode_frame, read_header
 
 
 @pytest.fixture(autouse=True)
@@ -24,13 +24,13 @@ def _no_collector() -> Iterator[None]:
 
 def test_a_frame_that_is_dropped_keeps_nothing() -> None:
     value = [torch.ones(3), (np.ones(2), {"a": [torch.ones(1)]})]
-    head, bodies, offsets = encode(Frame("call", 1, value), 0, Limits())
+    head, bodies, offsets = encode_frame(Frame("call", 1, value), 0, Limits())
     size = PREFIX.unpack(head[: PREFIX.size])[2]
     body = np.empty(size, np.uint8)
     for each, at in zip(bodies, offsets, strict=True):
         body[at : at + each.nbytes] = np.frombuffer(each, np.uint8)
     seen = weakref.ref(body)
-    frame = decode(read_header(head[PREFIX.size :], size, Limits()), body)
+    frame = decode_frame(read_header(head[PREFIX.size :], size, Limits()), body)
     del body
     assert seen() is not None
     del frame

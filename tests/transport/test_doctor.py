@@ -28,7 +28,9 @@ def looked(url: str | None, own: Path | None, **server: Any) -> doctor.Check:
 
     async def main() -> doctor.Check:
         async with ActorServer("tcp://127.0.0.1:0", **server) as running:
-            return await asyncio.to_thread(doctor.connection, url or running.url, None if own is None else str(own))
+            return await asyncio.to_thread(
+                doctor.check_connection, url or running.url, None if own is None else str(own)
+            )
 
     return asyncio.run(main())
 
@@ -185,7 +187,7 @@ def test_a_certificate_signed_by_a_trusted_key_is_not_trusted(folders: Folders, 
 
     async def main() -> None:
         async with ActorServer("tcp://127.0.0.1:0", keys=folders["server"]) as server:
-            found = await asyncio.to_thread(doctor.connection, server.url, str(guest.folder))
+            found = await asyncio.to_thread(doctor.check_connection, server.url, str(guest.folder))
             assert found.state == "broken"
             assert "may not trust this side's key" in found.detail
             assert server.refused == {"unknown": {"certificate not trusted": 1}}

@@ -290,7 +290,7 @@ def test_a_link_that_ends_within_a_frame_costs_what_a_dead_link_does(folders: di
 
 @pytest.mark.slow
 def test_a_blocked_event_loop_does_not_count_the_peer_as_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(socket_link, "BEAT", 0.1)
+    monkeypatch.setattr(socket_link, "HEARTBEAT_INTERVAL_S", 0.1)
     monkeypatch.setattr(socket_link, "SILENCE_TIMEOUT_S", 0.4)
 
     async def main() -> None:

@@ -20,7 +20,7 @@ from byzflow.topology.varying import Varying
 log = getLogger("byzflow")
 MAX_ROUNDS_AHEAD = 2  # rounds that a sender may be ahead
 FIRST_WAIT_WARNING_S = 60.0  # a mailbox then logs the senders that it waits for, and again after twice as long
-LOOSE = 64  # messages outside of rounds
+MAX_QUEUED_PER_SENDER = 64  # messages outside of rounds
 DELAY_MEMORY_DEADLINES = 11  # late senders may cost one deadline in so many, so rounds take at most 10 % longer
 MAX_TYPES_PER_SENDER = 32
 MAX_NAMED_NODES = 10
@@ -78,7 +78,7 @@ class NodeMailbox(Mailbox):
         room: int | None = None,
         owner: NodeId = "",
     ) -> None:
-        super().__init__(LOOSE, room, each=True)
+        super().__init__(MAX_QUEUED_PER_SENDER, room, each=True)
         self.refused: dict[NodeId, Counter[str]] = {}
         self.round = 0
         self._may_send, self._ahead = may_send, ahead
@@ -196,7 +196,7 @@ class NodeMailbox(Mailbox):
         self._delays = {sender: delay for sender, delay in self._delays.items() if delay.expires_at > began}
         while True:
             self._changed.clear()
-            self._check()
+            self._raise_if_stopped()
             inbox = self._rounds.get((type, round), {})
             now = loop.time() - began
             for sender in inbox:
@@ -305,7 +305,7 @@ class LocalNetwork:
     async def send(self, sender: NodeId, to: Sequence[NodeId], type: str, value: Any, round: int | None) -> None:
         """Send one message to all these nodes. Raises NotANeighbour."""
         graph = self.graph(round)
-        self.check(graph, sender, to)
+        self.check_neighbours(graph, sender, to)
         message = Message(type, value, sender, round, graph.version)
         self.traffic.serialised += 1
         for receiver in to:
@@ -320,7 +320,7 @@ class LocalNetwork:
         return self.topology.at(round or 0) if isinstance(self.topology, Varying) else self.topology
 
     @staticmethod
-    def check(graph: Topology, sender: NodeId, to: Sequence[NodeId]) -> None:
+    def check_neighbours(graph: Topology, sender: NodeId, to: Sequence[NodeId]) -> None:
         """Raise NotANeighbour unless the graph joins the sender to all these nodes."""
         neighbours = dict.fromkeys(graph.neighbours(sender))
         if unreachable := [str(node) for node in to if node not in neighbours]:

@@ -54,11 +54,11 @@ class Contract:
         body_bytes = 2 * self.numbers * self.dtype.itemsize + 1024
         return Limits(header=1 << 14, body=body_bytes, arrays=self.arrays, dims=self.dims)
 
-    def registration(self, node: Any) -> Frame:
+    def make_registration(self, node: Any) -> Frame:
         """Return the first frame that a node sends when it connects."""
         return Frame(REGISTER, 1, [node, self.run, self.schema, dict(self.terms)])
 
-    def registered(self, frame: Frame) -> Any:
+    def check_registration(self, frame: Frame) -> Any:
         """Return the id of the node that registers. Raises ActorError if it has another run, model or terms."""
         match frame:
             case Frame(kind="register", number=1, body=[str() | int() as node, str(run), str(schema), dict(terms)]):

@@ -13,15 +13,15 @@ from typing import Any, Self
 
 from torch import Tensor
 
-from byzflow.actors.mailbox import Message, nbytes
-from byzflow.errors import ActorError, FederationError, LinkClosed, MailboxFull, Stopped, WireError, legible
+from byzflow.actors.mailbox import Message, estimate_nbytes
+from byzflow.errors import ActorError, FederationError, LinkClosed, MailboxFull, Stopped, WireError, sanitize_text
 from byzflow.federation.network.description_frames import DESCRIBE, find_other_stage, read_description, send_description
 from byzflow.federation.network.local import LocalNetwork, NodeMailbox, Traffic
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.network.protocol import BUSY, REGISTERED, Check, Contract
 from byzflow.topology.topology import Topology
 from byzflow.topology.varying import Varying
-from byzflow.transport.hub import HANDSHAKE, Hub, OnTrouble
+from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, Hub, OnTrouble
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
 from byzflow.transport.socket_link import SocketLink
@@ -46,7 +46,7 @@ class _Connection:
 
         A node that does not read its messages loses its connection, so that no other node has to wait.
         """
-        size = nbytes(frame.body)
+        size = estimate_nbytes(frame.body)
         try:
             self.outbox.put_nowait((frame, size))
             self.queued_bytes += size
@@ -148,7 +148,7 @@ class TcpNetwork:
             limits=contract.limits,
         )
         for url in self._dial.values():
-            self.hub.way(url)  # raises now for a URL that can never work
+            self.hub.resolve_url(url)  # raises now for a URL that can never work
         for node in graph.nodes:
             if node != me:
                 self._mailbox.mark_down(node)  # until it connects
@@ -210,7 +210,7 @@ class TcpNetwork:
     def post(self, to: Sequence[NodeId], type: str, value: Any, round: int | None = None) -> None:
         """Do the same as `send`, for callers that are not coroutines. Raises NotANeighbour."""
         graph = self.graph(round)
-        LocalNetwork.check(graph, self.me, to)
+        LocalNetwork.check_neighbours(graph, self.me, to)
         if isinstance(value, Tensor):
             value = value.detach().cpu().contiguous()
         frame = self.contract.message(type, value, round, graph.version)
@@ -246,10 +246,10 @@ class TcpNetwork:
 
     async def _accept_connection(self, link: SocketLink) -> None:
         """Register the node of an incoming connection, and receive its messages. The hub counts errors."""
-        async with asyncio.timeout(HANDSHAKE):
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             registration = await link.recv()
         other_stage = find_other_stage(self.contract, registration)
-        node = self.contract.registered(registration) if other_stage is None else other_stage
+        node = self.contract.check_registration(registration) if other_stage is None else other_stage
         if self.hub.keys is not None and self._names.get(link.peer) != node:
             name = next((key_name for key_name, id in self._names.items() if id == node), "")
             raise ActorError(f"the key of {link.peer} is not that of node {node!r:.40}, which is trusted as {name!r}")
@@ -271,7 +271,7 @@ class TcpNetwork:
 
     async def _exchange_description(self, node: NodeId, link: SocketLink) -> None:
         """Give the description to a node that has dialled this one, or get it from there."""
-        async with asyncio.timeout(HANDSHAKE):
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             if self.description is not None:
                 await send_description(link, self.description)
             elif self.on_description is not None:
@@ -284,8 +284,8 @@ class TcpNetwork:
         async def register(link: SocketLink) -> None:
             if self.hub.keys is not None and self._names.get(link.peer) != node:
                 raise LinkClosed(f"expected node {node} at this address, but {link.peer} answers")
-            await link.send(self.contract.registration(self.me))
-            async with asyncio.timeout(HANDSHAKE):
+            await link.send(self.contract.make_registration(self.me))
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 answer = await link.recv()
             match answer:
                 case Frame(kind="registered", number=1):
@@ -297,9 +297,9 @@ class TcpNetwork:
                     await send_description(link, self.description)
                     raise LinkClosed(f"refused: {node} still waits for the description of the data")
                 case Frame(kind="refused", body=str(reason)) if self._give_up:
-                    raise FederationError(f"{node} refuses node {self.me}: {legible(reason, 500)}")
+                    raise FederationError(f"{node} refuses node {self.me}: {sanitize_text(reason, 500)}")
                 case Frame(kind="refused" | "busy", body=str(reason)):
-                    raise LinkClosed(f"refused: {legible(reason, 500)}")
+                    raise LinkClosed(f"refused: {sanitize_text(reason, 500)}")
                 case _:
                     raise LinkClosed(f"{node} sent an invalid answer to the registration")
 

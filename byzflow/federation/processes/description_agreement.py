@@ -34,11 +34,11 @@ MakeProcess = Callable[..., NodeProcess]
 
 
 class Agreement(NodeProcess):
-    """A node until it knows the description. `successor` returns the server, worker or peer that follows."""
+    """A node until it knows the description. `make_successor` returns the server, worker or peer that follows."""
 
     def __init__(self, deployment: Deployment, id: NodeId, make_process: MakeProcess, **options: Any) -> None:
         super().__init__(deployment, id, **options)
-        if self.keeps_figures:
+        if self.writes_metrics:
             deployment.checkpoint.check()
         assert deployment.pending is not None
         self._pending, self._make_process, self._options = deployment.pending, make_process, options
@@ -55,9 +55,9 @@ class Agreement(NodeProcess):
         self.network.on_description = self._handle_description
 
     async def run(self) -> Outcome:
-        return await (await self.successor()).run()
+        return await (await self.make_successor()).run()
 
-    async def successor(self) -> NodeProcess:
+    async def make_successor(self) -> NodeProcess:
         """Agree on the description, and return the node that trains with it.
 
         Raises QuorumLost if too few nodes describe their data, and DataError if no model can learn from these data.
@@ -104,7 +104,7 @@ class Agreement(NodeProcess):
             data = data or (candidate if count > self.common.f else None)
         return None if data is None else Description.from_json(data)
 
-    async def _collect(self, trusted_classes: Iterable[str] = ()) -> Description:
+    async def _collect_claims(self, trusted_classes: Iterable[str] = ()) -> Description:
         """Wait for the claims of all nodes, or until the patience ends, and return the description."""
         nodes, patience = self._contributors, self.common.rounds.patience
         where = f"listening at {self.network.hub.url}; " if self.network.hub.port else ""
@@ -147,7 +147,7 @@ class ServerAgreement(Agreement):
     async def _agree_on_description(self) -> Description:
         if self._pending.recover is not None:
             return self._pending.recover()
-        description = await self._collect(() if self._own is None else self._own.label.classes)
+        description = await self._collect_claims(() if self._own is None else self._own.label.classes)
         self.network.post(self.network.linked, "description", pack_bytes(description.to_json()), 0)
         await self._wait_until(lambda: not self.network.lines, FLUSH_S)
         return description
@@ -226,7 +226,7 @@ class PeerAgreement(Agreement):
             self._sent |= dict.fromkeys(behind, len(claims))
 
     async def _agree_on_description(self) -> Description:
-        collecting = asyncio.create_task(self._collect())
+        collecting = asyncio.create_task(self._collect_claims())
         try:
             while not collecting.done():
                 await asyncio.wait([collecting], timeout=SEND_INTERVAL_S)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.actors.ref import ActorRef
-from byzflow.aggregation.participation import Neutral, Repeats
+from byzflow.aggregation.participation import LogBackoff, Neutral
 from byzflow.errors import FederationError, NotWritten, QuorumLost, Stopped
 from byzflow.federation.network import protocol
 from byzflow.federation.network.messages import Heard, NodeId
@@ -25,14 +25,14 @@ from byzflow.federation.network.tcp import Handler, TcpNetwork
 from byzflow.federation.processes.deployment import Address, Deployment, format_url
 from byzflow.federation.round_report import TRAFFIC, History, RoundReport, Sink
 from byzflow.federation.rounds.aggregation import NodeAggregator, adapt_to_no_own_row
-from byzflow.federation.rounds.node_context import STEPS, NodeContext, NodeEvent, Participant, ask, can
+from byzflow.federation.rounds.node_context import STEPS, NodeContext, NodeEvent, Participant, call_node, has_method
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.site_metrics import median_over_sites
-from byzflow.transport.address import is_here
+from byzflow.transport.address import is_loopback
 
 CONNECT_GRACE_S = 3.0  # for other nodes, once the quorum is there
-LONGEST = 10.0  # for late nodes in a round
+DEFAULT_DEADLINE_S = 10.0  # for late nodes in a round
 SHARED_SECRET_VARIABLES = ("BYZFLOW_SECRET", "BYZPY_HMAC_SECRET")
 NEVER_CONNECTED = "never came"
 LineSink = Callable[[str], None]
@@ -95,7 +95,7 @@ class NodeProcess:
         self._reported_refusals: dict[NodeId, dict[str, int]] = {}
         self._events: list[NodeEvent] = []
         self._reported_bytes = (0, 0)
-        self._has_hinted, self._dial_errors = False, Repeats()
+        self._has_hinted, self._dial_errors = False, LogBackoff()
         self.network = TcpNetwork(
             id,
             graph,
@@ -113,7 +113,7 @@ class NodeProcess:
             resend=self.common.centre is None and deployment.pending is None,
         )
         self.network.description = None if deployment.description is None else deployment.description.to_json()
-        file = self.file_of(deployment.checkpoint.model)
+        file = self.resolve_own_path(deployment.checkpoint.model)
         self._writer = None if file is None else ModelWriter(file, deployment.checkpoint, self.common.f)
 
     async def run(self) -> Outcome:
@@ -133,41 +133,41 @@ class NodeProcess:
         """Return the message type that the role's program receives; "*" for a program of the user's own."""
         return type if self.deployment.program is None else "*"
 
-    def _aggregator(self, neutral: Neutral) -> NodeAggregator:
+    def _make_aggregator(self, neutral: Neutral) -> NodeAggregator:
         aggregator = NodeAggregator(self.deployment.operator, self.common.f, neutral)
         aggregator.sample_weights = self.common.rounds.weights
         aggregator.sizes = self.common.rounds.sizes
         return aggregator
 
     @property
-    def keeps_figures(self) -> bool:
+    def writes_metrics(self) -> bool:
         """Whether this node writes down how the run goes: the server, or each peer."""
         return self.common.centre in (None, self.id)
 
-    def file_of(self, path: str | Path | None) -> Path | None:
+    def resolve_own_path(self, path: str | Path | None) -> Path | None:
         """Return this node's file for a path of the configuration.
 
         The server has the path itself. Each peer has a file of its own, such as "rounds-3.csv", and a worker has none.
         """
-        if path is None or not self.keeps_figures:
+        if path is None or not self.writes_metrics:
             return None
         path = Path(path)
         return path if self.id == self.common.centre else path.with_name(f"{path.stem}-{self.id}{path.suffix}")
 
     async def _save_model(self, holder: Any, rounds: int) -> None:
         """Write the holder's model to this node's file, if both exist. Raises CheckpointError if that fails."""
-        if self._writer is not None and can(holder, "trained"):  # a malicious node has no model to keep
+        if self._writer is not None and has_method(holder, "trained"):  # a malicious node has no model to keep
             if not self._writer.has_best:
-                await asyncio.to_thread(self._writer.write, await ask(holder, "trained"), rounds)
+                await asyncio.to_thread(self._writer.write, await call_node(holder, "trained"), rounds)
             if rounds == self.deployment.total:
                 self.say(self._writer.summarize(None if self.common.centre else self.id))
 
     async def _save_model_if_best(self, holder: Any) -> None:
         """Write the holder's model, if the round of the last report is the best one so far."""
         report = self.history[-1]
-        if self._writer is not None and self._writer.is_best(report) and can(holder, "trained"):
+        if self._writer is not None and self._writer.is_best(report) and has_method(holder, "trained"):
             try:
-                arrays = await ask(holder, "trained")
+                arrays = await call_node(holder, "trained")
                 await asyncio.to_thread(self._writer.write, arrays, report.round + 1, report)
             except NotWritten as error:
                 self.warn(str(error))
@@ -179,15 +179,15 @@ class NodeProcess:
         assert own.host is not None
         assert own.port is not None
         host = own.bind_host
-        if keys is None and not plain and is_here(own.host):
-            if not is_here(host):
+        if keys is None and not plain and is_loopback(own.host):
+            if not is_loopback(host):
                 self.say(f"no keys: listening at {own.host} alone, not at {host}")
             host = own.host
         return format_url(host, own.port)
 
     def _on_connect(self, node: NodeId) -> None:
         self._since[node] = ("", time.monotonic())
-        self._dial_errors = Repeats()
+        self._dial_errors = LogBackoff()
         self.say(f"{node} is connected")
         self.changed.set()
 
@@ -197,7 +197,7 @@ class NodeProcess:
         self.changed.set()
 
     def _on_dial_error(self, url: str, reason: str, pause: float) -> None:
-        if not self._dial_errors.due((url, reason)):
+        if not self._dial_errors.should_log((url, reason)):
             return  # a worker may wait for hours
         answered = self._has_hinted or "refused:" in reason  # then the other side is there
         self.warn(f"{reason}; again in {pause:.1f} s" + ("" if answered else f" ({format_dial_hints(url)})"))
@@ -253,7 +253,7 @@ class NodeProcess:
                 reasons[node] = f"{reason}, {age}" if reason == NEVER_CONNECTED else f"{reason or 'gone'}, {age} ago"
         return reasons
 
-    def _tell(self, event: NodeEvent) -> None:
+    def _record_event(self, event: NodeEvent) -> None:
         self._events.append(event)
 
     async def _publish_report(self, number: int, seconds: float, **more: Any) -> None:
@@ -365,7 +365,7 @@ class Follower(NodeProcess):
             self.network,
             barrier,
             aggregator,
-            tell=self._tell,
+            tell=self._record_event,
             patience=None if aggregator is None else self.common.rounds.patience,
             audits=lambda _: self.deployment.audit,
         )

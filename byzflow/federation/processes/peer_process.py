@@ -16,7 +16,7 @@ from byzflow.federation.network.messages import NodeId
 from byzflow.federation.network.protocol import Check
 from byzflow.federation.network.tcp import MAX_RESENT_MESSAGES, Handler
 from byzflow.federation.processes.deployment import Deployment
-from byzflow.federation.processes.node_process import LONGEST, Follower, Outcome
+from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S, Follower, Outcome
 from byzflow.federation.rounds.schedule import RoundBarrier
 
 
@@ -52,7 +52,7 @@ class Peer(Follower):
                 await self._over
                 receivers = {*self.common.receivers(self.id, total)}
                 self.network.post(tuple(receivers), "done", None, total)
-                deadline = self.common.rounds.deadline or LONGEST
+                deadline = self.common.rounds.deadline or DEFAULT_DEADLINE_S
                 await self._wait_until(lambda: receivers & self.network.lines.keys() <= self._done, deadline)
                 await self.network.flush(1.0)
                 await self._save_model(self.node, total)
@@ -63,7 +63,7 @@ class Peer(Follower):
     def _run_program_from(self, round: int, jumped: bool = False) -> None:
 
         async def session(barrier: RoundBarrier) -> None:
-            context = self._make_context(barrier, self._aggregator("own"))
+            context = self._make_context(barrier, self._make_aggregator("own"))
             context.jumped = round if jumped else None
             await (self.deployment.program or programs.peer)(context)
             if not self._over.done():

@@ -28,7 +28,7 @@ from byzflow.federation.network.tcp import Handler
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.description_agreement import PeerAgreement, ServerAgreement, WorkerAgreement
 from byzflow.federation.processes.node_process import (
-    LONGEST,
+    DEFAULT_DEADLINE_S,
     NEVER_CONNECTED,
     Follower,
     NodeProcess,
@@ -38,15 +38,15 @@ from byzflow.federation.processes.node_process import (
 )
 from byzflow.federation.processes.peer_process import Peer
 from byzflow.federation.processes.server_model import ServerModel
-from byzflow.federation.result_text import format_metrics, recall_lines, regression_hints, site_results
+from byzflow.federation.result_text import format_metrics, format_recalls, get_site_results, list_regression_hints
 from byzflow.federation.rounds.node_context import NodeContext, NodeEvent, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime import checkpoint
-from byzflow.federation.runtime.checkpoint_v1 import as_today
+from byzflow.federation.runtime.checkpoint_v1 import upgrade_checkpoint
 from byzflow.federation.runtime.validation import check_declared_sizes
 from byzflow.federation.site_metrics import IGNORED_HINT, SAMPLES, SiteInbox, WeightTracker, encode_metrics
 
-ANSWER = 1.0  # for the digests of the workers' models
+DIGEST_TIMEOUT_S = 1.0  # for the digests of the workers' models
 LATE_JOIN_TIMEOUT_S = 6.0  # for workers, if all rounds were done at the start
 DISCONNECT_TIMEOUT_S = 2.0  # until the workers have left
 LAST_STEPS_TIMEOUT_S = 60.0  # for a worker to take the last steps
@@ -54,14 +54,14 @@ SERVER_RETURN_TIMEOUT_S = 12 * 3600.0  # a worker waits at least so long for a s
 LAST_ROUND_TIMEOUT_S = 600.0  # the same, if the link was lost in the last round: the server has probably finished
 
 
-def process_of(deployment: Deployment, id: NodeId, **options: Any) -> NodeProcess:
+def make_process(deployment: Deployment, id: NodeId, **options: Any) -> NodeProcess:
     """Return the server, worker or peer of this id; see `NodeProcess` for the options."""
     if id not in (nodes := deployment.run.at(0).nodes):
         raise FederationError(f"no node {id!r} in this run; there are {', '.join(map(str, nodes))}")
     centre = deployment.run.centre
     if deployment.pending is not None:
         agreement = PeerAgreement if centre is None else ServerAgreement if id == centre else WorkerAgreement
-        return agreement(deployment, id, process_of, **options)
+        return agreement(deployment, id, make_process, **options)
     role = Peer if centre is None else Server if id == centre else Worker
     return role(deployment, id, **options)
 
@@ -82,7 +82,7 @@ class Server(NodeProcess):
             if any(name.endswith("running_mean") for name in names):
                 advice = "after loading the model, find them with torch.optim.swa_utils.update_bn"
                 self.warn(f"the server has no data for BatchNorm's statistics: {advice}")
-        self.aggregator = self._aggregator("zero")
+        self.aggregator = self._make_aggregator("zero")
         self.done = self.next = self._resume_from_checkpoint()
         """The next round, which begins with the current model."""
         self.barrier = RoundBarrier()
@@ -135,13 +135,13 @@ class Server(NodeProcess):
                 await self._finish_run(program)
             await self._save_model(self.model, self.next)
             await self._notify_cut_off_workers()
-        for site, results in site_results(self.history).items():
+        for site, results in get_site_results(self.history).items():
             summary = f": {format_metrics(results)}" if SAMPLES in results else " no metrics"
             self.say(f"site {site} reports{summary}")
         last = self.history[-1] if self.history else None
         site_medians = last.metrics if last is not None and last.from_sites else None
         metrics = select_finite_metrics(await self._evaluate()) if site_medians is None else dict(site_medians)
-        for line in (*recall_lines(metrics), *regression_hints(metrics)):
+        for line in (*format_recalls(metrics), *list_regression_hints(metrics)):
             self.say(line)
         if last is not None and last.sites and not metrics:
             needed = 2 * self.common.f + 1
@@ -155,7 +155,7 @@ class Server(NodeProcess):
             self.network,
             self.barrier,
             self.aggregator,
-            tell=self._tell,
+            tell=self._record_event,
             patience=self.common.rounds.patience,
         )
 
@@ -242,7 +242,7 @@ class Server(NodeProcess):
         """Return the metrics that the workers claim for the current model. They have until the deadline."""
         if not self._sites.names or not self.deployment.should_evaluate(self.next):
             return {}
-        deadline = self.common.rounds.deadline or LONGEST
+        deadline = self.common.rounds.deadline or DEFAULT_DEADLINE_S
         await self._wait_until(lambda: not self._sites.find_pending_sites(self.next, self.network.linked), deadline)
         return self._sites.take(self.next, self.network.linked)
 
@@ -303,7 +303,7 @@ class Server(NodeProcess):
         def find_missing() -> set[NodeId]:
             return (heard & self.network.lines.keys()) - digests.keys() - self._without_digest
 
-        if not await self._wait_until(lambda: not find_missing(), ANSWER):
+        if not await self._wait_until(lambda: not find_missing(), DIGEST_TIMEOUT_S):
             self._without_digest |= find_missing()
 
     async def compute_own_vector(self) -> Tensor:
@@ -333,22 +333,22 @@ class Server(NodeProcess):
     ) -> None:
         settings = checkpoint.describe_run(self.common, self.deployment.operator, rounds_done)
         content = settings | {"schema": self.deployment.contract.schema, "server": state, "memory": aggregator_state}
-        await asyncio.to_thread(memory.save, file, content | {"metadata": self.deployment.checkpoint.metadata})
+        await asyncio.to_thread(memory.save_state, file, content | {"metadata": self.deployment.checkpoint.metadata})
         self._saved = rounds_done
 
     def leave(self) -> float:
         """End after the running round."""
         super().leave()
         self.changed.set()
-        return (self.common.rounds.deadline or LONGEST) if self.barrier.allowed else 0.0
+        return (self.common.rounds.deadline or DEFAULT_DEADLINE_S) if self.barrier.allowed else 0.0
 
     def _resume_from_checkpoint(self) -> int:
         """Load the checkpoint, and return its next round, or 0. Raises FederationError if it is of another run."""
         if (file := self.deployment.checkpoint.found()) is None:
             return 0
-        content = memory.load(file)
-        with memory.understood(file):
-            saved = as_today(content)
+        content = memory.load_state(file)
+        with memory.as_checkpoint_error(file):
+            saved = upgrade_checkpoint(content)
             checkpoint.check_same_run(self.common, self.deployment.operator, saved)
             if saved.get("schema", self.deployment.contract.schema) != self.deployment.contract.schema:
                 raise FederationError(f"{file} holds another model: use another folder, or do not resume")
@@ -484,6 +484,6 @@ class Worker(Follower):
         if SERVER in self.network.lines:
             self.network.post([SERVER], "digest", digest, round)
 
-    def _tell(self, event: NodeEvent) -> None:
+    def _record_event(self, event: NodeEvent) -> None:
         if event.error:
             self.warn(f"round {event.round + 1}: {event.error}")

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from byzflow.errors import FederationError, ModelError
 from byzflow.learning.datasets import Split
 from byzflow.learning.metrics import evaluate
-from byzflow.learning.model_file import arrays_of
+from byzflow.learning.model_file import copy_state_dict
 from byzflow.learning.model_vector import ModelVector, check_finite
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.task import CLASSIFICATION, Task
@@ -78,7 +78,7 @@ class ServerModel:
         return self.model.digest()
 
     def trained(self) -> dict[str, Tensor]:
-        return arrays_of(self.model.module)
+        return copy_state_dict(self.model.module)
 
     def evaluate(self) -> dict[str, float]:
         """Return the metrics on the test data, and how often an attack gets the labels that it wants."""

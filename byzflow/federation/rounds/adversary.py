@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self
 
-from byzflow.errors import ExtraError, FederationError, SpecError, Stopped, WorkerDied, did_you_mean
+from byzflow.errors import ExtraError, FederationError, SpecError, Stopped, WorkerDied, suggest_names
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.schedule import Run
@@ -276,7 +276,7 @@ def check_misconduct(name: str, run: Run) -> None:
     if name in INAPPLICABLE_MISCONDUCT:
         raise FederationError(f"misconduct {name} has nothing to attack: {INAPPLICABLE_MISCONDUCT[name]}")
     if name not in MISCONDUCT:
-        raise FederationError(f"no attack {name!r} on the protocol; {did_you_mean(name, MISCONDUCT)}")
+        raise FederationError(f"no attack {name!r} on the protocol; {suggest_names(name, MISCONDUCT)}")
     if run.rounds.lockstep:
         raise FederationError(f"lockstep=True has no messages that {name} could attack: remove one of the two")
     if name in ("delay", "selective_silence") and run.rounds.real_deadline is None:

@@ -15,9 +15,15 @@ from torch import Tensor
 
 from byzflow.actors.subtask import Pool, SubTask
 from byzflow.aggregation import state as memory
-from byzflow.aggregation.participation import NOTHING_USABLE, Disagreement, Neutral, aggregate_round, aggregator_for
+from byzflow.aggregation.participation import (
+    NOTHING_USABLE,
+    DisagreementMonitor,
+    Neutral,
+    aggregate_round,
+    resolve_aggregator,
+)
 from byzflow.common.numerics import is_finite
-from byzflow.engine.extras import with_votes
+from byzflow.engine.extras import select_extras_with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
 from byzflow.federation.network.messages import SERVER, Heard, NodeId
@@ -50,7 +56,7 @@ class Outcome:
     """The inputs of the aggregation, as arguments of `Ledger.record`, where a ledger records them."""
 
 
-def tell_if_layers_are_missing(operator: Operator) -> None:
+def warn_if_layerwise(operator: Operator) -> None:
     if getattr(operator.parts[-1], "by_leaf", False):
         _warn_of_single_layer(str(operator))
 
@@ -72,11 +78,11 @@ class NodeAggregator:
 
     def __init__(self, operator: Operator, f: int = 0, neutral: Neutral = "zero", audit: bool = True) -> None:
         self.operator, self.f, self.neutral, self.audit = operator, f, neutral, audit
-        tell_if_layers_are_missing(operator)
+        warn_if_layerwise(operator)
         self.state: dict[str, Any] = {}
         self.recorded = False
         """Whether outcomes contain their inputs."""
-        self._disagreement = Disagreement()
+        self._disagreement = DisagreementMonitor()
         self._last_result: Tensor | None = None  # the last result, which sets the length for later rounds
         self.members: Collection[NodeId] | None = None
         """The current nodes, if nodes join and leave: the memory then drops those that left long ago."""
@@ -124,7 +130,7 @@ class NodeAggregator:
         if own is not None and own[0] not in rows:
             own = None
         neutral: Neutral = self.neutral if own is not None or self.neutral != "own" else "none"
-        extras = memory.extras_for(self.state, list(rows))
+        extras = memory.state_to_extras(self.state, list(rows))
         if weights is not None and "weights" in self.operator.accepts:
             extras["weights"] = torch.tensor([weights.get(node, 0.0) for node in rows], dtype=torch.float64)
         if losses is not None:
@@ -141,7 +147,7 @@ class NodeAggregator:
 
     def _finish_call(self, call: _Call, result: Aggregation) -> Outcome:
         record = self._make_ledger_record(call) if self.recorded else None
-        self.state = memory.by_node(result.state, call.senders, self.state, self.members)
+        self.state = memory.index_state_by_node(result.state, call.senders, self.state, self.members)
         rejected = call.rejected | {call.senders[index]: NOT_FINITE for index in result.rejected}
         shares = {} if result.weights is None else dict(zip(call.senders, result.weights.tolist(), strict=True))
         self._last_result = result.value
@@ -152,7 +158,7 @@ class NodeAggregator:
     def _make_ledger_record(self, call: _Call) -> dict[str, Any]:
         operator, rows, missing = call.args
         names = [f"{index:05d} {sender}" for index, sender in enumerate(call.senders)]  # sorted, in the order of rows
-        extras = with_votes(operator, call.options["extras"], range(len(rows)), len(rows))  # as arrays
+        extras = select_extras_with_votes(operator, call.options["extras"], range(len(rows)), len(rows))  # as arrays
         options = {"neutral": call.options["neutral"], "f": call.options["f"], "extras": extras}
         options["sizes"] = call.options.get("sizes")
         return {"operator": operator, "inputs": dict(zip(names, rows, strict=True)), "missing": missing, **options}
@@ -199,7 +205,7 @@ def _select_matching_vectors(
 
 def adapt_to_no_own_row(operator: Operator, f: int) -> Operator:
     """Return the aggregator for a node without a vector of its own: the median, if it would start from that vector."""
-    return aggregator_for("median", f) if operator.starts_from_own else operator
+    return resolve_aggregator("median", f) if operator.starts_from_own else operator
 
 
 def is_vector(value: Any) -> bool:

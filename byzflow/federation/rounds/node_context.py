@@ -12,7 +12,7 @@ from torch import Tensor
 
 from byzflow.actors.mailbox import Message
 from byzflow.actors.subtask import Pool
-from byzflow.errors import FederationError, Stopped, WorkerDied, one_line
+from byzflow.errors import FederationError, Stopped, WorkerDied, format_error
 from byzflow.federation.network.local import LocalNetwork
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.rounds.adversary import DERIVED_FROM, AdversaryView, Attacker, Audience, Audiences, Observation
@@ -62,11 +62,11 @@ class NodeEvent:
     stage: str = ""
 
 
-def can(node: Any, method: str) -> bool:
+def has_method(node: Any, method: str) -> bool:
     return callable(getattr(node, method, None))
 
 
-async def ask(node: Any, method: str, *arguments: Any, limit: float | None = None) -> Any:
+async def call_node(node: Any, method: str, *arguments: Any, limit: float | None = None) -> Any:
     """Call a method of a node, here or on a worker, and return its result.
 
     Raises WorkerDied if a worker does not answer within `limit` seconds. The call then ends with the worker's
@@ -279,7 +279,7 @@ class NodeContext:
         if step is None or self.participant.take is None:
             return
         try:
-            await ask(self.participant.node, self.participant.take, step, limit=self.limit)
+            await call_node(self.participant.node, self.participant.take, step, limit=self.limit)
         except (WorkerDied, Stopped):
             raise
         except Exception as error:
@@ -357,7 +357,7 @@ class NodeContext:
 
     async def _compute_losses(self, heard: Heard, own: Any) -> dict[NodeId, float] | None:
         """Return the losses of the own and the received models on the node's batch; None without a method `loss_of`."""
-        if not can(self.participant.node, "loss_of"):
+        if not has_method(self.participant.node, "loss_of"):
             return None
         models = {self.id: own, **heard.values}
         valid = {id: model for id, model in models.items() if is_valid_vector(model, own)}
@@ -374,7 +374,7 @@ class NodeContext:
         return model if is_valid_vector(model, None) else None
 
     def _report_error(self, error: Exception, t: int) -> None:
-        self.tell(NodeEvent(self.id, t, error=one_line(error)))
+        self.tell(NodeEvent(self.id, t, error=format_error(error)))
 
     def _call_node(self, method: str, *arguments: Any) -> Coroutine[Any, Any, Any]:
-        return ask(self.participant.node, method, *arguments, limit=self.limit)
+        return call_node(self.participant.node, method, *arguments, limit=self.limit)

@@ -9,16 +9,16 @@ from logging import getLogger
 from pathlib import Path
 from typing import Any
 
-from byzflow.aggregation.state import ByNode, exists, load, understood
+from byzflow.aggregation.state import ByNode, as_checkpoint_error, has_checkpoint, load_state
 from byzflow.errors import FederationError
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.schedule import Run
-from byzflow.federation.runtime.checkpoint_v1 import as_today
+from byzflow.federation.runtime.checkpoint_v1 import upgrade_checkpoint
 from byzflow.federation.runtime.lifecycle import RunState
-from byzflow.learning.model_file import check_path, has_place
+from byzflow.learning.model_file import can_create_file, check_model_path
 from byzflow.operators import Operator
-from byzflow.registry.spec import stored
+from byzflow.registry.spec import format_stored_spec
 from byzflow.topology.topology import Topology
 
 log = getLogger("byzflow")
@@ -65,7 +65,7 @@ class Checkpoint:
         if self.best is not None and self.model is None:
             raise FederationError(f'best={self.best!r} needs the file: Checkpoint(model="model.safetensors", best=...)')
         if self.model is not None:
-            check_path(self.model)
+            check_model_path(self.model)
 
     @property
     def file(self) -> Path | None:
@@ -73,18 +73,18 @@ class Checkpoint:
         if self.folder is None:
             return None
         folder = Path(self.folder)
-        return folder if exists(folder) and not folder.is_dir() else folder / FILE_NAME
+        return folder if has_checkpoint(folder) and not folder.is_dir() else folder / FILE_NAME
 
     def check(self) -> None:
         """Raise FederationError if no file can be made in the folder, so that a run ends at its start and not later."""
-        if self.file is not None and not has_place(self.file):
+        if self.file is not None and not can_create_file(self.file):
             raise FederationError(f"the run cannot be saved in {self.folder}: choose a folder that you may write to")
 
     def found(self) -> Path | None:
         """Return the file to resume from; None without `resume`, or without a checkpoint, which is logged."""
         if not self.resume or self.file is None:
             return None
-        if not exists(self.file):
+        if not has_checkpoint(self.file):
             log.warning("there is no checkpoint %s yet: the run starts at its first round", self.file)
             return None
         return self.file
@@ -95,24 +95,24 @@ class Checkpoint:
         A checkpoint that names none is from a release that took gradients where the aggregator has no f, also under
         attack. Such a run goes on with them.
         """
-        if not self.resume or self.file is None or not exists(self.file):
+        if not self.resume or self.file is None or not has_checkpoint(self.file):
             return ""
-        with understood(self.file):
-            return str(as_today(load(self.file)).get("exchange", "gradients"))
+        with as_checkpoint_error(self.file):
+            return str(upgrade_checkpoint(load_state(self.file)).get("exchange", "gradients"))
 
     def stored_metadata(self) -> dict[str, str] | None:
         """Return the metadata of the run that resumes; None without one. Earlier releases stored none."""
-        if not self.resume or self.file is None or not exists(self.file):
+        if not self.resume or self.file is None or not has_checkpoint(self.file):
             return None
-        with understood(self.file):
-            return {name: str(text) for name, text in load(self.file).get("metadata", {}).items()}
+        with as_checkpoint_error(self.file):
+            return {name: str(text) for name, text in load_state(self.file).get("metadata", {}).items()}
 
     def stored_length(self) -> int | None:
         """Return the length of the flat model of the run that resumes; None if its checkpoint has none."""
-        if self.file is None or not exists(self.file):
+        if self.file is None or not has_checkpoint(self.file):
             return None
-        with understood(self.file):
-            saved = as_today(load(self.file))
+        with as_checkpoint_error(self.file):
+            saved = upgrade_checkpoint(load_state(self.file))
             states = (saved.get("server"), *saved.get("nodes", {}).values())
             return next((len(state["vector"]) for state in states if state and "vector" in state), None)
 
@@ -123,7 +123,7 @@ class Checkpoint:
 
 def describe_run(run: Run, operator: Operator, done: int) -> dict[str, Any]:
     """Return the settings of a run without which it would go on as another one, and its number of finished rounds."""
-    return {"rounds": done, "seed": run.seed, "aggregator": stored(operator), "exchange": run.exchange}
+    return {"rounds": done, "seed": run.seed, "aggregator": format_stored_spec(operator), "exchange": run.exchange}
 
 
 def check_same_run(run: Run, operator: Operator, saved: Mapping[str, Any]) -> None:
@@ -174,7 +174,7 @@ async def restore_checkpoint(state: RunState, saved: Mapping[str, Any]) -> dict[
 
     Raises FederationError if the checkpoint has another seed, aggregator or graph, or other nodes.
     """
-    saved = as_today(saved)
+    saved = upgrade_checkpoint(saved)
     check_same_run(state.run, state.operator, saved)
     if differ := sorted(map(str, saved["lost"].keys() ^ state.members.keys())):
         raise FederationError(f"the checkpoint has other node ids than this run; they differ in: {', '.join(differ)}")

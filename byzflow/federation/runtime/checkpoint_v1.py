@@ -9,7 +9,7 @@ from typing import Any
 from byzflow.aggregation.state import ByNode
 
 
-def as_today(saved: Mapping[str, Any]) -> Mapping[str, Any]:
+def upgrade_checkpoint(saved: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the state of a federation, or of a server among processes, in the newest format."""
     if "round" in saved:
         server = {name: saved[name] for name in ("vector", "velocity") if name in saved}

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, field
 from typing import Any
 
-from byzflow.errors import FederationError, QuorumLost, Stopped, WorkerDied, one_line
+from byzflow.errors import FederationError, QuorumLost, Stopped, WorkerDied, format_error
 from byzflow.federation.network.local import LocalNetwork
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import History
@@ -54,7 +54,7 @@ class RunState:
         """The smallest number of training nodes with which the run continues."""
         return max(self.policy.min_nodes, 2 if self.run.centre is None else 1)
 
-    def training(self) -> list[Member]:
+    def list_trainers(self) -> list[Member]:
         """Return the members that train and are not lost."""
         return [member for member in self.members.values() if member.is_trainer() and not member.lost]
 
@@ -153,7 +153,7 @@ class Lifecycle:
             else:
                 await self._abort_run(error)
         except Exception as error:
-            await self._abort_run(FederationError(f"node {member.id}: {one_line(error)}"))
+            await self._abort_run(FederationError(f"node {member.id}: {format_error(error)}"))
         finally:
             await self._state.barrier.leave([member.id])
 
@@ -164,7 +164,7 @@ class Lifecycle:
         member.ready.set()
         state.supervisor.events[member.id] = f"lost: {reason}"
         await state.stop_waiting_for(member.id)
-        remaining = len(state.training())
+        remaining = len(state.list_trainers())
         if remaining < state.min_trainers or member.id == state.run.centre:
             await self._abort_run(
                 FederationError(f"{member.id} is lost ({reason}); {remaining} training nodes are left, of at least "

@@ -12,8 +12,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from byzflow.engine.execute import remembers
-from byzflow.errors import FederationError, QuorumLost, one_line
+from byzflow.engine.execute import has_state
+from byzflow.errors import FederationError, QuorumLost, format_error
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.round_report import Ledgers
 from byzflow.federation.rounds.node_context import NodeContext, NodeEvent
@@ -47,7 +47,7 @@ class Lockstep(Lifecycle):
         context.patience = 0.0  # a message that is not there when all wait will never come
         first = next(iter(self._contexts.values()))  # nodes share their equal parts, which saves memory
         context.tell, context.audits, context.stages = first.tell, first.audits, first.stages
-        if not any(map(remembers, self._state.operator.parts)):
+        if not any(map(has_state, self._state.operator.parts)):
             context.aggregator = first.aggregator
         context.program = self._program(member.id)(context)
         ended: asyncio.Future[None] | None = next(iter(self.tasks.values()), None)
@@ -141,7 +141,7 @@ class Lockstep(Lifecycle):
                 await self._state.barrier.leave([context.id])
             except Exception as error:
                 context.program.close()
-                await self._abort_run(FederationError(f"node {context.id}: {one_line(error)}"))
+                await self._abort_run(FederationError(f"node {context.id}: {format_error(error)}"))
                 return
             else:
                 if context.step is TURN:
@@ -192,7 +192,7 @@ class Lockstep(Lifecycle):
         aggregator, exchange = contexts[0].aggregator, contexts[0].exchange
         weighted = aggregator is not None and aggregator.sample_weights
         can_batch = not operator.accepts & ({"losses", "sample_weights"} if weighted else {"losses"})
-        if can_batch and not stage and not any(map(remembers, operator.parts)) and exchange is not None:
+        if can_batch and not stage and not any(map(has_state, operator.parts)) and exchange is not None:
             results = aggregate_in_batches(operator, exchange, contexts, t)
         for k, context in enumerate(contexts):
             if k not in results:

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.aggregation.participation import votes_for_no_change
+from byzflow.aggregation.participation import count_neutral_votes
 from byzflow.engine.stack import Vectors, run_stack
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode
@@ -141,7 +141,7 @@ def aggregate_in_batches(
         exchange.totals = totals = WeightTotals(contexts[0].tell, str(operator), np.zeros(n), np.zeros(n))
     audited = contexts[0].audits(t)
     for (num_rows, missing, byzantine), group in groups.items():
-        votes = 0 if byzantine else votes_for_no_change(operator, contexts[0].run.f, num_rows, missing)
+        votes = 0 if byzantine else count_neutral_votes(operator, contexts[0].run.f, num_rows, missing)
         if byzantine and operator.starts_from_own:
             results |= dict.fromkeys(group)
             continue
@@ -187,4 +187,4 @@ def _stack_vectors(values: Sequence[Any]) -> tuple[Vectors, set[int]]:
     kind = _get_layout(first)
     invalid = {i for i, value in enumerate(values) if not isinstance(value, Tensor) or _get_layout(value) != kind}
     vectors = Vectors(first if i in invalid else value.contiguous() for i, value in enumerate(values))
-    return vectors, invalid | set(vectors.bad.nonzero().flatten().tolist())
+    return vectors, invalid | set(vectors.nonfinite.nonzero().flatten().tolist())

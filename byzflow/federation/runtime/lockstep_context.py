@@ -162,7 +162,7 @@ class SteppedContext(NodeContext):
         if to is neighbourhood.receivers:
             exchange.vectors[neighbourhood.slots[0]] = value
             return
-        network.check(neighbourhood.graph, self.id, to)
+        network.check_neighbours(neighbourhood.graph, self.id, to)
         for receiver in to:
             exchange.direct.setdefault(receiver, {})[self.id] = len(exchange.vectors)
         exchange.vectors.append(value)

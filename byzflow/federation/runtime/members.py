@@ -13,10 +13,10 @@ from typing import Any, Self
 from byzflow.actors.backend import Backend
 from byzflow.actors.ref import ActorRef, spawn
 from byzflow.actors.schemes import resolve
-from byzflow.errors import ActorError, FederationError, WorkerDied, one_line
+from byzflow.errors import ActorError, FederationError, WorkerDied, format_error
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import ByzantineNode
-from byzflow.federation.rounds.node_context import NodeContext, ask
+from byzflow.federation.rounds.node_context import NodeContext, call_node
 
 log = logging.getLogger("byzflow")
 
@@ -105,7 +105,7 @@ class Workers:
                 if not any(self._slots):
                     raise
                 if not self._is_full:
-                    log.warning("%s; nodes share the other workers", one_line(error))
+                    log.warning("%s; nodes share the other workers", format_error(error))
                 self._is_full = True
 
     async def _ensure_worker(self, slot: int) -> Backend:
@@ -215,7 +215,7 @@ class VirtualNode:
                 handle = await self._instantiate(bundle_idx, placement_group)
                 try:
                     if callable(getattr(handle, "build", None)):
-                        await ask(handle, "build")
+                        await call_node(handle, "build")
                 except BaseException:
                     await self.end(handle)
                     raise
@@ -317,7 +317,7 @@ class Member:
         return event
 
     @property
-    def here(self) -> bool:
+    def is_present(self) -> bool:
         return not (self.lost or self.away)
 
     @property

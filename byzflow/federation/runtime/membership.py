@@ -10,11 +10,11 @@ from typing import Any, Literal
 from byzflow.errors import FederationError
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.rounds.aggregation import NodeAggregator, adapt_to_no_own_row
-from byzflow.federation.rounds.node_context import ask, can
+from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.runtime.lifecycle import Lifecycle, RunState
 from byzflow.federation.runtime.members import Member
 from byzflow.federation.runtime.observer import Observer
-from byzflow.topology.repair import joined, without
+from byzflow.topology.repair import add_node, remove_node
 from byzflow.topology.topology import Topology
 from byzflow.topology.varying import Varying
 
@@ -51,7 +51,7 @@ class Membership:
             honest = {other.id for other in state.members.values() if not (other.lost or other.byzantine)}
             for id in lost:
                 if len(graph) > 2:
-                    graph = without(graph, id, honest | ({state.run.centre} if state.run.centre else set()))
+                    graph = remove_node(graph, id, honest | ({state.run.centre} if state.run.centre else set()))
         self._install_graph(graph)
 
     async def add(self, member: Member, neighbours: Sequence[NodeId] | None) -> None:
@@ -61,7 +61,7 @@ class Membership:
             raise FederationError(f"there is a node {member.id!r} already")
         if isinstance(graph, Varying):
             raise FederationError("a graph that is a function of the round has fixed nodes: set a fixed one first")
-        self._install_graph(joined(graph, member.id, neighbours if state.run.centre is None else [state.run.centre]))
+        self._install_graph(add_node(graph, member.id, neighbours if state.run.centre is None else [state.run.centre]))
         state.members[member.id] = member
         if member.byzantine:
             state.accomplices.append(member.id)
@@ -83,7 +83,7 @@ class Membership:
         if id not in state.members:
             raise FederationError(f"no node {id!r}; there are {', '.join(map(str, state.members))}")
         member = state.members[id]
-        remaining = sum(m.here and m.is_trainer() and m.id != id for m in state.members.values())
+        remaining = sum(m.is_present and m.is_trainer() and m.id != id for m in state.members.values())
         if remaining < state.min_trainers:
             raise FederationError(f"without {id} {remaining} training nodes are left, of at least {state.min_trainers}")
         if isinstance(graph, Varying):
@@ -139,7 +139,7 @@ class Membership:
             shared = {name: item for name, item in donated.items() if name not in LOCAL_STATE_KEYS}
             await supervisor.load_node_state(member.node, shared | local)
             limit = supervisor.policy.call_timeout
-            if not can(member.node, "digest") or await ask(member.node, "digest", limit=limit) == digest:
+            if not has_method(member.node, "digest") or await call_node(member.node, "digest", limit=limit) == digest:
                 return  # otherwise the donor sent another model than its digest said
             await supervisor.load_node_state(member.node, own)
 
@@ -148,17 +148,17 @@ class Membership:
         done = len(state.history)
 
         async def fetch_model(node: Any) -> Any:
-            return await ask(node, "get_parameters", limit=supervisor.policy.call_timeout)
+            return await call_node(node, "get_parameters", limit=supervisor.policy.call_timeout)
 
         graph = state.run.at(done)
         neighbours = [state.members[id] for id in graph.in_neighbours(member.id)]
-        honest = [other for other in neighbours if can(other.node, "get_parameters") and other.here]
+        honest = [other for other in neighbours if has_method(other.node, "get_parameters") and other.is_present]
         models = {other.id: await supervisor.call_until_answered(other, fetch_model, done - 1) for other in honest}
         heard = Heard({id: other for id, other in models.items() if other is not None})
         aggregator = NodeAggregator(adapt_to_no_own_row(state.operator, state.run.f), state.run.f, "none", audit=False)
         outcome = aggregator.aggregate(heard)
-        if outcome.value is not None and can(member.node, "set_parameters"):
-            await ask(member.node, "set_parameters", outcome.value, limit=supervisor.policy.call_timeout)
+        if outcome.value is not None and has_method(member.node, "set_parameters"):
+            await call_node(member.node, "set_parameters", outcome.value, limit=supervisor.policy.call_timeout)
 
 
 async def align_initial_models(state: RunState, begin: Literal["check", "copy"]) -> None:
@@ -166,16 +166,16 @@ async def align_initial_models(state: RunState, begin: Literal["check", "copy"])
 
     The check covers nodes with a `digest` method, and the server's own model. Raises FederationError if models differ.
     """
-    holders = [member for member in state.members.values() if member.here and not member.byzantine]
+    holders = [member for member in state.members.values() if member.is_present and not member.byzantine]
     if state.server is not None:
         holders.append(Member("the server", state.server))
     supervisor = state.supervisor
     if begin == "copy":
-        first, *others = (holder.node for holder in holders if can(holder.node, "set_parameters"))
+        first, *others = (holder.node for holder in holders if has_method(holder.node, "set_parameters"))
         limit = supervisor.policy.call_timeout
-        model = await ask(first, "get_parameters", limit=limit)
-        await asyncio.gather(*(ask(holder, "set_parameters", model, limit=limit) for holder in others))
-    comparable = [member for member in holders if can(member.node, "digest")]
+        model = await call_node(first, "get_parameters", limit=limit)
+        await asyncio.gather(*(call_node(holder, "set_parameters", model, limit=limit) for holder in others))
+    comparable = [member for member in holders if has_method(member.node, "digest")]
     digests = await asyncio.gather(*(supervisor.call_method(member, "digest", -1) for member in comparable))
     groups: dict[Any, list[str]] = {}
     for member, digest in zip(comparable, digests, strict=True):

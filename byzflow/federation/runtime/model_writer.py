@@ -10,13 +10,13 @@ from pathlib import Path
 import msgspec
 from torch import Tensor
 
-from byzflow.common.metric_names import merit
+from byzflow.common.metric_names import compute_sort_key
 from byzflow.errors import ModelError
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.federation.site_metrics import is_improvement
-from byzflow.learning.model_file import how_to_load, save_model
+from byzflow.learning.model_file import format_load_hint, save_model
 from byzflow.learning.trained_model import DESCRIPTION, read_model_file
 
 BEST_KEY = "best"
@@ -61,7 +61,7 @@ class ModelWriter:
             return True
         if candidate.sites and best.sites:
             return is_improvement(report.sites, {node: {name: value} for node, value in best.sites}, name, self._f)
-        return merit(name, candidate.value) > merit(name, best.value)
+        return compute_sort_key(name, candidate.value) > compute_sort_key(name, best.value)
 
     def write(self, arrays: Mapping[str, Tensor], rounds: int, best_report: RoundReport | None = None) -> None:
         """Write the model after so many rounds. Raises NotWritten, and then keeps the file before it."""
@@ -71,7 +71,7 @@ class ModelWriter:
         self._best = best
 
     def summarize(self, node: NodeId | None) -> str:
-        line = how_to_load(self.file, node, described=DESCRIPTION in self._metadata)
+        line = format_load_hint(self.file, node, described=DESCRIPTION in self._metadata)
         if (best := self._best) is not None:
             return f"round {best.rounds} is the best, with {best.metric} {best.value:.4f}; {line}"
         return line if self._metric is None else f"no round measured {self._metric}, so the last one is kept; {line}"

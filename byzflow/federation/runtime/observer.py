@@ -8,14 +8,14 @@ from dataclasses import replace
 from logging import getLogger
 from typing import Any
 
-from byzflow.aggregation.participation import Repeats, common_fault
-from byzflow.common.metric_names import median_metric
+from byzflow.aggregation.participation import LogBackoff, find_common_rejection
+from byzflow.common.metric_names import compute_metric_median
 from byzflow.errors import FederationError
 from byzflow.federation.clusters import Grouping
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.aggregation import NOT_FINITE
-from byzflow.federation.rounds.node_context import NodeEvent, can
+from byzflow.federation.rounds.node_context import NodeEvent, has_method
 from byzflow.federation.runtime.lifecycle import RunState
 from byzflow.federation.runtime.members import Member
 from byzflow.learning.learner import Learner
@@ -41,7 +41,7 @@ class Observer:
         """Whether to save time: nodes then use `evaluate_briefly` if they have it, and sites are not evaluated."""
         self.pending_events: dict[int, list[NodeEvent]] = {}
         self._late: dict[int, set[NodeId]] = {}
-        self._repeats = Repeats()
+        self._repeats = LogBackoff()
         self._connected: tuple[NodeId, ...] = ()
 
     def record_event(self, event: NodeEvent) -> None:
@@ -66,7 +66,7 @@ class Observer:
     async def make_report(self, number: int, seconds: float) -> RoundReport:
         finished_rounds = [round for round in sorted(self.pending_events) if round <= number]
         node_events = [event for round in finished_rounds for event in self.pending_events.pop(round)]
-        alive = [member for member in self._state.members.values() if member.here]
+        alive = [member for member in self._state.members.values() if member.is_present]
         finished = [member for member in alive if self._state.barrier.current_round.get(member.id, number + 1) > number]
         due = bool(self.every) and self._should_evaluate(number)
         metrics = await self._collect_metrics(finished, number) if due else {}
@@ -109,7 +109,7 @@ class Observer:
         """
         absent, rounds = (*report.away, *report.missing, *report.rejected), self._state.run.rounds
         is_smaller = report.votes and not rounds.simulated  # a simulated network is expected to lose vectors
-        if (is_smaller or report.problem) and self._repeats.due((absent, bool(report.problem))):
+        if (is_smaller or report.problem) and self._repeats.should_log((absent, bool(report.problem))):
             reason = report.problem or f"the step was smaller; votes of missing nodes for no change: {report.votes}"
             names = ", ".join(map(str, absent[:10])) + (" ..." if len(absent) > 10 else "")
             advice = f"; {MISSING_ADVICE}" if report.missing or report.away else ""
@@ -117,14 +117,14 @@ class Observer:
 
     def raise_if_all_failed(self, report: RoundReport) -> None:
         """Raise FederationError if all honest nodes fail for one reason in the first round: the app is wrong."""
-        members = [m for m in self._state.training() if not m.byzantine]
+        members = [m for m in self._state.list_trainers() if not m.byzantine]
         honest = [member.id for member in members]
         if not report.round and honest and all(map(_has_skipped_all_steps, members)):
             reason = "the loss is NaN or Inf, or training_step returned None"
             raise FederationError(
                 f"none of the {len(honest)} honest nodes learned anything in the first round: {reason}"
             )
-        fault = "" if report.round else common_fault(report.errors.get(id, "") for id in honest)
+        fault = "" if report.round else find_common_rejection(report.errors.get(id, "") for id in honest)
         if fault:
             source = f", which {self._state.operator} returned" if NOT_FINITE in fault else ""
             raise FederationError(f"all {len(honest)} honest nodes failed alike in the first round: {fault}{source}")
@@ -134,7 +134,7 @@ class Observer:
     ) -> dict[str, tuple[NodeId, ...]]:
         """Return the ids of the honest nodes, grouped by the digest of their model after this round."""
         members = self._state.members.values() if among is None else among
-        holders = [m for m in members if m.here and not m.byzantine and can(m.node, "digest")]
+        holders = [m for m in members if m.is_present and not m.byzantine and has_method(m.node, "digest")]
         requests = (self._state.supervisor.call_method(member, "digest", number) for member in holders)
         groups: dict[str, tuple[NodeId, ...]] = {}
         for member, digest in zip(holders, await asyncio.gather(*requests), strict=True):
@@ -147,20 +147,20 @@ class Observer:
         evaluators = [m for m in alive if not m.byzantine and {"eval", "test"} & set(m.role.split("-"))]
         requests = (
             self._state.supervisor.call_method(
-                m, BRIEF_METHOD if self.brief and can(m.node, BRIEF_METHOD) else "evaluate", number
+                m, BRIEF_METHOD if self.brief and has_method(m.node, BRIEF_METHOD) else "evaluate", number
             )
             for m in evaluators
-            if can(m.node, "evaluate")
+            if has_method(m.node, "evaluate")
         )
         series: dict[str, list[float]] = {}
         for answer in await asyncio.gather(*requests):
             for name, value in _extract_metrics(answer).items():
                 series.setdefault(name, []).append(value)
-        return {name: median_metric(name, values) for name, values in series.items()}
+        return {name: compute_metric_median(name, values) for name, values in series.items()}
 
     async def _collect_site_metrics(self, alive: Sequence[Member], number: int) -> dict[NodeId, dict[str, float]]:
         honest = (member for member in alive if not member.byzantine)
-        sites = [m for m in honest if m.id in self.site_names and can(m.node, "evaluate_site")]
+        sites = [m for m in honest if m.id in self.site_names and has_method(m.node, "evaluate_site")]
         answers = await asyncio.gather(*(self._state.supervisor.call_method(m, "evaluate_site", number) for m in sites))
         pairs = zip(sites, map(_extract_metrics, answers), strict=True)
         return {site.id: metrics for site, metrics in pairs if metrics}

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from statistics import fmean, pstdev
 from typing import Any
 
-from byzflow.actors.ref import ActorRef, answers
+from byzflow.actors.ref import ActorRef, ping_worker
 from byzflow.actors.subtask import Pool
-from byzflow.errors import ActorError, CheckpointError, FederationError, Stopped, WorkerDied, one_line
+from byzflow.errors import ActorError, CheckpointError, FederationError, Stopped, WorkerDied, format_error
 from byzflow.federation.network.messages import NodeId
-from byzflow.federation.rounds.node_context import ask, can
+from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.members import Member, VirtualNode
 
@@ -156,7 +156,7 @@ class Supervisor:
 
     def mark_dead(self, member: Member, node: Any, reason: str) -> None:
         """Treat the worker of a member's `node` as dead. This does nothing if the member has a new node already."""
-        if member.node is not node or member.died or not member.here or self._closed:
+        if member.node is not node or member.died or not member.is_present or self._closed:
             return
         member.died = reason
         member.ready.clear()
@@ -181,10 +181,10 @@ class Supervisor:
             try:
                 node, ready = await self._rebuild_in_time(member)
             except (ActorError, TimeoutError) as error:
-                reason = f"{reason}; then {one_line(error)}"
+                reason = f"{reason}; then {format_error(error)}"
                 continue
             except Exception as error:
-                raise WorkerDied(f"{reason}; it could not be made again: {one_line(error)}") from None
+                raise WorkerDied(f"{reason}; it could not be made again: {format_error(error)}") from None
             self.install_node(member, node)
             self.events[member.id] = f"restarted ({member.restarts} of {self.policy.max_restarts}): {reason}"
             return ready
@@ -243,7 +243,7 @@ class Supervisor:
         """
 
         async def call(node: Any) -> Any:
-            return await ask(node, method, limit=self.policy.call_timeout)
+            return await call_node(node, method, limit=self.policy.call_timeout)
 
         return await self.call_until_answered(member, call, round)
 
@@ -254,7 +254,7 @@ class Supervisor:
 
         If the node's own code raises an error, the result is None, and the error becomes an event.
         """
-        while member.here and not self._closed:
+        while member.is_present and not self._closed:
             node = member.node
             try:
                 return await call(node)
@@ -265,7 +265,7 @@ class Supervisor:
             except (Stopped, CheckpointError):
                 raise
             except Exception as error:  # in the node's own code: only this node's answer is missing
-                self.events[member.id] = one_line(error)
+                self.events[member.id] = format_error(error)
                 return None
         return None
 
@@ -290,20 +290,20 @@ class Supervisor:
     async def fetch_state(self, node: Any) -> dict[str, Any] | None:
         """Return the state from which a node can continue; None if it has none."""
         limit = self.policy.call_timeout
-        if can(node, "state") and can(node, "load_state"):
-            return dict(await ask(node, "state", limit=limit))
-        if can(node, "get_parameters") and can(node, "set_parameters"):
+        if has_method(node, "state") and has_method(node, "load_state"):
+            return dict(await call_node(node, "state", limit=limit))
+        if has_method(node, "get_parameters") and has_method(node, "set_parameters"):
             try:
-                return {"parameters": await ask(node, "get_parameters", limit=limit)}
+                return {"parameters": await call_node(node, "get_parameters", limit=limit)}
             except FederationError:  # from a base class without parameters
                 return None
         return None
 
     async def load_node_state(self, node: Any, state: Mapping[str, Any]) -> None:
-        if can(node, "load_state"):
-            await ask(node, "load_state", state, limit=self.policy.call_timeout)
+        if has_method(node, "load_state"):
+            await call_node(node, "load_state", state, limit=self.policy.call_timeout)
         else:
-            await ask(node, "set_parameters", state["parameters"], limit=self.policy.call_timeout)
+            await call_node(node, "set_parameters", state["parameters"], limit=self.policy.call_timeout)
 
     def start_heartbeats(self, member: Member) -> None:
         if self.policy.period and member.is_remote:
@@ -317,9 +317,9 @@ class Supervisor:
         detector = self.policy.detector(period)
         last = clock()
         detector.heard(last)
-        while member.here and member.node is node:
+        while member.is_present and member.node is node:
             await asyncio.sleep(period)
-            ping = asyncio.ensure_future(answers(node))
+            ping = asyncio.ensure_future(ping_worker(node))
             ping.add_done_callback(lambda task: task.cancelled() or task.exception())
             while not ping.done():
                 await asyncio.wait({ping}, timeout=period)
@@ -331,7 +331,7 @@ class Supervisor:
                 last = clock()
                 detector.heard(last)
             except Exception as error:
-                self.mark_dead(member, node, one_line(error) if not isinstance(error, WorkerDied) else str(error))
+                self.mark_dead(member, node, format_error(error) if not isinstance(error, WorkerDied) else str(error))
                 return
 
     def _count_death(self, member: Member) -> str:

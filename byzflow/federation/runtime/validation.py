@@ -7,16 +7,16 @@ from logging import getLogger
 from typing import Any
 
 from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
-from byzflow.aggregation.participation import participants_needed
-from byzflow.errors import FederationError, NotEnoughSenders, SpecError, did_you_mean
+from byzflow.aggregation.participation import count_required_participants
+from byzflow.errors import FederationError, NotEnoughSenders, SpecError, suggest_names
 from byzflow.federation.network.messages import SUPERVISOR, NodeId
 from byzflow.federation.nodes import AttackNode, LearnerNode
-from byzflow.federation.rounds.node_context import STEPS, can
+from byzflow.federation.rounds.node_context import STEPS, has_method
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.members import Member
 from byzflow.operators import Operator
 from byzflow.registry.spec import parse_attack
-from byzflow.topology.mixing_weights import heaviest, mixing
+from byzflow.topology.mixing_weights import compute_max_byzantine_weight, mixing
 
 log = getLogger("byzflow")
 ROLES = ("train", "eval", "test", "aggregate")
@@ -33,7 +33,7 @@ def check_names(ids: Collection[NodeId], named: Iterable[NodeId], roles: Mapping
     for id, role in roles.items():
         for word in role.split("-"):
             if word not in ROLES:
-                raise FederationError(f"node {id} has no role {word!r} in {role!r}; {did_you_mean(word, ROLES)}")
+                raise FederationError(f"node {id} has no role {word!r} in {role!r}; {suggest_names(word, ROLES)}")
 
 
 def check_nodes(members: Iterable[Member], step: str) -> None:
@@ -54,7 +54,7 @@ def check_nodes(members: Iterable[Member], step: str) -> None:
         if member.virtual is None and member.is_trainer() and not member.byzantine:
             if isinstance(member.node, type):
                 raise FederationError(f"node {member.id} is the class {member.node.__name__}: pass an instance of it")
-            if not can(member.node, step):
+            if not has_method(member.node, step):
                 kind = type(member.node).__name__
                 raise FederationError(f"node {member.id} cannot train: {kind} has no {step}; see LearnerNode")
 
@@ -65,7 +65,7 @@ def check_server(operator: Operator, server: Any, run: Run) -> None:
         return
     if run.centre is None:
         raise SpecError(f"{operator} needs an update of the server, and this graph has no server: use a star")
-    if not can(server, step := STEPS[run.exchange][0]):
+    if not has_method(server, step := STEPS[run.exchange][0]):
         cause = "server= is missing" if server is None else f"{type(server).__name__} has no {step}"
         raise SpecError(f"{operator} needs an update of the server, but {cause}: pass server=LearnerNode(model, data)")
 
@@ -131,7 +131,7 @@ def check_enough_senders(operator: Operator, run: Run, nodes: Iterable[NodeId]) 
     if not counts:
         raise FederationError("there is no honest node: nothing can be learned")
     check_on_graph(operator, min(counts), run.f)
-    if warning := operator.bounds(min(counts), run.f, None).too_heavy(heaviest(weights, run.f)):
+    if warning := operator.bounds(min(counts), run.f, None).too_heavy(compute_max_byzantine_weight(weights, run.f)):
         log.warning("%s: %s", operator, warning)
     if operator.memories:
         log.warning("%s remembers updates, and in gossip nodes send models: remove its momentum or history", operator)
@@ -144,7 +144,7 @@ def check_enough_senders(operator: Operator, run: Run, nodes: Iterable[NodeId]) 
 
 def check_on_graph(operator: Operator, rows: int, f: int) -> None:
     """Raise NotEnoughSenders if so many rows, a node's own among them, are too few for f malicious neighbours."""
-    if rows < (needed := participants_needed(operator, f)):
+    if rows < (needed := count_required_participants(operator, f)):
         advice = f": a node has {rows - 1} neighbours, and f={f} of them may be malicious: add edges, or reduce f"
         raise NotEnoughSenders(str(operator), needed, rows, advice)
     operator.check(rows)

@@ -93,7 +93,7 @@ def describe_site(
     return Description(label=label, columns=tuple(sorted(columns, key=lambda spec: spec.name)))
 
 
-def list_codes(claim: Description, samples: Samples) -> Description:
+def add_code_values(claim: Description, samples: Samples) -> Description:
     """Return the claim with the values of each column of a few whole numbers, which the user may declare codes."""
     columns = []
     for spec in claim.columns:
@@ -105,7 +105,9 @@ def list_codes(claim: Description, samples: Samples) -> Description:
     return replace(claim, columns=tuple(columns))
 
 
-def keep_choices(description: Description, claims: Sequence[Description], edited: Description | None) -> Description:
+def merge_user_edits(
+    description: Description, claims: Sequence[Description], edited: Description | None
+) -> Description:
     """Return a description for people: with the codes that all claims list, and the choices in `edited`.
 
     Kinds, missing values, words, classes and the form of images stay, and so do columns that these data lack.

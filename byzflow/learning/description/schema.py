@@ -17,7 +17,7 @@ from typing import Annotated, Self
 import msgspec
 from msgspec import Meta
 
-from byzflow.errors import DataError, one_line
+from byzflow.errors import DataError, format_error
 from byzflow.learning.readers import cells
 from byzflow.learning.samples import Kind, ReadOptions
 
@@ -108,7 +108,7 @@ class Description(_Part, frozen=True):
         try:
             return msgspec.json.decode(data, type=cls)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise DataError(f"malformed description of the data: {one_line(error):.200}") from None
+            raise DataError(f"malformed description of the data: {format_error(error):.200}") from None
 
     def digest(self) -> str:
         """Return a short hash. It ignores the last digits of numbers, which may differ between machines."""
@@ -134,7 +134,7 @@ class Description(_Part, frozen=True):
         if math.prod(self.shape) > MAX_SAMPLE_NUMBERS:
             raise DataError(f"a sample has at most {MAX_SAMPLE_NUMBERS} numbers, got the shape {self.shape}")
 
-    def read_options(self, options: ReadOptions) -> ReadOptions:
+    def adapt_read_options(self, options: ReadOptions) -> ReadOptions:
         """Return the options with which a reader gives the columns and images that this description expects."""
         missing = [(column.name, column.missing) for column in self.columns if column.missing]
         excluded = {fold_name(name) for name, kind in options.kinds if kind == "unused"}  # a site has the last word

@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 
 from byzflow.common import text_files
-from byzflow.errors import DataError, SpecError, one_line
+from byzflow.errors import DataError, SpecError, format_error
 from byzflow.learning.datasets import Split
 from byzflow.learning.legacy import image_folders, tables
 from byzflow.learning.legacy.samples import Head, Samples
@@ -27,7 +27,7 @@ TRAIN, TEST = ("train", "training"), ("test", "val", "valid", "validation")
 """Names of folders, files and arrays with the two sets. The first one of TEST that is there counts."""
 
 
-def read(name: str, *, label: str = "", column: str = "", seed: int = 0, test_share: float = 0.25) -> Split:
+def load_legacy_file(name: str, *, label: str = "", column: str = "", seed: int = 0, test_share: float = 0.25) -> Split:
     """Return the data of a file or folder. A seeded share of the samples is held out, unless the file has a test set.
 
     `label` is the column of a table with the classes, and `column` the one by which the data are divided: `user` for
@@ -164,13 +164,13 @@ def _read_leaf(files: Iterable[Path], column: str) -> Samples:
     groups: list[str] = []
     for file in files:
         try:
-            content = msgspec.json.decode(text_files.data(file, MAX_FILE_BYTES), type=_LeafFile)
+            content = msgspec.json.decode(text_files.read_file_bytes(file, MAX_FILE_BYTES), type=_LeafFile)
             for user in content.users:
                 x += content.user_data[user]["x"]
                 y += content.user_data[user]["y"]
                 groups += [user] * len(content.user_data[user]["y"])
         except (msgspec.MsgspecError, KeyError) as error:
-            raise DataError(f"{file} is no data of LEAF, with users and user_data: {one_line(error)}") from None
+            raise DataError(f"{file} is no data of LEAF, with users and user_data: {format_error(error)}") from None
     try:
         inputs = np.array(x, dtype=np.float32)
     except ValueError:
@@ -184,7 +184,7 @@ def _read_archive(path: Path, column: str) -> tuple[Samples, Samples | None]:
         with np.load(path, allow_pickle=False) as file:
             arrays: Mapping[str, NDArray[Any]] = {name.lower(): file[name] for name in file.files}
     except (OSError, ValueError) as error:
-        raise DataError(f"{path} is no archive of plain NumPy arrays: {one_line(error)}") from None
+        raise DataError(f"{path} is no archive of plain NumPy arrays: {format_error(error)}") from None
     groups = arrays.get(column.lower()) if column else None
     if column and groups is None:
         raise DataError(f"{path} has no array {column!r}: it has {', '.join(arrays)}")

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from byzflow.errors import DataError, one_line
+from byzflow.errors import DataError, format_error
 from byzflow.learning.legacy.samples import Samples
 
 ENDINGS = (".png", ".jpg", ".jpeg", ".bmp", ".webp", ".tif", ".tiff", ".ppm", ".pgm", ".gif")
@@ -48,7 +48,7 @@ def decode_images(files: Sequence[Path | bytes], source: str) -> tuple[NDArray[n
             return Image.open(BytesIO(file) if isinstance(file, bytes) else file)
         except (OSError, ValueError, Image.DecompressionBombError) as error:
             name = file if isinstance(file, Path) else source
-            raise DataError(f"{name} is no image that can be read: {one_line(error)}") from None
+            raise DataError(f"{name} is no image that can be read: {format_error(error)}") from None
 
     sizes, grey = Counter[tuple[int, int]](), True
     for file in files:
@@ -67,7 +67,7 @@ def decode_images(files: Sequence[Path | bytes], source: str) -> tuple[NDArray[n
             try:
                 converted = image.convert("L" if grey else "RGB")
             except (OSError, ValueError) as error:
-                raise DataError(f"{file if isinstance(file, Path) else source} is cut: {one_line(error)}") from None
+                raise DataError(f"{file if isinstance(file, Path) else source} is cut: {format_error(error)}") from None
             pixels[index] = np.asarray(converted if converted.size == size else converted.resize(size))
     notes = (f"images of {len(sizes)} sizes are resized to {RESIZED_SIDE} x {RESIZED_SIDE}",) if len(sizes) > 1 else ()
     return pixels[:, None] if grey else np.ascontiguousarray(pixels.transpose(0, 3, 1, 2)), notes

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.common import text_files
-from byzflow.errors import DataError, did_you_mean, one_line
+from byzflow.errors import DataError, format_error, suggest_names
 from byzflow.learning.legacy.image_folders import decode_images
 from byzflow.learning.legacy.samples import Head, Samples
 
@@ -102,7 +102,7 @@ def _find_column(path: Path, key: str, name: str, names: Sequence[str]) -> str:
     if name and len(matches := [other for other in names if other.lower() == name.lower()]) == 1:
         return matches[0]
     if name:
-        raise DataError(f"{path} has no column {name!r}, which {key} names; {did_you_mean(name, names)}")
+        raise DataError(f"{path} has no column {name!r}, which {key} names; {suggest_names(name, names)}")
     shown = ", ".join(names[:12]) + ", ..." * (len(names) > 12)
     raise DataError(f"{path}: which column has the classes? Set {key} to one of {shown}")
 
@@ -117,7 +117,7 @@ def _concat_tables(files: Sequence[Path]) -> Any:
     try:
         return pa.concat_tables(tables)
     except pa.ArrowException as error:
-        raise DataError(f"{files[0].parent}: its tables have different columns: {one_line(error)}") from None
+        raise DataError(f"{files[0].parent}: its tables have different columns: {format_error(error)}") from None
 
 
 def _read_table(path: Path) -> Any:
@@ -137,7 +137,7 @@ def _read_table(path: Path) -> Any:
                     return pa.ipc.open_file(source).read_all()
         return _read_csv(path)
     except (pa.ArrowException, OSError) as error:
-        raise DataError(f"{path} cannot be read as a table: {one_line(error)}") from None
+        raise DataError(f"{path} cannot be read as a table: {format_error(error)}") from None
 
 
 def _read_csv(path: Path) -> Any:
@@ -145,7 +145,7 @@ def _read_csv(path: Path) -> Any:
     import pyarrow as pa
     from pyarrow import csv as reader
 
-    text = re.sub(r"\n[ \t]+(?=\n)", "", text_files.text(path, MAX_FILE_BYTES))  # lines that look empty
+    text = re.sub(r"\n[ \t]+(?=\n)", "", text_files.read_file_text(path, MAX_FILE_BYTES))  # lines that look empty
     lines = text.split("\n", SAMPLE_LINES)[:SAMPLE_LINES]
     tables = {mark: list(csv.reader(lines, delimiter=mark)) for mark in "\t;,|"}
     separator = max(tables, key=lambda mark: _count_usual_width(tables[mark]))

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.common import text_files
-from byzflow.errors import DataError, one_line
+from byzflow.errors import DataError, format_error
 from byzflow.learning.readers.file_sets import TEST, TRAIN, parse_set_name
 from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words
 
@@ -35,13 +35,13 @@ def read_leaf(paths: Iterable[Path], options: ReadOptions) -> Samples:
     groups: list[str] = []
     for path in paths:
         try:
-            content = msgspec.json.decode(text_files.data(path, MAX_JSON_BYTES), type=_LeafFile)
+            content = msgspec.json.decode(text_files.read_file_bytes(path, MAX_JSON_BYTES), type=_LeafFile)
             for user in content.users:
                 x += content.user_data[user]["x"]
                 y += content.user_data[user]["y"]
                 groups += [user] * len(content.user_data[user]["y"])
         except (msgspec.MsgspecError, KeyError, RecursionError) as error:
-            raise DataError(f"{path} is not a LEAF file with users and user_data: {one_line(error)}") from None
+            raise DataError(f"{path} is not a LEAF file with users and user_data: {format_error(error)}") from None
     try:
         inputs, labels = np.array(x, dtype=np.float32), np.array(y)
     except (ValueError, TypeError):
@@ -55,7 +55,7 @@ def read_archive(path: Path, options: ReadOptions) -> tuple[Samples, Samples | N
         with path.open("rb") as file, np.load(file, allow_pickle=False) as archive:
             arrays: Mapping[str, NDArray[Any]] = {name.lower(): archive[name] for name in archive.files}
     except (OSError, ValueError, TypeError, EOFError, zipfile.BadZipFile, zlib.error) as error:
-        raise DataError(f"{path} is not an archive of plain NumPy arrays: {one_line(error)}") from None
+        raise DataError(f"{path} is not an archive of plain NumPy arrays: {format_error(error)}") from None
     group = options.group.lower()
     if group and options.labelled and group not in arrays:
         raise DataError(f"{path} has no array {options.group!r}: it has {', '.join(arrays)}")

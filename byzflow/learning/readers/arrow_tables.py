@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from byzflow.errors import DataError, one_line
+from byzflow.errors import DataError, format_error
 from byzflow.learning.readers.cells import normalize
 from byzflow.learning.readers.columns import Layout, Table, as_input, check_same_names, rename_duplicates
 from byzflow.learning.readers.image_folders import decode_with_notes
@@ -61,7 +61,7 @@ def read_arrow_tables(paths: Sequence[Path], options: ReadOptions) -> Table:
     except MemoryError:
         raise
     except (pa.ArrowException, OSError) as error:
-        raise DataError(f"{path} cannot be read as a table: {one_line(error)}") from None
+        raise DataError(f"{path} cannot be read as a table: {format_error(error)}") from None
     return Table(layout, columns, rows, Counter(), list(notes), images)
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from byzflow.errors import DataError, did_you_mean
+from byzflow.errors import DataError, suggest_names
 from byzflow.learning.readers.cells import is_date, normalize
 from byzflow.learning.samples import MAX_WORDS, Column, Kind, Numbers, ReadOptions, Samples, Words
 
@@ -70,7 +70,7 @@ class Layout:
         elif not self.named:
             step = f"its first row holds no names, so the columns are {shown}; if it does, set data.header = true"
         else:
-            step = did_you_mean(name, [other[:80] for other in self.names])
+            step = suggest_names(name, [other[:80] for other in self.names])
         return f"{self.path} has no column {name!r}, which {key} names; {step}"
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from byzflow.errors import DataError, SpecError, plain_line
+from byzflow.errors import DataError, SpecError, sanitize_line
 from byzflow.learning.readers import image_folders
 from byzflow.learning.readers.array_files import read_archive, read_leaf
 from byzflow.learning.readers.arrow_tables import ARROW_ENDINGS, PARQUET_ENDINGS, read_arrow_tables
@@ -43,7 +43,7 @@ def read_samples(path: Path, options: ReadOptions) -> tuple[Samples, Samples | N
             return train, _drop_unlabelled(test, train) if test is not None and options.labelled else test
         return _read_files(path.parent, {Path(path.name): Path(path.name)}, _require_format(path), options), None
     except (DataError, SpecError) as error:
-        raise DataError(plain_line(str(error))) from None  # it may quote a file
+        raise DataError(sanitize_line(str(error))) from None  # it may quote a file
     except MemoryError:
         raise DataError(f"{path} does not fit into memory: take fewer samples or columns, or allow more") from None
 

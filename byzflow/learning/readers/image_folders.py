@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from byzflow.errors import DataError, one_line
+from byzflow.errors import DataError, format_error
 from byzflow.learning.readers.cells import normalize
 from byzflow.learning.readers.columns import MissingLabels
 from byzflow.learning.samples import ReadOptions, Samples, Words
@@ -125,7 +125,7 @@ def _open_image(file: Any, source: str, index: int) -> Iterator[Any]:
         raise
     except Exception as error:  # a broken file raises almost any
         name = _name_image(file, source, index)
-        raise DataError(f"{name} is not a readable image ({one_line(error)}): replace or delete it") from None
+        raise DataError(f"{name} is not a readable image ({format_error(error)}): replace or delete it") from None
 
 
 def _read_orientation(image: Any) -> int:

@@ -19,7 +19,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import IO, Any
 
-from byzflow.errors import DataError, one_line
+from byzflow.errors import DataError, format_error
 from byzflow.learning.readers.cells import MISSING, is_date, normalize, parse_number
 
 TEXT_ENDINGS = (".csv", ".tsv", ".txt", ".tab", ".psv", ".data", ".dat")
@@ -194,7 +194,7 @@ class TextTable:
             raise
         except Exception as error:  # a broken workbook raises almost any
             raise DataError(
-                f'{self.path} cannot be read as a workbook ({one_line(error)}): save it in Excel as "CSV UTF-8"'
+                f'{self.path} cannot be read as a workbook ({format_error(error)}): save it in Excel as "CSV UTF-8"'
             ) from None
 
 
@@ -228,7 +228,7 @@ def _translate_read_errors(path: Path) -> Iterator[None]:
     except UnicodeError:
         raise DataError(f"{path} has an unknown encoding: {SAVE_AS_UTF8}") from None
     except (OSError, EOFError, csv.Error, zlib.error, lzma.LZMAError, zipfile.BadZipFile, RuntimeError) as error:
-        raise DataError(f"{path} cannot be read ({one_line(error)}): check it, or copy it again") from None
+        raise DataError(f"{path} cannot be read ({format_error(error)}): check it, or copy it again") from None
 
 
 @contextmanager

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Any
 
-from byzflow.errors import did_you_mean
+from byzflow.errors import suggest_names
 
 NAMES = {
     "byzflow.actors": "ActorPool SubTask spawn",
@@ -35,5 +35,5 @@ __all__ = sorted(_HOME)
 
 def __getattr__(name: str) -> Any:
     if name not in _HOME:
-        raise AttributeError(f"byzflow has no {name!r} of ByzPy's; {did_you_mean(name, _HOME)}")
+        raise AttributeError(f"byzflow has no {name!r} of ByzPy's; {suggest_names(name, _HOME)}")
     return getattr(import_module(_HOME[name]), name)

@@ -9,7 +9,7 @@ from typing import Any, Self
 from byzflow.actors import ActorPool
 from byzflow.actors import ActorPoolConfig as PoolConfig
 from byzflow.actors.subtask import Pool
-from byzflow.errors import GraphError, did_you_mean
+from byzflow.errors import GraphError, suggest_names
 from byzflow.graph import ComputationGraph, Mailbox, NodeScheduler
 from byzflow.graph import run_operator as run_here
 from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler
@@ -52,7 +52,7 @@ class NodeApplication:
         Raises GraphError, with the known names, for an unknown pipeline.
         """
         if name not in self._pipelines:
-            raise GraphError(f"node {self.name!r} has no pipeline {name!r}; {did_you_mean(name, self._pipelines)}")
+            raise GraphError(f"node {self.name!r} has no pipeline {name!r}; {suggest_names(name, self._pipelines)}")
         graph, pipeline_metadata = self._pipelines[name]
         merged = {"node": self.name, "pipeline": name, **self.metadata, **pipeline_metadata, **(metadata or {})}
         if mailbox is None:

@@ -18,7 +18,7 @@ from byzflow.federation.network.protocol import Check, Contract
 from byzflow.federation.network.tcp import TcpNetwork
 from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.transport.keys import Keys
-from byzflow.transport.wire import Limits, encode
+from byzflow.transport.wire import Limits, encode_frame
 from byzflow_compat.messages import SEND_TIMEOUT_S, copy_detached, make_node_context
 
 if TYPE_CHECKING:
@@ -198,7 +198,9 @@ class MeshRemoteContext(InProcessContext):
         if to_node_id not in self._tcp.lines and to_node_id in self._tcp.topology.nodes:
             raise FederationError(f"{to_node_id} is not linked: it left, or did not come yet")
         payload = copy_detached(payload)  # it is sent later, and the caller may change it until then
-        encode(self._contract.message(message_type, payload, None, 0), 0, self._contract.limits)  # raise errors here
+        encode_frame(
+            self._contract.message(message_type, payload, None, 0), 0, self._contract.limits
+        )  # raise errors here
         await super().send_message(to_node_id, message_type, payload)
 
     async def shutdown(self) -> None:

@@ -92,7 +92,7 @@ class Attack(operators.Attack, RowsOperator):
     uses_base_grad: ClassVar[bool] = False
     uses_model_batch: ClassVar[bool] = False
     uses_honest_grads: ClassVar[bool] = False
-    f: int = faults("Byzantine rows to produce", 1, le=operators.MOST_ROWS)
+    f: int = faults("Byzantine rows to produce", 1, le=operators.MAX_ATTACK_ROWS)
 
     def apply(
         self, *, model: Any = None, x: Any = None, y: Any = None, honest_grads: Any = None, base_grad: Any = None

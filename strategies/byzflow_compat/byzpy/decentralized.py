@@ -9,11 +9,11 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Self
 
-from byzflow.actors.mailbox import Fits, Mailbox, Message
-from byzflow.errors import FederationError, one_line
+from byzflow.actors.mailbox import Mailbox, Message, MessageFilter
+from byzflow.errors import FederationError, format_error
 from byzflow.federation.network.local import LocalNetwork
 from byzflow.federation.network.messages import NodeId
-from byzflow.topology.repair import without
+from byzflow.topology.repair import remove_node
 from byzflow.topology.topology import Source, Topology, topology
 from byzflow_compat.byzpy.applications import NodeApplication
 from byzflow_compat.byzpy.contexts import InProcessContext
@@ -55,7 +55,7 @@ class MessageRouter:
     ) -> dict[NodeId, BaseException]:
         """Send to some neighbours, and return the errors by node. Raises NotANeighbour before anything is sent."""
         if self.topology is not None:
-            LocalNetwork.check(self.topology, self.node_id, target_node_ids)
+            LocalNetwork.check_neighbours(self.topology, self.node_id, target_node_ids)
         receivers = list(dict.fromkeys(target_node_ids))
         sending = (context.send_message(node, message_type, payload) for node in receivers)
         outcomes = await asyncio.gather(*sending, return_exceptions=True)
@@ -78,7 +78,7 @@ class _Inbox(Mailbox):
         self._node = node
 
     async def take(
-        self, type: str | None = None, timeout: float | None = None, fits: Fits = lambda message: True
+        self, type: str | None = None, timeout: float | None = None, fits: MessageFilter = lambda message: True
     ) -> Message:
         assert type is not None
         return Message(type, await self._node.wait_for_message(type, timeout))
@@ -234,7 +234,7 @@ class DecentralizedNode:
                 if inspect.isawaitable(outcome):
                     await outcome
             except Exception as error:
-                self.errors.append(f"{message_type} from {message.sender}: {one_line(error)}")
+                self.errors.append(f"{message_type} from {message.sender}: {format_error(error)}")
                 LOG.error("node %s, %s", self.node_id, self.errors[-1])
 
 
@@ -309,7 +309,7 @@ class DecentralizedCluster:
         if node_id in self.nodes:
             await self.nodes.pop(node_id).shutdown()
             if self.network is not None and len(self.nodes) > 1:
-                self.network.topology = without(self.network.graph(None), node_id)
+                self.network.topology = remove_node(self.network.graph(None), node_id)
                 self._share_network()
 
     def _share_network(self) -> None:

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from byzflow.config.typed_file import at, make_key_error, typed
+from byzflow.config.typed_file import convert_to_struct, make_key_error, prefix_errors
 from byzflow.errors import DataError, SpecError
 from byzflow_compat.red import red_config
 
@@ -102,7 +102,9 @@ def translate(data: Mapping[str, Any], path: str | Path, note: Callable[[str], N
     }
     if isinstance(data.get("metrics"), str):
         sections["metrics"] = {"file": data["metrics"]}
-    file = typed({key: value for key, value in data.items() if key not in BYZFLOW_SECTIONS}, NodesFile, Path(path))
+    file = convert_to_struct(
+        {key: value for key, value in data.items() if key not in BYZFLOW_SECTIONS}, NodesFile, Path(path)
+    )
     group = "workers" if file.workers else "nodes"
     members = file.workers or file.nodes
     if group == "workers" and file.server is None:
@@ -136,7 +138,7 @@ def translate(data: Mapping[str, Any], path: str | Path, note: Callable[[str], N
             "knowledge": "own",
         },
     }
-    with at(f"{path}: aggregation"):
+    with prefix_errors(f"{path}: aggregation"):
         config["aggregation"] = _translate_aggregation(file.aggregation, count, note)
     if file.server is not None:
         config["server"] = msgspec.to_builtins(file.server)
@@ -171,7 +173,7 @@ def choose_default_data(root: str | Path) -> list[str]:
 
 def _translate_aggregation(section: Aggregation, n: int, note: Callable[[str], None]) -> dict[str, Any]:
     """Return the aggregation settings. ByzPy's Krum counts neighbours differently and accepts fewer vectors."""
-    from byzflow.registry.spec import parse_rule  # imports torch, which other files do not need
+    from byzflow.registry.spec import parse_aggregator  # imports torch, which other files do not need
 
     declared = section.f if section.krum_f is None else section.krum_f
     f = (1 if n > 2 else 0) if declared is None else declared
@@ -181,7 +183,7 @@ def _translate_aggregation(section: Aggregation, n: int, note: Callable[[str], N
     spec = section.method
     if krum and section.krum_q not in (None, n - f):
         spec += f"(m={section.krum_q})"
-    rule = parse_rule(spec, f, preset="byzpy" if krum else None)
+    rule = parse_aggregator(spec, f, preset="byzpy" if krum else None)
     rule.check(n)
     if krum and n < 2 * f + 3:
         note(f"warning: {n} vectors are fewer than 2f + 3 = {2 * f + 3}: Krum's guarantee does not hold here")

@@ -7,8 +7,8 @@ from pathlib import Path
 import click
 
 from byzflow.cli.node import run_node
-from byzflow.cli.node_log import node_log
-from byzflow.config.typed_file import read
+from byzflow.cli.node_log import open_node_log
+from byzflow.config.typed_file import read_config_file
 from byzflow.errors import SpecError
 from byzflow_compat.byzpy.nodes_file import choose_default_data
 
@@ -49,7 +49,7 @@ def command(
         )
     if role == "server" and kind is not None:
         raise SpecError("--worker-type is for workers and peers: leave it out for a server")
-    file = read(config)
+    file = read_config_file(config)
     members = file.get("nodes" if role == "peer" else "workers") or []
     ids = [member.get("id") for member in members if isinstance(member, dict)]
     if id is not None and id not in ids:
@@ -66,5 +66,5 @@ def command(
         byzantine = {member["id"] for member in members if member.get("type") == "byzantine"} - {id}
         overrides.append(f"nodes.byzantine={sorted({*byzantine, *([id] if kind == 'byzantine' else [])})}")
     node_id = "server" if id is None else str(id)
-    with node_log(node_id, err=as_json) as log:
+    with open_node_log(node_id, err=as_json) as log:
         run_node(config, node_id, overrides, keys, plain, as_json, log)

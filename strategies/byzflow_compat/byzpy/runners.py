@@ -20,7 +20,7 @@ from byzflow.federation.federation import Federation
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import History, RoundReport
 from byzflow.federation.rounds.adversary import Adversary
-from byzflow.federation.rounds.node_context import ask, can
+from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.runtime.supervision import Supervision
 from byzflow.topology import topology as graphs
 from byzflow.topology.topology import Source
@@ -58,7 +58,7 @@ class _Runner:
             raise FederationError("there is no honest node: nothing can be learned")
         if duplicates := honest.keys() & byzantine.keys():
             raise FederationError(f"two nodes have the id {', '.join(map(str, duplicates))}")
-        begin = "copy" if all(can(node, "digest") for node in honest.values()) else "check"
+        begin = "copy" if all(has_method(node, "digest") for node in honest.values()) else "check"
         operator = compose_stages(pre_aggregator, aggregator, f)
         f = operator.declared if f is None else f
         adversary = replace(settings.pop("adversary", Adversary()), nodes=tuple(byzantine))
@@ -86,9 +86,9 @@ def _index_nodes(nodes: Nodes, first_id: int) -> dict[NodeId, Any]:
 
 
 async def _shut_down_node(node: Any) -> None:
-    if can(node, "shutdown_distributed"):
+    if has_method(node, "shutdown_distributed"):
         with suppress(Exception):  # a dead worker has nothing to end
-            await ask(node, "shutdown_distributed")
+            await call_node(node, "shutdown_distributed")
     if isinstance(node, ActorRef):
         await node.aclose()
 
@@ -121,7 +121,7 @@ class ParameterServer(_Runner):
         scheduler_metadata: Any = None,
         **settings: Any,
     ) -> None:
-        if model is not None and not can(model, "apply_server_gradient"):
+        if model is not None and not has_method(model, "apply_server_gradient"):
             kind = type(model).__name__
             raise FederationError(f"the server's model needs apply_server_gradient, {kind} has none: see LearnerNode")
         self._server = _ServerSide(model)
@@ -171,7 +171,7 @@ class _ServerSide:
         return self._call_model("digest")
 
     def _call_model(self, method: str, *arguments: Tensor) -> Any:
-        return getattr(self.model, method)(*arguments) if can(self.model, method) else None
+        return getattr(self.model, method)(*arguments) if has_method(self.model, method) else None
 
 
 class PeerToPeer(_Runner):
@@ -208,7 +208,7 @@ class PeerToPeer(_Runner):
         """Set the step size of the nodes, and start them. `round` does this if needed."""
         if self.lr is not None and not self.federation.running:
             honest = [member.node for member in self.federation.members.values() if not member.byzantine]
-            await asyncio.gather(*(ask(node, "set_lr", self.lr) for node in honest))
+            await asyncio.gather(*(call_node(node, "set_lr", self.lr) for node in honest))
         await self.federation.start()
 
     async def round(self) -> RoundReport:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from byzflow.common.system import peak_memory
+from byzflow.common.system import get_peak_memory
 from byzflow.federation.federation import Federation
 
 
@@ -29,7 +29,7 @@ class Monitor:
             "active_nodes": sum(not member.lost for member in self.federation.members.values()),
             "resource_utilization": {
                 "cpus": (time.process_time() - self._start_cpu_time) / seconds,
-                "memory": peak_memory(),
+                "memory": get_peak_memory(),
             },
             "message_throughput": {
                 "sent": traffic.sent,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from byzflow.errors import SpecError, did_you_mean
+from byzflow.errors import SpecError, suggest_names
 
 MARKER_KEYS = (
     "federated_learning_schema",
@@ -86,7 +86,7 @@ def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None])
         elif key in VALUES:
             choices = {_normalize_choice(name): settings for name, settings in VALUES[key].items()}
             if _normalize_choice(value) not in choices:
-                raise SpecError(f"{source}: {key}: got {value!r}; {did_you_mean(str(value), VALUES[key])}")
+                raise SpecError(f"{source}: {key}: got {value!r}; {suggest_names(str(value), VALUES[key])}")
             dotted |= choices[_normalize_choice(value)]
         elif key == "federated_learning_topology":
             if shape == "custom":
@@ -97,7 +97,7 @@ def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None])
             note(f"{source}: {key} is not used: {UNUSED[key]}")
         else:
             valid_keys = [*RENAMED, *NAMES, *VALUES, *UNUSED, *DEPENDENT_KEYS, "federated_learning_topology"]
-            raise SpecError(f"{source}: {key}: unknown key of Red's; {did_you_mean(key, valid_keys)}")
+            raise SpecError(f"{source}: {key}: unknown key of Red's; {suggest_names(key, valid_keys)}")
     if dotted.get("data.partition") == "dirichlet":
         dotted["data.alpha"] = data.get("dirichlet_beta") or 0.1
     if role in ("train", "train-aggregate"):

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from random import Random
 from typing import Any
 
-from byzflow.common.system import processors
+from byzflow.common.system import count_processors
 from byzflow.errors import FederationError
 
 UNITS = 10_000  # parts of a CPU or GPU, as in Ray
@@ -62,7 +62,7 @@ def plan(
     for name, value in (("split", split), ("strategy", strategy)):
         if value not in CHOICES[name]:
             raise FederationError(f"{name} is {' or '.join(map(repr, CHOICES[name]))}, got {value!r}")
-    cpus = float(processors()) if cpus is None else float(cpus)
+    cpus = float(count_processors()) if cpus is None else float(cpus)
     if gpus is None:
         import torch
 

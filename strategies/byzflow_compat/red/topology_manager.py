@@ -15,7 +15,7 @@ from byzflow.errors import FederationError, GraphError, MessageTimeout, Stopped
 from byzflow.federation.network.local import LocalNetwork
 from byzflow.federation.network.messages import SUPERVISOR, NodeId
 from byzflow.graph.session import ExecutionSession
-from byzflow.topology.repair import without
+from byzflow.topology.repair import remove_node
 from byzflow.topology.topology import Source, Topology, topology
 from byzflow_compat.messages import SEND_TIMEOUT_S, make_node_context
 from byzflow_compat.red.nodes import Message
@@ -66,7 +66,7 @@ class TopologyManager:
 
     def handle_node_failure(self, node_id: NodeId) -> None:
         """Remove a node, join its neighbours if the graph would break, and send the others a message NODE_FAILURE."""
-        self._call_on_loop(setattr, self.network, "topology", without(self.network.graph(None), node_id))
+        self._call_on_loop(setattr, self.network, "topology", remove_node(self.network.graph(None), node_id))
         self.supervise("NODE_FAILURE", {"failed_node": node_id})
 
     def publish(

@@ -66,7 +66,7 @@ def _is_float(dtype: np.dtype[Any]) -> bool:
     return dtype.kind == "f" and dtype.itemsize <= 8
 
 
-def encode(values: NDArray[Any]) -> Array:
+def encode_array(values: NDArray[Any]) -> Array:
     """Return the array as Flower sends it. The numbers are copied once; np.save and a buffer copy them twice."""
     values = np.asarray(values, order="C")
     header = _encode_header(values.dtype.str, values.shape)

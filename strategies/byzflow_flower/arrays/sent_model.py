@@ -19,12 +19,12 @@ from flwr.app import Array, ArrayRecord
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.aggregation.model_arrays import STATISTICS, statistics_without_names
+from byzflow.aggregation.model_arrays import STATISTICS, find_unnamed_statistics
 from byzflow.common.name_lists import join_names
 from byzflow.common.numerics import is_finite
 from byzflow.errors import ModelError
-from byzflow.rows import Rows, Shifted, shared
-from byzflow_flower.arrays.npy import BadArray, encode, read_array
+from byzflow.rows import Rows, Shifted, view_as_tensor
+from byzflow_flower.arrays.npy import BadArray, encode_array, read_array
 
 Arrays = Mapping[str, NDArray[Any]]
 
@@ -67,7 +67,7 @@ class SentModel:
                     f"array {name!r} is {values.dtype}: a model is floats up to float64, integers and bools"
                 )
         if buffer_names is None:
-            buffer_names = (*STATISTICS, *statistics_without_names(arrays))
+            buffer_names = (*STATISTICS, *find_unnamed_statistics(arrays))
         if constants is None:
             constants = [
                 n for n, values in arrays.items() if describe_non_finite({n: values}) and not np.isnan(values).any()
@@ -144,8 +144,8 @@ class SentModel:
 
         def build_array(name: str) -> Array:
             if name in buffers:
-                return encode(buffers[name])
-            return encode(self.arrays[name] + update[name]) if name in update else self.record[name]
+                return encode_array(buffers[name])
+            return encode_array(self.arrays[name] + update[name]) if name in update else self.record[name]
 
         return ArrayRecord({name: build_array(name) for name in self.record})
 
@@ -159,10 +159,10 @@ class SentModel:
         for name, before in self.arrays.items():
             if name in update:
                 change = update.pop(name)
-                model[name] = encode(np.add(before, change, out=change))
+                model[name] = encode_array(np.add(before, change, out=change))
                 del change  # before the next one is encoded
             else:
-                model[name] = self.record[name] if before.dtype.kind == "f" else encode(before.astype(np.float64))
+                model[name] = self.record[name] if before.dtype.kind == "f" else encode_array(before.astype(np.float64))
         return model
 
     def restore_dtypes_and_buffers(self, record: ArrayRecord, buffers: Arrays) -> ArrayRecord:
@@ -170,9 +170,9 @@ class SentModel:
         arrays: dict[str, Array] = {}
         for name, array in record.items():
             if name in buffers:
-                array = encode(np.asarray(buffers[name], self.arrays[name].dtype))
+                array = encode_array(np.asarray(buffers[name], self.arrays[name].dtype))
             elif name in self.arrays and array.dtype != str(self.arrays[name].dtype):
-                array = encode(np.asarray(array.numpy(), self.arrays[name].dtype))
+                array = encode_array(np.asarray(array.numpy(), self.arrays[name].dtype))
             arrays[name] = array
         return ArrayRecord(arrays)
 
@@ -190,7 +190,7 @@ class _LazyTensors(Sequence[Tensor]):
     def __getitem__(self, index: Any) -> Any:
         latest, tensor = self._latest
         if latest != index:
-            tensor = shared(self._arrays[index].reshape(-1))
+            tensor = view_as_tensor(self._arrays[index].reshape(-1))
             self._latest = index, tensor
         return tensor
 

@@ -12,8 +12,8 @@ from logging import getLogger
 
 from flwr.app import ArrayRecord
 
-from byzflow.aggregation.model_arrays import tied as find_equal
-from byzflow.errors import ArgumentError, SpecError, did_you_mean
+from byzflow.aggregation.model_arrays import find_tied_arrays as find_equal
+from byzflow.errors import ArgumentError, SpecError, suggest_names
 
 logger = getLogger("flwr")  # Flower's own
 COPY_NAME_PATTERN = re.compile(
@@ -44,7 +44,7 @@ class Ties:
         """Raise SpecError if a declared tie does not fit the model."""
         for names in self.leaders.items():
             if unknown := [name for name in names if name not in model]:
-                hint = did_you_mean(unknown[0], model, "see the keys of the initial arrays")
+                hint = suggest_names(unknown[0], model, "see the keys of the initial arrays")
                 raise SpecError(f"tied names {unknown[0]!r}, which the model does not have; {hint}")
             if len({_get_shape_and_dtype(model, name) for name in names}) > 1:
                 forms = " and ".join(f"{name!r} is {_get_shape_and_dtype(model, name)}" for name in names)

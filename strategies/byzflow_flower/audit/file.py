@@ -19,7 +19,7 @@ from byzflow_flower.audit.round_audit import RoundAudit
 MAX_FILE_BYTES = 2**31
 
 
-def check(file: str | Path) -> Path:
+def prepare_audit_file(file: str | Path) -> Path:
     """Return the absolute path of a writable file. Raises ByzflowError otherwise, before the run starts."""
     path = Path(file).absolute()
     try:
@@ -51,24 +51,24 @@ def _is_complete_line(line: str | bytes) -> bool:
         return False
 
 
-def append(path: Path, audit: RoundAudit) -> None:
+def append_audit(path: Path, audit: RoundAudit) -> None:
     with path.open("a", encoding="utf-8") as file:
         file.write(json.dumps({"format": formats.AUDIT, **audit.as_dict()}, allow_nan=False) + "\n")
 
 
-def read(path: str | Path) -> list[RoundAudit]:
+def read_audits(path: str | Path) -> list[RoundAudit]:
     """Return all rounds of the file, in order.
 
     A last line that a crash has cut off is ignored. Raises ByzflowError, with the line, for an invalid file.
     """
-    *lines, last = text_files.text(path, MAX_FILE_BYTES).split("\n")
+    *lines, last = text_files.read_file_text(path, MAX_FILE_BYTES).split("\n")
     if _is_complete_line(last):
         lines.append(last)
     audits = []
     for number, line in enumerate(lines, 1):
         if not line.strip():
             continue
-        formats.check_line(f"{path}, line {number}", line, formats.AUDIT)
+        formats.check_line_version(f"{path}, line {number}", line, formats.AUDIT)
         try:
             audits.append(RoundAudit.of_dict(json.loads(line)))
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError):

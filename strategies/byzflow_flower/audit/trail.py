@@ -7,7 +7,7 @@ from logging import INFO, WARNING, getLogger
 from pathlib import Path
 from typing import Any
 
-from byzflow.aggregation.participation import Repeats
+from byzflow.aggregation.participation import LogBackoff
 from byzflow.common.name_lists import join_names
 from byzflow.errors import ByzflowError
 from byzflow_flower.audit import file as audit_file
@@ -29,9 +29,9 @@ class AuditTrail:
         self.training: list[RoundAudit] = []
         self.evaluation: list[RoundAudit] = []
         self.reputation = Reputation()
-        self._repeats = Repeats()
+        self._repeats = LogBackoff()
         self._exclude_after = exclude_after
-        self._file = None if file is None else audit_file.check(file)
+        self._file = None if file is None else audit_file.prepare_audit_file(file)
         if self._file is not None:  # with a local SuperLink, relative paths begin where it was first started
             log(INFO, "The audit of each round goes to %s", self._file)
         self._board = None if tensorboard is None else _open_tensorboard(tensorboard)
@@ -47,13 +47,13 @@ class AuditTrail:
         audit = replace(audit, suspicion={**self.reputation.suspicion, **certain}, excluded=self.excluded)
         self.training.append(audit)
         first, *others = audit.lines()
-        log(WARNING if audit.kept_model and self._repeats.due("kept") else INFO, "aggregate_train: %s", first)
+        log(WARNING if audit.kept_model and self._repeats.should_log("kept") else INFO, "aggregate_train: %s", first)
         for line in others:
             log(INFO, "\t> %s", line)
         malformed = sum(rejection.malformed for rejection in audit.rejected)
-        if malformed > f and self._repeats.due("malformed"):
+        if malformed > f and self._repeats.should_log("malformed"):
             log(WARNING, "aggregate_train: %d malformed replies, more than the declared f=%d", malformed, f)
-        if audit.votes and self._repeats.due("votes"):
+        if audit.votes and self._repeats.should_log("votes"):
             log(WARNING, "aggregate_train: %s", _describe_missing_clients(audit))
         self._write_outputs(audit)
         if warning:
@@ -69,7 +69,7 @@ class AuditTrail:
     def _write_outputs(self, audit: RoundAudit) -> None:
         try:
             if self._file is not None:
-                audit_file.append(self._file, audit)
+                audit_file.append_audit(self._file, audit)
             if self._board is not None:
                 for name, value in audit.by_node().items():
                     self._board.add_scalar(f"{audit.step}/{name}", value, audit.server_round)

@@ -30,7 +30,7 @@ def command(file: Path, number: int | None, plot: Path | None, as_json: bool) ->
     from byzflow_flower.audit import file as audit_file
     from byzflow_flower.audit import table as audit_table
 
-    runs = audit_file.split_runs(audit_file.read(file))
+    runs = audit_file.split_runs(audit_file.read_audits(file))
     if number is not None and not 1 <= number <= len(runs):
         raise ByzflowError(f"{file} holds {len(runs)} runs: --run must be 1 to {len(runs)}, got {number}")
     rounds = [audit for audit in runs[(number or len(runs)) - 1] if audit.step == "train"]

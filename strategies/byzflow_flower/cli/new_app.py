@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from byzflow.cli.new import copy, module_of
+from byzflow.cli.new import copy_template, derive_module_name
 
 
 @click.command(name="flower-app", short_help="A Flower app that malicious clients cannot take over.")
@@ -28,6 +28,6 @@ def command(name: str) -> None:
 
 def write_app(name: str, into: Path) -> list[Path]:
     """Write the app into the new folder `into / name` and return its files. Raises ByzflowError if either is bad."""
-    package = module_of(name, "an app")
+    package = derive_module_name(name, "an app")
     names = {"byzflow-app": name.lower().replace("_", "-"), "byzflow_app": package}  # the template's names
-    return copy(files("byzflow_flower") / "templates" / "flower_app", into / name, names)
+    return copy_template(files("byzflow_flower") / "templates" / "flower_app", into / name, names)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from byzflow.experiments.page import page, repeat
+from byzflow.experiments.page import render_repeat_section, render_sweep_page
 from byzflow.experiments.report import Cell, Mean, Table
 from byzflow_flower.cli.runs import Outcome
 
@@ -24,8 +24,8 @@ def save_page(outcome: Outcome, folder: Path, context: click.Context | None = No
     path = folder / "demo.html"
     table = Table("", plan.aggregators, plan.attacks, ("aggregator", "attack"), cells)
     axis = None if plan.is_accuracy else _choose_axis_limits(outcome)
-    sections = _render_weights(outcome) + (repeat(_rebuild_command(context)) if context else "")
-    path.write_text(page(plan.title, text, [table], axis=axis, more=sections), encoding="utf-8")
+    sections = _render_weights(outcome) + (render_repeat_section(_rebuild_command(context)) if context else "")
+    path.write_text(render_sweep_page(plan.title, text, [table], axis=axis, more=sections), encoding="utf-8")
     return path
 
 

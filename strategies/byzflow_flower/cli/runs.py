@@ -143,7 +143,7 @@ class ProgressListener(Protocol):
 def run_demo(plan: Plan, listener: ProgressListener) -> Outcome:
     started = time.perf_counter()
     outcome = Outcome(plan, (), 0.0)
-    with quiet_flower(), one_thread():
+    with silence_flower_log(), use_one_thread():
         for attack in plan.attacks:
             for aggregator in plan.aggregators:
                 cell = _run_cell(plan, attack, aggregator, listener)
@@ -167,7 +167,7 @@ def _run_cell(plan: Plan, attack: str, aggregator: str, listener: ProgressListen
 
 
 @contextmanager
-def quiet_flower() -> Iterator[None]:
+def silence_flower_log() -> Iterator[None]:
     """Silence Flower, which logs about thirty lines per round. The demo shows a progress bar instead."""
     logger = logging.getLogger("flwr")
     before = logger.level
@@ -179,7 +179,7 @@ def quiet_flower() -> Iterator[None]:
 
 
 @contextmanager
-def one_thread() -> Iterator[None]:
+def use_one_thread() -> Iterator[None]:
     """Use one thread, because the network is so small that a second one costs more than it saves."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)

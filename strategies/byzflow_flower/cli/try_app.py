@@ -30,11 +30,11 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import Result, Strategy
 
-from byzflow.aggregation.participation import aggregator_for, participants_needed
-from byzflow.errors import ByzflowError, NoPrivacy, SpecError, did_you_mean, one_line
+from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
+from byzflow.errors import ByzflowError, NoPrivacy, SpecError, format_error, suggest_names
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.audit.round_audit import RoundAudit
-from byzflow_flower.cli.runs import Cell, Outcome, Plan, ProgressListener, one_thread, quiet_flower
+from byzflow_flower.cli.runs import Cell, Outcome, Plan, ProgressListener, silence_flower_log, use_one_thread
 from byzflow_flower.grids.attacked import AttackedGrid
 from byzflow_flower.grids.local import LocalGrid
 from byzflow_flower.mods.poisoning import BACKDOOR, POISON_REQUESTS_READ
@@ -71,20 +71,20 @@ def load_app(folder: Path, run_config: str = "") -> App:
         app_table = project["tool"]["flwr"]["app"]
         components = {name: str(app_table["components"][name]) for name in ("serverapp", "clientapp")}
     except (OSError, ValueError) as error:
-        raise ByzflowError(f"{folder} holds no Flower app: {one_line(error)}") from None
+        raise ByzflowError(f"{folder} holds no Flower app: {format_error(error)}") from None
     except (KeyError, TypeError):
         reason = "its pyproject.toml has no [tool.flwr.app.components]"
         raise ByzflowError(f"{folder} holds no Flower app: {reason}") from None
     config = dict(_flatten_config(app_table.get("config", {})))
     for name, value in _parse_run_config(run_config).items():
         if name not in config:
-            raise SpecError(f"the app has no setting {name!r}; {did_you_mean(name, config)}")
+            raise SpecError(f"the app has no setting {name!r}; {suggest_names(name, config)}")
         config[name] = value
     sys.path.insert(0, str(folder.absolute()))
     try:
         server, client = (_import_component(path) for path in components.values())
     except Exception as error:
-        raise ByzflowError(f"the app cannot be imported: {one_line(error)}") from error
+        raise ByzflowError(f"the app cannot be imported: {format_error(error)}") from error
     return App(str(project.get("project", {}).get("name", folder.name)), folder.absolute(), server, client, config)
 
 
@@ -103,7 +103,7 @@ def run_trials(app: App, plan: Plan, metric: str | None, listener: ProgressListe
             except ByzflowError as error:
                 if attack == "none" or aggregator != PLAIN:
                     raise
-                reason = one_line(error.__cause__ or error)
+                reason = format_error(error.__cause__ or error)
                 cell = Cell(attack, aggregator, (math.nan,), (), reason)  # it ran well with `Robust`
             else:
                 curves = _extract_curves(result)
@@ -147,8 +147,8 @@ def _check_plan(plan: Plan) -> None:
         if attack != "none":
             parse_attack(attack)
     for aggregator in plan.aggregators[1:]:
-        operator = aggregator_for(aggregator, plan.f)
-        needed = participants_needed(operator, plan.f)
+        operator = resolve_aggregator(aggregator, plan.f)
+        needed = count_required_participants(operator, plan.f)
         if plan.clients < needed:
             raise SpecError(f"{operator} needs {needed} clients, got {plan.clients}: take --clients {needed}")
 
@@ -188,8 +188,8 @@ def _run_trial(
     context = Context(run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=dict(app.config))
     with (
         _work_in_copy(app.folder),
-        quiet_flower(),
-        one_thread(),
+        silence_flower_log(),
+        use_one_thread(),
         redirect_stdout(io.StringIO()),
         _intercept_start(start),
     ):
@@ -201,7 +201,7 @@ def _run_trial(
                 raise
             if not finished:  # what the app does after its training does not matter here
                 raise ByzflowError(
-                    f"the app fails with {aggregator!r}, attack {attack!r}: {one_line(error)}"
+                    f"the app fails with {aggregator!r}, attack {attack!r}: {format_error(error)}"
                 ) from error
         client.raise_if_all_failed()
     if not finished:
@@ -277,7 +277,7 @@ class _RecordingClientApp(ClientApp):
         for kind, outcomes in self._outcomes.items():
             errors = [outcome for outcome in outcomes if outcome is not None]
             if len(errors) == len(outcomes):
-                raise ByzflowError(f"all clients of the app fail in {kind!r}: {one_line(errors[0])}") from errors[0]
+                raise ByzflowError(f"all clients of the app fail in {kind!r}: {format_error(errors[0])}") from errors[0]
 
 
 def _extract_curves(result: Result) -> dict[str, tuple[float, ...]]:

@@ -12,7 +12,7 @@ from flwr.clientapp import ClientApp
 
 import byzflow
 from byzflow.aggregation.model_arrays import BATCH_NORM
-from byzflow.aggregation.participation import aggregate_round, aggregator_for
+from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import NotEnoughSenders, RowsError
 from byzflow_flower.arrays.buffers import compute_median_buffers
@@ -63,7 +63,7 @@ def mix(
     Raises SpecError for settings that are not valid, and NotEnoughSenders if the node has too few neighbours. Raises
     RowsError if the own model holds NaN or Inf. The server logs these as error replies.
     """
-    operator = aggregator_for(aggregator, f, own=True)
+    operator = resolve_aggregator(aggregator, f, own=True)
     own = SentModel.from_record(message.content.array_records[OWN], buffer_names)
     arrays = own.read_arrays(own.record)
     if problem := describe_non_finite(arrays):

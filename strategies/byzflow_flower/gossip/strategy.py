@@ -24,7 +24,7 @@ from byzflow_flower.gossip.client import CONFIG, NEIGHBOURS, OWN, PEER, parse_mi
 from byzflow_flower.gossip.round_audit import GossipRound, compute_consensus, evaluate_median_metrics
 from byzflow_flower.robust.checkpoint import Evaluate
 from byzflow_flower.robust.log_filter import install_error_log_filter
-from byzflow_flower.robust.replies import BadReply, only_record
+from byzflow_flower.robust.replies import BadReply, get_only_record
 
 log = getLogger("flwr").log  # Flower's own logger
 SIZE_SLACK_BYTES = 4096  # by which a model may exceed the one sent, because headers of .npy files may differ
@@ -187,7 +187,7 @@ class GossipStrategy:
                 rejected.append(Rejection(node, f"error {reply.error.code}: {reply.error.reason}", malformed=False))
                 continue
             try:
-                record = only_record(reply, ArrayRecord)[1]
+                record = get_only_record(reply, ArrayRecord)[1]
             except BadReply as error:
                 rejected.append(Rejection(node, str(error)))
                 continue

@@ -11,14 +11,14 @@ from flwr.serverapp import Grid
 from numpy.typing import NDArray
 
 import byzflow
-from byzflow.aggregation.participation import participants_needed
-from byzflow.aggregation.state import extras_for
+from byzflow.aggregation.participation import count_required_participants
+from byzflow.aggregation.state import state_to_extras
 from byzflow.errors import SpecError
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
 from byzflow_flower.mods.poisoning import ask_for_backdoor
 from byzflow_flower.mods.who import PARTITION_RECORD, is_training
-from byzflow_flower.robust.replies import only_record
+from byzflow_flower.robust.replies import get_only_record
 
 
 class Defence(Protocol):
@@ -130,7 +130,7 @@ class AttackedGrid(Grid):
         return self._replace_attacker_replies(messages, replies) if training else replies
 
     def _replace_attacker_replies(self, messages: Sequence[Message], replies: Sequence[Message]) -> list[Message]:
-        sent = SentModel.from_record(only_record(messages[0], ArrayRecord)[1], constants=None)
+        sent = SentModel.from_record(get_only_record(messages[0], ArrayRecord)[1], constants=None)
         flagged = [(reply, self._is_attacker(reply)) for reply in replies]
         attackers = [reply for reply, is_attacker in flagged if is_attacker]
         honest = [(r, arrays) for r, is_attacker in flagged if not is_attacker and (arrays := _read_finite(r, sent))]
@@ -157,7 +157,7 @@ class AttackedGrid(Grid):
             if is_attacker:
                 content = dict((reply if reply.has_content() else template).content.items())
                 content = {name: record for name, record in content.items() if not isinstance(record, ArrayRecord)}
-                content[only_record(template, ArrayRecord)[0]] = sent.apply_update(next(updates), buffers)
+                content[get_only_record(template, ArrayRecord)[0]] = sent.apply_update(next(updates), buffers)
                 reply = Message(RecordDict(content), reply_to=asked[reply.metadata.src_node_id])
             answers.append(reply)
         return answers
@@ -197,8 +197,8 @@ def _describe_defence(
     if against is None or isinstance(against, str | byzflow.Operator):
         return 0, {"against": against}
     usable = len(honest) + len(attackers)
-    votes = max(0, participants_needed(against.operator, against.f) - usable)
-    state = extras_for(against.state, [*honest, *votes * [None], *attackers])
+    votes = max(0, count_required_participants(against.operator, against.f) - usable)
+    state = state_to_extras(against.state, [*honest, *votes * [None], *attackers])
     return votes, {"against": against.operator, "against_state": state}
 
 
@@ -207,7 +207,7 @@ def _read_finite(reply: Message, sent: SentModel) -> dict[str, NDArray[Any]] | N
     if not reply.has_content():
         return None
     try:
-        arrays = sent.read_arrays(only_record(reply, ArrayRecord)[1])
+        arrays = sent.read_arrays(get_only_record(reply, ArrayRecord)[1])
     except ValueError:
         return None
     return None if describe_non_finite(arrays) else arrays

@@ -15,7 +15,7 @@ RUN_ID = 1
 SERVER_NODE_ID = 1
 
 
-def become_server() -> None:
+def set_server_identity() -> None:
     """Let this process create messages although Flower did not start it. Inside a run, do nothing.
 
     Since flwr 1.41, `Message(...)` takes its run and node from an identity of the process, and raises an error without

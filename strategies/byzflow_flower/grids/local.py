@@ -47,7 +47,7 @@ class LocalGrid(Grid):
         run_config: Mapping[str, UserConfigValue] | None = None,
         node_configs: Mapping[int, Mapping[str, UserConfigValue]] | None = None,
     ) -> None:
-        flwr_private.become_server()
+        flwr_private.set_server_identity()
         self._apps = dict(apps)
         self._run: Any = flwr_private.create_empty_run(flwr_private.RUN_ID)
         self._replies: dict[str, Message] = {}

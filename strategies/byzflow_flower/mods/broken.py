@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from byzflow.errors import UnknownOperator
 from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training_result
-from byzflow_flower.robust.replies import only_record
+from byzflow_flower.robust.replies import get_only_record
 
 
 def malformed(kind: str) -> Mod:
@@ -38,7 +38,7 @@ def _make_reply_mod(change: Callable[[Message], object]) -> Mod:
 
 def _make_record_mod(change: Callable[[ArrayRecord], Mapping[str, Array]]) -> Mod:
     def replace_record(reply: Message) -> None:
-        name, record = only_record(reply, ArrayRecord)
+        name, record = get_only_record(reply, ArrayRecord)
         reply.content[name] = ArrayRecord(dict(change(record)))
 
     return _make_reply_mod(replace_record)
@@ -56,7 +56,7 @@ def _make_bytes_mod(change: Callable[[Array], bytes]) -> Mod:
 
 
 def _make_examples_mod(claim: float) -> Mod:
-    return _make_reply_mod(lambda reply: only_record(reply, MetricRecord)[1].update({"num-examples": claim}))
+    return _make_reply_mod(lambda reply: get_only_record(reply, MetricRecord)[1].update({"num-examples": claim}))
 
 
 def _rename_first_array(record: ArrayRecord) -> dict[str, Array]:
@@ -81,10 +81,10 @@ MALFORMED: Mapping[str, Mod] = {
     "all_nan": _make_values_mod(lambda values: values * np.nan if values.dtype.kind == "f" else values),
     "truncated": _make_bytes_mod(lambda array: array.data[:-1]),
     "objects": _make_bytes_mod(_encode_as_objects),
-    "no_metrics": _make_reply_mod(lambda reply: reply.content.pop(only_record(reply, MetricRecord)[0])),
+    "no_metrics": _make_reply_mod(lambda reply: reply.content.pop(get_only_record(reply, MetricRecord)[0])),
     "extra_arrays": _make_reply_mod(lambda reply: reply.content.update({"extra": ArrayRecord({})})),
     # `Robust` ignores this metric, and keeps the update.
-    "extra_metric": _make_reply_mod(lambda reply: only_record(reply, MetricRecord)[1].update({"extra": 1.0})),
+    "extra_metric": _make_reply_mod(lambda reply: get_only_record(reply, MetricRecord)[1].update({"extra": 1.0})),
     "negative_examples": _make_examples_mod(-1),
     "nan_examples": _make_examples_mod(float("nan")),
 }

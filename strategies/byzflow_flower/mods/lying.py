@@ -11,7 +11,7 @@ from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training, is_training_result, partition
-from byzflow_flower.robust.replies import only_record
+from byzflow_flower.robust.replies import get_only_record
 
 LAST_MODEL = "byzflow-free-rider"  # the record in the client's state with the last model received
 
@@ -43,11 +43,11 @@ def _make_attack_mod(attack: str) -> Mod:
         if not is_training(message):
             return call_next(message, context)
         operator = parse_attack(attack)
-        received = SentModel.from_record(only_record(message, ArrayRecord)[1])
+        received = SentModel.from_record(get_only_record(message, ArrayRecord)[1])
         reply = call_next(message, context)
         if reply.has_error():
             return reply
-        name, record = only_record(reply, ArrayRecord)
+        name, record = get_only_record(reply, ArrayRecord)
         arrays = received.read_arrays(record)
         own = [received.compute_update(arrays)]
         clients = int(context.node_config.get("num-partitions", 2))
@@ -72,14 +72,14 @@ def free_rider(message: Message, context: Context, call_next: ClientAppCallable)
     """
     if not is_training(message):
         return call_next(message, context)
-    record = only_record(message, ArrayRecord)[1]
+    record = get_only_record(message, ArrayRecord)[1]
     received, last = SentModel.from_record(record), context.state.get(LAST_MODEL)
     before = received.read_arrays(last) if isinstance(last, ArrayRecord) else received.arrays
     change = {name: received.arrays[name] - before[name] for name in received.weights}
     context.state[LAST_MODEL] = ArrayRecord(dict(record))
     reply = call_next(message, context)
     if is_training_result(reply):
-        reply.content[only_record(reply, ArrayRecord)[0]] = received.apply_update(change, received.buffer_values)
+        reply.content[get_only_record(reply, ArrayRecord)[0]] = received.apply_update(change, received.buffer_values)
     return reply
 
 
@@ -87,7 +87,7 @@ def inflate_weight(message: Message, context: Context, call_next: ClientAppCalla
     """Claim `num-examples` = 1e12. A mean weighted by claims then follows this client's update alone."""
     reply = call_next(message, context)
     if is_training_result(reply):
-        only_record(reply, MetricRecord)[1]["num-examples"] = 10**12
+        get_only_record(reply, MetricRecord)[1]["num-examples"] = 10**12
     return reply
 
 

@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import Strategy
 
 from byzflow.aggregation import state as memory
 from byzflow.errors import CheckpointError, FederationError, NewerFormat
-from byzflow_flower.arrays.npy import encode
+from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.strategy_state import StrategyState
 from byzflow_flower.robust.wrapping import list_nested_strategies
@@ -75,13 +75,13 @@ class ResumableRun(Strategy):
         ]
         self._attributes: Mapping[str, Mapping[str, Any]] = {}  # of the strategies, as the checkpoint has them
         self._save_failed, self._model_checked, self._log_was_disabled = False, False, logger.disabled
-        if not memory.exists(file):
+        if not memory.has_checkpoint(file):
             logger.info("Each round is saved to %s", file)
             return
-        saved = memory.load(file) if noise is None else _load_without_fallback(file)
-        with memory.understood(file):
+        saved = memory.load_state(file) if noise is None else _load_without_fallback(file)
+        with memory.as_checkpoint_error(file):
             self.finished = int(saved["rounds"])
-            self.model = ArrayRecord({name: encode(values) for name, values in saved["model"].items()})
+            self.model = ArrayRecord({name: encode_array(values) for name, values in saved["model"].items()})
             for kind, metrics in json.loads(saved["metrics"]).items():
                 self._metrics[kind] = {int(number): dict(values) for number, values in metrics.items()}
             self._attributes = saved["strategy"]
@@ -175,7 +175,7 @@ class ResumableRun(Strategy):
             "accountant": None if self._noise is None else self._noise.dump_accountant(),
         }
         try:
-            memory.save(self.file, state)
+            memory.save_state(self.file, state)
         except CheckpointError as error:
             if self._noise is not None:
                 raise CheckpointError(
@@ -197,7 +197,7 @@ class ResumableRun(Strategy):
 def _load_without_fallback(file: Path) -> dict[str, Any]:
     """Return the checkpoint itself, and never the one before it, which lacks the epsilon of a round."""
     try:
-        return memory.read(file)
+        return memory.read_state_file(file)
     except NewerFormat:
         raise
     except CheckpointError as error:

@@ -14,8 +14,8 @@ import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.exception import AggregationError
 
-from byzflow.errors import FederationError, one_line
-from byzflow_flower.arrays.npy import BadArray, encode, read_numeric
+from byzflow.errors import FederationError, format_error
+from byzflow_flower.arrays.npy import BadArray, encode_array, read_numeric
 from byzflow_flower.robust.claims import (
     ProtectedClaims,
     compute_mean_metrics,
@@ -119,7 +119,7 @@ class Handover:
             too_few = self._f and len(self._clients) <= 2 * self._f and not isinstance(error, TypeError)
             if not (self._protected.withheld or self._protected.labels or too_few):
                 raise
-            raise StepFailed(f"the strategy raised {one_line(error):.200}; {self._explain_failure()}") from error
+            raise StepFailed(f"the strategy raised {format_error(error):.200}; {self._explain_failure()}") from error
         finally:
             for client in self._clients:
                 client.reply.release_arrays()
@@ -172,7 +172,9 @@ class Handover:
                 continue
             elif isinstance(kind, tuple):
                 dtype, shape = kind
-                records.setdefault(record_name, ArrayRecord())[name] = encode(np.array(value, dtype).reshape(shape))
+                records.setdefault(record_name, ArrayRecord())[name] = encode_array(
+                    np.array(value, dtype).reshape(shape)
+                )
             else:
                 records.setdefault(record_name, kind())[name] = copy.copy(value)
         records[self._metrics_name].setdefault(self._weighted_by, 1)

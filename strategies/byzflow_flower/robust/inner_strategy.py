@@ -12,7 +12,7 @@ import numpy as np
 from flwr.app import ArrayRecord, MetricRecord
 from flwr.serverapp.strategy import FedXgbBagging, FedXgbCyclic, Strategy
 
-from byzflow.aggregation.participation import Repeats
+from byzflow.aggregation.participation import LogBackoff
 from byzflow.errors import ArgumentError, FederationError, RowsError
 from byzflow_flower.arrays.buffers import compute_mean_buffers, compute_median_buffers
 from byzflow_flower.arrays.sent_model import Arrays
@@ -60,7 +60,7 @@ class InnerStrategy:
         self._own_train = wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS, averages)
         self._own_evaluate = wrapping.find_custom_step(strategy, wrapping.EVALUATE_STEPS)
         self._own_loop = getattr(type(strategy), "start", Strategy.start) is not Strategy.start
-        self._repeats = Repeats()
+        self._repeats = LogBackoff()
         self._gets_own_replies = is_plain and bool(self._own_train) and not self._privacy_wrappers
         self.innermost = wrapping.find_innermost(strategy)  # it samples nodes and names the weights
 
@@ -139,7 +139,7 @@ class InnerStrategy:
         except StepFailed as error:
             if is_first and handover.has_honest_disagreement:
                 raise FederationError(str(error)) from error.__cause__
-            if self._repeats.due("train"):
+            if self._repeats.should_log("train"):
                 logger.warning("aggregate_train: round %d changes nothing: %s", result.audit.server_round, error)
             return self._get_unchanged_model(), None
         return None if arrays is None else self._model.finalize_model(arrays), metrics
@@ -158,7 +158,7 @@ class InnerStrategy:
         try:
             metrics: MetricRecord | None = handover.call_strategy(self._strategy, "evaluate", server_round)
         except StepFailed as error:
-            if self._repeats.due("evaluate"):
+            if self._repeats.should_log("evaluate"):
                 logger.warning("aggregate_evaluate: round %d has no result: %s", server_round, error)
             return None
         return metrics

@@ -16,7 +16,7 @@ from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from numpy.typing import NDArray
 
 import byzflow
-from byzflow.aggregation.participation import common_fault
+from byzflow.aggregation.participation import find_common_rejection
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
 from byzflow_flower.audit.round_audit import Rejection
@@ -92,7 +92,7 @@ class ReplyValidator:
         self, messages: Iterable[Message], weighted_by: str, f: int
     ) -> tuple[list[Reply], list[Rejection]]:
         replies, rejected = _parse_replies(messages, self.participants.asked["evaluate"], weighted_by, None)
-        if not replies and (fault := common_fault([rejection.reason for rejection in rejected], f)):
+        if not replies and (fault := find_common_rejection([rejection.reason for rejection in rejected], f)):
             logger.warning("aggregate_evaluate: all clients failed alike: %s", fault)
         return replies, rejected
 
@@ -162,7 +162,7 @@ def _extract_error_reason(reply: Message) -> str:
 
 def _parse_reply(message: Message, weighted_by: str, sent: SentModel | None) -> Reply:
     weighted = [(name, record) for name, record in message.content.metric_records.items() if weighted_by in record]
-    metrics_name, metrics = weighted[0] if weighted else only_record(message, MetricRecord)
+    metrics_name, metrics = weighted[0] if weighted else get_only_record(message, MetricRecord)
     if weighted_by not in metrics:
         raise NoExamples(f"metric {weighted_by!r} is missing")
     claim = metrics[weighted_by]
@@ -174,14 +174,14 @@ def _parse_reply(message: Message, weighted_by: str, sent: SentModel | None) -> 
         raise BadReply(f"metric {weighted_by!r} is {value}, must be a finite number > 0")
     if sent is None:
         return Reply(message, metrics_name, metrics, examples)
-    arrays_name, record = only_record(message, ArrayRecord)
+    arrays_name, record = get_only_record(message, ArrayRecord)
     arrays = sent.read_arrays(record, allow_partial=True)
     if fault := describe_non_finite({name: arrays[name] for name in sent.buffers if name in arrays}):
         raise BadReply(fault)  # weights are checked later, when they are aggregated
     return Reply(message, metrics_name, metrics, examples, arrays_name, arrays)
 
 
-def only_record(message: Message, kind: type[Record]) -> tuple[str, Record]:
+def get_only_record(message: Message, kind: type[Record]) -> tuple[str, Record]:
     """Return the only record of this kind in the message, with its name. Raises BadReply for none or several."""
     records = [(name, record) for name, record in message.content.items() if isinstance(record, kind)]
     if len(records) != 1:

@@ -11,7 +11,13 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 import byzflow
-from byzflow.aggregation.participation import DEFAULT, aggregator_for, f_of_sample, participants_needed, smallest_sample
+from byzflow.aggregation.participation import (
+    DEFAULT,
+    compute_sample_f,
+    count_required_participants,
+    find_min_sample_size,
+    resolve_aggregator,
+)
 from byzflow.errors import SpecError, TooFewClients
 
 log = getLogger("flwr").log  # Flower's own logger
@@ -57,7 +63,7 @@ class RoundSettings:
             self.build_operator(f)
 
     def build_operator(self, f: int | None) -> byzflow.Operator:
-        operator = aggregator_for(self.aggregator, f)
+        operator = resolve_aggregator(self.aggregator, f)
         if not self.per_layer:
             return operator
         layerwise = byzflow.installed().find("layerwise").operator
@@ -72,18 +78,18 @@ class RoundSettings:
         """Return the f of a round, or None if none was given."""
         if self.f != "auto":
             return self.f
-        return f_of_sample(connected, self.count_malicious(connected), sampled, rounds)
+        return compute_sample_f(connected, self.count_malicious(connected), sampled, rounds)
 
     def check_enough_clients(self, sampled: int, connected: int, rounds: int) -> None:
         """Raise TooFewClients, with the next step, if a round has too few clients for the aggregator."""
         f = self.choose_f(sampled, connected, rounds)
         operator = self.build_operator(f)
-        needed = participants_needed(operator, operator.declared or f or 0)
+        needed = count_required_participants(operator, operator.declared or f or 0)
         if sampled >= needed:
             operator.check(sampled)
             return
         sample = (
-            smallest_sample(self.build_operator, connected, self.count_malicious(connected), rounds)
+            find_min_sample_size(self.build_operator, connected, self.count_malicious(connected), rounds)
             if self.f == "auto"
             else 0
         )

@@ -12,7 +12,7 @@ from flwr.app import ArrayRecord, Message
 from numpy.typing import NDArray
 
 from byzflow.common.name_lists import join_names
-from byzflow_flower.arrays.npy import encode
+from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.arrays.sent_model import Arrays, SentModel
 from byzflow_flower.arrays.ties import Ties
 from byzflow_flower.arrays.trained_arrays import add_frozen_arrays, extract_sent_model, select_trained_arrays
@@ -86,13 +86,13 @@ class ServerModel:
         arrays = {name: array for name, array in model.items() if name in self.record}
         for name, array in arrays.items():
             if all_floats and np.dtype(array.dtype).kind != "f":
-                arrays[name] = encode(array.numpy().astype(np.float64))
+                arrays[name] = encode_array(array.numpy().astype(np.float64))
         return ArrayRecord(arrays)
 
     def with_client_arrays(self, reply: Reply, model: ArrayRecord) -> ArrayRecord:
         """Return `model` with the client's own values for all arrays whose next values are not decided yet."""
         own = reply.arrays.keys() - self.buffers.keys()
-        return ArrayRecord({name: encode(reply.arrays[name]) if name in own else model[name] for name in model})
+        return ArrayRecord({name: encode_array(reply.arrays[name]) if name in own else model[name] for name in model})
 
     def finalize_model(self, arrays: ArrayRecord) -> ArrayRecord:
         """Return the model that is sent out next, with the dtypes sent, new buffers and all untrained arrays."""

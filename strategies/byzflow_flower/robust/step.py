@@ -21,10 +21,10 @@ from torch import Tensor
 
 import byzflow
 from byzflow.aggregation import state as memory
-from byzflow.aggregation.participation import Disagreement, aggregate_round, common_fault
-from byzflow.engine.extras import with_votes
+from byzflow.aggregation.participation import DisagreementMonitor, aggregate_round, find_common_rejection
+from byzflow.engine.extras import select_extras_with_votes
 from byzflow.engine.result import Aggregation
-from byzflow.engine.row_audit import distances
+from byzflow.engine.row_audit import measure_distances
 from byzflow.errors import FederationError, NotEnoughSenders, RowsError
 from byzflow.layout import Span
 from byzflow.rows import Rows, Shifted
@@ -76,7 +76,7 @@ class RoundAggregator:
     check_missing_votes: Callable[[Sequence[Reply]], None]
 
     def __post_init__(self) -> None:
-        self._disagreement = Disagreement()
+        self._disagreement = DisagreementMonitor()
 
     def aggregate_replies(
         self, number: int, replies: list[Reply], rejected: list[Rejection], settings: AggregatorSettings, is_first: bool
@@ -92,7 +92,7 @@ class RoundAggregator:
                 self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, settings.f)
             reason = str(error) if self.noise is None else ""  # a model without noise would reveal that all failed
             return RoundResult([], {}, settings.state, RoundAudit(number, operator, {}, (*rejected, *faults), reason))
-        state = memory.by_node(step.state, nodes, settings.state, self.participants.connected)
+        state = memory.index_state_by_node(step.state, nodes, settings.state, self.participants.connected)
         faults = [Rejection(nodes[index], describe_fault(replies[index].arrays)) for index in step.rejected]
         if is_first:
             self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, settings.f)
@@ -103,7 +103,7 @@ class RoundAggregator:
         return RoundResult(accepted, dict(step.value), state, audit, warning)
 
     def _run_aggregator(self, replies: list[Reply], nodes: list[int], settings: AggregatorSettings) -> Aggregation:
-        sent, extras = self.model.sent, memory.extras_for(settings.state, nodes)
+        sent, extras = self.model.sent, memory.state_to_extras(settings.state, nodes)
         if (cap := settings.examples_cap) is not None:
             extras["sample_weights"] = np.minimum(np.array([reply.examples for reply in replies]) / cap, 1)
         if self.server_update is not None:
@@ -129,7 +129,7 @@ class RoundAggregator:
         failures: list[RowsError] = []
         for indices, names in parts.items():
             rows = sent.view_updates([replies[index].arrays for index in indices], names)
-            part_extras = with_votes(operator, extras, indices, len(replies))
+            part_extras = select_extras_with_votes(operator, extras, indices, len(replies))
             if SERVER in part_extras:
                 part_extras[SERVER] = {name: part_extras[SERVER][name] for name in names}
             absent = missing + len(replies) - len(indices)
@@ -157,7 +157,7 @@ class RoundAggregator:
 
         A missing reply is no such reason. Otherwise f malicious clients could end the run when others are silent.
         """
-        fault = common_fault([*(rejection.reason for rejection in rejected), *[""] * num_accepted], f)
+        fault = find_common_rejection([*(rejection.reason for rejection in rejected), *[""] * num_accepted], f)
         if fault in ("", NO_REPLY):
             return
         sent, num_asked = self.model.sent, len(self.participants.asked["train"])
@@ -214,7 +214,7 @@ def _estimate_distances(rows: Shifted, value: Any) -> Tensor:
     result = Rows.of([value])
     d = rows.layout.d
     if d <= 2 * SAMPLED_SPANS * SPAN_WIDTH:
-        return distances(rows, result)
+        return measure_distances(rows, result)
     squares, coordinates = torch.zeros(rows.n, dtype=torch.float64), 0
     ends = np.cumsum([leaf.numel for leaf in rows.layout.leaves])
     for index in (SystemRandom().randrange(d) for _ in range(SAMPLED_SPANS)):  # numpy's generators take 3 MB to import
@@ -222,7 +222,7 @@ def _estimate_distances(rows: Shifted, value: Any) -> Tensor:
         end = rows.layout.leaves[leaf].numel
         start = index - int(ends[leaf]) + end
         span = Span(leaf, min(start, max(0, end - SPAN_WIDTH)), min(start + SPAN_WIDTH, end))
-        squares += distances(rows.cut(span), result.cut(span)).square()
+        squares += measure_distances(rows.cut(span), result.cut(span)).square()
         coordinates += span.stop - span.start
     return (squares * d / coordinates).sqrt()
 

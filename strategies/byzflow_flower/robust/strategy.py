@@ -313,11 +313,11 @@ class Robust(Strategy):
 
         A resumed run needs only this file and the model.
         """
-        memory.save(file, {**self.state, **self._trail.reputation.as_state()})
+        memory.save_state(file, {**self.state, **self._trail.reputation.as_state()})
 
     def load_state(self, file: str | Path) -> None:
         """Read a file that `save_state` wrote. Raises ByzflowError for another file, or another aggregator's."""
-        self._set_saved_state(memory.load(file), file)
+        self._set_saved_state(memory.load_state(file), file)
 
     def _set_saved_state(self, saved: Mapping[str, Any], file: object) -> None:
         state = {name: value for name, value in saved.items() if name not in reputation.STATE_KEYS}

@@ -18,7 +18,7 @@ import torch
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord
 
 from byzflow.aggregation import state as memory
-from byzflow_flower.arrays.npy import encode
+from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.robust.wrapping import is_strategy
 
 logger = getLogger("flwr")  # Flower's own
@@ -144,7 +144,7 @@ def _unpack_value(packed: Mapping[str, Any], current: Any = None) -> Any:
     ((kind, value),) = packed.items()
     match kind:
         case "arrays":
-            return ArrayRecord({name: encode(array) for name, array in value.items()})
+            return ArrayRecord({name: encode_array(array) for name, array in value.items()})
         case "metrics":
             return MetricRecord(json.loads(value))
         case "config":

@@ -13,9 +13,9 @@ from flwr.clientapp import ClientApp
 from torch import Tensor, nn
 
 from byzflow.errors import SpecError
-from byzflow.learning.randomness import random_numbers, seed_of
+from byzflow.learning.randomness import derive_seed, seed_global_rngs
 from byzflow_flower.mods import MODS, ClientAppCallable, Mod, byzantine, send, wants_label_flip
-from byzflow_flower.robust.replies import only_record
+from byzflow_flower.robust.replies import get_only_record
 from byzflow_lightning import batches
 from byzflow_lightning.flower import optimizer_state
 from byzflow_lightning.flower.callbacks import LoadArrays, LoadOptimizers, ProximalTerm, SampleCounter, TrainingMetrics
@@ -100,7 +100,7 @@ def client_app(
         """Return the module with the received arrays (and this node's own buffers), its Trainer, and their counter."""
         net = make_module(context, _read_config(message))
         local_trainer = trainers.make_trainer(net)
-        arrays = only_record(message, ArrayRecord)[1].to_torch_state_dict()
+        arrays = get_only_record(message, ArrayRecord)[1].to_torch_state_dict()
         if buffers == "local" and BUFFERS_RECORD in context.state:
             arrays |= context.state.array_records[BUFFERS_RECORD].to_torch_state_dict()
         if arrays.keys() - net.state_dict().keys():  # `setup` or `configure_model` may still add these layers
@@ -115,7 +115,7 @@ def client_app(
     def train(message: Message, context: Context) -> Message:
         if wants_label_flip(message) and poison is None:
             raise SpecError("label_flip needs client_app(poison=...), a function that flips a batch's labels")
-        config, (record_name, record) = _read_config(message), only_record(message, ArrayRecord)
+        config, (record_name, record) = _read_config(message), get_only_record(message, ArrayRecord)
         with silence(), seed_random_state(seed, *_get_round_and_partition(config, context)):
             round_seed, trainers = torch.initial_seed(), get_trainers(context, config)
             net, local_trainer, counter = prepare_module(message, context, trainers)
@@ -202,7 +202,7 @@ def _isolate_validation(trainer: Any, round_seed: int) -> None:
     def validate_with_own_seed() -> Any:
         if torch.initial_seed() != round_seed:
             return validate()
-        with random_numbers(seed_of(round_seed, "validation", trainer.global_step)):
+        with seed_global_rngs(derive_seed(round_seed, "validation", trainer.global_step)):
             return validate()
 
     loop.run = validate_with_own_seed
@@ -238,10 +238,10 @@ def _poison_training_step(net: Any, poison: Any) -> None:
 
 def _reply_with_deltas(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
     """Replace the weights in a reply by their change; buffers do not change. This is a mod."""
-    received = only_record(message, ArrayRecord)[1]
+    received = get_only_record(message, ArrayRecord)[1]
     reply = call_next(message, context)
     if reply.has_content() and message.metadata.message_type.split(".")[0] == "train":
-        name, record = only_record(reply, ArrayRecord)
+        name, record = get_only_record(reply, ArrayRecord)
         before, after = received.to_torch_state_dict(), record.to_torch_state_dict()
         deltas = {k: v - before[k] if v.is_floating_point() else v for k, v in after.items()}
         reply.content[name] = ArrayRecord(deltas)

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from byzflow.errors import ArgumentError, SpecError
-from byzflow.learning.randomness import random_numbers
+from byzflow.learning.randomness import seed_global_rngs
 from byzflow.operators import seeded
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
@@ -129,5 +129,5 @@ def seed_random_state(seed: int | None, *counters: int) -> Iterator[None]:
         return
     for number in counters:
         seed = int(torch.randint(2**62, (), generator=seeded(seed, "client_app", number)))
-    with random_numbers(seed):
+    with seed_global_rngs(seed):
         yield

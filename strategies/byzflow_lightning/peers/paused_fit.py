@@ -20,7 +20,7 @@ import numpy as np
 import torch
 
 from byzflow.errors import DataError, SpecError
-from byzflow.learning.randomness import random_numbers
+from byzflow.learning.randomness import seed_global_rngs
 from byzflow_lightning.flower.silent_trainers import silence
 
 Command = Literal["train", "finish", "abort"]
@@ -133,7 +133,7 @@ class PausedFit:
 
     def _run_thread_until_pause(self, command: Command | None) -> None:
         """Let the thread run with its own random numbers, until it pauses or ends."""
-        with silence(), random_numbers(self.seed):
+        with silence(), seed_global_rngs(self.seed):
             if self._random_state is not None:
                 _set_random_state(self._random_state)
             self._is_waiting = False

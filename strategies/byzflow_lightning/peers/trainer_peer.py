@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from byzflow.aggregation.state import digest
+from byzflow.aggregation.state import hash_tensors
 from byzflow.common.numerics import is_finite
-from byzflow.errors import DataError, ModelError, SpecError, one_line
+from byzflow.errors import DataError, ModelError, SpecError, format_error
 from byzflow.federation.nodes import LearnerNode
 from byzflow.learning.learner import Learner
 from byzflow.learning.model_vector import check_finite
@@ -90,7 +90,7 @@ class TrainerPeer(LearnerNode):
         except Exception as error:
             if self._fit.failure is None:
                 raise
-            raise ModelError(f"{FIT_FAILED}: {one_line(error)}") from error
+            raise ModelError(f"{FIT_FAILED}: {format_error(error)}") from error
         finally:
             self._write_parameters(start)
         if self.learner.skipped > skipped or not is_finite(model):
@@ -139,7 +139,7 @@ class TrainerPeer(LearnerNode):
             self._write_parameters(original)
 
     def digest(self) -> str:
-        return digest(dict(self.learner.module.named_parameters()))
+        return hash_tensors(dict(self.learner.module.named_parameters()))
 
     def evaluate(self) -> dict[str, float]:
         """Return the metrics of `forward` on the test data."""

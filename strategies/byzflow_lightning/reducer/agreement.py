@@ -10,7 +10,7 @@ from itertools import compress
 import torch
 import torch.distributed as dist
 
-from byzflow.aggregation.participation import aggregator_for, votes_for_no_change
+from byzflow.aggregation.participation import count_neutral_votes, resolve_aggregator
 from byzflow_lightning.reducer.messages import exchange_messages
 
 Numbers = dict[str, float]
@@ -69,7 +69,7 @@ def combine_robustly(
         infinite = max((math.inf, -math.inf), key=values.count)
         return infinite if values.count(infinite) > max(f, sum(map(math.isnan, values))) else math.nan
     if last is not None:
-        finite += votes_for_no_change(aggregator_for("trimmed_mean", f), f, len(finite), n - len(finite)) * [last]
+        finite += count_neutral_votes(resolve_aggregator("trimmed_mean", f), f, len(finite), n - len(finite)) * [last]
     if not finite:
         return math.nan
     finite.sort()

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from byzflow.aggregation.participation import aggregate_round, aggregator_for, votes_for_no_change
+from byzflow.aggregation.participation import aggregate_round, count_neutral_votes, resolve_aggregator
 from byzflow.errors import RowsError
 from byzflow.rows import Shifted
 from byzflow_lightning.reducer.collectives import all_gather_rows
@@ -50,7 +50,7 @@ class BufferAgreement:
             if isinstance(owner, _NormBase)
         }
         self._device = next(module.parameters()).device
-        self._median = aggregator_for("median", f)
+        self._median = resolve_aggregator("median", f)
         self._last: dict[str, Tensor] = {}
         self._unrounded: dict[str, Tensor] = {}  # the last medians, flat and in float64
         self.agree_on_values()
@@ -160,7 +160,7 @@ class BufferAgreement:
             return ranks
         points = rows[ranks]
         if last is not None and _get_layout(last) == _get_layout(rows[0]):
-            votes = votes_for_no_change(self._median, self.f, len(ranks), len(rows) - len(ranks))
+            votes = count_neutral_votes(self._median, self.f, len(ranks), len(rows) - len(ranks))
             points = torch.cat([points, last.expand(votes, *last.shape)]) if votes else points
         points = (torch.view_as_real(points) if points.is_complex() else points).reshape(len(points), -1)
         points = points[:, (points != points[0]).any(0)].double()

@@ -28,7 +28,7 @@ class CheckpointStates:
         return state | {"model_memories": by_model} if any(by_model) else state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        formats.check("the state of the aggregator", state.get("format", 0), formats.LIGHTNING)
+        formats.check_version("the state of the aggregator", state.get("format", 0), formats.LIGHTNING)
         self.by_optimizer, self._saved_aggregator = list(state["memories"]), state["aggregator"]
         self.by_model = list(state.get("model_memories", ()))
 

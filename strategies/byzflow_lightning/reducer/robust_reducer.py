@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from byzflow import Aggregation, Operator
-from byzflow.aggregation.participation import aggregate_round, aggregator_for
+from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, NotEnoughSenders, RowsError, SpecError
 from byzflow_lightning.deprecated import DeprecatedRobustReducer
@@ -84,7 +84,7 @@ class RobustReducer(DeprecatedRobustReducer):
         trust: Trust = "shard",
         audit: bool = True,
     ) -> None:
-        self.aggregator = aggregator_for(aggregator, f)
+        self.aggregator = resolve_aggregator(aggregator, f)
         if trust not in ("shard", "gather"):
             raise SpecError(f"trust must be 'shard' or 'gather', got {trust!r}")
         if self.aggregator.vector_names and self.aggregator.kind == "rows":

@@ -14,7 +14,7 @@ from byzflow.common import formats
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.engine.result import Aggregation
 from byzflow.errors import RowsError, SpecError
-from byzflow.learning.training import loss_of
+from byzflow.learning.training import extract_loss
 from byzflow.operators import Attack, Operator
 from byzflow_lightning import batches
 from byzflow_lightning.packages import Callback
@@ -187,7 +187,7 @@ class VirtualWorkers(Callback):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state that `state_dict` returned. In the first format, "operator" was the aggregator."""
-        formats.check("the state of VirtualWorkers", state_dict.get("format", 0), formats.LIGHTNING)
+        formats.check_version("the state of VirtualWorkers", state_dict.get("format", 0), formats.LIGHTNING)
         ranks = [{"aggregator" if k == "operator" else k: v for k, v in rank.items()} for rank in state_dict["ranks"]]
         self._checkpoint = {**state_dict, "ranks": ranks}
 
@@ -218,7 +218,7 @@ class VirtualWorkers(Callback):
             with logs.capture_logs(should_record=not is_byzantine), buffers:
                 torch.clear_autocast_cache()  # it belongs to the graph of the worker before
                 worker_output = step(part, *rest)
-                loss = loss_of(worker_output)
+                loss = extract_loss(worker_output)
                 grads = None if loss is None else worker_step.compute_gradients(loss, parameters, scaler)
             self._momenta.add_gradient(index, grads)
             if grads is not None:

@@ -6,10 +6,10 @@ from collections.abc import Sized
 from logging import getLogger
 from typing import Any
 
-from byzflow.aggregation.participation import aggregator_for
+from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.errors import SpecError
 from byzflow.operators import Attack, Operator
-from byzflow.registry.spec import parse_attack, parse_rule
+from byzflow.registry.spec import parse_aggregator, parse_attack
 
 log = getLogger("byzflow_lightning")
 SUPPORTED = ("SingleDeviceStrategy", "DDPStrategy")  # each process holds the whole model
@@ -40,7 +40,7 @@ def check_batch_size(loader: Any, n: int) -> None:
 
 def resolve_aggregator(aggregator: str | Operator | None, n: int, f: int) -> Operator:
     """Return the aggregator, checked for n workers. For comparison it may withstand fewer than f, as the mean does."""
-    operator = aggregator_for(f=f) if aggregator is None else aggregator_for(parse_rule(aggregator, f))
+    operator = resolve_aggregator(f=f) if aggregator is None else resolve_aggregator(parse_aggregator(aggregator, f))
     operator.check(n)
     return operator
 

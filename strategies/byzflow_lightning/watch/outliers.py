@@ -45,7 +45,7 @@ class Comparison:
         """The fewest comparisons in which a rank can stand out more often than chance allows."""
         return next(window for window in WINDOWS if is_beyond_chance(window, window, self.n))
 
-    def add_steps(self, norms: Tensor) -> None:
+    def add_norms(self, norms: Tensor) -> None:
         """Add the norms of a small part of each rank's gradient in some steps, (steps, n)."""
         for row in norms.double().numpy():
             self.steps += 1
@@ -66,7 +66,7 @@ class Comparison:
             if is_beyond_chance(count, self._anomalous_steps, self.n):
                 self.suspects[rank] = f"NaN, Inf or a jump in {count} steps, where most others were healthy"
 
-    def add(self, rows: Tensor, layer_sizes: list[int]) -> None:
+    def add_samples(self, rows: Tensor, layer_sizes: list[int]) -> None:
         """Compare some coordinates of each rank's gradient, (n, k). `layer_sizes` are their numbers in each layer."""
         size, cosine = compute_sizes_and_cosines(rows, layer_sizes)
         self._sizes.append(size)

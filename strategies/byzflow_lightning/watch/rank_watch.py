@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from byzflow.aggregation.participation import Repeats
+from byzflow.aggregation.participation import LogBackoff
 from byzflow.errors import ByzflowError, SpecError
 from byzflow_lightning.reducer.checks import check_positive_int
 from byzflow_lightning.reducer.collectives import all_gather_rows
@@ -72,7 +72,7 @@ class RankWatch(Callback):
         n = int(self._group.size())
         if n < 3:
             raise SpecError(f"RankWatch needs 3 ranks or more, got {n}: of two, either may be the faulty one")
-        self._comparison, self._log_backoff = Comparison(n), Repeats()
+        self._comparison, self._log_backoff = Comparison(n), LogBackoff()
         self._device = next(model.parameters()).device
         self._parameters: list[Tensor] = []
         self._sizes: list[int] = []  # of each parameter; FSDP1 shows it as a whole in the backward pass alone
@@ -165,7 +165,7 @@ class RankWatch(Callback):
         if index == self._small_index:
             self._norm = torch.linalg.vector_norm(gradient, dtype=torch.float32)
         if self._passes % self.every == 0:
-            self._samples[index] = some(gradient, self._passes).to(self._device, torch.float32)
+            self._samples[index] = sample_coordinates(gradient, self._passes).to(self._device, torch.float32)
 
     def _end_backward(self) -> None:
         norms = [*self._norms, self._norm]
@@ -184,14 +184,14 @@ class RankWatch(Callback):
         (rows, sizes), self._gathered = self._gathered, None
         rows = rows.cpu()
         steps = rows.shape[1] - sum(sizes)
-        self._comparison.add_steps(rows[:, :steps].T)
-        self._comparison.add(rows[:, steps:], sizes)
+        self._comparison.add_norms(rows[:, :steps].T)
+        self._comparison.add_samples(rows[:, steps:], sizes)
         for rank, reason in self._comparison.suspects.items():
-            if dist.get_rank(self._group) == 0 and self._log_backoff.due(rank):
+            if dist.get_rank(self._group) == 0 and self._log_backoff.should_log(rank):
                 log.warning("rank %d (%s): %s", rank, self._names[rank], reason)
 
 
-def some(gradient: Tensor, pass_number: int) -> Tensor:
+def sample_coordinates(gradient: Tensor, pass_number: int) -> Tensor:
     """Return SAMPLE_SIZE coordinates of a gradient, the same on all ranks and others in another pass."""
     stride = max(1, gradient.numel() // SAMPLE_SIZE)
     return gradient.detach().reshape(-1)[pass_number * 7919 % stride :: stride][:SAMPLE_SIZE]

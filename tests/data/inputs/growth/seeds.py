@@ -10,5 +10,5 @@ file = Path(tempfile.mkdtemp()) / "s.toml"
 for n in (1000, 10000):
     file.write_text(f'[sweep.mean]\n"federation.seed" = {list(range(n))}\n')
     began = time.process_time()
-    plan.read(str(file))
+    plan.read_plan(str(file))
     print(n, "seeds:", round(time.process_time() - began, 2), "s")
