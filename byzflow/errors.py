@@ -258,3 +258,8 @@ def sanitize_line(text: str, max_chars: int = MAX_MESSAGE_CHARS) -> str:
 def format_error(error: BaseException) -> str:
     """Return the type and message of an error on one line."""
     return " ".join(f"{type(error).__name__}: {error}".split())
+
+
+# The names that earlier releases documented
+told, portable, restored = error_to_wire, make_error_portable, error_from_wire
+legible, plain_line, one_line = sanitize_text, sanitize_line, format_error

@@ -21,6 +21,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.common.deprecation import keep_old_names
 from byzflow.engine.kernels import call_on_one_thread
 from byzflow.engine.passes import compute_inner_products
 from byzflow.errors import ContractError, ExtraError, NonFiniteRows, RowsError
@@ -270,3 +271,6 @@ def find_first_equal_rows(matrix: Floats) -> NDArray[np.intp]:
     first = (hashes[..., :, None] == hashes[..., None, :]).argmax(-1)
     is_equal = (np.take_along_axis(matrix, first[..., None], -2) == matrix).all(-1)
     return np.where(is_equal, first, np.arange(matrix.shape[-2]))
+
+
+keep_old_names(__name__)

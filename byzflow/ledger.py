@@ -274,7 +274,8 @@ def _describe_mismatch(entry: Entry, folder: Path) -> str:
     message = f"{entry.operator} of the inputs is {actual[:12]}, not {entry.output[:12]}"
     if entry.kernels in ("", get_active_family()):
         return message
-    return f"{message}; the bits may differ, as {entry.kernels} kernels made it: check with {KERNELS_ENV_VAR}={entry.kernels}"
+    advice = f"check with {KERNELS_ENV_VAR}={entry.kernels}"
+    return f"{message}; the bits may differ, as {entry.kernels} kernels made it: {advice}"
 
 
 def _format_operator(operator: Any) -> str:

@@ -1,7 +1,7 @@
 """The parts of the engine that a plugin may use, if the one method of its operator kind is not enough.
 
-`compute_inner_products`, `reduce_columns` and `materialize_rows` read the rows. `PerRow` marks a state with one entry for each client. The
-others let an attack evaluate an aggregator on many candidates, from one Gram matrix.
+`compute_inner_products`, `reduce_columns` and `materialize_rows` read the rows. `PerRow` marks a state with one entry
+for each client. The others let an attack evaluate an aggregator on many candidates, from one Gram matrix.
 """
 
 from byzflow.engine.execute import collect_extra_vectors
@@ -12,13 +12,13 @@ from byzflow.registry.spec import parse_aggregator
 
 __all__ = [
     "PerRow",
-    "RowsWalk",
-    "check_stage",
-    "column_pass",
-    "combine_pass",
-    "extra_vectors",
-    "extras_for",
-    "gram_pass",
-    "parse_rule",
-    "weights_of",
+    "RowsChainMixer",
+    "check_stage_extras",
+    "collect_extra_vectors",
+    "compute_inner_products",
+    "compute_stage_weights",
+    "materialize_rows",
+    "parse_aggregator",
+    "reduce_columns",
+    "select_extras",
 ]

@@ -14,6 +14,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from byzflow.common.deprecation import keep_old_names
+
 WEIGHT_EPS = 1e-12  # a smaller share of the total weight is a rounding error
 MAX_NETWORK_ROWS = 64  # up to here, a network ranks columns faster than a sort
 Lines = np.ndarray[tuple[int, int], np.dtype[Any]]
@@ -238,3 +240,6 @@ def _sort_with_weights(x: Tensor, weights: Tensor) -> tuple[Tensor, Tensor, Tens
     column, order = torch.sort(x.to(torch.float64), dim=0, stable=True)
     sorted_weights = weights.to(x.device)[order]
     return column, sorted_weights.cumsum(0), sorted_weights
+
+
+keep_old_names(__name__)

@@ -17,10 +17,10 @@ class FederationKeys(SphinxDirective):
 
     def run(self) -> list[Node]:
         """One row a key."""
-        lines = ["| key | meaning | type and range | default |", "|---|---|---|---|"]
+        lines = ["| key | meaning | type and range |", "|---|---|---|"]
         for row in describe_keys():
-            key, kind, default, meaning = (each.replace("|", "\\|") for each in row)
-            lines.append(f"| `{key}` | {meaning} | {kind} | {f'`{default}`' if default else ''} |")
+            key, kind, _, meaning = (cell.replace("|", "\\|") for cell in row)
+            lines.append(f"| `{key}` | {meaning} | {kind} |")
         return self.parse_text_to_nodes("\n".join(lines))
 
 

@@ -12,16 +12,13 @@ from byzflow.actors.child_process import ChildProcess, reap_child, start_child
 from byzflow.actors.peer_process import PeerLimits
 from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
 from byzflow.actors.tcp import UCX_PURPOSE, TcpBackend
-from byzflow.transport.address import is_loopback as is_loopback
+from byzflow.transport.address import is_loopback
 from byzflow.transport.handshake import WIRE_VERSION
 from byzflow.transport.link import REFUSED, Frame, Link, MemoryLink
 from byzflow.transport.objects import pickle_frame, unpickle_frame
 from byzflow.transport.quota import Budget
 from byzflow.transport.socket_link import MAX_QUEUED_FRAMES, MIN_BYTES_PER_S, SILENCE_TIMEOUT_S, SocketLink
-from byzflow.transport.wire import PREFIX_BYTES, Limits, read_header
-from byzflow.transport.wire import decode_frame as decode_frame
-from byzflow.transport.wire import encode_frame as encode_frame
-from byzflow.transport.wire import read_lengths as read_lengths
+from byzflow.transport.wire import PREFIX_BYTES, Limits, decode_frame, encode_frame, read_header, read_lengths
 
 __all__ = [
     "MAX_QUEUED_FRAMES",

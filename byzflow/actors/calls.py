@@ -21,7 +21,7 @@ def call_with_plain_errors(fn: Callable[..., Any], *args: Any, **kwargs: Any) ->
 
 
 async def await_with_plain_errors(awaitable: Awaitable[Any]) -> Any:
-    """Return the result of an awaitable, with errors as in `call_with_plain_errors`. A cancellation from outside stays one."""
+    """Return the result of an awaitable, with errors as in `call_with_plain_errors`. Cancellations pass."""
     try:
         return await awaitable
     except (Exception, GeneratorExit):  # GeneratorExit ends a coroutine that is no longer run

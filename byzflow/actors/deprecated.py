@@ -7,7 +7,7 @@ from typing import Any
 from byzflow.common.deprecation import warn_of_attribute
 
 
-class DeprecatedMessage:
+class Message:
     """Old attributes of `byzflow.graph.Message`."""
 
     @property

@@ -12,14 +12,14 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from byzflow.actors.deprecated import DeprecatedMessage
+from byzflow.actors import deprecated
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import MailboxFull, MessageTimeout, Stopped
 
 
 @accept_old_arguments(message_type="type", payload="value")
 @dataclass(frozen=True)
-class Message(DeprecatedMessage):
+class Message(deprecated.Message):
     """A value on its way between two workers or nodes.
 
     The connection proves the `sender`, which is never read from the message. It is empty if unknown. Nodes of a

@@ -92,7 +92,7 @@ def save_state(path: str | Path, state: State) -> None:
 
 
 def write_tensors(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], keep: bool = False) -> None:
-    """Write a safetensors file as a whole or not at all. With `keep`, the file before it stays, see `get_previous_path`."""
+    """Write a safetensors file atomically. With `keep`, the file before it stays, see `get_previous_path`."""
     from safetensors.torch import save_file
 
     temporary = path.with_name(f".{path.name}.new")  # a fixed name: it overwrites the file of a killed process

@@ -70,7 +70,7 @@ def command(
         with Store(path, lambda text: click.echo(f"byzflow: {text}", err=True)) as store:
             results |= store.read_results()
             versions |= store.read_versions()
-            store.name(plan.runs)
+            store.restore_cached_ids(plan.runs)
     plan = plan.match_stored_runs(results)
     done = [result for run in plan.runs if (result := run.find_entry(results)) is not None]
     if not done:

@@ -33,6 +33,7 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
     None: {
         "byzflow.federation.supervision": "byzflow.federation.runtime.supervision",
         "byzflow.participation": "byzflow.aggregation.participation",
+        "byzflow.registry": "byzflow.registry.plugins",
         "byzflow_flower.gossip_round": "byzflow_flower.gossip.round_audit",
         "byzflow_flower.reputation": "byzflow_flower.audit.reputation",
         "byzflow_flower.run_config": "byzflow_flower.robust.run_config",
@@ -45,7 +46,33 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
 The paths of the latest release stand under None. They warn one release later, so that a program can serve both.
 """
 MODULES = {old: new for modules in MODULES_BY_VERSION.values() for old, new in modules.items()}
-NAMES = {
+LATEST_NAMES = {
+    "byzflow.bounds.dimension_factor": "byzflow.bounds.compute_dimension_factor",
+    "byzflow.bounds.ratio": "byzflow.bounds.compute_min_kappa",
+    "byzflow.gram.eigenpairs": "byzflow.gram.compute_eigenpairs",
+    "byzflow.gram.first_equal": "byzflow.gram.find_first_equal_rows",
+    "byzflow.gram.lowest": "byzflow.gram.argsort_smallest",
+    "byzflow.gram.product": "byzflow.gram.matmul",
+    "byzflow.gram.take": "byzflow.gram.take_in_order",
+    "byzflow.gram.times": "byzflow.gram.matvec",
+    "byzflow.participation.aggregator_for": "byzflow.aggregation.participation.resolve_aggregator",
+    "byzflow.participation.believed": "byzflow.aggregation.participation.cap_weights",
+    "byzflow.participation.f_of_sample": "byzflow.aggregation.participation.compute_sample_f",
+    "byzflow.participation.participants_needed": "byzflow.aggregation.participation.count_required_participants",
+    "byzflow.participation.smallest_sample": "byzflow.aggregation.participation.find_min_sample_size",
+    "byzflow.participation.votes_for_no_change": "byzflow.aggregation.participation.count_neutral_votes",
+    "byzflow.ranks.median": "byzflow.ranks.make_median_rule",
+    "byzflow.ranks.middle": "byzflow.ranks.compute_median",
+    "byzflow.ranks.ranked": "byzflow.ranks.select_ranks",
+    "byzflow.ranks.weighted_middle": "byzflow.ranks.compute_weighted_median",
+    "byzflow.ranks.weighted_rank_mean": "byzflow.ranks.compute_weighted_trimmed_mean",
+    "byzflow.registry.canonical": "byzflow.registry.plugins.normalize_name",
+    "byzflow.registry.load": "byzflow.registry.plugins.load_registry",
+    "byzflow.topology.analysis.lambda2": "byzflow.topology.analysis.compute_lambda2",
+    "byzflow.topology.analysis.mu2": "byzflow.topology.analysis.compute_mu2",
+}
+"""Names of the latest release, which do not warn yet."""
+NAMES = LATEST_NAMES | {
     "byzflow.config.build.deploy": "byzflow.config.deployment.deploy",
     "byzflow.actors.hub.Hub": "byzflow_compat.previous.make_hub",
     "byzflow.federation.parameter_server.ParameterServer": "byzflow_compat.previous.make_parameter_server",

@@ -5,11 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from byzflow.common.deprecation import find_successor
+from byzflow.common.deprecation import keep_old_names
 from byzflow.config.config import Config, NodesSection
 from byzflow.config.data import describe_legacy_data, describe_split, has_data_files, load_configured_description
 from byzflow.config.learners import Learners, build_model
@@ -96,7 +95,7 @@ def _load_stored_description(config: Config) -> Description | None:
 def make_plan(config: Config, graph: str, description: Description | None = None) -> Plan:
     """Return the parts of a configured run over this graph. See `resolve_config` for the errors."""
     resolved = resolve_config(config, graph, description)
-    section, learners = resolved.config.federation, Learners.of(resolved)
+    section, learners = resolved.config.federation, Learners.load(resolved)
     rounds = Rounds(
         section.fraction,
         section.quorum,
@@ -215,7 +214,4 @@ def make_checkpoint(config: Config) -> Checkpoint:
         return Checkpoint(section.checkpoint, section.checkpoint_every, section.resume, config.model.file)
 
 
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> Any:
-        return find_successor(__name__, name)
+keep_old_names(__name__)

@@ -57,7 +57,7 @@ class Learners:
     """The names of the nodes, if they report metrics on test data of their own."""
 
     @classmethod
-    def of(cls, resolved: Resolved) -> Learners:
+    def load(cls, resolved: Resolved) -> Learners:
         """Load and divide the data, and check the settings of the nodes."""
         config, attacks = resolved.config, _assign_attacks(resolved)
         split, holdouts = load_with_holdouts(config, resolved.description)

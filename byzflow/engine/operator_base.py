@@ -230,7 +230,7 @@ class Operator:
 
 @cache
 def _import_engine() -> Callable[..., Aggregation]:
-    """Return `execute_operator`, whose module imports this one. An import statement in every call would take its time."""
+    """Return `execute_operator`, whose module imports this one. An import in every call would be slow."""
     from byzflow.engine.execute import execute_operator
 
     return execute_operator

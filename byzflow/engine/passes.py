@@ -69,7 +69,7 @@ def _select_reference_row(tile: Tensor, bad: Tensor) -> Tensor:
 
 
 def compute_gram_diagonal(rows: AnyRows) -> tuple[Tensor, Tensor]:
-    """Return the same as `compute_inner_products` with only the diagonal, relative to the origin, and without extra vectors."""
+    """Return the diagonal of `compute_inner_products`, relative to the origin and without extra vectors."""
     squares = torch.zeros(rows.n, dtype=torch.float64, device=rows.layout.device)
     bad = torch.zeros(rows.n, dtype=torch.bool, device=rows.layout.device)
     lib = _get_cpu_kernels(rows.layout)

@@ -61,7 +61,7 @@ def get_fleet_key(config: Config) -> Hashable:
     A fleet has stars in which all nodes take part in each round, the last ones Byzantine.
     """
     byzantine = config.nodes.byzantine
-    if schemas.of(config).name != "star" or not isinstance(byzantine, int) or config.nodes.backend != INLINE:
+    if schemas.find_schema(config).name != "star" or not isinstance(byzantine, int) or config.nodes.backend != INLINE:
         return None
     (equal, unknown), (_, default) = _split_settings(config), _split_settings(Config())
     if unknown != default or config.model.name not in STACKABLE_MODELS or _has_data_poisoning(config):
@@ -114,7 +114,7 @@ class FleetRun:
         operator, f = resolved.aggregator, len(resolved.byzantine)
         data = msgspec.json.encode((config.data, config.federation.seed, config.training.class_weights, config.metrics))
         if data not in node_cache:
-            learners = Learners.of(resolved)
+            learners = Learners.load(resolved)
             honest = [learners.makers[node]() for node in resolved.trainers if node not in resolved.byzantine]
             node_cache[data] = honest, learners.site_names
         nodes, site_names = node_cache[data]

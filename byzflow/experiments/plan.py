@@ -126,7 +126,7 @@ class Plan:
         for run in self.runs:
             values = [f"{key}={value}" for key, value in run.point.items() if key not in self.axes["mean"]]
             with prefix_errors(", ".join([self.name, *values])):
-                schema = schemas.of(run.config)
+                schema = schemas.find_schema(run.config)
                 if schema.make not in schemas.BUILT_IN:
                     raise SpecError(f"federation.schema: {schema.name} makes its federation itself: use `byzflow run`")
                 Resolved(run.config, schemas.resolve_topology(run.config)).check_aggregator()

@@ -128,7 +128,7 @@ class Store:
                 results |= overflow.read_results()
         return results
 
-    def name(self, runs: Iterable[PlannedRun]) -> None:
+    def restore_cached_ids(self, runs: Iterable[PlannedRun]) -> None:
         """Give these runs their cached ids, if the same code computed them for the same configuration."""
         cached_ids = dict(self._query("SELECT asked, ids FROM known")) if self._has_table("known") else {}
         for run in runs if cached_ids else ():

@@ -173,7 +173,7 @@ def train_for_peer(configs: Sequence[Mapping[str, Any]], alone: bool = False) ->
     parsed = [convert_to_struct(config, Config, "run") for config in configs]
     for config in parsed:
         has_user_code = ":" in config.model.name or config.federation.program is not None
-        if has_user_code or schemas.of(config).make not in schemas.BUILT_IN:
+        if has_user_code or schemas.find_schema(config).make not in schemas.BUILT_IN:
             raise SpecError("another machine runs no model, program or schema of yours: use --on process:")
     return train([extract_settings(config) for config in parsed], alone)
 
@@ -183,7 +183,7 @@ def _train_alone(config: Config) -> PlainResult:
     start_s = time.process_time()
 
     async def run_federation() -> list[MetricValue]:
-        federation = schemas.of(config)(config)
+        federation = schemas.find_schema(config)(config)
         assert isinstance(federation, Federation)
         async with federation:
             return await record_rounds(federation, config)

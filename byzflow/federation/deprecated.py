@@ -52,7 +52,7 @@ def _is_old_value(value: Any) -> bool:
     return isinstance(value, str | PathLike | None)
 
 
-class DeprecatedFederation:
+class Federation:
     """Old attributes of `byzflow.Federation`."""
 
     @property

@@ -13,9 +13,8 @@ from torch import Tensor
 from byzflow.aggregation.participation import Neutral, resolve_aggregator
 from byzflow.aggregation.state import as_checkpoint_error, load_state, save_state
 from byzflow.errors import FederationError, NotWritten, Stopped, format_error
-from byzflow.federation import programs
+from byzflow.federation import deprecated, programs
 from byzflow.federation.clusters import GROUPS_SETTING, HEAD_STAGE, Clusters, Grouping, cluster
-from byzflow.federation.deprecated import DeprecatedFederation, accept_flat_arguments
 from byzflow.federation.network.local import MAX_ROUNDS_AHEAD, LocalNetwork
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.round_report import History, Ledgers, Reports, RoundReport, check_recordable
@@ -50,7 +49,7 @@ log = getLogger("byzflow")
 MAX_WORKER_LAG_ROUNDS = 16  # a worker of a star that is later than this is lost
 
 
-class Federation(DeprecatedFederation):
+class Federation(deprecated.Federation):
     """Nodes that train one model together, or one model each, round by round.
 
         async with Federation(nodes, "star", f=2) as federation:
@@ -90,7 +89,7 @@ class Federation(DeprecatedFederation):
     FederationError, SpecError, NotEnoughSenders : before anything runs, for settings that cannot work.
     """
 
-    @accept_flat_arguments
+    @deprecated.accept_flat_arguments
     def __init__(
         self,
         nodes: Sequence[Any] | Mapping[NodeId, Any],

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.aggregation.state import hash_tensors
-from byzflow.common.numerics import is_finite as is_finite
+from byzflow.common.numerics import is_finite
 from byzflow.errors import ModelError, NonFiniteRows, SpecError
 
 Kind = Literal["parameter", "buffer", "integer"]

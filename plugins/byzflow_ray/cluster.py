@@ -47,8 +47,8 @@ def join_cluster(address: str | None = None) -> bool:
         raise
     except (OSError, RuntimeError, ValueError) as error:
         raise ActorError(
-            f"no Ray cluster answers at {address}: {format_error(error)}; start it, or set RAY_ADDRESS, where local means "
-            "a new one for this program"
+            f"no Ray cluster answers at {address}: {format_error(error)}; start it, or set RAY_ADDRESS, "
+            "where local means a new one for this program"
         ) from None
     return True
 

@@ -15,7 +15,7 @@ def translate_run_config(run_config: Mapping[str, Any]) -> Mapping[str, Any]:
     return {"fraction": run_config["byzantine-fraction"], **run_config}
 
 
-class DeprecatedRoundAudit:
+class RoundAudit:
     """Old methods of `byzflow_flower.RoundAudit`."""
 
     def metrics(self) -> dict[str, int | float]:

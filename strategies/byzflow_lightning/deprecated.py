@@ -7,7 +7,7 @@ from typing import Any
 from byzflow.common.deprecation import warn_of_attribute
 
 
-class DeprecatedRobustReducer:
+class RobustReducer:
     """Old attributes of `byzflow_lightning.RobustReducer`."""
 
     has_usable_gradient: bool

@@ -90,7 +90,7 @@ def test_client_and_server_authenticate_by_keys(tmp_path: Path) -> None:
         (("actor-server", "--keys", "nowhere"), "has no own.key and own.crt"),
         (("actor-server", "--ucx"), "trusted_fabric=True says that nobody else is on its network"),
         (("keys", "new", "a b"), "invalid name"),
-        (("keys", "list", "--dir", "nowhere"), "nowhere is no folder of keys"),
+        (("keys", "list", "--dir", "nowhere"), "nowhere is not a folder of keys"),
         (("sweep", "x.toml", "--need", "CPU=2"), "--need belongs to --on ray:, got --on process:"),
         (("sweep", "x.toml", "--on", "ray:", "--need", "CPU=two"), "--need is NAME=AMOUNT with an amount above 0"),
         (("sweep", "x.toml", "--on", "ray:", "--need", "GPU=1.5"), "whole number of GPU, got 1.5: ask for 1 or 2"),

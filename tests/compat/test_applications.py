@@ -170,7 +170,7 @@ def test_missing_attack_inputs_are_named() -> None:
         SmallLiar("ipm").byzantine_gradient(torch.empty(0), torch.empty(0))
     with pytest.raises(FederationError, match="needs an attack, or a byzantine_gradient of its own"):
         SmallLiar(None)
-    with pytest.raises(SpecError, match="is no attack"):
+    with pytest.raises(SpecError, match="is not an attack"):
         SmallLiar("median")
 
 

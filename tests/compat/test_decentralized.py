@@ -392,7 +392,7 @@ def test_the_router_alone() -> None:
     assert not free.can_send_to("a")
     named = MessageRouter(graph, "c", dict(enumerate("abcd")))
     assert named.get_in_neighbors() == ["b", "d"]
-    with pytest.raises(ValueError, match="no node 'z'"):
+    with pytest.raises(ValueError, match="unknown node 'z'"):
         MessageRouter(node_id="z", topology=graph)
 
 

@@ -44,7 +44,7 @@ def written(folder: Path, text: str, name: str = "run.toml") -> Path:
 def test_an_empty_file_is_a_star_of_ten(tmp_path: Path) -> None:
     found = config.load(written(tmp_path, ""))
     assert (found.nodes.count, found.federation.rounds, found.aggregation.aggregator) == (10, 50, None)
-    assert schemas.of(found).name == "star"
+    assert schemas.find_schema(found).name == "star"
 
 
 def test_toml_yaml_and_json_say_the_same(tmp_path: Path) -> None:
@@ -105,7 +105,7 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
         (["aggregation.aggregator=trimed_mean"], "aggregation: .*did you mean trimmed_mean"),
         (["attack.name=sign_flp"], "attack.name: .*did you mean sign_flip"),
         (["attack.name=dissensus", "federation.churn=0.3"], "attack.name: .*needs gossip, over a graph such as k_reg"),
-        (["attack.name=krum(f=1)"], "attack.name: .*is no attack"),
+        (["attack.name=krum(f=1)"], "attack.name: .*is not an attack"),
         (
             ["federation.topology=k_regular:3", "nodes.count=5", "aggregation.f=0"],
             "federation.topology: .*n [*] K even",
@@ -165,7 +165,7 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
 def test_conflicting_settings_raise_before_anything_runs(tmp_path: Path, changes: list[str], told: str) -> None:
     found = config.load(written(tmp_path, ""), changes)
     with pytest.raises(SpecError, match=told):
-        schemas.of(found)(found)
+        schemas.find_schema(found)(found)
 
 
 @pytest.mark.parametrize(
@@ -217,11 +217,11 @@ def test_honest_nodes_stay_as_many_whatever_number_is_byzantine(tmp_path: Path) 
 
 def test_worker_momentum_sends_gradients_without_another_momentum(tmp_path: Path) -> None:
     found = config.load(written(tmp_path, ""), ["training.worker_momentum=0.9", "nodes.byzantine=2"])
-    made = schemas.of(found)(found)
+    made = schemas.find_schema(found)(found)
     assert made.exchange == "gradients"
     assert made[0].learner.optimizer_step.momentum == 0
     first, second = (made[0].honest_gradient_for_next_batch() for _ in range(2))
-    other = schemas.of(found)(found)[0].learner
+    other = schemas.find_schema(found)(found)[0].learner
     plain = [other.gradient() for _ in range(2)]
     torch.testing.assert_close(first, 0.1 * plain[0])
     torch.testing.assert_close(second, 0.09 * plain[0] + 0.1 * plain[1])
@@ -235,7 +235,7 @@ def test_the_step_size_falls_at_milestones(tmp_path: Path) -> None:
 
 def test_no_node_trains_on_validation_data(tmp_path: Path) -> None:
     found = config.load(written(tmp_path, ""), ["data.validation=0.2", "federation.rounds=1"])
-    made = schemas.of(found)(found)
+    made = schemas.find_schema(found)(found)
     learnt = sum(made[node].learner.batches.samples for node in made.members)
     assert (learnt, len(made[0].validation[1])) == (1078, 270)
     assert made.train(1)[0].metrics.keys() >= {"accuracy", "loss", "validation"}
@@ -255,7 +255,7 @@ def test_red_s_getting_started_file_runs(tmp_path: Path) -> None:
         note.removeprefix(f"{path}: ").split()[0] for note in notes
     }
     mnist_files(tmp_path / "FashionMNIST" / "raw")
-    made = schemas.of(found)(found)
+    made = schemas.find_schema(found)(found)
     history = made.train(1)
     assert list(history[0].weights.values()) == [0.25] * 4
 
@@ -265,7 +265,7 @@ def test_attack_knowledge_follows_the_file(tmp_path: Path, knowledge: str) -> No
     """How many honest vectors the one liar of four nodes makes its own from: all three, or that of its learner."""
     file = f"attack.knowledge = '{knowledge}'\nnodes.count = 4\nnodes.byzantine = 1\naggregation.aggregator = 'mean'\n"
     found = config.load(written(tmp_path, file + "model.name = 'softmax'"))
-    made = schemas.of(found)(found)
+    made = schemas.find_schema(found)(found)
     liar, shown = made[3], list[int]()
     tell = liar.lies
 
@@ -302,7 +302,7 @@ def test_red_s_keys_have_their_meaning(tmp_path: Path, lines: dict[str, Any], ke
     for key, value in keys.items():
         section, name = key.split(".")
         assert getattr(getattr(found, section), name) == value
-    schemas.of(found)(found)
+    schemas.find_schema(found)(found)
 
 
 @pytest.mark.parametrize(

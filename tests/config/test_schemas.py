@@ -45,7 +45,7 @@ def small(schema: str, topology: str = "", count: int = 6) -> Config:
 )
 def test_every_name_of_ours_and_of_red_s_trains(name: str, degrees: set[int]) -> None:
     config = small(name)
-    made = schemas.of(config)(config)
+    made = schemas.find_schema(config)(config)
     assert isinstance(made, Federation)
     graph = made.topology
     assert {graph.degree(node) for node in graph.nodes} == degrees  # type: ignore[union-attr]
@@ -110,8 +110,8 @@ def run_python(program: str, *arguments: object) -> list[str]:
 def test_a_file_without_a_schema_needs_no_plugin(topology: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schemas, "schema", Schemas(lambda: pytest.fail("plugins were searched")))
     config = small("", topology)
-    assert (schemas.of(config).name, schemas.resolve_topology(config)) == (name, topology or "star")
-    assert isinstance(schemas.of(config)(config), Federation)
+    assert (schemas.find_schema(config).name, schemas.resolve_topology(config)) == (name, topology or "star")
+    assert isinstance(schemas.find_schema(config)(config), Federation)
 
 
 def test_red_s_schemas_come_from_the_plugin_and_keep_their_default_topologies() -> None:

@@ -114,7 +114,7 @@ def test_show_as_text_and_json() -> None:
         (["keys", "nw"], "byzflow keys: No such command 'nw'."),
         (["keys", "new", "me", "--dir", __file__], "cannot be written to"),
         (["keys", "list", "--dir", __file__], "is not a folder of keys: name one by --dir"),
-        (["sweep", "study", "--check", "--set", "aggregation.aggregator=nnm"], "nnm is no aggregator"),
+        (["sweep", "study", "--check", "--set", "aggregation.aggregator=nnm"], "nnm is not an aggregator"),
         (["sweep", "study", "--check", "--set", "aggregation.aggregator=alie"], "alie is an attack"),
         (["doctor", "--keys", "keys"], "--keys is for --connect"),
         (

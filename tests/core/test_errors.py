@@ -14,8 +14,8 @@ PLAIN = {"Exception", "ValueError", "TypeError", "RuntimeError"}
 # Functions whose plain error reaches no user: a caller converts it, or it plays a fault of other code.
 INTERNAL = {
     "byzflow/actors/conformance.py:fail",
-    "byzflow/cli/doctor.py:_aggregation",
-    "byzflow/cli/doctor.py:_own_version",
+    "byzflow/cli/doctor.py:_probe_aggregation",
+    "byzflow/cli/doctor.py:_probe_own_version",
     "byzflow/graph/session.py:_content",
     "byzflow/aggregation/state.py:read",
     "byzflow/transport/wire.py:_plain",

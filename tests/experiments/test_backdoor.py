@@ -60,7 +60,7 @@ def test_a_run_measures_its_success(tmp_path: Path) -> None:
     assert "attack_success" not in metrics()
     assert "attack_success" in metrics("attack.name=backdoor(scale=3)", "federation.topology=mesh")
     wrong = CliRunner().invoke(group, ["run", str(tmp_path / "run.toml"), "--set", "attack.name=backdoor(target=10)"])
-    assert "has a label that is none of 0 to 9" in wrong.stderr
+    assert "has a label outside 0 to 9" in wrong.stderr
 
 
 def test_a_sweep_shows_both_figures(tmp_path: Path) -> None:

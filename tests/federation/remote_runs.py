@@ -141,6 +141,6 @@ def until(true: Any, seconds: float = 300) -> None:
 def in_one_process(plain: dict[str, Any]) -> str:
     """The digest to which `byzflow run` brings all nodes of the same file."""
     config = convert_to_struct(plain | {"metrics": plain.get("metrics", {}) | {"digests": True}}, Config, "the file")
-    history = schemas.of(config)(config).train(config.federation.rounds)
+    history = schemas.find_schema(config)(config).train(config.federation.rounds)
     (digest,) = history[-1].digests
     return digest

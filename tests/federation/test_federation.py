@@ -384,7 +384,7 @@ def test_gossip_mixes_by_the_weights_that_the_edges_have() -> None:
     assert mixed(w) == [1.2, 3.4, 4.4]
     edges = w - np.diag(w.diagonal())
     assert mixed(edges > 0) == mixed("line")  # by Metropolis-Hastings: there are no weights
-    with pytest.raises(SpecError, match=r"weights of node 1's neighbours sum to 1\.2, and may to at most 1"):
+    with pytest.raises(SpecError, match=r"weights of node 1's neighbours sum to 1\.2, expected at most 1"):
         mixed(edges * 2)
 
 

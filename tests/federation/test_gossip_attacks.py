@@ -79,7 +79,7 @@ def test_label_flip_is_an_attack_by_name(graph: str, tmp_path: Path) -> None:
 
     def attacker(*attack: str) -> tuple[Federation, Any]:
         found = config.load(file, [f"federation.topology={graph}", *attack])
-        made = schemas.of(found)(found)
+        made = schemas.find_schema(found)(found)
         return made, made[3].learner.learner
 
     federation, poisoned = attacker("attack.name=label_flip")

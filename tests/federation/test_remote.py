@@ -362,7 +362,7 @@ def test_a_frame_longer_than_the_model_is_refused_before_it_is_read() -> None:
 
     server = with_stranger(act, rounds=2)
     assert any("the limit is" in reason for reasons in server.network.refused.values() for reason in reasons)
-    assert "sent what is not allowed" in server.history[0].absent[3]
+    assert "sent an invalid frame" in server.history[0].absent[3]
 
 
 def test_a_worker_that_asks_again_and_again_is_sent_the_model_once_a_round() -> None:

@@ -82,7 +82,7 @@ def test_one_file_gives_the_same_models_in_one_process_and_in_many(
     )
     outcomes = asyncio.run(together(peers_of(plain)))
     config = convert_to_struct(plain, Config, "the file")
-    here = schemas.of(config)(config)
+    here = schemas.find_schema(config)(config)
     here.train(config.federation.rounds)
     assert [each.digest for each in outcomes] == [here[id].digest() for id in range(4)]
     assert len({each.digest for each in outcomes[:3]}) == (1 if topology == "full" else 3)

@@ -178,7 +178,7 @@ ROUND = '{"round": 0, "moved": {"a": {"b": 0.4}}, "apart": 1.5}\n'
             ROUND.replace("}\n", ', "metrics": [1]}\n'),
             "line 1 has no weights of single nodes: Expected `object`",
         ),
-        ("m.jsonl", '{"rou\n' + ROUND, "line 1 is no round of a run"),
+        ("m.jsonl", '{"rou\n' + ROUND, "line 1 is a malformed round"),
         ("m.csv", "round\n1\n", "let metrics.file end in .jsonl"),
     ],
 )
@@ -228,7 +228,7 @@ def test_check_runs_nothing(file: str) -> None:
             "aggregation: arc(f=2) | caf(f=2) needs at least 5",
         ),
         (("--set", "metrics.file=m.txt"), "metrics.file: m.txt must end in .csv or .jsonl"),
-        (("--resume",), "federation.resume: means nothing without a folder: set federation.checkpoint"),
+        (("--resume",), "federation.resume: has no effect without a folder: set federation.checkpoint"),
     ],
 )
 def test_a_mistake_is_one_line_and_exit_code_2_before_any_run(file: str, arguments: tuple[str, ...], told: str) -> None:
@@ -319,7 +319,7 @@ def test_a_schema_of_one_s_own_runs_from_a_file(file: str) -> None:
 
 def test_the_live_view_shows_rounds_curves_and_who_was_refused_and_why(file: str) -> None:
     found = config.load(file, ["federation.rounds=4", "federation.deadline=5"])
-    federation = schemas.of(found)(found)
+    federation = schemas.find_schema(found)(found)
     federation.members[4].node = AttackNode("nan")
     console = Console(record=True, width=100, file=io.StringIO())
     console.print(render_live_view(federation, 4, "star, median"))

@@ -60,8 +60,8 @@ def test_loosely_written_input_is_understood() -> None:
 @pytest.mark.parametrize(
     ("name", "told"),
     [
-        ("section_twice.yaml", "line 6, column 1: not YAML: nodes stands twice"),
-        ("section_twice.json", "nodes stands twice"),
+        ("section_twice.yaml", "line 6, column 1: invalid YAML: nodes is a duplicate key"),
+        ("section_twice.json", "nodes is a duplicate key"),
         ("windows_path.toml", "write paths of Windows in 'single quotes'"),
         ("long_seed.toml", "federation.seed: must be >= 0 and <= 9223372036854775807"),
         ("too_much_data.toml", "at most 1073741824 numbers"),

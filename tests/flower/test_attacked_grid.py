@@ -199,7 +199,7 @@ def test_other_attacks_make_no_use_of_the_defence() -> None:
 @pytest.mark.parametrize(
     ("attack", "options", "error", "words"),
     [
-        ("median", {"f": 1}, SpecError, "is no attack"),
+        ("median", {"f": 1}, SpecError, "is not an attack"),
         ("sing_flip", {"f": 1}, SpecError, "did you mean sign_flip"),
         ("alie", {}, ValueError, "either f"),
         ("alie", {"f": 1, "nodes": [3]}, ValueError, "either f"),

@@ -198,7 +198,7 @@ def test_model_replacement_boosts_by_the_number_of_clients() -> None:
 
 
 def test_an_operator_that_is_no_attack_is_refused() -> None:
-    with pytest.raises(SpecError, match="median is no attack"):
+    with pytest.raises(SpecError, match="median is not an attack"):
         mods.send("median")
 
 

@@ -190,12 +190,12 @@ def test_leaf_keeps_its_users(tmp_path: Path) -> None:
     written(tmp_path, text, "leaf.json")
     file = written(tmp_path, "[data]\nname = 'leaf.json'\npartition = 'column:user'\n[nodes]\ncount = 3\n", "run.toml")
     given = config.load(file)
-    made = Learners.of(Resolved(given, schemas.resolve_topology(given)))
+    made = Learners.load(Resolved(given, schemas.resolve_topology(given)))
     assert made.split.groups is not None
     assert len(made.split.groups.unique()) == 6
     assert sum(made.samples.values()) == len(made.split.train_y) == 45
     with pytest.raises(SpecError, match="the data have 6 parts, and 7 nodes learn"):
-        Learners.of(Resolved(config.load(file, ["nodes.count=7"]), "star"))
+        Learners.load(Resolved(config.load(file, ["nodes.count=7"]), "star"))
 
 
 @pytest.mark.parametrize(
@@ -245,12 +245,12 @@ def test_an_own_model_learns_the_width_of_a_table(
     file = written(tmp_path, "[data]\nname = 'widths.csv'\nlabel = 'kind'\n", "run.toml")
 
     def learners(name: str) -> Learners:
-        return Learners.of(Resolved(config.load(file, [f"model.name=model_of_the_page:{name}"]), "star"))
+        return Learners.load(Resolved(config.load(file, [f"model.name=model_of_the_page:{name}"]), "star"))
 
     with caplog.at_level("INFO", "byzflow.data"), pytest.raises(SpecError, match="gives no model"):
         learners("wrong")
     assert "samples of 5 numbers, 3 classes" in caplog.text
     assert learners("net").makers[0]().get_parameters().equal(learners("net").makers[1]().get_parameters())
     with caplog.at_level("INFO", "byzflow.data"):
-        Learners.of(Resolved(config.load(file, ["nodes.count=2"]), "star"))
+        Learners.load(Resolved(config.load(file, ["nodes.count=2"]), "star"))
     assert caplog.text.count("samples of 5 numbers") == 1

@@ -157,7 +157,7 @@ def test_errors_name_what_is_missing() -> None:
     x = honest(5)
     with pytest.raises(ExtraError, match="pass against"):
         byzflow.attack("opt_alie", x, f=2)
-    with pytest.raises(SpecError, match="nnm is no aggregator"):
+    with pytest.raises(SpecError, match="nnm is not an aggregator"):
         byzflow.attack("opt_alie", x, f=2, against="nnm")
     with pytest.raises(SpecError, match="ipm is an attack"):
         byzflow.attack("opt_alie", x, f=2, against="ipm")

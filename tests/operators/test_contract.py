@@ -185,7 +185,7 @@ def test_an_operator_must_be_able_to_take_what_it_remembers(monkeypatch: pytest.
     with pytest.raises(TypeError, match=r"forgetful: remember\(step\) must return .*step.value; got last=Step"):
         Forgetful().explain(torch.ones(4, 3))
     monkeypatch.setattr(Forgetful, "kept", [1.0, 2.0])
-    with pytest.raises(AssertionError, match=r"forgetful fails in the second call, with what it remembers \(last\)"):
+    with pytest.raises(AssertionError, match=r"forgetful fails in the second call, with its state \(last\)"):
         check_operator(Forgetful())
 
 

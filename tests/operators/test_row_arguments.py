@@ -162,7 +162,7 @@ def test_invalid_row_numbers_raise(value: Any) -> None:
 @pytest.mark.parametrize(("operator", "extras"), [(Without(), {"excluded": [2]}), (Trusting(), {"trust": [1.0] * 9})])
 def test_a_stage_that_joins_rows_hides_them_from_later_ones(operator: Mixing, extras: dict[str, Any]) -> None:
     chain = byzflow.parse("bucketing") >> operator
-    with pytest.raises(ExtraError, match=r"speaks of 9 rows, and an earlier stage makes 5"):
+    with pytest.raises(ExtraError, match=r"refers to 9 rows, and an earlier stage makes 5"):
         chain(torch.ones(9, 2), **extras)
     with pytest.raises(ExtraError, match=r"grudge remembers excluded of each row, and .* put grudge first"):
         (byzflow.parse("bucketing") >> Grudge()).explain(torch.ones(9, 2))

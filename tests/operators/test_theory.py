@@ -80,7 +80,7 @@ def test_theory_reports_invalid_settings() -> None:
             byzflow.theory("mean", n, f)
     with pytest.raises(SpecError, match="is an attack"):
         byzflow.theory("alie", 5, 1)
-    with pytest.raises(SpecError, match="are more than"):
+    with pytest.raises(SpecError, match="at most 20,000"):
         byzflow.kappa_search("median", 60, 20)
 
 

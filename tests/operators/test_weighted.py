@@ -70,7 +70,7 @@ def test_weights_that_leave_nothing_are_an_error() -> None:
     for spec in SPECS:
         with pytest.raises(ExtraError, match=r"the 1 largest sample_weights are 71% of all.*cap them"):
             byzflow.aggregate(spec, rows(5), f=1, sample_weights=[10, 1, 1, 1, 1])
-    with pytest.raises(ExtraError, match="sample_weights speaks of 9 rows, and an earlier stage makes 5"):
+    with pytest.raises(ExtraError, match="sample_weights refers to 9 rows, and an earlier stage makes 5"):
         byzflow.aggregate("bucketing | median", rows(9), sample_weights=[1] * 9)
 
 

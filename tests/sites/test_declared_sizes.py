@@ -24,7 +24,7 @@ SIZES = [20000, 600, 100, 40]
 def federation(sizes: Any = SIZES, **sections: Any) -> Federation:
     plain = {"nodes": {"count": 4, "sizes": sizes}, "data": {"name": "synthetic"}, "model": {"name": "softmax"}}
     config = parse_config({name: plain.get(name, {}) | sections.get(name, {}) for name in plain | sections}, "the file")
-    return schemas.of(config)(config)
+    return schemas.find_schema(config)(config)
 
 
 def test_the_mean_weighs_nodes_by_their_sizes(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ def test_a_server_process_uses_declared_sizes() -> None:
         ({"0": 1, "1": 2, "2": 3}, {}, "add one for 3"),
         (dict.fromkeys("01237", 1), {}, "not there: 7"),
         ([1, 2, 0, 4], {}, "nodes.sizes: .* site 2 must be a finite number > 0"),
-        (SIZES, {"federation": {"topology": "ring"}}, "nodes.sizes: need a server"),
+        (SIZES, {"federation": {"topology": "ring"}}, "nodes.sizes: needs a server"),
         (SIZES, {"aggregation": {"sample_weights": True}}, "aggregation.sample_weights"),
     ],
 )

@@ -285,8 +285,6 @@ class Supervisor:
     def has_finished(self, member: Member, rounds: int) -> bool:
         return self.barrier.current_round.get(member.id, rounds) >= rounds
 
-    done = has_finished
-
     async def fetch_state(self, node: Any) -> dict[str, Any] | None:
         """Return the state from which a node can continue; None if it has none."""
         limit = self.policy.call_timeout

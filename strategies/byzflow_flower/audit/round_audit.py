@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self
 
-from byzflow_flower.deprecated import DeprecatedRoundAudit
+from byzflow_flower import deprecated
 
 SHOWN_NODES = 24  # in the log; the record holds them all
 NODES_A_LINE = 4
@@ -36,7 +36,7 @@ class Rejection:
 
 
 @dataclass(frozen=True)
-class RoundAudit(DeprecatedRoundAudit):
+class RoundAudit(deprecated.RoundAudit):
     """The weights, distances and rejections of one round.
 
     `weights` gives the share in the result of each node whose reply counted. They sum to 1 for aggregators that

@@ -20,12 +20,12 @@ logger = getLogger("flwr")  # Flower's own
 
 @dataclass(frozen=True)
 class Choice:
-    """A mod that acts as the mod that `choose_mod` returns, and does nothing for None."""
+    """A mod that acts as the mod that `choose` returns, and does nothing for None."""
 
-    choose_mod: Callable[[Context], Mod | None]
+    choose: Callable[[Context], Mod | None]
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        mod = self.choose_mod(context)
+        mod = self.choose(context)
         return mod(message, context, call_next) if mod else call_next(message, context)
 
 
@@ -50,7 +50,7 @@ def byzantine(mod: Mod, f: int | str) -> Mod:
         bound = f if isinstance(f, int) else int(context.run_config[f])
         if partition(context) >= bound:
             return call_next(message, context)
-        attack = mod.choose_mod(context) if isinstance(mod, Choice) else mod
+        attack = mod.choose(context) if isinstance(mod, Choice) else mod
         if attack is None:
             return call_next(message, context)
         if is_training(message):

@@ -19,7 +19,7 @@ from byzflow import Aggregation, Operator
 from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, NotEnoughSenders, RowsError, SpecError
-from byzflow_lightning.deprecated import DeprecatedRobustReducer
+from byzflow_lightning import deprecated
 from byzflow_lightning.reducer.buffers import BufferAgreement
 from byzflow_lightning.reducer.checks import check_all_parameters_reduced, check_layers, check_model, check_optimizers
 from byzflow_lightning.reducer.collectives import Trust, aggregate_gathered, aggregate_sharded
@@ -37,7 +37,7 @@ log = getLogger("byzflow_lightning")
 NO_SCALE_WITH_FSDP = "with FSDP, robust reduction supports no loss scale: train in bfloat16"
 
 
-class RobustReducer(DeprecatedRobustReducer):
+class RobustReducer(deprecated.RobustReducer):
     """Aggregate the gradients of all ranks robustly, where DDP or FSDP takes their mean.
 
         reducer = RobustReducer(f=1)

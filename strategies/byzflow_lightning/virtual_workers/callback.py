@@ -102,7 +102,7 @@ class VirtualWorkers(Callback):
         if not 0 <= momentum < 1:
             raise SpecError(f"momentum must be at least 0 and below 1, got {momentum}")
         self.n, self.f, self.beta, self.poison, self.split = n, f, momentum, poison, split
-        self.aggregator = checks.resolve_aggregator(aggregator, n, f)
+        self.aggregator = checks.resolve_worker_aggregator(aggregator, n, f)
         self.attack = checks.resolve_attack(attack, n - f, f) if attack is not None and f else None
         uses_trigger = self.attack is not None and self.attack.poisons and poison is None
         self._trigger = Trigger(self.attack) if self.attack is not None and uses_trigger else None

@@ -38,7 +38,7 @@ def check_batch_size(loader: Any, n: int) -> None:
         log.warning("the last batch of each epoch has %d samples for n=%d workers, and is skipped", last, n)
 
 
-def resolve_aggregator(aggregator: str | Operator | None, n: int, f: int) -> Operator:
+def resolve_worker_aggregator(aggregator: str | Operator | None, n: int, f: int) -> Operator:
     """Return the aggregator, checked for n workers. For comparison it may withstand fewer than f, as the mean does."""
     operator = resolve_aggregator(f=f) if aggregator is None else resolve_aggregator(parse_aggregator(aggregator, f))
     operator.check(n)
