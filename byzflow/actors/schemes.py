@@ -35,7 +35,7 @@ def resolve(backend: str | Backend | Callable[[], Backend], **options: Any) -> B
         return backend_class.from_url(url, **options)
     from byzflow.registry.plugins import installed
 
-    plugin_backends = installed().backends
+    plugin_backends: dict[str, type[Backend]] = dict(installed().backends)
     if scheme not in plugin_backends:
         suggestion = suggest_names(scheme, {*BUILT_IN, *plugin_backends})
         raise ActorError(f"no backend for {backend!r}; {suggestion}{installed().missing}")

@@ -116,7 +116,7 @@ def get_database_path(file: str, part: str = "") -> Path:
     return path.with_suffix(f"{part}.db") if path.suffix else Path(f"{file}{part}.db")
 
 
-def tables(
+def build_tables(
     plan: Plan,
     results: Mapping[str, Result],
     rows: str = "",

@@ -285,7 +285,7 @@ def test_a_forged_file_falls_back_to_the_one_before(tmp_path, tree):
     save_state(file, {"round": 1})
     save_state(file, {"round": 2})
     forged(file, tree)
-    with pytest.raises(CheckpointError, match="state is no checkpoint of byzflow"):
+    with pytest.raises(CheckpointError, match="state is not a checkpoint of byzflow"):
         read_state_file(file)
     with pytest.warns(UserWarning, match="going on from the one before it"):
         assert load_state(file) == {"round": 1}
@@ -319,5 +319,5 @@ def test_the_error_names_an_incomplete_checkpoint(tmp_path):
         again = Federation(
             [Mortal(0), Mortal(1), Mortal(2)], "ring", "median", checkpoint=Checkpoint(tmp_path, resume=True)
         )
-        with pytest.raises(CheckpointError, match=r"federation\.safetensors is no checkpoint of byzflow"):
+        with pytest.raises(CheckpointError, match=r"federation\.safetensors is not a checkpoint of byzflow"):
             again.train(1)

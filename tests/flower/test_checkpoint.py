@@ -222,12 +222,12 @@ def test_finished_rounds_are_not_logged_again(tmp_path: Path, caplog: pytest.Log
 def test_a_damaged_or_foreign_file_is_one_line_before_the_first_round(tmp_path: Path) -> None:
     file = tmp_path / "flower.safetensors"
     file.write_bytes(b"\xff" * 100)
-    with pytest.raises(CheckpointError, match="is no checkpoint"):
+    with pytest.raises(CheckpointError, match="is not a checkpoint"):
         train(Robust(FedAvg(), f=1, checkpoint=tmp_path), grid())
     robust = Robust(FedAvg(), MOMENTUM, f=1)
     train(robust, grid(), rounds=1)
     robust.save_state(file)
-    with pytest.raises(CheckpointError, match="is no checkpoint of byzflow") as error:
+    with pytest.raises(CheckpointError, match="is not a checkpoint of byzflow") as error:
         train(Robust(FedAvg(), f=1, checkpoint=tmp_path), grid())
     assert "\n" not in str(error.value)
 

@@ -77,10 +77,10 @@ def test_the_memory_of_another_model_ends_the_run_before_its_first_round(tmp_pat
 
 def test_an_invalid_or_foreign_state_file_is_refused(tmp_path: Path) -> None:
     robust = Robust(FedAvg(), "momentum | median", f=1)
-    with pytest.raises(ByzflowError, match="is no checkpoint"):
+    with pytest.raises(ByzflowError, match="is not a checkpoint"):
         robust.load_state(tmp_path / "nothing")
     (tmp_path / "noise").write_bytes(b"\xff" * 100)
-    with pytest.raises(ByzflowError, match="is no checkpoint"):
+    with pytest.raises(ByzflowError, match="is not a checkpoint"):
         robust.load_state(tmp_path / "noise")
     clipping = Robust(FedAvg(), "centered_clipping(tau=1)", f=1)
     train(clipping, grid(), rounds=1, arrays=initial())
