@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -69,7 +70,7 @@ class Rpc:
                     if serving is None:
                         release()
                     else:
-                        serving.add_done_callback(lambda _, release=release: release())
+                        serving.add_done_callback(partial(_release_frame, release))
         except LinkClosed as error:
             self._abort_requests(str(error))
         finally:
@@ -209,3 +210,7 @@ def _resolve_request(future: asyncio.Future[Any], answer: Frame, peer: str) -> N
     if peer:
         error.add_note(f"on {peer}")
     future.set_exception(error)
+
+
+def _release_frame(release: Callable[[], None], _: object) -> None:
+    release()
