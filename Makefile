@@ -43,7 +43,8 @@ NUMBERS := tests/operators/test_golden.py tests/operators/test_golden_search.py 
 
 test-paths: export OMP_NUM_THREADS := 1
 test-paths: $(VENV)/ready-dev  ## run the numbers' tests on the kernels that `make test` does not use, on torch, on a GPU
-	set -e; for path in $$($(BIN)/python -c 'from byzflow.engine.kernels import families; print(*families()[1:], "torch")'); do \
+	set -e; paths=$$($(BIN)/python -c 'from byzflow.engine import kernels; print(*kernels.list_kernel_families()[1:])'); \
+	for path in $$paths torch; do \
 		BYZFLOW_KERNELS=$$path $(BIN)/python -m pytest -q -n 2 $(NUMBERS); done
 	@if $(BIN)/python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'; then \
 		BYZFLOW_TEST_DEVICE=cuda $(BIN)/python -m pytest -q $(NUMBERS); else echo "no GPU here: its path is not tested"; fi

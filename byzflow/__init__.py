@@ -41,7 +41,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from byzflow.common.lazy import exports
+from byzflow.common.lazy import export_lazily
 
 __version__ = "0.2.0.dev0"
 
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from byzflow.registry.spec import parse as parse
     from byzflow.rows import Streamed as Streamed
 
-__all__, __getattr__, __dir__ = exports(
+__all__, __getattr__, __dir__ = export_lazily(
     __name__,
     {
         "api": "aggregate attack",

@@ -27,7 +27,7 @@ import torch
 from byzflow.aggregation.participation import Neutral, aggregate_round
 from byzflow.api import aggregate
 from byzflow.common import formats
-from byzflow.engine.kernels import KERNELS_ENV_VAR, SUM_ORDER, get_active_family, use_sum_order
+from byzflow.engine.kernels import KERNELS_ENV_VAR, SUM_ORDER, get_kernel_family, use_sum_order
 from byzflow.errors import ByzflowError, NewerFormat, format_error
 from byzflow.operators import Operator
 from byzflow.registry.spec import format_stored_spec, parse, parse_aggregator, parse_stored
@@ -158,7 +158,7 @@ class Ledger:
             missing,
             neutral,
             f,
-            get_active_family(),
+            get_kernel_family(),
             formats.LEDGER,
             SUM_ORDER,
             msgspec.UNSET if sizes is None else [float(size) for size in sizes],
@@ -272,7 +272,7 @@ def _describe_mismatch(entry: Entry, folder: Path) -> str:
     if actual == entry.output:
         return ""
     message = f"{entry.operator} of the inputs is {actual[:12]}, not {entry.output[:12]}"
-    if entry.kernels in ("", get_active_family()):
+    if entry.kernels in ("", get_kernel_family()):
         return message
     advice = f"check with {KERNELS_ENV_VAR}={entry.kernels}"
     return f"{message}; the bits may differ, as {entry.kernels} kernels made it: {advice}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from byzflow.common.lazy import exports
+from byzflow.common.lazy import export_lazily
 
 if TYPE_CHECKING:
     from byzflow.actors.backend import Backend as Backend
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from byzflow.actors.tiles import hold as hold
     from byzflow.actors.tiles import spread as spread
 
-__all__, __getattr__, __dir__ = exports(
+__all__, __getattr__, __dir__ = export_lazily(
     __name__,
     {
         "backend": "Backend",

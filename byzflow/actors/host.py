@@ -51,7 +51,7 @@ class Host:
     async def call(
         self, fn: Callable[..., Any], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        """Return fn(*args, **kwargs)."""
+        """Return `fn(*args, **kwargs)`."""
         async with self.calling(fn, args, kwargs) as result:
             return result
 
@@ -59,7 +59,7 @@ class Host:
     async def calling(
         self, fn: Callable[..., Any], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> AsyncIterator[Any]:
-        """Yield fn(*args, **kwargs). No other plain function begins within the block and changes the result."""
+        """Yield `fn(*args, **kwargs)`. No other plain function begins within the block and changes the result."""
         _CURRENT_HOST.set(self)
         bound = partial(fn, *args, **(kwargs or {}))
         if inspect.iscoroutinefunction(fn):

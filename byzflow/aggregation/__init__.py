@@ -1,1 +1,1 @@
-"""Aggregation over many rounds: who takes part, which f holds, the state between rounds, and proven bounds."""
+"""Aggregation over many rounds: the participants that count, their f, the state between rounds, and proven bounds."""

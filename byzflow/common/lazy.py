@@ -7,7 +7,7 @@ from typing import Any
 from byzflow.common.deprecation import find_successor
 
 
-def exports(
+def export_lazily(
     package: str, modules: Mapping[str, str]
 ) -> tuple[list[str], Callable[[str], Any], Callable[[], list[str]]]:
     """Return `__all__`, `__getattr__` and `__dir__` for a package.

@@ -35,7 +35,7 @@ def hides_rare_classes(metrics: Mapping[str, float]) -> bool:
     return metrics.get("accuracy", math.nan) - metrics.get("balanced_accuracy", math.nan) > IMBALANCE_GAP
 
 
-def is_share(name: str) -> bool:
+def is_unit_interval_metric(name: str) -> bool:
     """Return whether a metric lies between 0 and 1."""
     return get_base_name(name) in (*SHARES, "recall")
 

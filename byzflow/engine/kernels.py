@@ -71,7 +71,7 @@ class _Program(ctypes.Structure):
     )
 
 
-def list_families() -> tuple[str, ...]:
+def list_kernel_families() -> tuple[str, ...]:
     """Return the families whose kernels this processor can run, the fastest first."""
     machine = platform.machine().lower()
     if machine in ("x86_64", "amd64"):
@@ -82,7 +82,7 @@ def list_families() -> tuple[str, ...]:
 @cache
 def load_library() -> Library | None:
     """Return the compiled kernels; None if torch runs instead. Raises ByzflowError for a wrong BYZFLOW_KERNELS."""
-    choice, supported = os.environ.get(KERNELS_ENV_VAR, "auto"), list_families()
+    choice, supported = os.environ.get(KERNELS_ENV_VAR, "auto"), list_kernel_families()
     if choice == "torch":
         return None
     if choice not in ("auto", "c", *supported):
@@ -91,7 +91,7 @@ def load_library() -> Library | None:
     problem = ""
     for family in supported if choice in ("auto", "c") else (choice,):
         try:
-            return _load_family(family)
+            return _load_kernel_library(family)
         except (OSError, AttributeError) as error:  # it is missing, or older than this file
             problem = problem or str(error)
     if choice == "auto":
@@ -101,7 +101,7 @@ def load_library() -> Library | None:
     )
 
 
-def _load_family(family: str) -> Library:
+def _load_kernel_library(family: str) -> Library:
     dll = ctypes.CDLL(str(FOLDER / f"_kernels_{family}.so"))
     p, i, z = ctypes.c_void_p, ctypes.c_int, ctypes.c_ssize_t
 
@@ -123,7 +123,7 @@ def _load_family(family: str) -> Library:
     )
 
 
-def get_active_family() -> str:
+def get_kernel_family() -> str:
     """Return the family of the CPU's kernels; "torch" if no kernels are compiled."""
     lib = load_library()
     return "torch" if lib is None else lib.family
@@ -135,7 +135,7 @@ def describe_kernels() -> str:
         return f"torch, because {KERNELS_ENV_VAR}=torch"
     if load_library() is None:
         return "torch: no compiled kernels, install byzflow where there is a C compiler"
-    return f"C, {get_active_family()}"
+    return f"C, {get_kernel_family()}"
 
 
 def _pack_pointers(tensors: Sequence[Tensor], offset: int) -> bytes:

@@ -22,7 +22,7 @@ from byzflow.common.metric_names import (
     get_base_name,
     hides_rare_classes,
     is_higher_better,
-    is_share,
+    is_unit_interval_metric,
 )
 from byzflow.errors import SpecError, suggest_names
 from byzflow.experiments.plan import Plan, PlannedRun
@@ -281,7 +281,7 @@ def _compute_mean(values: Sequence[float]) -> float:
 
 def has_unit(metric: str) -> bool:
     """Return whether a metric is no share and no R², so that it has no fixed range."""
-    return not is_share(metric) and get_base_name(metric) not in ("r2", "validation")
+    return not is_unit_interval_metric(metric) and get_base_name(metric) not in ("r2", "validation")
 
 
 def compute_value_range(tables: Sequence[Table]) -> tuple[float, float] | None:

@@ -15,7 +15,7 @@ import msgspec
 
 from byzflow.common import formats
 from byzflow.common.json_text import json_text
-from byzflow.common.metric_names import RECALL, drop_recalls, is_share
+from byzflow.common.metric_names import RECALL, drop_recalls, is_unit_interval_metric
 from byzflow.errors import SpecError
 from byzflow.experiments.page import COLOURS, render_head
 from byzflow.experiments.report import format_metric, has_unit, pick_colours
@@ -60,7 +60,7 @@ def _render_curves(rounds: Sequence[Mapping[str, Any]]) -> str:
         series["mean distance of the honest models from their mean"] = apart
     svg = "".join(
         f"<figure><figcaption>{escape(format_metric(name))}</figcaption>"
-        f"{draw_curve(values, 1.0 if is_share(name) else None)}</figure>"
+        f"{draw_curve(values, 1.0 if is_unit_interval_metric(name) else None)}</figure>"
         for name, values in series.items()
     )
     return f'<h2>Round by round</h2><div class="curves">{svg}</div>' if svg else ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from byzflow.common.lazy import exports
+from byzflow.common.lazy import export_lazily
 
 if TYPE_CHECKING:
     from byzflow.federation.clusters import Clusters as Clusters
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from byzflow.federation.runtime.members import VirtualNode as VirtualNode
     from byzflow.federation.runtime.supervision import Supervision as Supervision
 
-__all__, __getattr__, __dir__ = exports(
+__all__, __getattr__, __dir__ = export_lazily(
     __name__,
     {
         "rounds.adversary": "Adversary",

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from statistics import fmean, median
 from typing import Any
 
-from byzflow.common.metric_names import compute_sort_key, is_share
+from byzflow.common.metric_names import compute_sort_key, is_unit_interval_metric
 from byzflow.federation.network.messages import NodeId
 
 SAMPLES = "samples"
@@ -33,7 +33,7 @@ def encode_metrics(metrics: Mapping[str, float], names: Collection[str]) -> list
 
 def _is_valid_metric(name: str, value: Any) -> bool:
     low = -MAX_VALUE if name == "r2" else 0
-    high = 1 if name == "r2" or is_share(name) else 1e12 if name == SAMPLES else MAX_VALUE
+    high = 1 if name == "r2" or is_unit_interval_metric(name) else 1e12 if name == SAMPLES else MAX_VALUE
     return isinstance(value, int | float) and not isinstance(value, bool) and low <= value <= high
 
 

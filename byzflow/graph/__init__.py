@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from byzflow.common.lazy import exports
+from byzflow.common.lazy import export_lazily
 
 if TYPE_CHECKING:
     from byzflow.actors.mailbox import Mailbox as Mailbox
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from byzflow.graph.session import ExecutionFuture as ExecutionFuture
     from byzflow.graph.session import ExecutionSession as ExecutionSession
 
-__all__, __getattr__, __dir__ = exports(
+__all__, __getattr__, __dir__ = export_lazily(
     __name__,
     {
         "aggregation": "RobustOp",

@@ -93,5 +93,5 @@ class CallableOp(Operator):
         return {parameter: inputs[source] for parameter, source in self.input_mapping.items()}
 
     async def run(self, inputs: Mapping[str, Any], *, context: OpContext, pool: Pool | None = None) -> Any:
-        """Return fn(**inputs), computed in this process."""
+        """Return `fn(**inputs)`, computed in this process."""
         return await call_without_blocking(self.fn, **self.arguments(inputs))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from byzflow.common.lazy import exports
+from byzflow.common.lazy import export_lazily
 
 if TYPE_CHECKING:
     from byzflow.learning.datasets import load as load
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from byzflow.learning.trained_model import TrainedModel as TrainedModel
     from byzflow.learning.trained_model import load_model as load_model
 
-__all__, __getattr__, __dir__ = exports(
+__all__, __getattr__, __dir__ = export_lazily(
     __name__,
     {
         "datasets": "load",

@@ -101,7 +101,7 @@ def advise(
         warning = bounds.too_heavy(condition.b)
         reason = f"{operator}: {warning}" if warning else _suggest_aggregator(graph, operator.name, f, min_vectors)
     else:
-        reason = f"a proof needs b/mu2 < {condition.limit:.3g}, and it can be {condition.ratio:.3g}"
+        reason = f"a proof needs b/mu2 < {condition.limit:.3g}, and it can be {condition.byzantine_weight_over_mu2:.3g}"
     new_edges = () if condition.is_met or rho is None else _find_edges_to_certify(graph, f, rho)
     return Advice(verdict, reason, str(operator), byzantine, f, condition.b, condition.mu2, report.weakest, new_edges)
 
@@ -126,12 +126,12 @@ class _ConvergenceCondition(NamedTuple):
     """The edge that joins the least connected parts: its ends differ most in the Fiedler vector."""
 
     @property
-    def ratio(self) -> float:
+    def byzantine_weight_over_mu2(self) -> float:
         return self.b / self.mu2 if self.mu2 > 0 else math.inf
 
     @property
     def is_met(self) -> bool:
-        return self.ratio < self.limit
+        return self.byzantine_weight_over_mu2 < self.limit
 
 
 def _check_convergence(graph: Topology, f: int, rho: float | None) -> _ConvergenceCondition:

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from byzflow.common.lazy import exports
+from byzflow.common.lazy import export_lazily
 
 if TYPE_CHECKING:
     from byzflow_flower.audit.round_audit import Rejection as Rejection
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from byzflow_flower.mods import wants_label_flip as wants_label_flip
     from byzflow_flower.robust.strategy import Robust as Robust
 
-__all__, __getattr__, __dir__ = exports(
+__all__, __getattr__, __dir__ = export_lazily(
     __name__,
     {
         "grids.attacked": "AttackedGrid first_partitions",

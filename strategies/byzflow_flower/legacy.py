@@ -92,6 +92,7 @@ class Robust(LegacyStrategy):
         return self.strategy.initialize_parameters(client_manager)
 
     def evaluate(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
+        """Return the wrapped strategy's evaluation on the server."""
         return self.strategy.evaluate(server_round, parameters)
 
     def configure_fit(

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from byzflow.common.lazy import exports
+from byzflow.common.lazy import export_lazily
 
 if TYPE_CHECKING:
     from byzflow_lightning.ddp.callback import RobustDDP as RobustDDP
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from byzflow_lightning.virtual_workers.callback import VirtualWorkers as VirtualWorkers
     from byzflow_lightning.watch.rank_watch import RankWatch as RankWatch
 
-__all__, _exported, __dir__ = exports(
+__all__, _exported, __dir__ = export_lazily(
     __name__,
     {
         "flower.client": "client_app",

@@ -156,7 +156,7 @@ def _needs_trainer(module: nn.Module, loaders: Sequence[Any]) -> bool:
         return False
     user_classes = takewhile(lambda base: base.__name__ != "LightningModule", type(module).__mro__)
     validates = any("val_dataloader" in vars(base) for base in user_classes)
-    if validates or list_trainer_needs(module) or not all(layer.list_trainers for layer in module.modules()):
+    if validates or list_trainer_needs(module) or not all(layer.training for layer in module.modules()):
         return True
     for loader in loaders:
         samplers = getattr(loader, "sampler", None), getattr(getattr(loader, "batch_sampler", None), "sampler", None)

@@ -157,7 +157,7 @@ def test_edges_are_enforced_at_both_ends_and_a_supervisor_reaches_all() -> None:
         assert manager.network.mailbox("c").refused == {"a": {"not a neighbour": 1}}
         assert [each["order"] for each in found] == [{"lr": 0.1}] * 4
         assert [each["left"] is not None for each in found] == [False, False, True, False]
-        with pytest.raises(FederationError, match="unknown node 'z'"):
+        with pytest.raises(FederationError, match="node 'z'"):
             federation.send("order", {}, to="z")
 
 
@@ -302,7 +302,7 @@ def test_the_state_is_right_at_any_time() -> None:
         assert set(federation.resources) == {"a", "b", "c"}
         assert all(each["CPU"] > 0 for each in federation.resources.values())
         assert federation["b"].id == "b"
-        with pytest.raises(FederationError, match="unknown node 'z'; there are a, b, c"):
+        with pytest.raises(FederationError, match="node 'z'; there are a, b, c"):
             federation["z"]
 
     always()

@@ -101,7 +101,7 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
             ["nodes.roles=train", "aggregation.aggregator=krum", "nodes.count=4", "aggregation.f=1"],
             r"needs at least 5 senders, got 4",
         ),
-        (["aggregation.aggregator=alie"], "aggregation: .* is (an attack|no aggregator)"),
+        (["aggregation.aggregator=alie"], "aggregation: .* is (an attack|not an aggregator)"),
         (["aggregation.aggregator=trimed_mean"], "aggregation: .*did you mean trimmed_mean"),
         (["attack.name=sign_flp"], "attack.name: .*did you mean sign_flip"),
         (["attack.name=dissensus", "federation.churn=0.3"], "attack.name: .*needs gossip, over a graph such as k_reg"),

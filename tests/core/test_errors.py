@@ -16,9 +16,9 @@ INTERNAL = {
     "byzflow/actors/conformance.py:fail",
     "byzflow/cli/doctor.py:_probe_aggregation",
     "byzflow/cli/doctor.py:_probe_own_version",
-    "byzflow/graph/session.py:_content",
-    "byzflow/aggregation/state.py:read",
-    "byzflow/transport/wire.py:_plain",
+    "byzflow/graph/session.py:_serialize_for_hash",
+    "byzflow/aggregation/state.py:read_state_file",
+    "byzflow/transport/wire.py:_to_msgpack",
     "strategies/byzflow_flower/mods/absent.py:crash",
 }
 

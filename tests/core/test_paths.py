@@ -142,7 +142,7 @@ def test_threads_and_where_they_cut_do_not_matter(dtype: torch.dtype, monkeypatc
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", [*kernels.list_families(), "torch"])
+@pytest.mark.parametrize("path", [*kernels.list_kernel_families(), "torch"])
 def test_kernels_and_torch_agree(path: str, tmp_path: Path) -> None:
     """Forced by the environment, in a process of its own, as a user would."""
     if path != "torch" and not (kernels.FOLDER / f"_kernels_{path}.so").exists():

@@ -56,4 +56,6 @@ def test_our_plugins_import_only_public_names():
 
 
 def test_a_private_name_is_found():
-    assert find_unlisted(["byzflow.api.aggregate", "byzflow.common.lazy.exports"]) == ["byzflow.common.lazy.exports"]
+    assert find_unlisted(["byzflow.api.aggregate", "byzflow.common.lazy.export_lazily"]) == [
+        "byzflow.common.lazy.export_lazily"
+    ]

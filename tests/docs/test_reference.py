@@ -46,7 +46,7 @@ def test_every_command_has_a_page() -> None:
 
 
 def test_every_key_of_a_file_is_described() -> None:
-    rows = federation_keys.table()
+    rows = federation_keys.describe_keys()
     assert len(rows) > 40
     assert all(kind and meaning for _, kind, _, meaning in rows)
 

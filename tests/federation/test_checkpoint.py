@@ -129,7 +129,7 @@ def test_without_any_whole_file_both_are_named(tmp_path):
     with pytest.raises(CheckpointError, match="nor is there one before"):
         load_state(tmp_path / "state")
     torch.save({"a": torch.zeros(1)}, tmp_path / "state")
-    with pytest.raises(CheckpointError, match="no checkpoint"):
+    with pytest.raises(CheckpointError, match="not a checkpoint"):
         load_state(tmp_path / "state")
 
 

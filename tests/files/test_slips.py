@@ -92,7 +92,7 @@ def test_graph_file_variants_give_the_same_ring(name: str, text: str, tmp_path: 
         (
             "links.json",
             '{"nodes": [{"id": "a"}, {"id": "b"}], "links": [{"source": 0, "target": 1}]}',
-            "a link names 0",
+            "link.* 0",
         ),
         ("huge.col", "p edge 1000000000 1\ne 1 2\n", "2 to 10000 nodes, got 1000000000"),
         ("huge.txt", "1000000000\n1 2\n2 3\n", "2 to 10000 nodes, got 1000000000"),

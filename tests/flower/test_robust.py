@@ -75,8 +75,8 @@ def test_too_few_clients_for_the_rule_are_an_error_at_the_start() -> None:
     [
         ("krumm", {"f": 1}, SpecError, "did you mean"),
         ("krum", {}, SpecError, "needs f"),
-        ("nnm", {"f": 1}, SpecError, "is (an attack|no aggregator)"),
-        ("alie", {"f": 1}, SpecError, "is (an attack|no aggregator)"),
+        ("nnm", {"f": 1}, SpecError, "is (an attack|not an aggregator)"),
+        ("alie", {"f": 1}, SpecError, "is (an attack|not an aggregator)"),
         ("krum(f=1)", {"examples_cap": 5}, SpecError, "takes no sample weights"),
         ("mean", {"examples_cap": -1}, SpecError, "examples_cap must be a finite number > 0, got -1"),
         ("mean", {"examples_cap": float("nan")}, SpecError, "examples_cap must be a finite"),

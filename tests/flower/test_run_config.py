@@ -64,7 +64,7 @@ def test_a_fraction_means_auto_unless_f_is_a_number() -> None:
         ({"aggregator": 3}, "aggregator must be a string, got 3"),
         ({"aggregator": "krumm", "f": 1}, "unknown operator 'krumm'; did you mean .*krum"),
         ({"aggregator": "nnm | trimed_mean", "f": 1}, "did you mean trimmed_mean"),
-        ({"aggregator": "nnm", "f": 1}, "is (an attack|no aggregator)"),
+        ({"aggregator": "nnm", "f": 1}, "is (an attack|not an aggregator)"),
         ({"aggregator": "krum", "f": "3"}, "f must be an integer >= 0 or 'auto', got '3'"),
         ({"aggregator": "krum", "f": 1.5}, "f must be an integer or a string, got 1.5"),
         ({"aggregator": "krum", "f": True}, "f must be an integer or a string, got True"),

@@ -235,12 +235,12 @@ def sleeps(code: str) -> Iterator[str]:
 
 
 PAUSES = {
-    "transport/hub.py": {"Hub.dial", "Hub.keep", "Hub._welcomed"},  # growing pauses; a last word is to be read
-    "actors/tcp.py": {"TcpBackend._stay"},  # a link that broke as it came is dialled again
-    "actors/pool.py": {"Worker.call.end"},  # the timeout itself
+    "transport/hub.py": {"Hub.dial", "Hub.keep", "Hub._handshake_and_serve"},  # growing pauses; a last word is to be read
+    "actors/tcp.py": {"TcpBackend._reconnect_when_lost"},  # a link that broke as it came is dialled again
+    "actors/pool.py": {"Worker.call.close_after_timeout"},  # the timeout itself
     "actors/conformance.py": {  # work that takes a while, and calls that are to be under way
-        "doze", "Account.add", "Account.wait", "waiting_does_not_block", "cancelling_leaves_nothing_running",
-        "closing_ends_calls_in_flight",
+        "doze", "Account.add", "Account.wait", "_check_waiting_call_does_not_block",
+        "_check_worker_survives_cancellation", "_check_close_fails_running_and_later_calls",
     },
 }  # fmt: skip
 

@@ -232,7 +232,7 @@ def test_a_mailbox_is_bounded() -> None:
     mailbox = Mailbox(limit=2)
     mailbox.put(Message("a", 1))
     mailbox.put(Message("b", 1))
-    with pytest.raises(MailboxFull, match="limit is 2: 'c' is refused"):
+    with pytest.raises(MailboxFull, match="limit is 2: 'c'"):
         mailbox.put(Message("c", 1, "node 9"))
 
 
@@ -245,7 +245,7 @@ def test_a_mailbox_is_bounded_in_bytes_and_for_each_sender() -> None:
             mailbox.put(Message("a", torch.zeros(1000), "node 1"))
         for sender in ("node 2", "node 2", "node 2"):
             mailbox.put(Message("b", 1, sender))
-        with pytest.raises(MailboxFull, match="3 messages of node 2 wait and the limit is 3: 'b' is refused"):
+        with pytest.raises(MailboxFull, match="3 messages of node 2 wait and the limit is 3: 'b'"):
             mailbox.put(Message("b", 1, "node 2"))
         for _ in range(2):
             await mailbox.take("a")

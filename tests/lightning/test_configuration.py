@@ -22,8 +22,8 @@ from byzflow_lightning.reducer.checks import check_model, check_optimizers
 @pytest.mark.parametrize(
     ("operator", "options", "message"),
     [
-        ("alie", {"f": 1}, "is (an attack|no aggregator)"),
-        ("nnm", {"f": 1}, "is (an attack|no aggregator)"),
+        ("alie", {"f": 1}, "is (an attack|not an aggregator)"),
+        ("nnm", {"f": 1}, "is (an attack|not an aggregator)"),
         ("medain", {}, "did you mean median"),
         ("trimmed_mean", {}, "needs f"),
         ("median", {"max_errors": "many"}, "max_errors must be an int >= 1, got 'many'"),

@@ -419,7 +419,7 @@ def test_a_loader_for_each_worker() -> None:
         ({"n": "4"}, "n must be an int, got '4'"),
         ({"n": 4, "f": "1"}, "f must be an int, got '1'"),
         ({"n": 4, "momentum": 1.0}, "momentum must be at least 0 and below 1, got 1.0"),
-        ({"n": 4, "f": 1, "aggregator": "nnm"}, "no aggregator"),
+        ({"n": 4, "f": 1, "aggregator": "nnm"}, "not an aggregator"),
         ({"n": 4, "aggregator": "ipm"}, "needs f|an attack"),
         ({"n": 4, "f": 1, "attack": "median"}, r"median is not an attack"),
         ({"n": 4, "f": 1, "attack": "ipm(f=2)"}, "f=2 attackers: VirtualWorkers has f=1"),

@@ -26,7 +26,7 @@ def release() -> Iterator[pytest.MonkeyPatch]:
             yield patch
     finally:
         spec._parse_cached.cache_clear()
-        configuration._known.cache_clear()
+        configuration._list_keys.cache_clear()
 
 
 def parameters(patch: pytest.MonkeyPatch, name: str, **defaults: Any) -> None:
@@ -45,4 +45,4 @@ def keys(patch: pytest.MonkeyPatch, **defaults: Any) -> None:
     later = msgspec.defstruct("Later", [("training", training, training())], bases=(Config,), frozen=True)
     for module in (configuration, plan):
         patch.setattr(module, "Config", later)
-    configuration._known.cache_clear()
+    configuration._list_keys.cache_clear()

@@ -119,7 +119,7 @@ def test_a_wrapped_strategy_keeps_its_own_method(recwarn: pytest.WarningsRecorde
 def test_too_few_clients_raise_an_error_of_both_kinds() -> None:
     for kind in (FederationError, NotEnoughSenders):
         with pytest.raises(kind, match="2 nodes are connected, krum"):
-            Robust(FedAvg(), "krum", f=1).rule.check(2, 2, 10)
+            Robust(FedAvg(), "krum", f=1).rule.check_enough_clients(2, 2, 10)
 
 
 def test_a_run_config() -> None:

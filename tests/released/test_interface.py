@@ -21,7 +21,9 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]
 
-MOVED_TIMEOUT = {"byzflow.*supervision.Timeout*": "the same default, which prints the new module of its class"}
+MOVED_TIMEOUT = {
+    "*(supervision): its default was *supervision.Timeout*": "the same default, which prints the new module of its class"
+}
 # Breaks that stay, each with its reason. `*` stands for any text.
 ACCEPTED = {
     "843d8bb": {

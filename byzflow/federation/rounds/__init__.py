@@ -2,9 +2,9 @@
 
 from typing import TYPE_CHECKING
 
-from byzflow.common.lazy import exports
+from byzflow.common.lazy import export_lazily
 
 if TYPE_CHECKING:
     from byzflow.federation.rounds.schedule import Rounds as Rounds
 
-__all__, __getattr__, __dir__ = exports(__name__, {"schedule": "Rounds"})
+__all__, __getattr__, __dir__ = export_lazily(__name__, {"schedule": "Rounds"})

@@ -126,7 +126,7 @@ def _is_listed(values: NDArray[Any], words: Sequence[str]) -> NDArray[np.bool_]:
 def _parse_cell(name: str, word: str) -> float:
     if (folded := fold_name(word)) in cells.MISSING_NUMBERS or folded in cells.BOOLEANS:
         return cells.BOOLEANS.get(folded, math.nan)
-    number = cells.parse_number(cells.normalize(word))
+    number = cells.parse_number(cells.normalize_cell(word))
     if number is None or number.ambiguous == ",":
         raise DataError(f"column {name} must hold numbers, got {word!r:.40}: write a plain number, or leave it empty")
     return number.value

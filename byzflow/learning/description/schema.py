@@ -156,7 +156,7 @@ class Description(_Part, frozen=True):
 
 def fold_name(name: str) -> str:
     """Return the form in which the names of columns are compared."""
-    return cells.normalize(name).casefold()
+    return cells.normalize_cell(name).casefold()
 
 
 def fold_word(word: str) -> str:
@@ -172,7 +172,7 @@ def format_number(value: float) -> str:
 
 def parse_number(word: str) -> float:
     """Return the number that a word spells, or NaN."""
-    number = cells.parse_number(cells.normalize(word))
+    number = cells.parse_number(cells.normalize_cell(word))
     return math.nan if number is None or number.unit or number.limit else number.value
 
 

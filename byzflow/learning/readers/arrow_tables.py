@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from byzflow.errors import DataError, format_error
-from byzflow.learning.readers.cells import normalize
+from byzflow.learning.readers.cells import normalize_cell
 from byzflow.learning.readers.columns import Layout, Table, as_input, check_same_names, rename_duplicates
 from byzflow.learning.readers.image_folders import decode_with_notes
 from byzflow.learning.readers.text_columns import (
@@ -39,7 +39,7 @@ def read_arrow_tables(paths: Sequence[Path], options: ReadOptions) -> Table:
     try:
         with ExitStack() as stack:
             schemas, readers = zip(*(_open_table(file, stack) for file in paths), strict=True)
-            names = [rename_duplicates([normalize(name) for name in schema.names]) for schema in schemas]
+            names = [rename_duplicates([normalize_cell(name) for name in schema.names]) for schema in schemas]
             check_same_names(paths, names)
             layout, columns, images, rows = Layout(path, names[0], options), dict[str, Any](), None, 0
             notes: Sequence[str] = ()
@@ -142,7 +142,7 @@ def _convert_words(column: Any, layout: Layout, name: str, holds_classes: bool) 
     encoded = encoded.unify_dictionaries().combine_chunks()
     if kind is None and not holds_classes and len(encoded.dictionary) > 20 * MAX_WORDS:
         return f"it has more than {MAX_WORDS} different words"
-    cells = [normalize(cell) for cell in encoded.dictionary.to_pylist()]
+    cells = [normalize_cell(cell) for cell in encoded.dictionary.to_pylist()]
     codes = encoded.indices.cast(pa.int32()).fill_null(-1).to_numpy()
     if kind == "number":
         builder = NumberBuilder(layout.get_missing(name), thousands="," if layout.options.decimal != "," else ".")

@@ -48,7 +48,7 @@ class Number(NamedTuple):
     """Whether the cell gives a limit, as <5 does."""
 
 
-def normalize(word: object) -> str:
+def normalize_cell(word: object) -> str:
     """Return a word without spaces around it, and with one form for each letter."""
     return unicodedata.normalize("NFKC", str(word)).strip()
 

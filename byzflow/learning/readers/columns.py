@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.errors import DataError, suggest_names
-from byzflow.learning.readers.cells import is_date, normalize
+from byzflow.learning.readers.cells import is_date, normalize_cell
 from byzflow.learning.samples import MAX_WORDS, Column, Kind, Numbers, ReadOptions, Samples, Words
 
 LABEL_NAMES = ("label", "labels", "target", "class", "y")
@@ -36,9 +36,11 @@ class Layout:
         self.path, self.names, self.options, self.named = path, names, options, named
         self._kinds = {name.casefold(): kind for name, kind in options.kinds} | dict(options.kinds)
         self._missing: dict[str, frozenset[str]] = {}
-        everywhere = self._everywhere = frozenset(normalize(cell).casefold() for cell in options.missing_everywhere)
+        everywhere = self._everywhere = frozenset(
+            normalize_cell(cell).casefold() for cell in options.missing_everywhere
+        )
         for name, cells in options.missing:
-            self._missing[name.casefold()] = everywhere | {normalize(cell).casefold() for cell in cells}
+            self._missing[name.casefold()] = everywhere | {normalize_cell(cell).casefold() for cell in cells}
         label = options.label or next((name for name in names if name.lower() in LABEL_NAMES), "")
         self.label = self._find_column(label)
         self.group = self._find_column(options.group)
@@ -56,7 +58,7 @@ class Layout:
         return self._missing.get(name.casefold(), self._everywhere)
 
     def _find_column(self, name: str) -> str | None:
-        name = _join_lines(normalize(name))
+        name = _join_lines(normalize_cell(name))
         similar = [other for other in self.names if other.casefold() == name.casefold()]
         matches = [name] if name in self.names else similar
         return matches[0] if name and len(matches) == 1 else None

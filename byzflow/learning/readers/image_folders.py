@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.errors import DataError, format_error
-from byzflow.learning.readers.cells import normalize
+from byzflow.learning.readers.cells import normalize_cell
 from byzflow.learning.readers.columns import MissingLabels
 from byzflow.learning.samples import ReadOptions, Samples, Words
 
@@ -41,7 +41,9 @@ def read_images(root: Path, files: Mapping[Path, Path], options: ReadOptions) ->
         raise DataError(f"{root}: images are divided by column:folder, which needs a folder of classes for each node")
     pixels, notes = decode_with_notes([root / file for file in files], options.image_shape, str(root))
     return Samples(
-        labels=Words.from_cells([normalize(path.parent.name) for path in files.values()]) if stray is None else None,
+        labels=Words.from_cells([normalize_cell(path.parent.name) for path in files.values()])
+        if stray is None
+        else None,
         array=pixels,
         images=True,
         groups=np.array([path.parts[0] for path in files.values()]) if grouped else None,

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from byzflow.learning.readers.cells import BOOLEANS, CURRENCIES, MISSING, MISSING_NUMBERS, normalize, parse_number
+from byzflow.learning.readers.cells import BOOLEANS, CURRENCIES, MISSING, MISSING_NUMBERS, normalize_cell, parse_number
 from byzflow.learning.samples import Words
 
 FLOAT64_CELLS = 1 << 18  # a table with more cells holds float32 wherever this loses nothing that matters
@@ -142,7 +142,7 @@ class NumberBuilder:
         return np.fromiter(map(values.__getitem__, cells), np.float64, len(cells))
 
     def _parse_cell(self, occurrence: Occurrence) -> float:
-        cell, count = normalize(occurrence.cell), occurrence.count
+        cell, count = normalize_cell(occurrence.cell), occurrence.count
 
         def record(table: dict[Any, Occurrence], key: object) -> None:
             if key in table or len(table) < MAX_FORMS:
@@ -218,7 +218,7 @@ def merge_words(column: Words, missing: Collection[str], *, ignore_case: bool) -
     """Return a column with normalized words, and without those in `missing`. The first spelling of a word stays."""
     words: dict[str, tuple[int, str]] = {}
     codes = []
-    for word in map(normalize, column.words):
+    for word in map(normalize_cell, column.words):
         key = word.casefold() if ignore_case else word
         codes.append(-1 if word in missing else words.setdefault(key, (len(words), word))[0])
     mapping = np.array([*codes, -1], np.min_scalar_type(-len(words) - 1))

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from byzflow.errors import DataError, format_error
-from byzflow.learning.readers.cells import MISSING, is_date, normalize, parse_number
+from byzflow.learning.readers.cells import MISSING, is_date, normalize_cell, parse_number
 
 TEXT_ENDINGS = (".csv", ".tsv", ".txt", ".tab", ".psv", ".data", ".dat")
 EXCEL_ENDINGS = (".xlsx", ".xlsm")
@@ -70,7 +70,9 @@ class TextTable:
         if first:
             self.notes[f"the text above line {sample[first][0]} is not used"] = None
         width = len(self._header or sample[first][1])
-        self.names = [normalize(name) for name in self._header] if self.named else [str(n + 1) for n in range(width)]
+        self.names = (
+            [normalize_cell(name) for name in self._header] if self.named else [str(n + 1) for n in range(width)]
+        )
 
     def count_lines(self) -> int:
         """Return about the number of lines, quickly; 0 for a workbook."""
@@ -178,7 +180,7 @@ class TextTable:
 
         def rank_sheet(sheet: Any) -> tuple[bool, int]:
             rows = [row for _, row in islice(_read_sheet_cells(sheet), SAMPLE_ROWS)]
-            names = {normalize(cell).casefold() for row in rows[:MIN_SAMPLE_ROWS] for cell in row if cell}
+            names = {normalize_cell(cell).casefold() for row in rows[:MIN_SAMPLE_ROWS] for cell in row if cell}
             return not names.isdisjoint(self._known_names), min(2, max(map(len, rows), default=0))
 
         try:
@@ -287,7 +289,7 @@ def _find_usual_width(rows: Sequence[Sequence[str]]) -> tuple[int, int]:
 
 def _is_number_or_date(cell: str) -> bool:
     """Return whether a cell holds a number or a date, as a name of a column rarely does."""
-    number = parse_number(cell := normalize(cell))
+    number = parse_number(cell := normalize_cell(cell))
     return (number is not None and not number.unit.isalpha()) or is_date(cell)
 
 
@@ -325,7 +327,7 @@ def _find_header(
 
 def _is_header(row: Sequence[str], body: Sequence[Sequence[str]], known_names: Collection[str]) -> bool:
     """Return whether a row names the columns, some of which may have numbers for names."""
-    cells = [normalize(cell) for cell in row]
+    cells = [normalize_cell(cell) for cell in row]
     values = [cell for cell in cells if _is_number_or_date(cell)]
     no_words = MISSING | set(values)
     words = [(index, cell) for index, cell in enumerate(cells) if cell not in no_words]

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from byzflow.errors import DataError
-from byzflow.learning.readers.cells import BOOLEANS, CURRENCIES, MISSING, MISSING_NUMBERS, is_date, normalize
+from byzflow.learning.readers.cells import BOOLEANS, CURRENCIES, MISSING, MISSING_NUMBERS, is_date, normalize_cell
 from byzflow.learning.readers.columns import LABEL_NAMES, Layout, Table, as_input, check_same_names, rename_duplicates
 from byzflow.learning.readers.text_columns import FLOAT64_CELLS, NumberBuilder, WordBuilder, merge_words
 from byzflow.learning.readers.text_rows import TextTable
@@ -170,13 +170,15 @@ class _TextReader:
         missing = self.layout.get_missing(name)
         if name in (self.layout.label, self.layout.group) and words is not None and not words.has_overflowed:
             spelt = words.build_column()
-            cells = {normalize(cell) for cell in spelt.words}
+            cells = {normalize_cell(cell) for cell in spelt.words}
             absent = {cell for cell in cells if cell in NEVER_LABELS or cell.casefold() in missing}
             if not numeric or (numbers is not None and not numbers.count):
                 return merge_words(spelt, absent | _find_missing_markers(cells - absent), ignore_case=False)
             absent |= {cell for cell in cells if cell.casefold() in MISSING_NUMBERS}
             if {cell.casefold() for cell in cells - absent} <= BOOLEANS.keys():
-                titled = Words(spelt.codes, tuple(c if c in absent else c.title() for c in map(normalize, spelt.words)))
+                titled = Words(
+                    spelt.codes, tuple(c if c in absent else c.title() for c in map(normalize_cell, spelt.words))
+                )
                 return merge_words(titled, absent, ignore_case=False)
             if self.layout.get_kind(name) != "number" and _is_code_set(cells - absent):
                 return merge_words(spelt, absent, ignore_case=False)
@@ -189,7 +191,9 @@ class _TextReader:
         if words.has_overflowed:
             dates = sum(is_date(cell.strip()) for cell in words.spellings) > MAX_SPELLINGS / 2
             return "it holds dates or times" if dates else f"it has more than {MAX_WORDS} different words"
-        absent = {cell for cell in map(normalize, words.spellings) if cell in MISSING or cell.casefold() in missing}
+        absent = {
+            cell for cell in map(normalize_cell, words.spellings) if cell in MISSING or cell.casefold() in missing
+        }
         return as_input(merge_words(words.build_column(), absent, ignore_case=True), self.layout.get_kind(name))
 
 

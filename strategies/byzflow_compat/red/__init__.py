@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from importlib import import_module
 
-from byzflow.common.lazy import exports
+from byzflow.common.lazy import export_lazily
 
-__all__, __getattr__, __dir__ = exports(
+__all__, __getattr__, __dir__ = export_lazily(
     __name__,
     {
         "federations": "ClusterFederatedLearningSchema FederatedBase KRegularFederatedLearningSchema "

@@ -91,7 +91,7 @@ class SentModel:
     def buffer_values(self) -> dict[str, NDArray[Any]]:
         return {name: self.arrays[name] for name in self.buffers}
 
-    def describe_integer_excess(self) -> str:
+    def describe_if_mostly_integers(self) -> str:
         """Return a warning if most numbers of the model are integers, such as those of bfloat16 weights, else ""."""
         integers = sum(values.size for values in self.arrays.values() if values.dtype.kind in "iu")
         share = integers / max(1, sum(values.size for values in self.arrays.values()))

@@ -2,9 +2,9 @@
 
 from typing import TYPE_CHECKING
 
-from byzflow.common.lazy import exports
+from byzflow.common.lazy import export_lazily
 
 if TYPE_CHECKING:
     from byzflow_flower.robust.strategy import Robust as Robust
 
-__all__, __getattr__, __dir__ = exports(__name__, {"strategy": "Robust"})
+__all__, __getattr__, __dir__ = export_lazily(__name__, {"strategy": "Robust"})

@@ -48,7 +48,7 @@ class ServerModel:
                 logger.warning(
                     "configure_train: arrays with Inf, such as %s, are constant: nothing trains them", examples
                 )
-            if warning := self.sent.describe_integer_excess():
+            if warning := self.sent.describe_if_mostly_integers():
                 logger.warning("configure_train: %s", warning)
         self._constants = self.sent.constants
 
