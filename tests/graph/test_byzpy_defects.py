@@ -235,7 +235,7 @@ def sleeps(code: str) -> Iterator[str]:
 
 
 PAUSES = {
-    "transport/hub.py": {"Hub.dial", "Hub.keep", "Hub._handshake_and_serve"},  # growing pauses; a last word is to be read
+    "transport/hub.py": {"Hub.dial", "Hub.keep", "Hub._handshake_and_serve"},  # backoff; a refusal is to be read
     "actors/tcp.py": {"TcpBackend._reconnect_when_lost"},  # a link that broke as it came is dialled again
     "actors/pool.py": {"Worker.call.close_after_timeout"},  # the timeout itself
     "actors/conformance.py": {  # work that takes a while, and calls that are to be under way

@@ -22,7 +22,7 @@ pytestmark = [
 ]
 
 MOVED_TIMEOUT = {
-    "*(supervision): its default was *supervision.Timeout*": "the same default, which prints the new module of its class"
+    "*(supervision): its default was *supervision.Timeout*": "the same, and prints the new module of a class"
 }
 # Breaks that stay, each with its reason. `*` stands for any text.
 ACCEPTED = {
