@@ -18,6 +18,8 @@ ROUNDS = 2
 SWEEP = 2
 LIGHTNING = 2
 """The state of ranks and workers in a checkpoint of Lightning."""
+FAULTS = 1
+"""Faults of ranks as JSON lines."""
 
 
 def check_version(source: object, version: int, max_version: int) -> None:

@@ -1,0 +1,84 @@
+"""Faults of the ranks of a training as JSON lines: written during the run, read by `byzflow audit`."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from byzflow.common import formats, text_files
+from byzflow.errors import SpecError
+
+MAX_FILE_BYTES = 1 << 28
+MAX_LINE_BYTES = 1 << 16
+LINE_START = '{"record":"fault"'
+Count = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class Fault(msgspec.Struct, frozen=True, kw_only=True, tag_field="record", tag="fault"):
+    """One report of a rank. `host` and `device` are what that rank says of itself."""
+
+    format: int = formats.FAULTS
+    time: str
+    """In UTC, as ISO 8601."""
+    step: Count
+    """Steps of the optimizer before the fault."""
+    rank: Count
+    host: str
+    device: str
+    kind: str
+    count: Count
+    """Steps with this kind of fault on this rank, since the process started."""
+    evidence: str
+    advice: str
+
+    def line(self) -> str:
+        """Return the fault as one line for a log."""
+        repeats = f" ({self.count} times so far)" if self.count > 1 else ""
+        rank = f"rank {self.rank} ({self.host} {self.device})"
+        return f"step {self.step}: {rank}: {self.evidence}{repeats}. Next: {self.advice}"
+
+
+def append_fault(path: Path, fault: Fault) -> None:
+    """Add a line to the file, and wait until it is on the disk. Raises OSError."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("ab+") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - 1))
+        separator = b"" if file.read(1) in (b"", b"\n") else b"\n"  # after a line that a crash has cut
+        line = json.dumps(msgspec.to_builtins(fault), separators=(",", ":"))  # ASCII, so no cut splits a character
+        file.write(separator + line.encode() + b"\n")
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def is_fault_file(path: Path) -> bool:
+    """Return whether a file begins with faults. False if it cannot be read."""
+    try:
+        with path.open("rb") as file:
+            start = file.read(MAX_LINE_BYTES).replace(b"\0", b"").replace(b" ", b"")  # as in UTF-16, or reformatted
+    except OSError:
+        return False
+    return LINE_START[1:].encode() in start
+
+
+def read_faults(path: Path) -> tuple[list[Fault], int]:
+    """Return the faults of a file, and the number of lines that a crash or a full disk has cut.
+
+    Raises SpecError, with the line, for any other invalid line.
+    """
+    content = text_files.read_file_text(path, MAX_FILE_BYTES)
+    faults, cut_lines = [], 0
+    for number, line in enumerate(content.split("\n"), 1):
+        if not line.strip():
+            continue
+        formats.check_line_version(f"{path}, line {number}", line, formats.FAULTS)
+        try:
+            faults.append(msgspec.json.decode(line, type=Fault))
+        except (msgspec.MsgspecError, RecursionError) as error:
+            if isinstance(error, msgspec.ValidationError) or not LINE_START.startswith(line[: len(LINE_START)]):
+                raise SpecError(f"{path}, line {number} is not a valid fault of a rank: {error}") from None
+            cut_lines += 1
+    return faults, cut_lines

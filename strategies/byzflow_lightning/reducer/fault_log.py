@@ -1,0 +1,166 @@
+"""Reports of faulty ranks: one line in the log, and the same in a file for `byzflow audit`."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections import Counter
+from datetime import UTC, datetime
+from logging import getLogger
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from byzflow.common.fault_file import Fault, append_fault
+from byzflow.errors import SpecError, sanitize_line
+from byzflow_lightning.reducer.collectives import all_gather_rows
+from byzflow_lightning.reducer.step_counter import StepCounter
+
+log = getLogger("byzflow_lightning")
+FILE_NAME = "faults.jsonl"
+MAX_NAME_BYTES = 64  # of a host or a device
+MAX_TEXT_CHARS = 400  # of evidence or advice, which may quote another rank
+QUIET_STEPS = 200  # after which a fault is reported as a new one
+CHECK_DEVICE = "if this repeats, test or replace the device"
+
+
+class FaultLog:
+    """Reports faults with their step, host and device. The first rank of the attached groups writes.
+
+    A lasting fault is reported in its 1st, 2nd, 4th ... step. No file exists before the first fault.
+
+    Attributes
+    ----------
+    file : where the faults go. Default: `faults.jsonl` in the log folder of `trainer`, and none without a Trainer.
+    trainer : the Trainer that runs, if any. It gives the step and the log folder.
+    """
+
+    def __init__(self, file: str | os.PathLike[str] | None = None) -> None:
+        if file is not None and (not isinstance(file, str | os.PathLike) or not os.fspath(file) or "://" in str(file)):
+            raise SpecError(f"audit_file must be the path of a local file, got {file!r}")
+        self.file = None if file is None else Path(file).absolute()
+        self.trainer: Any = None
+        self._counter: StepCounter | None = None  # from `attach` on: a process that spawns the ranks pickles this log
+        self._first_step = 0
+        self._places: dict[int, tuple[str, str]] = {}  # rank -> host and device
+        self._counts: Counter[tuple[int, str]] = Counter()
+        self._episodes: dict[tuple[int, str], tuple[int, int]] = {}  # the last step, and the steps since a quiet time
+        self._file_notice = ""
+
+    @property
+    def step(self) -> int:
+        """Steps of the optimizer so far: `global_step` in a Trainer. Set it when a loop of your own resumes."""
+        if self.trainer is not None:
+            return int(self.trainer.global_step)
+        return self._first_step + (self._counter.steps if self._counter else 0)
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self._first_step += step - self.step
+
+    def attach(self, model: nn.Module, group: Any) -> None:
+        """Count the steps of a model, and learn the host and device of each rank. Every rank must call this.
+
+        `group` is a process group or a device mesh. Raises SpecError if the first rank cannot write `file`.
+        """
+        if self.trainer is None:
+            self._counter = self._counter or StepCounter()
+            self._counter.add_model(model)
+        device, ranks = next(model.parameters()).device, list_global_ranks(group)
+        error = _find_write_error(self.file) if self.file is not None and dist.get_rank() == ranks[0] else ""
+        claims = gather_texts([socket.gethostname(), str(device), error], MAX_NAME_BYTES, group, device)
+        self._places |= {rank: (host, name) for rank, (host, name, _) in zip(ranks, claims, strict=True)}
+        if self.file is not None and (error := claims[0][2]):
+            raise SpecError(f"audit_file={str(self.file)!r} cannot be written: {error}; name another file")
+
+    def note_backward(self) -> None:
+        """Note a backward pass, by which a loop without an optimizer counts its steps."""
+        if self._counter is not None:
+            self._counter.note_backward()
+
+    def report(self, rank: int, kind: str, evidence: str, advice: str, *, step: int | None = None) -> None:
+        """Report the fault of a global rank. All ranks may call this; it does not communicate.
+
+        `kind` is a word or two for the table, such as "replica". `evidence` says what was seen, and `advice` what the
+        user should do; both without a full stop. `step` is the current one by default.
+        """
+        if self._places and dist.get_rank() == min(self._places):
+            self._write_fault(rank, kind, evidence, advice, self.step if step is None else step)
+
+    def report_own(self, kind: str, evidence: str, advice: str) -> None:
+        """Report a fault of this rank that the others cannot learn of, such as an error that ends the run."""
+        self._write_fault(dist.get_rank(), kind, evidence, advice, self.step)
+
+    def _write_fault(self, rank: int, kind: str, evidence: str, advice: str, step: int) -> None:
+        last_step, repeats = self._episodes.get((rank, kind), (-1, 0))
+        if step == last_step:
+            return
+        repeats = repeats + 1 if 0 < step - last_step <= QUIET_STEPS else 1
+        self._episodes[rank, kind] = step, repeats
+        self._counts[rank, kind] += 1
+        if repeats.bit_count() != 1:
+            return
+        host, device = self._places.get(rank, ("?", "?"))
+        fault = Fault(
+            time=datetime.now(UTC).isoformat(timespec="seconds"),
+            step=step,
+            rank=rank,
+            host=host,
+            device=device,
+            kind=kind,
+            count=self._counts[rank, kind],
+            evidence=sanitize_line(evidence, MAX_TEXT_CHARS),
+            advice=sanitize_line(advice, MAX_TEXT_CHARS),
+        )
+        log.warning("%s", fault.line())
+        self._append_to_file(fault)
+
+    def _append_to_file(self, fault: Fault) -> None:
+        if self.file is None and self.trainer is None:
+            return
+        path = self.file or _find_log_folder(self.trainer) / FILE_NAME
+        try:
+            append_fault(path, fault)
+            notice = f"see all faults with: byzflow audit {path}"
+        except OSError as error:
+            notice = f"cannot write faults to {path}: {error.strerror}; the training continues"
+        if notice != self._file_notice:
+            self._file_notice = notice
+            log.warning("%s", notice)
+
+
+def list_global_ranks(group: Any) -> list[int]:
+    """Return the ranks of a process group in its order, or those of a device mesh in ascending order."""
+    return sorted(group.mesh.flatten().tolist()) if hasattr(group, "mesh") else dist.get_process_group_ranks(group)
+
+
+def gather_texts(texts: list[str], max_bytes: int, group: Any, device: torch.device) -> list[list[str]]:
+    """Return the texts of each rank, in the order of `list_global_ranks`, cut and safe to print."""
+    data = b"".join(text.encode(errors="replace")[:max_bytes].ljust(max_bytes) for text in texts)
+    rows = torch.frombuffer(bytearray(data), dtype=torch.uint8).to(device)
+    if hasattr(group, "mesh"):
+        for dim in reversed(range(group.ndim)):
+            rows = all_gather_rows(rows.flatten(), group.get_group(dim))
+        rows = rows.cpu().view(-1, len(data))[group.mesh.flatten().argsort()]
+    else:
+        rows = all_gather_rows(rows, group).cpu()
+    table = rows.view(len(rows), len(texts), max_bytes).numpy()
+    return [[sanitize_line(text.tobytes().decode(errors="replace")) for text in row] for row in table]
+
+
+def _find_write_error(path: Path) -> str:
+    """Return why a file cannot be written, or "", without creating it."""
+    existing = next(part for part in (path, *path.parents) if os.path.exists(part))
+    if existing.is_dir() == (existing == path):
+        return "it is a folder" if existing == path else "a part of its path is no folder"
+    return "" if os.access(existing, os.W_OK) else "permission denied"
+
+
+def _find_log_folder(trainer: Any) -> Path:
+    """Return the first local one of the Trainer's folders. `trainer.log_dir` would need all ranks."""
+    logger = trainer.logger if trainer.is_global_zero else None  # other ranks may guess another version
+    folders = (getattr(logger, "log_dir", None), getattr(logger, "save_dir", None), trainer.default_root_dir)
+    return Path(next((f for f in folders if isinstance(f, str | os.PathLike) and "://" not in str(f)), ".")).absolute()
