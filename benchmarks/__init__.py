@@ -3,6 +3,7 @@
     operators   `python -m benchmarks.operators`: the run; writes JSON, a table and a plot
     report      `python -m benchmarks.report FILE`: the Markdown tables and the goals, from that JSON
     figures     what follows from the samples; goals: how far they meet the goals
+    small_gpt   a small transformer, its text, and the gradients of simulated ranks
     peak        the most multiply-adds that this processor can do
     workloads   what is measured: rules, shapes, data
     peers       how each other library is called

@@ -3,7 +3,8 @@
 As long as at most f participants are malicious, they never move the model further than the aggregator's own bound,
 whatever honest participants do. Honest participants crash, arrive late or send NaN, and none of this shows which ones
 are malicious. So f stays f. If too few vectors are left for it, the missing participants vote for no change. A bad
-round makes the step smaller, and never an attack stronger.
+round makes the step smaller, and never an attack stronger. An operator with the extra `neutral_votes` is told how many
+of its last rows are such votes.
 
 All code that aggregates a round uses this module; none decides about f by itself. A plain call does so only with
 `nonfinite="vote"`. Otherwise it may lower f, with a warning: see `byzflow.operators.Operator.for_rows_left`.
@@ -153,6 +154,8 @@ def aggregate_round(
                 if request:
                     warnings.warn(request, stacklevel=2)
                 fitted = select_extras_with_votes(operator, extras, usable, rows.n, votes, own=neutral == "own")
+                if votes and "neutral_votes" in operator.accepts and len(operator.parts) == 1:  # chains may mix rows
+                    fitted["neutral_votes"] = votes
             else:  # a participant could shift the numbers, so each row keeps its place
                 warnings.warn(f"{request}. Until then, these rows vote for no change", stacklevel=2)
                 places = [*usable, *sorted(set(range(rows.n)) - set(usable))]

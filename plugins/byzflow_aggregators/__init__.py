@@ -2,6 +2,7 @@
 
 from byzflow.hookspecs import hookimpl
 from byzflow.operators import Operator
+from byzflow_aggregators.accidents import Accidents
 from byzflow_aggregators.aksel import Aksel
 from byzflow_aggregators.auto_gm import AutoGM
 from byzflow_aggregators.bulyan import Bulyan
@@ -74,4 +75,5 @@ def byzflow_aggregators() -> list[type[Operator]]:
         FoolsGold,
         Layerwise,
         FedRDF,
+        Accidents,
     ]
