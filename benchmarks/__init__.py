@@ -3,6 +3,7 @@
     operators   `python -m benchmarks.operators`: the run; writes JSON, a table and a plot
     report      `python -m benchmarks.report FILE`: the Markdown tables and the goals, from that JSON
     figures     what follows from the samples; goals: how far they meet the goals
+    bad_gpu     `python -m benchmarks.bad_gpu`: the cost of an aggregator in loss, with and without a faulty rank
     small_gpt   a small transformer, its text, and the gradients of simulated ranks
     peak        the most multiply-adds that this processor can do
     workloads   what is measured: rules, shapes, data

@@ -32,6 +32,7 @@ CONTESTANTS: dict[str, dict[str, Any] | None] = {
     "mean": {"aggregator": "mean", "f": 0},
     "median": {"aggregator": "median"},
     "arc | caf": {},
+    "accidents": {"aggregator": "accidents"},
     "nnm | trimmed_mean": {"aggregator": "nnm | trimmed_mean"},
     "arc | caf, after backward": {"overlap": False},
     "layerwise(rule=arc | caf)": {"aggregator": "layerwise(rule=arc | caf)"},

@@ -4,7 +4,7 @@ As long as at most f participants are malicious, they never move the model furth
 whatever honest participants do. Honest participants crash, arrive late or send NaN, and none of this shows which ones
 are malicious. So f stays f. If too few vectors are left for it, the missing participants vote for no change. A bad
 round makes the step smaller, and never an attack stronger. An operator with the extra `neutral_votes` is told how many
-of its last rows are such votes.
+of its last rows are such votes of zero.
 
 All code that aggregates a round uses this module; none decides about f by itself. A plain call does so only with
 `nonfinite="vote"`. Otherwise it may lower f, with a warning: see `byzflow.operators.Operator.for_rows_left`.
@@ -154,8 +154,8 @@ def aggregate_round(
                 if request:
                     warnings.warn(request, stacklevel=2)
                 fitted = select_extras_with_votes(operator, extras, usable, rows.n, votes, own=neutral == "own")
-                if votes and "neutral_votes" in operator.accepts and len(operator.parts) == 1:  # chains may mix rows
-                    fitted["neutral_votes"] = votes
+                if votes and neutral == "zero" and "neutral_votes" in operator.accepts and len(operator.parts) == 1:
+                    fitted["neutral_votes"] = votes  # not in a chain, whose first stages may mix the rows
             else:  # a participant could shift the numbers, so each row keeps its place
                 warnings.warn(f"{request}. Until then, these rows vote for no change", stacklevel=2)
                 places = [*usable, *sorted(set(range(rows.n)) - set(usable))]

@@ -33,8 +33,8 @@ class Accidents(Mixing):
     - too long: more than `max_ratio` times the reference norm.
     - noise: more than 1.5 times the reference norm, and its cosines with the shorter updates are less than a seventh of
       theirs with each other. The update of a small batch is long too, but it is related to the others.
-    - reversed: it points against n - f updates, with a cosine below -0.35 to the sum of their directions. If more than f
-      updates do so, the participants disagree, and none counts as reversed.
+    - reversed: it points against n - f updates, with a cosine below -0.35 to the sum of their directions. If more than
+      f updates do so, the participants disagree, and none counts as reversed.
 
     The mean of the other updates is weighted by `sample_weights`. The last `neutral_votes` updates stand for missing
     participants: they count for the reference norm, and get no weight. So two of three participants give their mean.
