@@ -17,7 +17,6 @@ from typing import Any, TypeVar
 import networkx as nx
 
 from byzflow.errors import SpecError, suggest_names
-from byzflow.registry.spec import parse_literal
 from byzflow.topology.graph import MAX_EDGES, Node, Topology
 
 V = TypeVar("V")  # a graph that changes with the round
@@ -164,6 +163,8 @@ def build_named_graph(
 
 def _parse_arguments(spec: str, function: Callable[..., Any], text: str) -> dict[str, Any]:
     """Return the arguments in a text by name. A spec sets neither the first parameter nor keyword-only ones."""
+    from byzflow.registry.spec import parse_literal  # it imports torch, which reports of sweeps do not need
+
     _, *signature = inspect.signature(function, eval_str=True).parameters.values()
     parameters = {param.name: param for param in signature if param.kind is param.POSITIONAL_OR_KEYWORD}
     values: dict[str, Any] = {}

@@ -62,7 +62,7 @@ from byzflow.actors import resolve
 from byzflow.actors.tcp import ActorServer
 from byzflow.cli import group
 
-assert not hasattr(os, "memfd_create") and not system.forks()
+assert not hasattr(os, "memfd_create") and not system.can_fork()
 
 async def served():
     async with ActorServer("tcp://127.0.0.1:0") as server:

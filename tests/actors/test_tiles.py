@@ -365,7 +365,7 @@ def waiting_for_a_sum() -> int:
     """Threads of workers in which an operator waits."""
     frames = sys._current_frames()
     return sum(
-        any(f.name == "total" for f in traceback.extract_stack(frames[thread.ident]))
+        any(f.name == "sum_over_tiles" for f in traceback.extract_stack(frames[thread.ident]))
         for thread in threading.enumerate()
         if thread.ident in frames and thread.name.startswith("byzflow-")
     )

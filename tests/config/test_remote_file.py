@@ -115,7 +115,7 @@ def test_json_needs_no_yaml_and_yaml_names_the_package(tmp_path: Path, monkeypat
         (["--role", "worker", "--worker-id", "7"], "no id 7 among the nodes of the file: it has 0, 1, 2, 3"),
         (["--role", "server", "--worker-id", "1"], "a server has no id"),
         (["--role", "peer", "--node-id", "0"], "no id 0 among the nodes of the file: it has none"),
-        (["--role", "server", "--keys", "nowhere"], "nowhere holds no own.key"),
+        (["--role", "server", "--keys", "nowhere"], "nowhere has no own.key"),
     ],
 )
 def test_mistakes_on_the_command_line_are_one_line_and_exit_code_2(arguments: list[str], reason: str) -> None:

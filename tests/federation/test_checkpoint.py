@@ -295,7 +295,7 @@ KILLED = """
 import sys, os, torch
 from byzflow.aggregation import state as memory
 memory.os.fsync = lambda handle: os.kill(os.getpid(), 9)  # the file is whole, and has not its name
-memory.save(sys.argv[1], {"x": torch.zeros(1000)})
+memory.save_state(sys.argv[1], {"x": torch.zeros(1000)})
 """
 
 

@@ -258,12 +258,12 @@ import os, signal, sys
 from byzflow.cli import run
 from byzflow.aggregation import state as memory
 
-save, saved = memory.save, []
+save, saved = memory.save_state, []
 
 def killed(*given):  # in the sixth round, when the ledger has it and the checkpoint does not
     saved.append(save(*given) if len(saved) < 2 else os.kill(os.getpid(), signal.SIGKILL))
 
-memory.save = killed
+memory.save_state = killed
 run.command(sys.argv[1:])
 """
 
