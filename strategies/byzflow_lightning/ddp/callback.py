@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from os import PathLike
 from typing import Any
 
 from byzflow import Operator
@@ -33,10 +35,14 @@ class RobustDDP(Callback):
         trust: Trust = "shard",
         audit: bool = True,
         max_errors: int = MAX_ERRORS,
+        audit_file: str | PathLike[str] | None = None,
+        exclude_ranks: Iterable[int] = (),
     ) -> None:
         super().__init__()
         check_positive_int("max_errors", max_errors)
-        self.reducer = RobustReducer(aggregator, f, trust=trust, audit=audit)
+        self.reducer = RobustReducer(
+            aggregator, f, trust=trust, audit=audit, audit_file=audit_file, exclude_ranks=exclude_ranks
+        )
         self.max_errors = max_errors
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:

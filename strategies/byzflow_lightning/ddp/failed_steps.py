@@ -10,7 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from byzflow.errors import ByzflowError
+from byzflow.errors import ByzflowError, format_error
 from byzflow_lightning.ddp.failed_backward import BackwardTracker
 from byzflow_lightning.ddp.hooks import Method
 from byzflow_lightning.ddp.loaders import MissingBatch
@@ -45,7 +45,11 @@ class FailureHandler:
     def run_training_step(self, step: Method, *args: Any, **kwargs: Any) -> Any:
         """Return the loss of a step, or else one that lets this rank join the backward pass without counting."""
         if self.is_sharded or not self._module.automatic_optimization:
-            return self._run_collective_training_step(step, *args, **kwargs)
+            try:
+                return self._run_collective_training_step(step, *args, **kwargs)
+            except Exception as error:
+                self._strategy.reducer.fault_log.report_fatal_error(error)
+                raise
         try:
             if self.missing_batch is not None:
                 raise self.missing_batch
@@ -81,6 +85,7 @@ class FailureHandler:
             loss = backward(loss, *args, **kwargs)
         except Exception as error:
             if self._tracker is None or isinstance(error, ByzflowError | dist.DistError):
+                reducer.fault_log.report_fatal_error(error)
                 raise
             self._count_training_error(error)
             reducer.has_usable_gradient = False
@@ -90,7 +95,7 @@ class FailureHandler:
         return loss
 
     def _count_training_error(self, error: Exception) -> None:
-        """Log the error, and end the run after too many in a row."""
+        """Keep the error for the report of this step, and end the run after too many in a row."""
         clear_frames(error.__traceback__)  # which hold the activations
         self.run.note_failure()
         if isinstance(error, MissingBatch) and isinstance(error.__cause__, Exception):
@@ -99,8 +104,8 @@ class FailureHandler:
         if self._failed_steps > self._strategy.max_errors and not isinstance(error, MissingBatch):  # data may end
             log.error("rank %d ends the run after %d errors in a row", self._strategy.global_rank, self._failed_steps)
             raise error
-        if self._failed_steps.bit_count() == 1:  # the 1st, 2nd, 4th ... in a row
-            log.warning("rank %d has no gradient: %r", self._strategy.global_rank, error)
+        if not isinstance(error, MissingBatch):
+            self._strategy.reducer.monitor.cause = format_error(error)
 
     def raise_if_all_ranks_fail(self, is_step_skipped: bool, loss_scale: float) -> None:
         error, self._error = self._error, None

@@ -1,11 +1,10 @@
-"""Reports of the robust reductions, for a Trainer's log and loggers."""
+"""Metrics and summaries of the robust reductions of a Trainer. `FaultLog` reports single faults."""
 
 from __future__ import annotations
 
 from logging import getLogger
 from typing import Any
 
-from byzflow.aggregation.participation import LogBackoff
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 from byzflow_lightning.reducer.step_audit import StepAudit
 
@@ -17,13 +16,10 @@ class AuditLogger:
 
     def __init__(self, reducer: RobustReducer, module: Any) -> None:
         self.reducer, self.module = reducer, module
-        self._log_backoff = LogBackoff()
 
     def log_step(self, audit: StepAudit, optimizer: Any = None) -> None:
-        """Log the audit in steps that loggers record, and whenever a rank is rejected."""
+        """Give the audit to the loggers in steps that they record, and whenever a rank is rejected."""
         module, trainer = self.module, self.module.trainer
-        if audit.rejected and trainer.is_global_zero and self._log_backoff.should_log(audit.rejected):
-            log.warning("step %d: %s", trainer.global_step, audit.line())
         if not audit.rejected and (trainer.global_step + 1) % max(1, trainer.log_every_n_steps):
             return  # a call of `log` takes longer than the whole reduction of a small model
         indices = [k for k, other in enumerate(trainer.optimizers) if other is optimizer]

@@ -7,7 +7,9 @@ rank makes the same decisions by itself.
 from __future__ import annotations
 
 from abc import ABC
+from collections.abc import Iterable
 from functools import wraps
+from os import PathLike
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -29,6 +31,7 @@ from byzflow_lightning.reducer.checks import check_optimizers, check_positive_in
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.loss_scale import note_scaler
+from byzflow_lightning.reducer.reduction_monitor import NONFINITE
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
 if TYPE_CHECKING:
@@ -58,6 +61,10 @@ class RobustRanks(Base):
     audit : whether to compute each rank's weight. False saves the time; then logs name rejected ranks alone.
     max_errors : the run ends after so many steps in a row, >= 1, in which one rank raises. It also ends if all ranks
         have NaN or Inf in these steps.
+    audit_file : a file that gets the faults of the log as JSON lines, for `byzflow audit`. Default: `faults.jsonl` in
+        the Trainer's log folder. It is created at the first fault.
+    exclude_ranks : global ranks whose gradients never count, such as one with corrupt data. They are rejected in each
+        step, and f stays the same.
     ddp : options of Lightning's DDPStrategy.
 
     Attributes
@@ -84,11 +91,15 @@ class RobustRanks(Base):
         trust: Trust = "shard",
         audit: bool = True,
         max_errors: int = MAX_ERRORS,
+        audit_file: str | PathLike[str] | None = None,
+        exclude_ranks: Iterable[int] = (),
         **ddp: Any,
     ) -> None:
         super().__init__(**ddp)
         check_positive_int("max_errors", max_errors)
-        self.reducer = RobustReducer(aggregator, f, trust=trust, audit=audit)
+        self.reducer = RobustReducer(
+            aggregator, f, trust=trust, audit=audit, audit_file=audit_file, exclude_ranks=exclude_ranks
+        )
         self.max_errors = max_errors
 
     @property
@@ -119,6 +130,7 @@ class RobustRanks(Base):
         assert self.model is not None
         if is_fit:
             check_optimizers(trainer.optimizers)
+            self.reducer.fault_log.trainer = trainer
             self.reducer.attach(self.model, overlap=checks.can_overlap(trainer))
             self.reducer.load_gradient_buffers(trainer.optimizers)
             if isinstance(self.model, DistributedDataParallel):
@@ -188,8 +200,11 @@ class RobustRanks(Base):
 
         The mean over an empty batch is NaN, but its gradient is zero and would count.
         """
-        if (self._run is not None and self._failures.missing_batch is not None) or closure_loss.isnan().any():
+        if self._run is not None and self._failures.missing_batch is not None:
             self.reducer.has_usable_gradient = False
+        elif closure_loss.isnan().any():
+            self.reducer.has_usable_gradient = False
+            self.reducer.monitor.cause = self.reducer.monitor.cause or NONFINITE
         note_scaler(getattr(self.precision_plugin, "scaler", None))
         super().pre_backward(closure_loss)
 
@@ -255,7 +270,7 @@ class RobustRanks(Base):
         if self._run is not None:
             self._audit_logger.log_mean_weights()
             self._run.release()
-            self._run = self._hooks.failures = None
+            self._run = self._hooks.failures = self.reducer.fault_log.trainer = None
             del self._failures  # it holds batches, and the process group, which cannot be pickled
         if self.lightning_module is not None:
             unwrap_methods(self.lightning_module)

@@ -81,7 +81,8 @@ class DeferredReduction:
         audit = buffer.aggregate(self._reducer.has_usable_gradient, scale, always)
         if audit is None:
             return False
-        self._reducer.audit, has_scaler = audit, self.loss_scale is not None
+        self._reducer.note_audit(audit, buffer.group, scale)
+        has_scaler = self.loss_scale is not None
         # Where more than f ranks overflow, the scale may be too large; below 1 it is not the scale.
         if has_scaler and scale > 1 and len(audit.rejected) > self._reducer.withstands(buffer.group.size()):
             buffer.fill_grads_with_inf()  # every rank's scaler skips the step and lowers the scale

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import nn
 
 from byzflow.common.fault_file import Fault, append_fault
-from byzflow.errors import SpecError, sanitize_line
+from byzflow.errors import ByzflowError, SpecError, format_error, sanitize_line
 from byzflow_lightning.reducer.collectives import all_gather_rows
 from byzflow_lightning.reducer.step_counter import StepCounter
 
@@ -61,6 +61,11 @@ class FaultLog:
     def step(self, step: int) -> None:
         self._first_step += step - self.step
 
+    @property
+    def is_writer(self) -> bool:
+        """Whether this rank writes the reports."""
+        return bool(self._places) and dist.get_rank() == min(self._places)
+
     def attach(self, model: nn.Module, group: Any) -> None:
         """Count the steps of a model, and learn the host and device of each rank. Every rank must call this.
 
@@ -87,12 +92,19 @@ class FaultLog:
         `kind` is a word or two for the table, such as "replica". `evidence` says what was seen, and `advice` what the
         user should do; both without a full stop. `step` is the current one by default.
         """
-        if self._places and dist.get_rank() == min(self._places):
+        if self.is_writer:
             self._write_fault(rank, kind, evidence, advice, self.step if step is None else step)
 
-    def report_own(self, kind: str, evidence: str, advice: str) -> None:
-        """Report a fault of this rank that the others cannot learn of, such as an error that ends the run."""
-        self._write_fault(dist.get_rank(), kind, evidence, advice, self.step)
+    def report_fatal_error(self, error: BaseException) -> None:
+        """Report an error of this rank that ends the run. This rank writes, because the others cannot learn of it."""
+        text = format_error(error)
+        is_remote = isinstance(error, dist.DistError) or "gloo" in text or "NCCL" in text  # another rank has failed
+        is_fault = isinstance(error, Exception) and not isinstance(error, ByzflowError | StopIteration)
+        if is_fault and not is_remote and self._places and dist.is_initialized():
+            advice = (
+                "if all ranks have this error, correct the program; else check this rank's batch, memory and device"
+            )
+            self._write_fault(dist.get_rank(), "error", f"it ends the run with {text}", advice, self.step)
 
     def _write_fault(self, rank: int, kind: str, evidence: str, advice: str, step: int) -> None:
         last_step, repeats = self._episodes.get((rank, kind), (-1, 0))

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from copy import deepcopy
 from functools import partial
 from logging import getLogger
+from os import PathLike
 from typing import Any
 
 import torch
@@ -24,10 +25,12 @@ from byzflow_lightning.reducer.buffers import BufferAgreement
 from byzflow_lightning.reducer.checks import check_all_parameters_reduced, check_layers, check_model, check_optimizers
 from byzflow_lightning.reducer.collectives import Trust, aggregate_gathered, aggregate_sharded
 from byzflow_lightning.reducer.deferred import DeferredReduction
+from byzflow_lightning.reducer.fault_log import FaultLog
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.overlap import Overlap
+from byzflow_lightning.reducer.reduction_monitor import ReductionMonitor
 from byzflow_lightning.reducer.replica import Replica, find_ddp_modules, unwrap_fabric_module
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
 from byzflow_lightning.reducer.step_audit import Record, StepAudit
@@ -59,12 +62,16 @@ class RobustReducer(deprecated.RobustReducer):
     trust : "shard" (each rank aggregates its share of the coordinates and is trusted) or "gather" (each rank
         gets all gradients and trusts no other; n times the memory and the bytes).
     audit : whether to compute each rank's weight. False saves the time; then the record has rejected ranks alone.
+    audit_file : a file that gets the faults of the log as JSON lines, for `byzflow audit`. Default: none.
+    exclude_ranks : global ranks whose gradients never count, such as one with corrupt data. They are rejected in each
+        step, and f stays the same.
 
     Attributes
     ----------
     f : as declared; else, once attached, as many as the aggregator withstands.
     audit : the `StepAudit` of the last reduction.
     record : the `Record` of all reductions, by rank.
+    fault_log : reports faulty ranks. After a resume, set `fault_log.step` to the number of steps so far.
     has_usable_gradient : False if this rank's gradient must not count, whatever it is; set it before `backward`. It
         is True again after each reduction. `sound` is an alias.
     weigh : whether to compute each rank's weight, also if that takes another pass over the gradients.
@@ -83,6 +90,8 @@ class RobustReducer(deprecated.RobustReducer):
         *,
         trust: Trust = "shard",
         audit: bool = True,
+        audit_file: str | PathLike[str] | None = None,
+        exclude_ranks: Iterable[int] = (),
     ) -> None:
         self.aggregator = resolve_aggregator(aggregator, f)
         if trust not in ("shard", "gather"):
@@ -100,6 +109,8 @@ class RobustReducer(deprecated.RobustReducer):
         self._should_audit = audit
         self._state_keys: frozenset[str] = frozenset()
         self._record = Record()
+        self.fault_log = FaultLog(audit_file)
+        self.monitor = ReductionMonitor(self.fault_log, exclude_ranks, audit)
         self._guard = StepGuard()
         self._scalers: ScalerWatch | None = None
         self._deferred = DeferredReduction(self, self._make_gradient_buffer, self._guard)
@@ -162,6 +173,7 @@ class RobustReducer(deprecated.RobustReducer):
             group = ddp.process_group
             self.f = self.withstands(group.size())
             self._run_trial(group, next(ddp.parameters()).device)
+            self.monitor.attach(module, group)
             overlaps = overlap and not self._state_keys and not self._by_layer and self.trust == "shard"
             hook = Overlap(self._aggregate_rows, group) if overlaps else None
             replica = Replica(ddp, module, self.f, hook, lambda: self.has_usable_gradient, self._note_backward)
@@ -180,11 +192,14 @@ class RobustReducer(deprecated.RobustReducer):
         self._run_trial(shards.group, next(model.parameters()).device)
         if self._state_keys:
             raise SpecError(f"{self.aggregator} remembers earlier steps, which FSDP does not support: use another")
+        self.monitor.attach(model, shards.group, shards.hybrid_mesh)
         name, aggregate = str(self.aggregator), self._aggregate_rows
         shards.replace_reduction(aggregate, name, self.f, lambda: self.has_usable_gradient, self._note_backward)
         self._shards, self.buffer_agreements = shards, [shards.buffers]
         if dist.get_rank() == 0:
-            log.warning("FSDP: ranks with wrong gradients are harmless, but not ranks that send wrong parameters")
+            log.warning(
+                "FSDP: the training is protected from wrong gradients, but not from ranks that send wrong parameters"
+            )
 
     def _forget_models(self, parameter_ids: set[int]) -> None:
         """Forget the aggregator's state, the models that are gone, and those with any of these parameters."""
@@ -230,6 +245,11 @@ class RobustReducer(deprecated.RobustReducer):
     def _record_audit(self, audit: StepAudit) -> None:
         self._record.add(audit)
 
+    def note_audit(self, audit: StepAudit, group: Any, loss_scale: float = 1.0) -> None:
+        """Keep the audit of a reduction over a group or a mesh, and report its faults. Every rank must call this."""
+        self.audit = audit
+        self.monitor.end_reduction(audit, group, self.has_usable_gradient, loss_scale)
+
     # Each backward pass that communicates
 
     def _note_backward(self, model: Replica | ShardReducer, is_last: bool) -> None:
@@ -257,12 +277,12 @@ class RobustReducer(deprecated.RobustReducer):
         self._deferred.aggregate_new_gradients([m for m in models if isinstance(m, Replica) and m.overlap is None])
         for model in models:
             if isinstance(model, ShardReducer):
-                self.audit = model.collect_audit()
+                self.note_audit(model.collect_audit(), model.group if model.hybrid_mesh is None else model.hybrid_mesh)
                 self._record_audit(self.audit)
                 if self.audit.skipped:  # until the step: a later pass would add to an incomplete gradient
                     self._guard.set_blocked(model.model.parameters(), True)
             elif model.overlap is not None:
-                self.audit = model.overlap.audit
+                self.note_audit(model.overlap.audit, model.group)
                 self._record_audit(self.audit)
                 self._guard.set_blocked(model.parameters, self.audit.skipped)
             model.buffers.agree_on_values(self.has_usable_gradient, self.audit.skipped)
@@ -271,7 +291,10 @@ class RobustReducer(deprecated.RobustReducer):
     def _aggregate_rows(self, rows: Any, extras: Any = None, absent: Collection[int] = ()) -> Aggregation:
         """Aggregate one row per rank; with the audit where it is requested or costs nothing."""
         audit = self._should_audit and (self.weigh or self.aggregator.kind == "span")
-        return aggregate_round(self.aggregator, rows, absent=absent, f=self.f, audit=audit, extras=extras)
+        absent = self.monitor.excluded_rows.union(absent)
+        result = aggregate_round(self.aggregator, rows, absent=absent, f=self.f, audit=audit, extras=extras)
+        self.monitor.note_aggregation(rows, result)
+        return result
 
     # Each step, optionally
 

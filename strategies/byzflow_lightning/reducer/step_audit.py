@@ -54,7 +54,8 @@ class StepAudit:
         if not self.rejected:
             return f"{self.aggregator} over all ranks"
         ranks = f"{'ranks' if self.rejected[1:] else 'rank'} {', '.join(map(str, self.rejected))}"
-        votes = f"; too few are left for f, so that {self.votes} count as zeros" if self.votes else ""
+        is_shrunk = self.votes and not math.isclose(sum(self.weights), 1)  # an aggregator may give votes no weight
+        votes = f"; too few are left for f, so that {self.votes} count as zeros" if is_shrunk else ""
         return f"{ranks} without a usable gradient{votes}"
 
 

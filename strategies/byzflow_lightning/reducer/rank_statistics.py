@@ -1,0 +1,189 @@
+"""Tests that name a faulty rank within a few steps, from its gradient's size, its weight and some of its coordinates.
+
+Where data are shuffled, healthy ranks are alike, and their differences in one step say nothing about the next step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from functools import cache
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from byzflow_lightning.reducer.fault_log import CHECK_DEVICE
+from byzflow_lightning.reducer.step_audit import MIN_RELATIVE_WEIGHT
+
+FloatArray = NDArray[np.float64]
+Mask = NDArray[np.bool_]
+
+JUMP_RATIO, JUMP_HISTORY_STEPS = 100.0, 100  # to the largest gradient of any rank in so many earlier steps
+WARMUP_JUMP_RATIO, JUMP_WARMUP_STEPS = 1e4, 10  # to the median gradient, until there are so many earlier steps
+DIVERGED_STEPS = 10  # after NaN or a jump on most ranks: until then, one on a single rank is a consequence
+GROSS_SIZE_RATIO, GROSS_WINDOW = 10.0, 5  # to the median gradient, in so many steps in a row
+MAX_SIZE_RATIO = 2.5  # to the median gradient; unequal data may give 2.2
+STREAK_WINDOWS, MIN_STREAK_SHARE, MAX_STREAK_PROBABILITY = (16, 20, 40, 80), 0.75, 2e-8
+STEADY_WINDOWS = (16, 48)
+STEADY_DECAY = 0.8  # of the sum of a rank's earlier deviations, in each step
+MIN_STEADY_COSINE = 0.2  # of a rank's deviation with that sum, as the mean of a window
+MIN_STEADY_T = 7.0  # that mean, in standard errors
+MIN_STEADY_RATIO = 1.5  # that mean, to the median of the other ranks
+MIN_DEVIATION = 1e-3  # of a gradient of length 1 from the mean: less may be a rounding error
+MIN_SKETCH_WIDTH, MAX_SKETCH_WIDTH, MAX_SKETCH_ELEMENTS = 256, 2048, 1 << 16
+
+CHECK_BATCH_AND_DEVICE = f"check this step's batch; {CHECK_DEVICE}"
+CHECK_DEVICE_AND_DATA = "test or replace the device, and check this rank's data"
+CHECK_DATA = "check this rank's data; if they are corrupt, repair them or use RobustDDP(exclude_ranks=...)"
+
+
+class Finding(NamedTuple):
+    """A fault of a rank of the group, in the words of `FaultLog.report`."""
+
+    rank: int
+    kind: str
+    evidence: str
+    advice: str
+
+
+class Streaks:
+    """Finds ranks that are flagged in most of the latest steps, more often than chance allows."""
+
+    def __init__(self) -> None:
+        self._flags: deque[Mask] = deque(maxlen=STREAK_WINDOWS[-1])
+
+    def add_flags(self, flags: Mask) -> dict[int, str]:
+        """Add one step, (n,). Return the ranks that it confirms, each with a text such as "18 of the last 20"."""
+        self._flags.append(flags)
+        streaks: dict[int, str] = {}
+        if not flags.any():
+            return streaks
+        history = np.array(self._flags)
+        for window in (window for window in STREAK_WINDOWS if window <= len(history)):
+            counts = history[-window:].sum(0)
+            for rank in list_ranks(flags & (counts >= MIN_STREAK_SHARE * window)):
+                chance = max(float(counts.mean()) / window, 1 / len(flags))
+                if _compute_binomial_tail(int(counts[rank]), window, round(chance, 2)) < MAX_STREAK_PROBABILITY:
+                    streaks.setdefault(rank, f"{counts[rank]} of the last {window}")
+        return streaks
+
+
+class RankStatistics:
+    """Compares n ranks in each step. Each method returns the faults that this step shows or confirms."""
+
+    def __init__(self, n: int) -> None:
+        self.n = n
+        self._largest_sizes: deque[float] = deque(maxlen=JUMP_HISTORY_STEPS)
+        self._diverged_steps = 0  # that are left
+        self._gross_steps = np.zeros(n, dtype=int)  # in a row
+        self._overflows, self._large, self._ignored = Streaks(), Streaks(), Streaks()
+        self._deviation_sums: Any = 0.0
+        self._cosines: deque[FloatArray] = deque(maxlen=STEADY_WINDOWS[-1])
+
+    def add_nonfinite(self, is_nonfinite: Mask, is_scaled: bool) -> list[Finding]:
+        """Begin a step with the ranks that have NaN or Inf. With a loss scale, a rank must have most overflows."""
+        self._diverged_steps = max(0, self._diverged_steps - 1)
+        if 2 * is_nonfinite.sum() > self.n:
+            self._diverged_steps = 0 if is_scaled else DIVERGED_STEPS
+            return []
+        if self._diverged_steps or not is_nonfinite.any():
+            return []
+        if is_scaled:
+            streaks = self._overflows.add_flags(is_nonfinite).items()
+            evidence = "it had {} overflows of the loss scale"
+            return [Finding(rank, "NaN", evidence.format(streak), CHECK_DEVICE_AND_DATA) for rank, streak in streaks]
+        others = "the other ranks" if is_nonfinite.sum() == 1 else "most other ranks"
+        evidence = f"NaN, Inf or an overflow in its gradient, and none on {others}"
+        return [Finding(rank, "NaN", evidence, CHECK_BATCH_AND_DEVICE) for rank in list_ranks(is_nonfinite)]
+
+    def add_sizes(self, sizes: FloatArray, noun: str = "norm") -> list[Finding]:
+        """Add the norm of each gradient, or another size that `noun` names. Sizes that are not finite do not count."""
+        is_known = np.isfinite(sizes)
+        if is_known.sum() < 3 or not (median := float(np.median(sizes[is_known]))) > 0:
+            return []
+        ratios = np.where(is_known, sizes, 0) / median
+        is_jump = ratios > WARMUP_JUMP_RATIO
+        if len(self._largest_sizes) >= JUMP_WARMUP_STEPS:
+            is_jump = ratios > JUMP_RATIO * max(self._largest_sizes) / median
+        if 2 * is_jump.sum() >= is_known.sum():
+            is_jump[:], self._diverged_steps = False, DIVERGED_STEPS
+        self._largest_sizes.append(float(sizes[is_known & ~is_jump].max()))
+        self._gross_steps = np.where(ratios > GROSS_SIZE_RATIO, self._gross_steps + 1, 0)
+        streaks = self._large.add_flags(ratios > MAX_SIZE_RATIO)
+        streaks |= dict.fromkeys(list_ranks(self._gross_steps >= GROSS_WINDOW), f"each of the last {GROSS_WINDOW}")
+
+        def describe_size(rank: int) -> str:
+            return f"the {noun} of its gradient is {ratios[rank]:.3g} times the median"
+
+        jumps = [] if self._diverged_steps else [rank for rank in list_ranks(is_jump) if rank not in streaks]
+        return [Finding(rank, "jump", describe_size(rank), CHECK_BATCH_AND_DEVICE) for rank in jumps] + [
+            Finding(rank, "large", f"{describe_size(rank)}, and was large in {streak} steps", CHECK_DEVICE_AND_DATA)
+            for rank, streak in streaks.items()
+        ]
+
+    def add_weights(self, weights: FloatArray, is_usable: Mask) -> list[Finding]:
+        """Add each rank's weight in the aggregate."""
+        streaks = self._ignored.add_flags(is_usable & (weights < MIN_RELATIVE_WEIGHT / self.n)).items()
+        evidence = "the aggregator ignored its gradient in {} steps"
+        return [Finding(rank, "ignored", evidence.format(streak), CHECK_DEVICE_AND_DATA) for rank, streak in streaks]
+
+    def add_sketches(self, sketches: FloatArray, is_usable: Mask) -> list[Finding]:
+        """Add the same few coordinates of each gradient, (n, k). Find ranks that keep deviating in one direction.
+
+        The size of a gradient does not count. So a small batch, which only adds noise, is no steady difference.
+        """
+        is_usable = is_usable & np.isfinite(sketches).all(1)
+        if is_usable.sum() < 3:
+            return []
+        directions = _normalize_rows(np.where(is_usable[:, None], sketches, 0))
+        deviations = (directions - directions.sum(0) / is_usable.sum()) * is_usable[:, None]
+        deviations = _normalize_rows(deviations, MIN_DEVIATION)
+        if isinstance(self._deviation_sums, np.ndarray):
+            self._cosines.append(np.einsum("ij,ij->i", deviations, _normalize_rows(self._deviation_sums)))
+        self._deviation_sums = STEADY_DECAY * self._deviation_sums + deviations
+        history, findings = np.array(self._cosines), dict[int, Finding]()
+        for window in (window for window in STEADY_WINDOWS if window <= len(history)):
+            means = history[-window:].mean(0)
+            for rank in list_ranks(is_usable & (means > MIN_STEADY_COSINE)):
+                others = float(np.median(means[is_usable & (np.arange(self.n) != rank)]))
+                standard_error = history[-window:, rank].std(ddof=1) / math.sqrt(window)
+                if means[rank] > max(MIN_STEADY_T * standard_error, MIN_STEADY_RATIO * others):
+                    evidence = (
+                        f"its gradient has differed from the others' in one direction for {window} steps "
+                        f"(cosine {means[rank]:.2f}, others {others:.2f})"
+                    )
+                    findings.setdefault(rank, Finding(rank, "steady difference", evidence, CHECK_DATA))
+        return list(findings.values())
+
+
+def choose_sketch_width(n: int) -> int:
+    return min(MAX_SKETCH_WIDTH, max(MIN_SKETCH_WIDTH, MAX_SKETCH_ELEMENTS // n))
+
+
+def choose_sketch_stride(size: int, width: int) -> int:
+    """Return a distance that picks about `width` of `size` coordinates. It is odd, to vary the column of a matrix."""
+    return size // width | 1
+
+
+def fold_sketch(coordinates: Tensor, width: int) -> Tensor:
+    """Return any number of coordinates, (..., k), as sums of a fixed number, (..., width)."""
+    padded = torch.nn.functional.pad(coordinates, (0, -coordinates.shape[-1] % width))
+    return padded.view(*padded.shape[:-1], padded.shape[-1] // width, width).sum(-2)
+
+
+def list_ranks(mask: Mask) -> list[int]:
+    return [int(rank) for rank in np.flatnonzero(mask)]
+
+
+def _normalize_rows(rows: FloatArray, min_norm: float = 0.0) -> FloatArray:
+    norms = np.sqrt(np.einsum("ij,ij->i", rows, rows))
+    normalized: FloatArray = rows / np.where(norms > min_norm, norms, np.inf)[:, None]
+    return normalized
+
+
+@cache
+def _compute_binomial_tail(count: int, total: int, chance: float) -> float:
+    return sum(math.comb(total, k) * chance**k * (1 - chance) ** (total - k) for k in range(count, total + 1))

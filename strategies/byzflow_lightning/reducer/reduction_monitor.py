@@ -1,0 +1,175 @@
+"""Names faulty ranks from what a robust reduction sees anyway: rejections, weights, distances and gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import lru_cache
+from logging import getLogger
+from numbers import Integral
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from byzflow import Aggregation
+from byzflow.aggregation.participation import LogBackoff
+from byzflow.errors import SpecError
+from byzflow.rows import Rows
+from byzflow_lightning.reducer.collectives import all_gather_rows
+from byzflow_lightning.reducer.fault_log import FaultLog, gather_texts, list_global_ranks
+from byzflow_lightning.reducer.rank_statistics import (
+    Finding,
+    Mask,
+    RankStatistics,
+    choose_sketch_stride,
+    choose_sketch_width,
+    fold_sketch,
+)
+from byzflow_lightning.reducer.step_audit import StepAudit
+
+log = getLogger("byzflow_lightning")
+MAX_CAUSE_BYTES = 200
+NONFINITE, NO_BATCH = "NaN", ""  # causes of a rejection; any other text is an error
+CHECK_ERROR = "check this rank's batch and memory; the other ranks train on"
+
+
+class AggregationEvidence:
+    """Collects sizes and sketches of the gradients of one step, which FSDP aggregates module by module."""
+
+    def __init__(self, n: int, width: int) -> None:
+        self.n, self.width = n, width
+        self._samples: list[Tensor] = []
+        self._distances: list[Tensor | None] = []
+
+    def add_aggregation(self, rows: Any, result: Aggregation) -> None:
+        rows = Rows.of(rows)
+        if rows.n != self.n:  # of an earlier model with another group
+            return
+        self._distances.append(result.distances)
+        if rows.layout.d:
+            self._samples.append(rows.pick(_choose_coordinates(rows.layout.d, self.width)).float())
+
+    def pop_table(self) -> Tensor:
+        """Return (n, 1 + width) on the CPU: the distance to the aggregate, or NaN if unknown, and the sketch."""
+        table = torch.zeros(self.n, 1 + self.width, dtype=torch.float64)
+        known = [distances for distances in self._distances if distances is not None]
+        table[:, 0] = torch.stack(known).norm(dim=0) if known and len(known) == len(self._distances) else torch.nan
+        if self._samples:
+            table[:, 1:] = fold_sketch(torch.cat(self._samples, 1), self.width).cpu()
+        self._samples, self._distances = [], []
+        return table
+
+
+def find_faults(statistics: RankStatistics, audit: StepAudit, table: Tensor) -> list[Finding]:
+    """Return the faults of ranks that were not rejected, from `AggregationEvidence.pop_table`."""
+    is_usable = np.ones(statistics.n, dtype=bool)
+    is_usable[list(audit.rejected)] = False
+    sizes, sketches, noun = table[:, 0].numpy(), table[:, 1:].numpy(), "deviation"
+    if np.isnan(sizes).all():  # a coordinate-wise rule measures no distance
+        sizes, noun = np.linalg.norm(sketches, axis=1), "norm"
+    findings = statistics.add_sizes(np.where(is_usable, sizes, np.nan), noun)
+    if audit.weights:
+        findings += statistics.add_weights(np.array(audit.weights), is_usable)
+    findings += statistics.add_sketches(sketches, is_usable)
+    return list({finding.rank: finding for finding in reversed(findings)}.values())  # the first one of each rank
+
+
+class ReductionMonitor:
+    """Reports to a `FaultLog` after each reduction.
+
+    The first rank judges by its own shard of all gradients. So ranks exchange messages only to explain a rejection,
+    and between the replicas of hybrid sharding.
+
+    Attributes
+    ----------
+    excluded_rows : the places of `exclude_ranks` among the gradients that this rank aggregates.
+    cause : why this rank's next gradient is not usable, if the caller knows it: NONFINITE, or an error's text.
+    """
+
+    def __init__(self, fault_log: FaultLog, exclude_ranks: Iterable[int], audit: bool) -> None:
+        ranks = list(exclude_ranks) if isinstance(exclude_ranks, Iterable) else [None]
+        if not all(isinstance(rank, Integral) and not isinstance(rank, bool) and rank >= 0 for rank in ranks):
+            raise SpecError(f"exclude_ranks must be a list of ints >= 0, such as [3], got {exclude_ranks!r}")
+        self._fault_log, self._should_audit = fault_log, audit
+        self._excluded = {int(rank) for rank in ranks if rank is not None}
+        self.excluded_rows: frozenset[int] = frozenset()
+        self.cause: str | None = None
+        self._evidence: AggregationEvidence | None = None
+        self._statistics: dict[tuple[int, ...], RankStatistics] = {}  # by the ranks of a group
+        self._log_backoff = LogBackoff()
+
+    def attach(self, model: nn.Module, group: dist.ProcessGroup, hybrid_mesh: Any = None) -> None:
+        """Begin to watch the reductions over a group. Every rank must call this."""
+        ranks, world_size = list_global_ranks(group), dist.get_world_size()
+        if self._excluded and max(self._excluded) >= world_size:
+            raise SpecError(f"exclude_ranks must be below the {world_size} ranks, got {max(self._excluded)}")
+        for replica in [ranks] if hybrid_mesh is None else hybrid_mesh.mesh.tolist():
+            if 2 * len(self._excluded.intersection(replica)) >= len(replica):
+                limit = f"fewer than half of the {len(replica)} ranks that aggregate together"
+                raise SpecError(f"exclude_ranks must name {limit}, got {sorted(self._excluded)}")
+        self.excluded_rows = frozenset(row for row, rank in enumerate(ranks) if rank in self._excluded)
+        self._fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
+        self._device, self._statistics = next(model.parameters()).device, {}
+        width = choose_sketch_width(len(ranks) if hybrid_mesh is None else hybrid_mesh.size())
+        is_needed = self._should_audit and (self._fault_log.is_writer or hybrid_mesh is not None)
+        self._evidence = AggregationEvidence(len(ranks), width) if is_needed else None
+        if self._excluded and self._fault_log.is_writer:
+            log.warning("exclude_ranks: the gradients of ranks %s do not count", sorted(self._excluded))
+
+    def note_aggregation(self, rows: Any, result: Aggregation) -> None:
+        if self._evidence is not None:
+            self._evidence.add_aggregation(rows, result)
+
+    def end_reduction(self, audit: StepAudit, group: Any, is_usable: bool, loss_scale: float = 1.0) -> None:
+        """Report the faults of a reduction over a group or a mesh. Every rank must call this."""
+        ranks = tuple(list_global_ranks(group))
+        if ranks not in self._statistics:
+            self._statistics[ranks] = RankStatistics(len(ranks))
+        self._fault_log.note_backward()
+        cause = self.cause or (NONFINITE if is_usable else NO_BATCH)
+        self.cause, causes = None, {}
+        rejected = [row for row in audit.rejected if ranks[row] not in self._excluded]
+        if rejected and not audit.skipped:
+            claims = gather_texts([cause], MAX_CAUSE_BYTES, group, self._device)
+            causes = {row: claims[row][0] for row in rejected}
+        elif audit.skipped and loss_scale <= 1:
+            self._log_without_fault(audit.line())
+        findings = self._explain_rejections(ranks, causes, loss_scale)
+        if self._evidence is not None:
+            table = self._gather_table(self._evidence, group)
+            if not audit.skipped and self._fault_log.is_writer and len(table) == len(ranks):
+                findings += find_faults(self._statistics[ranks], audit, table)
+        for finding in findings:
+            self._fault_log.report(ranks[finding.rank], *finding[1:])
+
+    def _gather_table(self, evidence: AggregationEvidence, group: Any) -> Tensor:
+        """Return the evidence on all ranks. With hybrid sharding, each replica has seen only its own."""
+        table = evidence.pop_table()
+        if not hasattr(group, "mesh"):
+            return table
+        tables = all_gather_rows(table.flatten().to(self._device), group.get_group(0)).cpu()
+        gathered: Tensor = tables.view(-1, table.shape[1])[group.mesh.flatten().argsort()]
+        return gathered
+
+    def _explain_rejections(self, ranks: tuple[int, ...], causes: dict[int, str], loss_scale: float) -> list[Finding]:
+        is_nonfinite: Mask = np.array([causes.get(row) == NONFINITE for row in range(len(ranks))])
+        findings = self._statistics[ranks].add_nonfinite(is_nonfinite, loss_scale > 1)
+        errors = {row: cause for row, cause in causes.items() if cause not in (NONFINITE, NO_BATCH)}
+        findings += [Finding(row, "error", f"its step raised {error}", CHECK_ERROR) for row, error in errors.items()]
+        overflows = {row for row, cause in causes.items() if cause == NONFINITE and loss_scale > 1}
+        if others := sorted(causes.keys() - {finding.rank for finding in findings} - overflows):
+            listed = ", ".join(str(ranks[row]) for row in others)
+            self._log_without_fault(f"{'ranks' if others[1:] else 'rank'} {listed} without a usable gradient")
+        return findings
+
+    def _log_without_fault(self, line: str) -> None:
+        """Log what says nothing against a single rank, such as the end of its data, or NaN on most ranks."""
+        if self._fault_log.is_writer and self._log_backoff.should_log(line):
+            log.warning("step %d: %s", self._fault_log.step, line)
+
+
+@lru_cache(maxsize=64)
+def _choose_coordinates(size: int, width: int) -> Tensor:
+    return torch.arange(0, size, choose_sketch_stride(size, width))
