@@ -15,6 +15,7 @@ from byzflow_lightning.ddp.subclasses import convert_strategy
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.checks import check_positive_int
 from byzflow_lightning.reducer.collectives import Trust
+from byzflow_lightning.reducer.replica_check import COMPARE_EVERY
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
 
@@ -37,11 +38,18 @@ class RobustDDP(Callback):
         max_errors: int = MAX_ERRORS,
         audit_file: str | PathLike[str] | None = None,
         exclude_ranks: Iterable[int] = (),
+        compare_every: int | None = COMPARE_EVERY,
     ) -> None:
         super().__init__()
         check_positive_int("max_errors", max_errors)
         self.reducer = RobustReducer(
-            aggregator, f, trust=trust, audit=audit, audit_file=audit_file, exclude_ranks=exclude_ranks
+            aggregator,
+            f,
+            trust=trust,
+            audit=audit,
+            audit_file=audit_file,
+            exclude_ranks=exclude_ranks,
+            compare_every=compare_every,
         )
         self.max_errors = max_errors
 

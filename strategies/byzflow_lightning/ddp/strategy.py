@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC
 from collections.abc import Iterable
-from functools import wraps
+from functools import partial, wraps
 from os import PathLike
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +20,7 @@ from byzflow import Operator
 from byzflow_lightning.ddp import checks
 from byzflow_lightning.ddp.failed_backward import BackwardTracker
 from byzflow_lightning.ddp.failed_steps import FailureHandler
-from byzflow_lightning.ddp.hooks import replace_method, unwrap_methods
+from byzflow_lightning.ddp.hooks import Method, replace_method, unwrap_methods, wrap_method
 from byzflow_lightning.ddp.loaders import wrap_loader
 from byzflow_lightning.ddp.module_hooks import ModuleHooks
 from byzflow_lightning.ddp.reports import AuditLogger
@@ -32,6 +32,7 @@ from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.loss_scale import note_scaler
 from byzflow_lightning.reducer.reduction_monitor import NONFINITE
+from byzflow_lightning.reducer.replica_check import COMPARE_EVERY
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
 if TYPE_CHECKING:
@@ -65,6 +66,9 @@ class RobustRanks(Base):
         the Trainer's log folder. It is created at the first fault.
     exclude_ranks : global ranks whose gradients never count, such as one with corrupt data. They are rejected in each
         step, and f stays the same.
+    compare_every : steps from one comparison of the replicas to the next, >= 1; None never compares. A rank whose
+        weights or optimizer state differ from the majority's is named and healed. Each reduction counts as a step.
+        They are also compared before each checkpoint, and at the end of `fit`.
     ddp : options of Lightning's DDPStrategy.
 
     Attributes
@@ -93,12 +97,19 @@ class RobustRanks(Base):
         max_errors: int = MAX_ERRORS,
         audit_file: str | PathLike[str] | None = None,
         exclude_ranks: Iterable[int] = (),
+        compare_every: int | None = COMPARE_EVERY,
         **ddp: Any,
     ) -> None:
         super().__init__(**ddp)
         check_positive_int("max_errors", max_errors)
         self.reducer = RobustReducer(
-            aggregator, f, trust=trust, audit=audit, audit_file=audit_file, exclude_ranks=exclude_ranks
+            aggregator,
+            f,
+            trust=trust,
+            audit=audit,
+            audit_file=audit_file,
+            exclude_ranks=exclude_ranks,
+            compare_every=compare_every,
         )
         self.max_errors = max_errors
 
@@ -133,6 +144,8 @@ class RobustRanks(Base):
             self.reducer.fault_log.trainer = trainer
             self.reducer.attach(self.model, overlap=checks.can_overlap(trainer))
             self.reducer.load_gradient_buffers(trainer.optimizers)
+            wrap_method(trainer, "save_checkpoint", partial(self._compare_and_save, trainer))
+            wrap_method(trainer.fit_loop, "on_run_end", self._compare_and_end_fit)
             if isinstance(self.model, DistributedDataParallel):
                 self._backward_tracker = BackwardTracker(self.model)
             for buffers in self.reducer.buffer_agreements:  # Lightning's DDP sends none under manual optimization
@@ -249,6 +262,17 @@ class RobustRanks(Base):
         return self._failures.run_evaluation_step(super().test_step, *args, **kwargs)
 
     # Checkpoints
+
+    def _compare_and_save(self, trainer: Any, save: Method, *args: Any, **kwargs: Any) -> Any:
+        """Heal the replicas before the Trainer reads them. After an error, the other ranks may be anywhere."""
+        if not trainer.interrupted:
+            self.reducer.compare_replicas()
+        return save(*args, **kwargs)
+
+    def _compare_and_end_fit(self, end_fit: Method) -> Any:
+        """Heal the replicas before `on_train_end`, in which programs may change those of rank 0 alone."""
+        self.reducer.compare_replicas(ends_training=True)
+        return end_fit()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Add the aggregator's state to a checkpoint. Every rank must call this."""

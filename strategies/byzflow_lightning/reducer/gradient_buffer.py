@@ -199,6 +199,10 @@ class GradientBuffer:
                 p.grad = None
         return True
 
+    def list_states(self) -> list[Mapping[str, Any]]:
+        """Return the aggregator's state before and after the pending aggregate, without a copy."""
+        return [self.state, self._next_state]
+
     def state_dict(self) -> dict[str, Any]:
         """Return the aggregator's state on the CPU, complete on rank 0 only. Every rank must call this."""
         state = self.state if self.pending is None or self.is_unwanted else self._next_state

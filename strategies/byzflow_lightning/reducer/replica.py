@@ -61,6 +61,7 @@ class Replica:
         self.ddp = weakref.ref(ddp)  # which holds this object where no garbage collector looks
         self.group, self.overlap = ddp.process_group, overlap
         self.parameters: list[Tensor] = list(ddp.parameters())
+        self.checks: list[Any] = []  # `ReplicaCheck`s, which the reducer runs
         self.ids = set(map(id, self.parameters))
         self.frozen = [p for p in self.parameters if not p.requires_grad]  # DDP reduces all others
         self._is_gradient_usable, self._on_backward = is_gradient_usable, on_backward

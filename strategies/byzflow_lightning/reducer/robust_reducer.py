@@ -32,6 +32,7 @@ from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.overlap import Overlap
 from byzflow_lightning.reducer.reduction_monitor import ReductionMonitor
 from byzflow_lightning.reducer.replica import Replica, find_ddp_modules, unwrap_fabric_module
+from byzflow_lightning.reducer.replica_check import COMPARE_EVERY, ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
 from byzflow_lightning.reducer.step_audit import Record, StepAudit
 from byzflow_lightning.reducer.step_guard import StepGuard
@@ -65,6 +66,8 @@ class RobustReducer(deprecated.RobustReducer):
     audit_file : a file that gets the faults of the log as JSON lines, for `byzflow audit`. Default: none.
     exclude_ranks : global ranks whose gradients never count, such as one with corrupt data. They are rejected in each
         step, and f stays the same.
+    compare_every : steps from one comparison of the replicas to the next, >= 1; None never compares. A rank whose
+        weights or optimizer state differ from the majority's is named and healed. Each reduction counts as a step.
 
     Attributes
     ----------
@@ -92,10 +95,13 @@ class RobustReducer(deprecated.RobustReducer):
         audit: bool = True,
         audit_file: str | PathLike[str] | None = None,
         exclude_ranks: Iterable[int] = (),
+        compare_every: int | None = COMPARE_EVERY,
     ) -> None:
         self.aggregator = resolve_aggregator(aggregator, f)
         if trust not in ("shard", "gather"):
             raise SpecError(f"trust must be 'shard' or 'gather', got {trust!r}")
+        if compare_every is not None and (type(compare_every) is not int or compare_every < 1):
+            raise SpecError(f"compare_every must be an int >= 1 or None, got {compare_every!r}")
         if self.aggregator.vector_names and self.aggregator.kind == "rows":
             raise SpecError(f"{self.aggregator} looks at parameters one by one, and so cannot remember vectors here")
         self._by_layer = self.aggregator.kind == "rows" or getattr(self.aggregator.parts[-1], "by_leaf", False)
@@ -103,7 +109,7 @@ class RobustReducer(deprecated.RobustReducer):
             log.warning("%s remembers flat vectors, so it takes the whole gradient as one layer", self.aggregator)
             self._by_layer = False
         self.f = self.aggregator.made_for if f is None else f
-        self.trust = trust
+        self.trust, self.compare_every = trust, compare_every
         self.audit = StepAudit(str(self.aggregator))
         self.has_usable_gradient = self.weigh = True
         self._should_audit = audit
@@ -119,6 +125,9 @@ class RobustReducer(deprecated.RobustReducer):
         self._shards: ShardReducer | None = None  # of the last model that FSDP shards
         self._active_models: list[Replica | ShardReducer] = []  # that communicate in this backward pass
         self.buffer_agreements: list[BufferAgreement] = []  # of the model that was attached last
+        # Of the models that were attached last, or have trained since. Others may be gone on some ranks only.
+        self._current_checks: list[ReplicaCheck] = []
+        self._scaler: Any = None  # of the last scaled backward pass
 
     @property
     def model(self) -> DistributedDataParallel:
@@ -178,6 +187,7 @@ class RobustReducer(deprecated.RobustReducer):
             hook = Overlap(self._aggregate_rows, group) if overlaps else None
             replica = Replica(ddp, module, self.f, hook, lambda: self.has_usable_gradient, self._note_backward)
             self._replicas.append(replica)
+            self._add_checks(replica, ddp if ddp.module is module else module)
             self.buffer_agreements.append(replica.buffers)
             self._model = ddp
         self._deferred.checkpoint.check_state_keys(self.aggregator, self._state_keys)
@@ -196,15 +206,21 @@ class RobustReducer(deprecated.RobustReducer):
         name, aggregate = str(self.aggregator), self._aggregate_rows
         shards.replace_reduction(aggregate, name, self.f, lambda: self.has_usable_gradient, self._note_backward)
         self._shards, self.buffer_agreements = shards, [shards.buffers]
+        self._add_checks(shards, model)
         if dist.get_rank() == 0:
             log.warning(
                 "FSDP: the training is protected from wrong gradients, but not from ranks that send wrong parameters"
             )
 
+    def _add_checks(self, model: Replica | ShardReducer, module: nn.Module) -> None:
+        model.checks = create_replica_checks(module, self.fault_log, self.compare_every)
+        self._current_checks += model.checks
+
     def _forget_models(self, parameter_ids: set[int]) -> None:
         """Forget the aggregator's state, the models that are gone, and those with any of these parameters."""
         self._deferred.clear_buffers()
         self._model, self._active_models, self.buffer_agreements = None, [], []
+        self._current_checks, self._scaler = [], None
         self._replicas = [r for r in self._replicas if r.ddp() is not None and parameter_ids.isdisjoint(r.ids)]
 
     def withstands(self, n: int) -> int:
@@ -273,6 +289,7 @@ class RobustReducer(deprecated.RobustReducer):
         if not models:
             return
         assert self._scalers is not None
+        self._scaler = self._scalers.scaler or self._scaler
         self._deferred.loss_scale = self._scalers.pop_scale()
         self._deferred.aggregate_new_gradients([m for m in models if isinstance(m, Replica) and m.overlap is None])
         for model in models:
@@ -286,7 +303,23 @@ class RobustReducer(deprecated.RobustReducer):
                 self._record_audit(self.audit)
                 self._guard.set_blocked(model.parameters, self.audit.skipped)
             model.buffers.agree_on_values(self.has_usable_gradient, self.audit.skipped)
+            self._compare_if_due(model)
         self.has_usable_gradient = True
+
+    def _compare_if_due(self, model: Replica | ShardReducer) -> None:
+        audits = [self.audit]
+        if isinstance(model, Replica) and model.overlap is None:  # the last audit may be of another group of ranks
+            audits = [b.pending for b in self._deferred.buffers if b.pending and b.group is model.group]
+        rejected = {rank for audit in audits if not audit.skipped for rank in audit.rejected}
+        for check in model.checks:
+            if check not in self._current_checks:
+                self._current_checks.append(check)
+            check.end_backward(rejected, self._list_aggregator_states)
+
+    def _list_aggregator_states(self) -> dict[str, Any]:
+        """Return the states of which each rank has a copy. With trust="shard", each has another part."""
+        buffers = [] if self.trust == "shard" else self._deferred.buffers
+        return {"aggregator": [buffer.list_states() for buffer in buffers]}
 
     def _aggregate_rows(self, rows: Any, extras: Any = None, absent: Collection[int] = ()) -> Aggregation:
         """Aggregate one row per rank; with the audit where it is requested or costs nothing."""
@@ -309,6 +342,8 @@ class RobustReducer(deprecated.RobustReducer):
         """
         optimizer = _unwrap_optimizer(optimizer)
         check_optimizers([optimizer])
+        for check in self._current_checks:
+            check.state.add_optimizer(optimizer)  # a compiled step runs no hook that shows it
         parameter_ids = set(map(id, list_trainable_parameters(optimizer)))
         replicas = [replica for replica in self._replicas if not parameter_ids.isdisjoint(replica.ids)]
         if self._shards is not None and not replicas:
@@ -327,6 +362,21 @@ class RobustReducer(deprecated.RobustReducer):
         return self.audit
 
     # Checkpoints
+
+    def compare_replicas(self, *, ends_training: bool = False) -> None:
+        """Compare the replicas now, and heal those that differ from the majority. Call it before you save.
+
+        Every rank must call this, between two steps. If one does not come within 15 s, nothing is compared, and a line
+        says so. Within a signal's handler, and with `compare_every=None`, it does nothing.
+
+        After a call with `ends_training`, and until the next backward pass, only flipped bits are healed. So the
+        program may load other weights on rank 0 alone.
+        """
+        state = self._list_aggregator_states()
+        if self._scaler is not None:  # not within a step, whose gradients have this rank's scale
+            state["loss scale"] = [getattr(self._scaler, name, None) for name in ("_scale", "_growth_tracker")]
+        for check in self._current_checks:
+            check.compare(state, ends_training=ends_training)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the aggregator's state as tensors, lists and numbers, complete on rank 0. All ranks must call this."""

@@ -52,6 +52,7 @@ class ShardReducer:
             self._fsdp1_modules = [module for module in modules if id(module) not in inner]
             self.group = self._fsdp1_modules[0].process_group
         self.model = model
+        self.checks: list[Any] = []  # `ReplicaCheck`s, which the reducer runs
         self._device = next(model.parameters()).device
         self._results: list[Aggregation | None] = []  # of each module in this pass; None without a usable row
         self._seconds = 0.0
