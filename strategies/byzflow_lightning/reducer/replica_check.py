@@ -106,20 +106,22 @@ class ReplicaCheck:
         if any(is_urgent) or self._passes % self._every == 0:
             self._compare_now(list_state())
 
-    def compare(self, state: dict[str, Any] | None = None, *, ends_training: bool = False) -> None:
+    def compare(self, state: dict[str, Any] | None = None, *, ends_training: bool = False) -> bool:
         """Compare between two steps, if all ranks call this within `rendezvous.TIMEOUT_S`, and not for a signal.
 
         After a training has ended, programs change the weights of rank 0 alone. So only flipped bits are healed then.
+        Returns whether the replicas were compared.
         """
         if not dist.is_initialized() or rendezvous.is_in_signal_handler():
-            return
+            return False
         self._calls += 1
-        if rendezvous.wait_for_ranks(f"{self._key}/{self._passes}/{self._calls}", len(self._ranks)):
+        if have_all_come := rendezvous.wait_for_ranks(f"{self._key}/{self._passes}/{self._calls}", len(self._ranks)):
             self._compare_now(state or {})
         elif dist.get_rank() == min(self._ranks):
             reason = f"not all ranks came within {rendezvous.TIMEOUT_S:g} s"
             log.warning("the replicas were not compared: %s; let every rank call compare_replicas, or save", reason)
         self._has_ended |= ends_training
+        return have_all_come
 
     def _compare_now(self, reducer_state: dict[str, Any]) -> None:
         sections = {} if WEIGHTS in self._private else self.state.list_sections(reducer_state)

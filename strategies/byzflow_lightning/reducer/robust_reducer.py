@@ -376,7 +376,8 @@ class RobustReducer(deprecated.RobustReducer):
         if self._scaler is not None:  # not within a step, whose gradients have this rank's scale
             state["loss scale"] = [getattr(self._scaler, name, None) for name in ("_scale", "_growth_tracker")]
         for check in self._current_checks:
-            check.compare(state, ends_training=ends_training)
+            if not check.compare(state, ends_training=ends_training):
+                break
 
     def state_dict(self) -> dict[str, Any]:
         """Return the aggregator's state as tensors, lists and numbers, complete on rank 0. All ranks must call this."""
