@@ -44,7 +44,7 @@ class _Odd(Exception):
 
 
 def stop(how: str) -> None:
-    """End the call by an exception that is no plain error."""
+    """End the call by an exception that is not a plain error."""
     if how == "exhausted":
         next(iter(()))
     elif how == "exit":

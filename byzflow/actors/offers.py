@@ -81,6 +81,6 @@ def get_remote_methods(cls: type) -> Methods:
     methods = {name: inspect.getattr_static(cls, name, None) for name in names}
     invalid = [name for name, method in methods.items() if name.startswith("_") or not isinstance(method, FunctionType)]
     if invalid or not methods or isinstance(names, str):
-        problem = f"{invalid[0]!r} in remote_methods, which is no public method" if invalid else "no remote_methods"
+        problem = f"{invalid[0]!r} in remote_methods, which is not a public method" if invalid else "no remote_methods"
         raise ActorError(f'{get_import_name(cls)} has {problem}: write remote_methods = ("name", ...) into the class')
     return methods

@@ -13,7 +13,7 @@ from byzflow.errors import ActorError, suggest_names
 class ActorRef:
     """A handle for an object on a worker: `await ref.method(...)` runs there.
 
-    As a context manager it removes the object at the end. An attribute that is no public method raises AttributeError
+    As a context manager it removes the object at the end. Any name but a public method raises AttributeError
     at once, not at the call.
     """
 

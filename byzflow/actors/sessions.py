@@ -40,7 +40,7 @@ class Sessions:
     def rejoin(self, token: str, rpc: Rpc) -> tuple[LinkWorker, Link]:
         """Move the worker of this token to the link of `rpc`. Return the worker, and its earlier link to be closed.
 
-        Raises ActorError for an unknown token. This is no coroutine, because the new link might end during a wait.
+        Raises ActorError for an unknown token. This is not a coroutine, because the new link might end during a wait.
         """
         session = self._sessions.get(token)
         if session is None:

@@ -55,7 +55,7 @@ def theory(aggregator: str | Operator, n: int, f: int, d: int | None = None) -> 
     except ByzflowError as error:
         return Theory(str(operator), n, f, False, None, None, None, None, str(error), "")
     majority = 2 * f < n
-    bounds = operator.bounds(n, f, d) if majority else Bounds(note="no rule bears a majority of Byzantine rows")
+    bounds = operator.bounds(n, f, d) if majority else Bounds(note="no rule withstands a majority of Byzantine rows")
     lower = compute_min_kappa(n, f) if majority else None
     upper = bounds.kappa
     if upper is None and bounds.lam is not None:  # the squared diameter is at most 2 |S| variances

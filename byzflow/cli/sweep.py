@@ -179,7 +179,7 @@ def _parse_amount(text: str, units: Mapping[str, int]) -> float:
 
 @contextmanager
 def _show_progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[[], None]]:
-    """Show a bar on stderr, or lines if that is no terminal. Yield the function that counts one run."""
+    """Show a bar on stderr, or lines if that is not a terminal. Yield the function that counts one run."""
     from rich import progress
     from rich.console import Console
 

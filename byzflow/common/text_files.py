@@ -37,5 +37,5 @@ def read_file_text(path: str | Path, max_bytes: int) -> str:
         line = content.count(b"\n", 0, error.start) + 1
         raise SpecError(f"{path}, line {line}: is not UTF-8: save the file with this encoding") from None
     if "\0" in decoded:
-        raise SpecError(f"{path} is no text in UTF-8: save the file with this encoding")
+        raise SpecError(f"{path} is not UTF-8 text: save the file with this encoding")
     return decoded.replace("\r\n", "\n").replace("\r", "\n")

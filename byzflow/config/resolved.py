@@ -57,7 +57,7 @@ class Resolved:
         """The roles of each node, joined by "-"."""
         setting, count = self.config.nodes.roles, self.config.nodes.count
         if isinstance(setting, Mapping) and (unknown_ids := [node for node in setting if not 0 <= node < count]):
-            raise SpecError(f"nodes.roles: no node {unknown_ids[0]}: ids are 0 to {count - 1}")
+            raise SpecError(f"nodes.roles: unknown node {unknown_ids[0]}: ids are 0 to {count - 1}")
         roles: dict[NodeId, str] = {
             node: setting if isinstance(setting, str) else setting.get(node, "train-eval") for node in range(count)
         }

@@ -280,7 +280,7 @@ def _compute_mean(values: Sequence[float]) -> float:
 
 
 def has_unit(metric: str) -> bool:
-    """Return whether a metric is no share and no R², so that it has no fixed range."""
+    """Return whether a metric is neither a share nor R², so that it has no fixed range."""
     return not is_unit_interval_metric(metric) and get_base_name(metric) not in ("r2", "validation")
 
 

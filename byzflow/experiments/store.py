@@ -50,7 +50,7 @@ NEXT_STEPS = {
     sqlite3.SQLITE_IOERR: "copy it to another drive",
     sqlite3.SQLITE_CANTOPEN: "look at the rights of its folder",
 }
-"""The next step after an error of SQLite. After others, the file is no database of a sweep."""
+"""The next step after an error of SQLite. After others, the file is not a database of a sweep."""
 MetricValue = tuple[int, str, float]
 """The round, from 1, the name of a metric, and its value."""
 

@@ -225,7 +225,7 @@ class Federation(deprecated.Federation):
 
     def _get_member(self, id: NodeId) -> Member:
         if id not in self.members:
-            raise FederationError(f"no node {id!r}; there are {', '.join(map(str, self.members))}")
+            raise FederationError(f"unknown node {id!r}; there are {', '.join(map(str, self.members))}")
         return self.members[id]
 
     def __getitem__(self, id: NodeId) -> Any:

@@ -98,7 +98,7 @@ def _compute_class_metrics(
     y: NDArray[Any], predicted: NDArray[Any], probabilities: NDArray[np.float32] | None, task: Task, with_recalls: bool
 ) -> dict[str, float]:
     """Return the balanced accuracy of labels (n,); with probabilities (classes, n), also AUC and recalls."""
-    if y.min() < 0:  # such as the ignore_index of cross entropy, which is no class
+    if y.min() < 0:  # such as the ignore_index of cross entropy, which is not a class
         labelled = y >= 0
         if not labelled.any():
             return {}

@@ -33,7 +33,7 @@ def can_create_file(path: Path) -> bool:
 def copy_state_dict(module: nn.Module) -> dict[str, Tensor]:
     """Return copies of all arrays of a module by name, as `load_state_dict` takes them.
 
-    A shared array appears under each of its names. Raises FederationError for a state that is no array.
+    A shared array appears under each of its names. Raises FederationError for a state that is not an array.
     """
     return {name: _to_cpu_tensor(name, value).clone() for name, value in module.state_dict().items()}
 

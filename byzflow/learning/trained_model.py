@@ -125,7 +125,7 @@ def load_model(path: str | PathLike[str], module: nn.Module | None = None) -> Tr
     The file holds the layers of byzflow's models, and of an `nn.Sequential` of torch's usual layers. For another model,
     pass a new instance as `module`, and it gets the weights.
 
-    Raises ModelError if the file is no such model, or needs a module.
+    Raises ModelError if the file is not such a model, or needs a module.
     """
     arrays, metadata = read_model_file(Path(path))
     if DESCRIPTION not in metadata:

@@ -51,7 +51,7 @@ def compute_batch_loss(
 
 
 def unpack_batch(batch: Any) -> tuple[Tensor, Tensor]:
-    """Return the x and y of a batch. Raises ModelError if it is no pair of tensors."""
+    """Return the x and y of a batch. Raises ModelError if it is not a pair of tensors."""
     match batch:
         case [Tensor() as x, Tensor() as y]:
             return x, y

@@ -108,7 +108,7 @@ class _Row:
 
 
 def _read_text_rows(path: Path) -> Iterator[_Row]:
-    """Yield the words of each line that is no comment. The first line shows the separator."""
+    """Yield the words of each line that is not a comment. The first line shows the separator."""
     separator, expects_sizes = None, False
     for number, line in enumerate(text_files.read_file_text(path, MAX_FILE_BYTES).split("\n"), 1):
         expects_sizes = expects_sizes or line.startswith("%%MatrixMarket")

@@ -1,6 +1,6 @@
 """The handshake that begins a link.
 
-It tells both sides the other's version, name and purpose, and proves that the connection is no recording.
+It tells both sides the other's version, name and purpose, and proves that the connection is not replayed.
 
     dialler    handshake   [version, name, purpose, clock, nonce]
     listener   handshake   [version, clock, the dialler's nonce, nonce]      or   refused   reason
@@ -48,7 +48,7 @@ async def send_handshake(link: SocketLink, claimed_name: str, purpose: str) -> N
 
 
 async def accept_handshake(link: SocketLink, purposes: Sequence[str], limits: Limits) -> None:
-    """Receive the dialler's handshake as the listener, answer it, and check that it is no recording. Raises ActorError.
+    """Receive the dialler's handshake as the listener, answer it, and check that it is not replayed. Raises ActorError.
 
     Afterwards the link has the claimed name and the purpose, and takes frames up to `limits`.
     """

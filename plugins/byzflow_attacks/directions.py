@@ -44,7 +44,7 @@ class Ones(CoordinateWise):
 
 
 def select_direction_pivots(direction: Direction) -> Mapping[str, CoordinateWise]:
-    """Return the coordinate-wise rule for a direction that is no combination of the rows, for `pivots` of a Mixing."""
+    """Return the coordinate-wise rule for a direction that is not a mix of the rows, for `pivots` of a Mixing."""
     rules: dict[Direction, CoordinateWise] = {"std": StandardDeviation(), "sign": SignOfMean()}
     return {direction: rules[direction]} if direction in rules else {}
 

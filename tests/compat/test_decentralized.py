@@ -350,7 +350,7 @@ def test_invalid_use_of_nodes_raises() -> None:
         cluster = await cluster_of(2)
         with pytest.raises(FederationError, match="there is a node 0 already"):
             await cluster.add_node(0)
-        with pytest.raises(FederationError, match="no node 7; there are 0, 1"):
+        with pytest.raises(FederationError, match="unknown node 7; there are 0, 1"):
             cluster[7]
         with pytest.raises(FederationError, match="node 0 is not running"):
             await cluster[0].send_message(1, "x", 1)

@@ -134,7 +134,7 @@ def test_mistakes_on_the_command_line_are_one_line_and_exit_code_2(arguments: li
 @pytest.mark.parametrize(
     ("changes", "id", "reason"),
     [
-        ([], "7", "no node 7 in this run; there are server, 0, 1, 2, 3"),
+        ([], "7", "unknown node 7 in this run; there are server, 0, 1, 2, 3"),
         (
             ["attack.knowledge=omniscient"],
             "0",

@@ -300,7 +300,7 @@ def test_calls_in_the_wrong_state_raise() -> None:
     federation = Federation({"a": Constant(1.0), "b": Constant(1.0)}, f=0)
     assert (federation.running, [*federation.members]) == (False, ["a", "b"])
     assert isinstance(federation["a"], Constant)
-    with pytest.raises(FederationError, match=r"no node 'c'; there are a, b"):
+    with pytest.raises(FederationError, match=r"unknown node 'c'; there are a, b"):
         federation["c"]
 
     async def stopped_twice() -> None:
@@ -310,7 +310,7 @@ def test_calls_in_the_wrong_state_raise() -> None:
     asyncio.run(stopped_twice())
     with pytest.raises(FederationError, match="at least one node"):
         Federation([], f=0)
-    with pytest.raises(FederationError, match="no node 7"):
+    with pytest.raises(FederationError, match="unknown node 7"):
         Federation([Constant(1.0)], roles={7: "eval"}, f=0)
     with pytest.raises(SpecError, match="unknown"):
         Federation([Constant(1.0)], aggregator="kurm")
@@ -347,7 +347,7 @@ def test_calls_in_the_wrong_state_raise() -> None:
         ({"f": 3}, NotEnoughSenders, "needs at least 7 senders, got 6: with 6 nodes, at most 2 may be malicious"),
         ({"rounds": Rounds(quorum=7)}, FederationError, "quorum must be 1 to 6, the nodes that train, got 7"),
         ({"roles": {0: "trian"}}, FederationError, r"node 0 has no role 'trian' in 'trian'; did you mean train\?"),
-        ({"adversary": Adversary([9])}, FederationError, "no node 9; there are 0, 1, 2, 3, 4, 5"),
+        ({"adversary": Adversary([9])}, FederationError, "unknown node 9; there are 0, 1, 2, 3, 4, 5"),
     ],
 )
 def test_invalid_settings_raise_at_construction(settings: dict[str, Any], error: type[Exception], match: str) -> None:

@@ -116,7 +116,7 @@ def test_edges_are_checked_at_both_ends_and_the_supervisor_reaches_all() -> None
         assert network.mailbox("c").refused == {"a": {"not a neighbour": 1}}
         network.supervise("news", "all")
         assert [(await network.mailbox(node).take()).sender for node in line.nodes] == [SUPERVISOR] * 3
-        with pytest.raises(FederationError, match="no node 'd'"):
+        with pytest.raises(FederationError, match="unknown node 'd'"):
             network.supervise("news", 1, ["d"])
 
     asyncio.run(main())

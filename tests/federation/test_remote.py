@@ -319,8 +319,8 @@ def test_a_second_registration_is_refused_and_blocks_nobody_and_a_dead_one_is_re
 @pytest.mark.parametrize(
     ("other", "reason"),
     [
-        ({"node": 9}, "no node 9 in this run's file; there are 0, 1, 2, 3"),
-        ({"node": "server"}, "no node 'server'"),
+        ({"node": 9}, "unknown node 9 in this run's file; there are 0, 1, 2, 3"),
+        ({"node": "server"}, "unknown node 'server'"),
         ({"node": True}, "malformed registration"),
         ({"node": [1]}, "must be a registration"),
         ({"run": "other"}, "this is run 'byzflow', not 'other'"),

@@ -286,7 +286,7 @@ def test_nodes_come_and_go_in_a_star() -> None:
             assert [*federation.members] == [1, "late"]
             with pytest.raises(FederationError, match="already"):
                 await federation.add("late", Mortal(2))
-            with pytest.raises(FederationError, match="no node 0"):
+            with pytest.raises(FederationError, match="unknown node 0"):
                 await federation.remove(0)
             await federation.remove(1)
             with pytest.raises(FederationError, match="of at least 1"):

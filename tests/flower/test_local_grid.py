@@ -95,7 +95,7 @@ def test_messages_are_pushed_and_pulled_once() -> None:
 
 
 def test_an_unknown_node_is_named() -> None:
-    with pytest.raises(ValueError, match=r"no node 3 in this grid; it has \[1, 2\]"):
+    with pytest.raises(ValueError, match=r"unknown node 3 in this grid; it has \[1, 2\]"):
         ask(LocalGrid(dict.fromkeys([2, 1], app_of(counting))), [3])
 
 

@@ -344,7 +344,7 @@ class LocalNetwork:
         """Send a message of the supervisor to these nodes, or to all. The edges of the graph do not limit it."""
         for node in self.topology.nodes if to is None else to:
             if node not in self.topology.nodes:
-                raise FederationError(f"no node {node!r}; there are {', '.join(map(str, self.topology.nodes))}")
+                raise FederationError(f"unknown node {node!r}; there are {', '.join(map(str, self.topology.nodes))}")
             self.deliver(node, Message(type, value, SUPERVISOR))
 
     def mark_down(self, node: NodeId) -> None:

@@ -255,7 +255,7 @@ class TcpNetwork:
             raise ActorError(f"the key of {link.peer} is not that of node {node!r:.40}, which is trusted as {name!r}")
         if node == self.me or node not in self.topology.nodes:
             others = ", ".join(str(other) for other in self.topology.nodes if other != self.me)
-            raise ActorError(f"no node {node!r:.40} in this run's file; there are {others}")
+            raise ActorError(f"unknown node {node!r:.40} in this run's file; there are {others}")
         if other_stage is not None:
             await self._exchange_description(node, link)
             return

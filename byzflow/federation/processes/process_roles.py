@@ -57,7 +57,7 @@ LAST_ROUND_TIMEOUT_S = 600.0  # the same, if the link was lost in the last round
 def make_process(deployment: Deployment, id: NodeId, **options: Any) -> NodeProcess:
     """Return the server, worker or peer of this id; see `NodeProcess` for the options."""
     if id not in (nodes := deployment.run.at(0).nodes):
-        raise FederationError(f"no node {id!r} in this run; there are {', '.join(map(str, nodes))}")
+        raise FederationError(f"unknown node {id!r} in this run; there are {', '.join(map(str, nodes))}")
     centre = deployment.run.centre
     if deployment.pending is not None:
         agreement = PeerAgreement if centre is None else ServerAgreement if id == centre else WorkerAgreement

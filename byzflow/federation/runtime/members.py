@@ -66,7 +66,7 @@ class Workers:
         return node
 
     async def end(self, node: ActorRef, dead: bool = False) -> None:
-        """End a node. With `dead`, also end its worker, which may not answer. A node that is gone is no error."""
+        """End a node. With `dead`, also end its worker, which may not answer. A node that is gone raises no error."""
         if node in self._slot_and_worker:
             slot, worker = self._slot_and_worker.pop(node)
             self.nodes[slot] -= 1

@@ -81,7 +81,7 @@ class Membership:
         """Remove a member. Raises FederationError if it is unknown, or if too few nodes would be left."""
         state, graph = self._state, self._state.network.topology
         if id not in state.members:
-            raise FederationError(f"no node {id!r}; there are {', '.join(map(str, state.members))}")
+            raise FederationError(f"unknown node {id!r}; there are {', '.join(map(str, state.members))}")
         member = state.members[id]
         remaining = sum(m.is_present and m.is_trainer() and m.id != id for m in state.members.values())
         if remaining < state.min_trainers:

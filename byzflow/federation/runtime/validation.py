@@ -29,7 +29,7 @@ def check_names(ids: Collection[NodeId], named: Iterable[NodeId], roles: Mapping
     if SUPERVISOR in ids:
         raise FederationError(f"no node may have the id {SUPERVISOR!r}: it is reserved for the owner of a run")
     if unknown := [str(id) for id in {*named, *roles} if id not in ids]:
-        raise FederationError(f"no node {', '.join(unknown)}; there are {', '.join(map(str, ids))}")
+        raise FederationError(f"unknown node {', '.join(unknown)}; there are {', '.join(map(str, ids))}")
     for id, role in roles.items():
         for word in role.split("-"):
             if word not in ROLES:
@@ -151,7 +151,7 @@ def check_on_graph(operator: Operator, rows: int, f: int) -> None:
 
 
 def cap_sample_claims(claims: Mapping[NodeId, Any], cap: float) -> dict[NodeId, float]:
-    """Return the weight of each node: its claimed number of samples, at most `cap`; 1 if that is no number > 0."""
+    """Return the weight of each node: its claimed number of samples, at most `cap`; 1 if that is not positive."""
     return {node: min(_parse_sample_claim(claim), cap) for node, claim in claims.items()}
 
 

@@ -170,7 +170,7 @@ def _read_leaf(files: Iterable[Path], column: str) -> Samples:
                 y += content.user_data[user]["y"]
                 groups += [user] * len(content.user_data[user]["y"])
         except (msgspec.MsgspecError, KeyError) as error:
-            raise DataError(f"{file} is no data of LEAF, with users and user_data: {format_error(error)}") from None
+            raise DataError(f"{file} is not data of LEAF, with users and user_data: {format_error(error)}") from None
     try:
         inputs = np.array(x, dtype=np.float32)
     except ValueError:
@@ -184,7 +184,7 @@ def _read_archive(path: Path, column: str) -> tuple[Samples, Samples | None]:
         with np.load(path, allow_pickle=False) as file:
             arrays: Mapping[str, NDArray[Any]] = {name.lower(): file[name] for name in file.files}
     except (OSError, ValueError) as error:
-        raise DataError(f"{path} is no archive of plain NumPy arrays: {format_error(error)}") from None
+        raise DataError(f"{path} is not an archive of plain NumPy arrays: {format_error(error)}") from None
     groups = arrays.get(column.lower()) if column else None
     if column and groups is None:
         raise DataError(f"{path} has no array {column!r}: it has {', '.join(arrays)}")

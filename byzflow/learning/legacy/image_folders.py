@@ -48,7 +48,7 @@ def decode_images(files: Sequence[Path | bytes], source: str) -> tuple[NDArray[n
             return Image.open(BytesIO(file) if isinstance(file, bytes) else file)
         except (OSError, ValueError, Image.DecompressionBombError) as error:
             name = file if isinstance(file, Path) else source
-            raise DataError(f"{name} is no image that can be read: {format_error(error)}") from None
+            raise DataError(f"{name} is not a readable image: {format_error(error)}") from None
 
     sizes, grey = Counter[tuple[int, int]](), True
     for file in files:

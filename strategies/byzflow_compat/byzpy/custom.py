@@ -141,7 +141,7 @@ def compose_stages(pre: Stage | Sequence[Stage] | None, rule: Stage, f: int | No
     """Chain steps and an aggregator: specs, byzflow's operators or custom ones. `pre` is one step, several or None.
 
     Without custom operators the result is a `Chain`, which needs at most two passes over the rows. Raises SpecError for
-    an argument that is neither spec nor operator, and for a step that is no pre-aggregator.
+    an argument that is neither spec nor operator, and for a step that is not a pre-aggregator.
     """
     before = [] if pre is None else [pre] if isinstance(pre, str | Operator) else list(pre)
     flat: list[Operator] = []

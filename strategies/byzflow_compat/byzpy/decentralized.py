@@ -282,7 +282,7 @@ class DecentralizedCluster:
     def __getitem__(self, node_id: NodeId) -> DecentralizedNode:
         """Return a node. Raises FederationError with the known ids."""
         if node_id not in self.nodes:
-            raise FederationError(f"no node {node_id!r}; there are {', '.join(map(str, self.nodes))}")
+            raise FederationError(f"unknown node {node_id!r}; there are {', '.join(map(str, self.nodes))}")
         return self.nodes[node_id]
 
     async def start_all(self) -> None:

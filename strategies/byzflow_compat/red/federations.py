@@ -93,7 +93,7 @@ class FederatedBase:
         """Return a virtual node. Raises FederationError with the known ids."""
         by_id = {node.id: node for node in self._nodes}
         if id not in by_id:
-            raise FederationError(f"no node {id!r}; there are {', '.join(map(str, by_id))}")
+            raise FederationError(f"unknown node {id!r}; there are {', '.join(map(str, by_id))}")
         return by_id[id]
 
     def train(self, *, blocking: bool = False, **train_args: Any) -> Any:

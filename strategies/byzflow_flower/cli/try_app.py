@@ -226,7 +226,7 @@ def _force_mean_metrics(strategy: Any) -> None:
     for name in ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn"):
         function: Any = getattr(strategy, name, None)
         if getattr(function, "__module__", "").startswith("flwr."):
-            setattr(strategy, name, partial(function))  # so it is no function of Flower's module
+            setattr(strategy, name, partial(function))  # so it is not a function of Flower's module
 
 
 def _install_round_callback(strategy: Any, on_round: Callable[[int], None]) -> None:

@@ -89,7 +89,7 @@ class LocalGrid(Grid):
         for message in messages:
             node = message.metadata.dst_node_id
             if node not in self._apps:
-                raise SpecError(f"no node {node} in this grid; it has {sorted(self._apps)}")
+                raise SpecError(f"unknown node {node} in this grid; it has {sorted(self._apps)}")
             message_id = next(self._message_ids)
             flwr_private.stamp_message(message, message_id)
             started = time.monotonic()

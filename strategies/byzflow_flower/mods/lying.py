@@ -21,7 +21,7 @@ def send(attack: str) -> Mod:
 
     The attack has h = f = 1. Random attacks draw new numbers for each round and partition, but the same in each run.
     The scale of `model_replacement` is the number of clients, `num-partitions`, unless it is given. Raises SpecError if
-    `attack` is no valid attack, or needs more than the client's own update.
+    `attack` is not a valid attack, or needs more than the client's own update.
     """
     if not sends_alone(parse_attack(attack)):
         raise SpecError(f"{attack} needs to know more than its own update: use AttackedGrid")

@@ -30,7 +30,7 @@ class TrainerFactory:
     They are copies, because a new Trainer searches all installed packages, which is slow. They write and print nothing,
     unless their arguments have a logger or a `ModelCheckpoint`.
 
-    Raises SpecError if `options` is no mapping of arguments of a Trainer.
+    Raises SpecError if `options` is not a mapping of arguments of a Trainer.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
@@ -42,7 +42,7 @@ class TrainerFactory:
         for name in options.keys() - arguments.keys():
             similar = get_close_matches(str(name), arguments, n=1)
             advice = f"did you mean {similar[0]!r}?" if similar else "remove it"
-            raise SpecError(f"trainer has the key {name!r}, which is no argument of a Trainer: {advice}")
+            raise SpecError(f"trainer has the key {name!r}, which is not an argument of a Trainer: {advice}")
         callbacks = options.get("callbacks") or []
         self.options = {**options, "callbacks": list(callbacks) if isinstance(callbacks, Sequence) else [callbacks]}
         self._templates: dict[str, Any] = {}

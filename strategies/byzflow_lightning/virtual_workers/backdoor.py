@@ -19,7 +19,7 @@ class Trigger:
         self._attack, self._max_value = attack, -math.inf
 
     def poison(self, batch: Any) -> tuple[Tensor, Tensor]:
-        """Return an attacker's batch. Raises SpecError for a batch that is no pair of tensors."""
+        """Return an attacker's batch. Raises SpecError for a batch that is not a pair of tensors."""
         x, y = _unpack_pair(batch)
         self._max_value = max(self._max_value, float(x.max()))
         return self._attack.poisoned(x, y, self._max_value)
