@@ -44,7 +44,7 @@ class Clusters:
     between : the aggregator of the heads' models, with its f if it needs one, such as "trimmed_mean(f=1)".
 
     Before each mixing, every cluster gets a head: the node whose model is nearest to most of the others. So a node with
-    an unusual model is not a head. The other nodes adopt the mixed model of their head as it is. A head that attacks only
+    an unusual model is not a head. The other nodes adopt their head's mixed model as it is. A head that attacks only
     then misleads its cluster until the next round.
     """
 

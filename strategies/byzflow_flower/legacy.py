@@ -47,7 +47,7 @@ class Robust(LegacyStrategy):
 
     Options, guarantees and errors are those of `byzflow_flower.Robust`, with these differences:
 
-    - Each client is a node with the client's id (`cid`). If the id is not a number, the node gets the next number from 1.
+    - Each client is a node with the client's id (`cid`). If that is not a number, the node gets the next number from 1.
       `sizes` has these ids as its keys.
     - Arrays have no names in this API. They are matched by position and named "0", "1", and so on. Buffers are
       recognized by their dtype, and BatchNorm's statistics by their order.
