@@ -27,7 +27,7 @@ MIN_DIRECTION_RATIO = 0.01  # of the reference norm; the direction of a shorter 
 class Accidents(Mixing):
     """Take the exact mean, without updates that look like a hardware fault. Needs n >= 2f + 1.
 
-    It does not withstand an attacker, who can stay below each of its limits. The reference norm is the (f + 1)-th
+    It does not withstand attackers: they can stay below each of its limits. The reference norm is the (f + 1)-th
     largest norm, which f faulty updates cannot raise above all others. An update is dropped if it is:
 
     - too long: more than `max_ratio` times the reference norm.
@@ -81,8 +81,8 @@ def _find_unrelated(cosines: Floats, is_typical: Mask) -> Mask:
     """Return the rows whose cosines with the typical rows are much nearer to 0 than those of these with each other."""
     squares = (cosines**2 * ~np.eye(cosines.shape[-1], dtype=bool) * is_typical[..., None, :]).sum(-1)
     count, typical_sum = is_typical.sum(-1, keepdims=True), (squares * is_typical).sum(-1, keepdims=True)
-    unrelated: Mask = squares * (count - 1) < MAX_NOISE_COSINE_RATIO**2 * typical_sum
-    return unrelated & (count > 1)
+    unrelated: Mask = (count > 1) & (squares * (count - 1) < MAX_NOISE_COSINE_RATIO**2 * typical_sum)
+    return unrelated
 
 
 def _find_reversed(cosines: Floats, f: int) -> Mask:
