@@ -15,7 +15,6 @@ import json
 import logging
 import tempfile
 import time
-from itertools import product
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -75,7 +74,7 @@ class Training:
 
 def measure_flips(seed: int) -> dict[str, Any]:
     """Flip a bit between each two comparisons, and one before a checkpoint of rank 0, from which all ranks resume."""
-    flips = list(product(FLIPS, (0, dist.get_world_size() - 1)))
+    flips = [(flip, (seed + k) % 2 * (dist.get_world_size() - 1)) for k, flip in enumerate(FLIPS)]  # first or last rank
     steps = (len(flips) + 1) * COMPARE_EVERY
     training, twin, generator = Training(seed, steps), Training(seed, steps), torch.Generator().manual_seed(seed)
     delays, healed = [], 0
@@ -160,7 +159,7 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=4)
     parser.add_argument("--seeds", type=int, default=4, help="trainings with flipped bits")
     parser.add_argument("--trainings", type=int, default=10, help="trainings without a fault")
-    parser.add_argument("--steps", type=int, default=500, help="of a training without a fault")
+    parser.add_argument("--steps", type=int, default=400, help="of a training without a fault")
     parser.add_argument("--wide-steps", type=int, default=100, help=f"of one more, of width {WIDE}")
     options = parser.parse_args()
     torch.set_num_threads(1)

@@ -42,6 +42,7 @@ LAYOUTS = {
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_large_tensors_count_whole_and_take_bounded_memory(layout, monkeypatch):
     monkeypatch.setattr(checksum, "MAX_JOINED_BYTES", 20_000)
+    monkeypatch.setattr(checksum, "MIN_IN_PLACE_BYTES", 10_000)
     tensor = LAYOUTS[layout](random_bytes(240_000).view(torch.int32))
     sound = compute_checksum([tensor], CPU)
     for position in (0, 1, 1017, tensor.numel() // 2, tensor.numel() - 1):
@@ -51,7 +52,7 @@ def test_large_tensors_count_whole_and_take_bounded_memory(layout, monkeypatch):
             assert not compute_checksum([tensor], CPU).equal(sound)
             tensor[index] ^= bit
     copies = [block for block in checksum._iterate_blocks([tensor]) if block.untyped_storage().nbytes() != 240_000]
-    assert max(block.nbytes for block in copies) <= 40_000 + checksum.ROW_BYTES
+    assert max(block.nbytes for block in copies) <= 40_000 + 2 * checksum.ROW_BYTES
 
 
 def test_changes_that_keep_the_sum_change_the_checksum():

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -23,45 +24,51 @@ MULTIPLIER = 0x5851F42D4C957F2D  # odd, so that a product loses no bit
 
 def compute_checksum(tensors: Iterable[Tensor], device: torch.device) -> Tensor:
     """Return `COLUMNS` integers on a device, without waiting for it. Tensors may have any dtype, strides and device."""
-    by_device: dict[torch.device, list[Tensor]] = defaultdict(list)
+    by_kind: dict[tuple[torch.device, torch.dtype], list[Tensor]] = defaultdict(list)
     for tensor in tensors:
-        by_device[tensor.device].append(tensor)
+        by_kind[tensor.device, tensor.dtype].append(tensor.view(torch.uint8) if tensor.dtype == torch.bool else tensor)
     checksum = torch.zeros(COLUMNS, dtype=torch.int64, device=device)
-    for own_device in sorted(by_device, key=str):
+    for (own_device, _), group in by_kind.items():
         part = torch.zeros_like(checksum, device=own_device)
-        for block in _iterate_blocks(by_device[own_device]):
+        for block in _iterate_blocks(group):
             part = torch.add(block.view(torch.int64).view(-1, COLUMNS).sum(0), part, alpha=MULTIPLIER)
-        checksum += part.to(device, non_blocking=own_device.type == "cpu")
+        checksum = torch.add(part.to(device, non_blocking=own_device.type == "cpu"), checksum, alpha=MULTIPLIER)
     return checksum
 
 
 def _iterate_blocks(tensors: list[Tensor]) -> Iterator[Tensor]:
-    """Yield all bytes of the tensors, in blocks of whole rows."""
+    """Yield all bytes of tensors of one dtype, in blocks of whole rows. Large ones are mostly read in place."""
     pieces: list[Tensor] = []
     size = 0
     for tensor in tensors:
-        for data in _iterate_bytes(tensor):
-            if data.numel() >= MIN_IN_PLACE_BYTES and data.storage_offset() % 8 == 0:
-                end = data.numel() // ROW_BYTES * ROW_BYTES
-                yield data[:end]
-                data = data[end:]
-            for piece in data.split(MAX_JOINED_BYTES) if data.numel() > MAX_JOINED_BYTES else (data,):
-                pieces.append(piece)
-                size += piece.numel()
+        is_small = tensor.nbytes < MIN_IN_PLACE_BYTES
+        for piece in (tensor,) if is_small else _iterate_flat_parts(tensor):
+            if not is_small and piece.storage_offset() * piece.itemsize % 8 == 0:
+                end = piece.nbytes // (2 * ROW_BYTES) * 2 * ROW_BYTES // piece.itemsize  # an element has up to 16 bytes
+                yield view_as_bytes(piece[:end])
+                piece = piece[end:]
+            for part in (piece,) if is_small else piece.split(MAX_JOINED_BYTES // piece.itemsize):
+                pieces.append(part)
+                size += part.nbytes
                 if size >= MAX_JOINED_BYTES:
-                    yield torch.cat([*pieces, piece.new_zeros(-size % ROW_BYTES)])
+                    yield _join_pieces(pieces, size)
                     pieces, size = [], 0
     if size:
-        yield torch.cat([*pieces, pieces[0].new_zeros(-size % ROW_BYTES)])
+        yield _join_pieces(pieces, size)
 
 
-def _iterate_bytes(tensor: Tensor) -> Iterator[Tensor]:
-    """Yield the bytes in the order of memory. Only a tensor with gaps is copied, in parts."""
+def _join_pieces(pieces: list[Tensor], size: int) -> Tensor:
+    padding = pieces[0].new_zeros(-size % (2 * ROW_BYTES) // pieces[0].itemsize)
+    flatten: Any = torch._utils._flatten_dense_tensors  # one call for all, as DDP makes it
+    return view_as_bytes(flatten([*pieces, padding]))
+
+
+def _iterate_flat_parts(tensor: Tensor) -> Iterator[Tensor]:
+    """Yield the elements in the order of memory. Only a tensor with gaps is copied, in parts."""
     if not tensor.is_contiguous():
         tensor = tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
     if tensor.is_contiguous() or tensor.nbytes <= MAX_JOINED_BYTES:
-        if tensor.numel():
-            yield view_as_bytes(tensor)
+        yield tensor.contiguous().view(-1)
     else:
         for half in tensor.chunk(2, tensor.shape.index(max(tensor.shape))):
-            yield from _iterate_bytes(half)
+            yield from _iterate_flat_parts(half)
