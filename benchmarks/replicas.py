@@ -77,13 +77,15 @@ def measure_flips(seed: int) -> dict[str, Any]:
     flips = [(flip, (seed + k) % 2 * (dist.get_world_size() - 1)) for k, flip in enumerate(FLIPS)]  # first or last rank
     steps = (len(flips) + 1) * COMPARE_EVERY
     training, twin, generator = Training(seed, steps), Training(seed, steps), torch.Generator().manual_seed(seed)
-    delays, healed = [], 0
+    delays, healed, vanished = [], 0, 0
     for (where, bit), rank in flips:
         training.run(2)
         training.named, start = [], training.steps
         if dist.get_rank() == rank:
             training.flip_bit(where, bit, generator)
-        training.run(COMPARE_EVERY - 2)
+        training.run(COMPARE_EVERY - 3)
+        vanished += training.are_replicas_equal() and not training.named  # an update may round a low bit away
+        training.run(1)
         delays += [step + 1 - start for step, named in training.named if named == rank and len(training.named) == 1]
         healed += training.are_replicas_equal()
     if dist.get_rank() == 0:
@@ -99,7 +101,8 @@ def measure_flips(seed: int) -> dict[str, Any]:
     resumed.run(COMPARE_EVERY)
     twin.run(steps)
     losses = [small_gpt.compute_validation_loss(run.model) if dist.get_rank() == 0 else 0 for run in (resumed, twin)]
-    counts = {"flips": len(flips), "named": len(delays), "healed": healed, "most steps": max(delays, default=None)}
+    counts = {"flips": len(flips), "vanished": vanished, "named": len(delays), "equal afterwards": healed}
+    counts["most steps"] = max(delays, default=0)
     return {"seed": seed, **counts, "loss after resume": losses[0], "loss without flips": losses[1]}
 
 

@@ -1,5 +1,8 @@
 """Replicas are compared and healed: the checksum and the vote alone, and real ranks in `tests.lightning.replicas`."""
 
+import signal
+from functools import partial
+
 import pytest
 import torch
 
@@ -7,6 +10,7 @@ from byzflow.errors import SpecError
 from byzflow_lightning import RobustDDP, RobustDDPStrategy, RobustReducer
 from byzflow_lightning.reducer import checksum
 from byzflow_lightning.reducer.checksum import compute_checksum
+from byzflow_lightning.reducer.rendezvous import is_in_signal_handler
 from byzflow_lightning.reducer.replica_state import WEIGHTS
 from byzflow_lightning.reducer.replica_vote import Digest, count_votes
 
@@ -102,6 +106,27 @@ def test_the_state_of_an_unknown_optimizer_alone_names_nobody():
 def test_the_interval_is_a_positive_int_or_none(kind, every):
     with pytest.raises(SpecError, match=f"compare_every.*None.*{every}"):
         kind(f=1, compare_every=every)
+
+
+class Handler:
+    def __init__(self):
+        self.answers = []
+
+    def __call__(self, *_):
+        self.answers.append(is_in_signal_handler())
+
+
+@pytest.mark.skipif(not hasattr(signal, "SIGUSR2"), reason="needs a signal for users")
+@pytest.mark.parametrize("wrap", [lambda h: h, lambda h: h.__call__, partial, lambda h: lambda *_: h()])
+def test_a_signals_handler_is_recognized(wrap):
+    handler = Handler()
+    previous = signal.signal(signal.SIGUSR2, wrap(handler))
+    try:
+        signal.raise_signal(signal.SIGUSR2)
+        assert not is_in_signal_handler()
+    finally:
+        signal.signal(signal.SIGUSR2, previous)
+    assert handler.answers == [True]
 
 
 # Real ranks

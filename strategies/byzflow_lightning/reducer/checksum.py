@@ -47,7 +47,7 @@ def _iterate_blocks(tensors: list[Tensor]) -> Iterator[Tensor]:
                 end = piece.nbytes // (2 * ROW_BYTES) * 2 * ROW_BYTES // piece.itemsize  # an element has up to 16 bytes
                 yield view_as_bytes(piece[:end])
                 piece = piece[end:]
-            for part in (piece,) if is_small else piece.split(MAX_JOINED_BYTES // piece.itemsize):
+            for part in (piece,) if is_small else torch.split(piece, MAX_JOINED_BYTES // piece.itemsize):
                 pieces.append(part)
                 size += part.nbytes
                 if size >= MAX_JOINED_BYTES:

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import inspect
+import signal
 import time
+import traceback
+from functools import partial
+from typing import Any
 
 import torch.distributed as dist
 
@@ -24,16 +28,12 @@ def wait_for_ranks(key: str, n: int) -> bool:
 
 
 def is_in_signal_handler() -> bool:
-    """Return whether a signal has interrupted the program, and so each rank may be anywhere in its step.
+    """Return whether a signal has interrupted the program, so that each rank may be anywhere in its step."""
+    codes = {id(_get_code(signal.getsignal(number))) for number in signal.valid_signals()}
+    return any(id(frame.f_code) in codes for frame, _ in traceback.walk_stack(inspect.currentframe()))
 
-    Python calls a handler with the interrupted frame, which is also the frame of its caller.
-    """
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_back is not None:
-        names, varargs, _, values = inspect.getargvalues(frame)
-        rest = values.get(varargs) if varargs else ()
-        arguments = [*map(values.get, names), *(rest if isinstance(rest, tuple) else ())]
-        if any(argument is frame.f_back for argument in arguments):
-            return True
-        frame = frame.f_back
-    return False
+
+def _get_code(handler: Any) -> Any:
+    """Return the code of a function, a method, a `partial` or a callable object; else None."""
+    function = handler.func if isinstance(handler, partial) else handler
+    return getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)

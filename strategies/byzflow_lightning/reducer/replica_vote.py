@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
+import torch
 from torch import Tensor
 
 from byzflow_lightning.reducer.messages import view_as_bytes
@@ -64,7 +65,7 @@ def compute_digest(value: Any) -> Digest | None:
     if (local := get_local_tensor(value)) is None:
         return None
     sha = hashlib.sha256()
-    for chunk in view_as_bytes(local).split(CHUNK_BYTES):
+    for chunk in torch.split(view_as_bytes(local), CHUNK_BYTES):
         sha.update(chunk.cpu().numpy().data)
     return Digest(sha.digest(), str(local.dtype), tuple(local.shape), local.is_cpu)
 
