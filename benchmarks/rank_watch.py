@@ -1,158 +1,184 @@
-"""False alarms of `RankWatch` in long trainings, and how soon it names a rank that computes wrong.
+"""False alarms in long healthy trainings, and how soon the log names a faulty rank.
 
-    python -m benchmarks.rank_watch                       # 10 trainings of 2,000 comparisons, then the faults
-    python -m benchmarks.rank_watch --comparisons 200 --ranks 4
+    python -m benchmarks.rank_watch                       # 10 trainings of 1,000 steps, then the faults with 4 seeds
+    python -m benchmarks.rank_watch --steps 100 --seeds 1
 
-One process computes the gradients of all ranks, and shows them to the same comparison as `RankWatch` does. It compares
-in each step. `RankWatch` compares in each tenth one by default, so one comparison here is ten steps there.
+One process computes the gradients of all ranks of a small GPT. It shows them to the same tests as `RankWatch()` does,
+and as the first rank of `RobustReducer` does with each of two aggregators. The training takes the plain mean. Faults of
+the hardware are added to copies of the gradients, so that one training serves all of them.
 """
 
 from __future__ import annotations
 
 import argparse
-import sysconfig
 from collections.abc import Callable, Iterator
-from pathlib import Path
+from functools import partial
+from itertools import islice
 
 import numpy as np
 import torch
-from sklearn.datasets import load_digits
-from torch import Tensor, nn
-from torch.func import functional_call, grad, vmap
-from torch.nn import functional
+from torch import Tensor
 
+from benchmarks import small_gpt
+from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
+from byzflow_lightning.reducer import reduction_monitor
+from byzflow_lightning.reducer.rank_statistics import (
+    Finding,
+    RankStatistics,
+    choose_sketch_stride,
+    choose_sketch_width,
+    fold_sketch,
+)
+from byzflow_lightning.reducer.step_audit import StepAudit
+from byzflow_lightning.watch import rank_watch
 from byzflow_lightning.watch.outliers import Comparison
-from byzflow_lightning.watch.rank_watch import sample_coordinates
 
-CONTEXT = 8  # bytes of text from which a network tells the next one
-TRAININGS = (("digits", "shuffled", 3), ("digits", "labels", 3), ("text", "shuffled", 2), ("text", "in order", 2))
-"""Data, how the ranks share them, and the number of seeds."""
-LIMIT = 320  # comparisons in which a fault may be found
-LATER, WHEN = 1000, ("at the start", "later")  # steps before the faults begin for the second time
-Samples = tuple[Tensor, Tensor]
+FIRST_FAULTY_STEP, MAX_DELAY, SCHEDULE_STEPS = 30, 40, 300
+SETTINGS = ((4, False), (4, True), (8, False), (8, True))  # ranks, and whether their batches are unequal
+LAYER_SIZES = [p.numel() for p in small_gpt.SmallGPT().parameters()]
+Observer = Callable[[Tensor], list[Finding]]
+"""Takes the gradients of one step, (ranks, d), and returns what the log would report."""
 
 
-def digits() -> Samples:
-    """Return handwritten digits, which a network soon knows by heart."""
-    data = load_digits()
-    return torch.tensor(data.data / 16, dtype=torch.float32), torch.tensor(data.target)
+def make_watch(n: int, every: int = 10) -> Observer:
+    statistics, comparison, width, passes = RankStatistics(n), Comparison(n), choose_sketch_width(n), 0
+
+    def observe(gradients: Tensor) -> list[Finding]:
+        nonlocal passes
+        layers, stride = gradients.split(LAYER_SIZES, 1), choose_sketch_stride(gradients.shape[1], width)
+        sketch = fold_sketch(torch.cat([layer[:, ::stride] for layer in layers], 1), width) * bool(passes)
+        sample = partial(rank_watch.sample_coordinates, pass_number=passes)
+        samples = [torch.stack(list(map(sample, layer))) for layer in layers if passes % every == 0]
+        rows = torch.cat([gradients.norm(dim=1)[:, None], torch.ones(n, 1), torch.zeros(n, 1), sketch, *samples], 1)
+        passes += 1
+        return rank_watch.find_faults(statistics, comparison, rows, [part.shape[1] for part in samples], False)
+
+    return observe
 
 
-def text() -> Samples:
-    """Return pieces of Python's standard library, and the byte after each, in the order of its files."""
-    files = sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"))
-    whole = torch.frombuffer(bytearray(b"".join(each.read_bytes() for each in files)[:1_000_000]), dtype=torch.uint8)
-    pieces = whole.unfold(0, CONTEXT + 1, CONTEXT + 1).long()
-    return pieces[:, :-1], pieces[:, -1]
+def make_reducer(aggregator: str, n: int) -> Observer:
+    operator, statistics = resolve_aggregator(aggregator, 1), RankStatistics(n)
+    evidence = reduction_monitor.AggregationEvidence(n, choose_sketch_width(n))
+
+    def observe(gradients: Tensor) -> list[Finding]:
+        result = aggregate_round(operator, gradients, f=1)
+        evidence.add_aggregation(gradients.chunk(n, 1)[0], result)  # the shard of the first rank
+        findings = statistics.add_nonfinite(np.isin(np.arange(n), result.rejected), is_scaled=False)
+        return findings + reduction_monitor.find_faults(statistics, StepAudit.of(result, 0.0), evidence.pop_table())
+
+    return observe
 
 
-def dealt(labels: Tensor, ranks: int, how: str, draw: np.random.Generator) -> list[Tensor]:
-    """Return the samples of each rank: shuffled, unequal by label, or in their order."""
-    if how == "labels":  # a Dirichlet split with alpha 0.5
-        shares = draw.dirichlet([0.5] * ranks, int(labels.max()) + 1)
-        owner = torch.tensor([draw.choice(ranks, p=shares[label]) for label in labels.tolist()])
-        return [(owner == rank).nonzero().flatten() for rank in range(ranks)]
-    order = torch.arange(len(labels)) if how == "in order" else torch.from_numpy(draw.permutation(len(labels)))
-    return list(order.tensor_split(ranks))
+TOOLS: dict[str, Callable[[int], Observer]] = {
+    "`RankWatch()`": make_watch,
+    "`accidents`": partial(make_reducer, "accidents"),
+    "`arc \\| caf`": partial(make_reducer, "arc | caf"),
+}
 
 
-def network(data: Samples) -> tuple[nn.Module, torch.optim.Optimizer]:
-    """Return a network for the data with its optimizer."""
-    if data[0].is_floating_point():
-        model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
-        return model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-    inner = [nn.Linear(32 * CONTEXT, 128), nn.LayerNorm(128), nn.GELU()]
-    model = nn.Sequential(nn.Embedding(256, 32), nn.Flatten(), *inner, nn.Linear(128, 256))
-    return model, torch.optim.AdamW(model.parameters(), lr=2e-3)
-
-
-def gradients(data: Samples, how: str, ranks: int, seed: int) -> Iterator[list[Tensor]]:
-    """Yield the gradients of all ranks, (ranks, d) for each parameter, and train with their mean."""
-    torch.manual_seed(seed)
-    draw, (model, optimizer) = np.random.default_rng(seed), network(data)
-    own = dealt(data[1], ranks, how, draw)
-    names = [name for name, _ in model.named_parameters()]
-
-    def loss(values: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
-        return functional.cross_entropy(functional_call(model, values, x), y)
-
-    of_all = vmap(grad(loss), in_dims=(None, 0, 0))
-    while True:
-        picked = torch.stack([each[torch.from_numpy(draw.integers(len(each), size=8))] for each in own])
-        found = of_all({name: p.detach() for name, p in model.named_parameters()}, data[0][picked], data[1][picked])
-        yield [found[name].flatten(1) for name in names]
-        for name, p in model.named_parameters():
-            p.grad = found[name].mean(0)
+def train(n: int, unequal: bool, seed: int, steps: int, last_text: small_gpt.Text = "code") -> Iterator[Tensor]:
+    """Yield the gradients of all ranks, (n, d). The last rank reads `last_text` from FIRST_FAULTY_STEP on."""
+    model = small_gpt.SmallGPT(seed)
+    optimizer, schedule = small_gpt.make_optimizer(model, steps)
+    loaders = [small_gpt.draw_batches(seed, rank, unequal=unequal) for rank in range(n)]
+    for step in range(steps):
+        if step == FIRST_FAULTY_STEP and last_text != "code":
+            loaders[-1] = small_gpt.draw_batches(seed, n - 1, last_text, unequal=unequal)
+        gradients = small_gpt.compute_rank_gradients(model, [next(loader) for loader in loaders])
+        yield gradients
+        small_gpt.set_gradient(model, gradients.mean(0))
+        torch.nn.utils.clip_grad_norm_(model.parameters(), small_gpt.MAX_GRAD_NORM)
         optimizer.step()
+        schedule.step()
 
 
-def show(comparison: Comparison, rows: list[Tensor], number: int) -> None:
-    """Show the ranks' gradients to a comparison, as `RankWatch` does."""
-    parts = [torch.stack([sample_coordinates(row, number) for row in part]) for part in rows]
-    comparison.add_norms(rows[0].norm(dim=1)[None])
-    comparison.add_samples(torch.cat(parts, 1), [part.shape[1] for part in parts])
+def flip_exponent_bits(gradient: Tensor, count: int = 5) -> Tensor:
+    """Return a float32 gradient with the highest bit of the exponent flipped in some coordinates."""
+    bits = gradient.flatten().clone().view(torch.int32)
+    bits[torch.randint(len(bits), (count,))] ^= 1 << 30
+    return bits.view(torch.float32).view_as(gradient)
 
 
-def noise(g: Tensor, length: float) -> Tensor:
+def draw_noise(gradient: Tensor, length: float) -> Tensor:
     """Return noise so many times as long as the gradient."""
-    return torch.randn_like(g) * g.norm() / g.numel() ** 0.5 * length
+    noise: Tensor = torch.randn_like(gradient) * gradient.norm() / gradient.numel() ** 0.5 * length
+    return noise
 
 
 FAULTS: dict[str, Callable[[Tensor], Tensor]] = {
     "NaN": lambda g: g * torch.nan,
-    "zero": lambda g: g * 0,
-    "3 times as large": lambda g: g * 3,
-    "1,000 times as large": lambda g: g * 1000,
-    "noise, 3 times as long as the gradient": lambda g: g + noise(g, 3),
-    "noise instead of the gradient": lambda g: noise(g, 1),
-    "the sign flipped": lambda g: -g,
-    "noise as long as the gradient": lambda g: g + noise(g, 1),
-    "noise of a tenth": lambda g: g + noise(g, 0.1),
+    "five flipped exponent bits": flip_exponent_bits,
+    "garbage, 30 times as long as the gradient": partial(draw_noise, length=30),
+    "garbage, 4 times as long": partial(draw_noise, length=4),
+    "garbage of the same length": partial(draw_noise, length=1),
+    "the sign flipped": torch.neg,
 }
+TEXTS: dict[str, small_gpt.Text] = {"a corrupt shard (random bytes)": "random", "another kind of text": "prose"}
 
 
-def named_after(training: Iterator[list[Tensor]], ranks: int, limit: int) -> list[str]:
-    """Return for each fault of rank 0 the number of comparisons until it is named, from now on."""
-    watches = {name: Comparison(ranks) for name in FAULTS}
-    found: dict[str, str] = {}
-    for number in range(limit):
-        rows = next(training)
-        for name, comparison in watches.items():
-            if name not in found:
-                show(comparison, [torch.cat([FAULTS[name](part[:1]), part[1:]]) for part in rows], number)
-                if comparison.suspects:
-                    found[name] = str(number + 1) if set(comparison.suspects) == {0} else "another rank"
-    return [found.get(name, "not found") for name in FAULTS]
+def measure_delay(observe: Observer, steps: list[Tensor], fault: Callable[[Tensor], Tensor]) -> tuple[int | None, int]:
+    """Return the faulty steps until the last rank is named, or None; and how often another rank was named."""
+    false_alarms = 0
+    for step, gradients in enumerate(steps):
+        is_faulty = step >= FIRST_FAULTY_STEP
+        rows = torch.cat([gradients[:-1], fault(gradients[-1])[None]]) if is_faulty else gradients
+        named = {finding.rank for finding in observe(rows)}
+        false_alarms += len(named - {len(rows) - 1} if is_faulty else named)
+        if is_faulty and len(rows) - 1 in named:
+            return step - FIRST_FAULTY_STEP + 1, false_alarms
+    return None, false_alarms
+
+
+def format_delays(delays: list[int | None]) -> str:
+    named = sorted(delay for delay in delays if delay is not None)
+    if not named:
+        return "never"
+    span = str(named[0]) if named[0] == named[-1] else f"{named[0]} to {named[-1]}"
+    return span if len(named) == len(delays) else f"{span}, in {len(named)} of {len(delays)} runs"
+
+
+def print_false_alarms(trainings: int, steps: int) -> None:
+    print(
+        f"| ranks | batches | reports in {steps} healthy steps: {' | '.join(TOOLS)} |\n|---|---|{'---:|' * len(TOOLS)}"
+    )
+    for seed in range(trainings):
+        n, unequal = SETTINGS[seed % len(SETTINGS)]
+        observers, counts = [make(n) for make in TOOLS.values()], np.zeros(len(TOOLS), dtype=int)
+        for gradients in train(n, unequal, 100 + seed, steps):
+            counts += [len(observe(gradients)) for observe in observers]
+        print(f"| {n} | {'unequal' if unequal else 'equal'} | {' | '.join(map(str, counts))} |", flush=True)
+
+
+def print_delays(seeds: int) -> None:
+    delays: dict[str, dict[str, list[int | None]]] = {name: {tool: [] for tool in TOOLS} for name in (*FAULTS, *TEXTS)}
+    false_alarms = 0
+    for seed in range(seeds):
+        torch.manual_seed(seed)
+        for n, unequal in SETTINGS:
+            run = partial(train, n, unequal, seed, SCHEDULE_STEPS)
+            healthy = list(islice(run(), FIRST_FAULTY_STEP + MAX_DELAY))
+            for name, by_tool in delays.items():
+                steps = list(islice(run(TEXTS[name]), len(healthy))) if name in TEXTS else healthy
+                for tool, make in TOOLS.items():
+                    delay, count = measure_delay(make(n), steps, FAULTS.get(name, torch.clone))
+                    by_tool[tool].append(delay)
+                    false_alarms += count
+    print(f"\n| fault of one rank, named in its n-th step | {' | '.join(TOOLS)} |\n|---|{'---|' * len(TOOLS)}")
+    for name, by_tool in delays.items():
+        print(f"| {name} | {' | '.join(map(format_delays, by_tool.values()))} |")
+    print(f"\nA run ends after {MAX_DELAY} faulty steps. Reports of a healthy rank in these runs: {false_alarms}")
 
 
 def main() -> None:
     """Print the false alarms of each training, and a table of faults."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--comparisons", type=int, default=2000, help="of each training")
-    parser.add_argument("--ranks", type=int, default=8)
-    given = parser.parse_args()
+    parser.add_argument("--trainings", type=int, default=10, help="number of healthy trainings")
+    parser.add_argument("--steps", type=int, default=1000, help="steps of each healthy training")
+    parser.add_argument("--seeds", type=int, default=4, help="seeds of each fault, number of ranks and kind of batches")
+    arguments = parser.parse_args()
     torch.set_num_threads(1)
-    sources = {"digits": digits(), "text": text()}
-    print(f"| data | {given.ranks} ranks | seed | named in {given.comparisons} comparisons without a fault |")
-    print("|---|---|---:|---|")
-    for name, how, seeds in TRAININGS:
-        for seed in range(seeds):
-            comparison, steps = Comparison(given.ranks), gradients(sources[name], how, given.ranks, seed)
-            for number in range(given.comparisons):
-                show(comparison, next(steps), number)
-            print(f"| {name} | {how} | {seed} | {comparison.suspects or 'nobody'} |", flush=True)
-    columns = []
-    for name in sources:
-        steps = gradients(sources[name], "shuffled", given.ranks, 10)
-        columns.append(named_after(steps, given.ranks, LIMIT))
-        for _ in range(LATER):
-            next(steps)
-        columns.append(named_after(steps, given.ranks, LIMIT))
-    heads = [f"{name}, {when}" for name in sources for when in WHEN]
-    print(f"\n| fault of one rank, named after so many comparisons | {' | '.join(heads)} |")
-    print("|---|" + "---:|" * len(columns))
-    for fault, *found in zip(FAULTS, *columns, strict=True):
-        print(f"| {fault} | {' | '.join(found)} |")
+    print_false_alarms(arguments.trainings, arguments.steps)
+    print_delays(arguments.seeds)
 
 
 if __name__ == "__main__":

@@ -57,6 +57,8 @@ def append_fault(path: Path, fault: Fault) -> None:
 def is_fault_file(path: Path) -> bool:
     """Return whether a file begins with faults. False if it cannot be read."""
     try:
+        if not path.is_file():  # a pipe can be read only once
+            return False
         with path.open("rb") as file:
             start = file.read(MAX_LINE_BYTES).replace(b"\0", b"").replace(b" ", b"")  # as in UTF-16, or reformatted
     except OSError:

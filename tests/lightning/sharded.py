@@ -15,7 +15,7 @@ import lightning.pytorch as pl
 import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.strategies import DDPStrategy, FSDPStrategy, ModelParallelStrategy
+from lightning.pytorch.strategies import FSDPStrategy, ModelParallelStrategy
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
@@ -329,10 +329,6 @@ def refused() -> dict[str, str]:
         RobustReducer(f=1).attach(divided)
         loss_of(divided, batch(0)).backward()
 
-    def beside() -> None:
-        strategy = DDPStrategy(process_group_backend="gloo")
-        fit(Module(new=False), RobustDDP(f=1), RankWatch(), strategy=strategy)
-
     with mock.patch.object(FSDPModule, "set_custom_reduce_scatter", create=True):
         del FSDPModule.set_custom_reduce_scatter
         old = attach(sharded(network()), f=1)
@@ -343,7 +339,6 @@ def refused() -> dict[str, str]:
         "too few": attach(sharded(network()), f=2),
         "tensor parallel": attach(split, f=1),
         "watch tensor parallel": error(lambda: RankWatch().attach(split)),
-        "a watch beside RobustDDP": error(beside),
         "divide factor": error(step),
         "an old torch": old,
     }

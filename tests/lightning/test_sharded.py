@@ -80,7 +80,6 @@ def test_what_fsdp_cannot_do_is_refused_in_one_line(found: Found) -> None:
     assert "needs at least 5" in told["too few"]
     assert told["tensor parallel"] == told["watch tensor parallel"]
     assert told["tensor parallel"].startswith("tensor parallelism")
-    assert told["a watch beside RobustDDP"].startswith("RobustDDP names broken ranks itself")
     assert "set_gradient_divide_factor" in told["divide factor"]
     assert told["an old torch"].startswith("robust FSDP needs torch 2.9 or newer")
     assert not [line for line in told.values() if "\n" in line]
@@ -93,9 +92,9 @@ def test_the_watch_names_the_rank_and_changes_no_bit(found: Found, kind: str) ->
     assert all(each["same"] for each in faults.values())
     assert faults.pop("none")["named"] == {}
     assert {name: list(each["named"]) for name, each in faults.items()} == {name: ["3"] for name in faults}
-    assert faults["NaN"]["named"]["3"] == "NaN, Inf or a jump in step 6, before all others"
-    assert faults["zero"]["named"]["3"].startswith("hardly any gradient")
-    assert faults["flipped"]["named"]["3"].startswith("gradients in another direction")
+    assert faults["NaN"]["named"]["3"].startswith("step 5: NaN")
+    assert "hardly any gradient" in faults["zero"]["named"]["3"]
+    assert "gradients in another direction" in faults["flipped"]["named"]["3"]
 
 
 def test_a_watch_needs_a_process_group_and_a_number() -> None:
@@ -120,30 +119,14 @@ def test_healthy_ranks_are_not_named() -> None:
     for seed in range(3):
         comparison = Comparison(4)
         for each in rows(4, 300, seed):
-            comparison.add_norms(each.norm(dim=1)[None])
-            comparison.add_samples(each, [10, 30])
-        assert comparison.suspects == {}
-
-
-def test_overflows_that_any_rank_has_are_no_fault() -> None:
-    """As with a loss scale. A rank that alone has them is named."""
-    any_rank, one_rank = Comparison(4), Comparison(4)
-    for step in range(100):
-        lengths = torch.ones(1, 4)
-        lengths[0, step % 4] = torch.inf
-        any_rank.add_norms(lengths)
-        one_rank.add_norms(torch.tensor([[1, torch.nan if step % 5 == 0 else 1, 1, 1]]))
-    assert any_rank.suspects == {}
-    assert one_rank.suspects == {1: "NaN, Inf or a jump in 20 steps, where most others were healthy"}
+            assert comparison.add_samples(each, [10, 30]) == []
 
 
 def test_equal_gradients_and_diverged_trainings_name_no_rank() -> None:
     comparison = Comparison(3)
     for value in (0.0, 1.0, torch.nan):
         for _ in range(40):
-            comparison.add_norms(torch.full((1, 3), value))
-            comparison.add_samples(torch.full((3, 8), value), [8])
-    assert comparison.suspects == {}
+            assert comparison.add_samples(torch.full((3, 8), value), [8]) == []
 
 
 def test_false_alarm_probability_is_exact() -> None:

@@ -1,4 +1,4 @@
-"""`byzflow audit`: show the weight of each client, from the file that `Robust(audit_file=...)` writes.
+"""`byzflow audit`: show the clients of a Flower run, or the faulty ranks of a training, from an `audit_file`.
 
 Only click is imported here, so that `byzflow --help` stays fast.
 """
@@ -15,18 +15,30 @@ from byzflow.errors import ByzflowError
 
 @click.command(
     name="audit",
-    short_help="Show each client's weight in a Flower run.",
+    short_help="Show suspect Flower clients, or faulty ranks.",
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option("--run", "number", metavar="N", type=int, help="Number of the run in the file. Default: the last.")
-@click.option("--plot", metavar="FILE", type=click.Path(path_type=Path), help="Save a picture, nodes by rounds.")
+@click.option("--run", "number", metavar="N", type=int, help="Number of the Flower run in the file. Default: the last.")
+@click.option("--plot", metavar="FILE", type=click.Path(path_type=Path), help="Save a picture of a Flower run.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
 def command(file: Path, number: int | None, plot: Path | None, as_json: bool) -> None:
-    """Show the weight and the suspicion of each node, from the JSON lines of FILE.
+    """Show the suspects of a run, from the JSON lines of FILE.
 
-    The most suspect nodes come first. Suspicion approaches 1 for malicious nodes and 0 for honest ones.
+    For a Flower run, it shows the weight and the suspicion of each node. The most suspect nodes come first. Suspicion
+    approaches 1 for malicious nodes and 0 for honest ones.
+
+    For the faults.jsonl of RobustDDP, RobustReducer or RankWatch, it shows each faulty rank with its host, its device,
+    the evidence and the next step.
     """
+    from byzflow.cli.fault_table import print_faults
+    from byzflow.common.fault_file import is_fault_file
+
+    if is_fault_file(file):
+        if number is not None or plot is not None:
+            raise ByzflowError(f"{file} holds faults of ranks, and --run and --plot need a Flower run: remove them")
+        print_faults(file, as_json)
+        return
     from byzflow_flower.audit import file as audit_file
     from byzflow_flower.audit import table as audit_table
 

@@ -174,6 +174,11 @@ def fold_sketch(coordinates: Tensor, width: int) -> Tensor:
     return padded.view(*padded.shape[:-1], padded.shape[-1] // width, width).sum(-2)
 
 
+def keep_first_findings(findings: list[Finding]) -> list[Finding]:
+    """Return the first finding of each rank: one fault often shows in several ways."""
+    return list({finding.rank: finding for finding in reversed(findings)}.values())
+
+
 def list_ranks(mask: Mask) -> list[int]:
     return [int(rank) for rank in np.flatnonzero(mask)]
 

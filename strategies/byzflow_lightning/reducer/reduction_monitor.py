@@ -26,6 +26,7 @@ from byzflow_lightning.reducer.rank_statistics import (
     choose_sketch_stride,
     choose_sketch_width,
     fold_sketch,
+    keep_first_findings,
 )
 from byzflow_lightning.reducer.step_audit import StepAudit
 
@@ -73,7 +74,7 @@ def find_faults(statistics: RankStatistics, audit: StepAudit, table: Tensor) -> 
     if audit.weights:
         findings += statistics.add_weights(np.array(audit.weights), is_usable)
     findings += statistics.add_sketches(sketches, is_usable)
-    return list({finding.rank: finding for finding in reversed(findings)}.values())  # the first one of each rank
+    return keep_first_findings(findings)
 
 
 class ReductionMonitor:

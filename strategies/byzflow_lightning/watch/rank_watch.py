@@ -2,22 +2,33 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterable
 from functools import partial
 from logging import getLogger
+from os import PathLike
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from byzflow.aggregation.participation import LogBackoff
 from byzflow.errors import ByzflowError, SpecError
 from byzflow_lightning.reducer.checks import check_positive_int
 from byzflow_lightning.reducer.collectives import all_gather_rows
+from byzflow_lightning.reducer.fault_log import FaultLog, list_global_ranks
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_device_mesh
+from byzflow_lightning.reducer.loss_scale import ScalerWatch
+from byzflow_lightning.reducer.rank_statistics import (
+    Finding,
+    RankStatistics,
+    choose_sketch_stride,
+    choose_sketch_width,
+    fold_sketch,
+    keep_first_findings,
+)
 from byzflow_lightning.reducer.replica import unwrap_fabric_module
+from byzflow_lightning.reducer.replica_check import ReplicaCheck, create_replica_checks
 from byzflow_lightning.watch.outliers import Comparison
 
 if TYPE_CHECKING:
@@ -30,8 +41,6 @@ else:
 
 log = getLogger("byzflow_lightning")
 SAMPLE_SIZE = 256  # coordinates of each parameter that are compared
-MAX_SMALL_ELEMENTS = 1 << 16  # of the parameter whose gradient is measured in each step
-DEVICE_NAME_BYTES = 64
 
 
 class RankWatch(Callback):
@@ -41,22 +50,33 @@ class RankWatch(Callback):
         Fabric(strategy="ddp", devices=8, callbacks=[RankWatch()])
         watch = RankWatch(); watch.attach(model)                        # in a loop of your own; then watch.suspects()
 
-    Gradients stay as they are, to the last bit. Each rank looks at its own gradient before it is reduced. In every
-    `every`-th backward pass the ranks exchange some coordinates. A warning names a suspect with its machine.
+    Gradients and weights stay as they are, to the last bit. Each rank looks at its own gradient before it is reduced.
+    After each backward pass the ranks exchange its norm and some coordinates. They also compare their copies of the
+    weights. A warning names a suspect with step, host and device.
 
     It needs three ranks or more, and shuffled data. It finds no malicious rank, nor noise shorter than the gradient.
 
     Parameters
     ----------
-    every : backward passes from one comparison to the next, >= 1.
+    every : backward passes from one comparison of all layers to the next, >= 1. It finds the weaker faults.
+    audit_file : a file that gets the faults of the log as JSON lines, for `byzflow audit`. Default: `faults.jsonl` in
+        the log folder of a Trainer, else none. It is created at the first fault.
+
+    Attributes
+    ----------
+    fault_log : reports faulty ranks. When a loop of your own resumes, set `fault_log.step` to the steps so far.
     """
 
-    def __init__(self, every: int = 10) -> None:
+    def __init__(self, every: int = 10, *, audit_file: str | PathLike[str] | None = None) -> None:
         super().__init__()
         check_positive_int("every", every)
         self.every = every
-        self._comparison: Comparison | None = None
+        self.fault_log = FaultLog(audit_file)
         self._hooks: list[Any] = []
+        self._suspects: dict[int, str] = {}
+        self._replica_checks: list[ReplicaCheck] = []
+        self._reducer: Any = None  # of RobustDDP in the same Trainer
+        self._ends_with_batch = False  # whether ranks exchange after each batch, and not after each backward pass
 
     def attach(self, model: nn.Module, group: dist.ProcessGroup | None = None) -> None:
         """Watch the gradients of a model, after DDP or FSDP has wrapped it. Every rank must call this.
@@ -72,17 +92,15 @@ class RankWatch(Callback):
         n = int(self._group.size())
         if n < 3:
             raise SpecError(f"RankWatch needs 3 ranks or more, got {n}: of two, either may be the faulty one")
-        self._comparison, self._log_backoff = Comparison(n), LogBackoff()
+        self._ranks, self._width = list_global_ranks(self._group), choose_sketch_width(n)
+        self._comparison, self._statistics, self._scalers = Comparison(n), RankStatistics(n), ScalerWatch()
+        self._suspects, self._replica_checks = {}, []
         self._device = next(model.parameters()).device
         self._parameters: list[Tensor] = []
         self._sizes: list[int] = []  # of each parameter; FSDP1 shows it as a whole in the backward pass alone
         self._passes = 0
-        self._gathered: tuple[Tensor, list[int]] | None = None
-        self._begin_backward([])
+        self._clear_records()
         self._watch_model(model)
-        name = torch.frombuffer(bytearray(encode_device_name(self._device)), dtype=torch.uint8).to(self._device)
-        names = all_gather_rows(name, self._group).tolist()
-        self._names = [bytes(row).decode(errors="replace").strip() for row in names]
 
     def detach(self) -> None:
         """Stop watching the gradients."""
@@ -92,10 +110,8 @@ class RankWatch(Callback):
 
     def suspects(self) -> dict[int, str]:
         """Return the ranks whose gradients are outliers, each with the reason. It is the same on every rank."""
-        if self._comparison is None:
-            return {}
-        self._compare_gathered()
-        return dict(self._comparison.suspects)
+        diverged = {rank: reason for check in self._replica_checks for rank, reason in check.suspects.items()}
+        return self._suspects | {self._ranks.index(r): reason for r, reason in diverged.items() if r in self._ranks}
 
     def on_after_setup(self, fabric: Any, module: Any) -> None:
         """Attach to a model that Fabric has set up, beside the earlier ones."""
@@ -107,23 +123,53 @@ class RankWatch(Callback):
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         """Attach to the model that the Trainer's strategy has wrapped."""
-        if getattr(trainer.strategy, "completes_gradients", False):  # one rank may then make more backward passes
-            raise SpecError("RobustDDP names broken ranks itself: use either RankWatch or RobustDDP")
+        self._reducer = getattr(trainer.strategy, "reducer", None)
+        # A rank whose backward pass fails makes further ones, to complete its gradients.
+        self._ends_with_batch = getattr(trainer.strategy, "completes_gradients", False)
+        if self._reducer is not None:  # one log, so that no fault is reported twice
+            log_of_reducer = self._reducer.fault_log
+            if self.fault_log.file is not None and log_of_reducer.file not in (None, self.fault_log.file):
+                raise SpecError("RankWatch and RobustDDP write one audit_file, and got two: remove one")
+            log_of_reducer.file = log_of_reducer.file or self.fault_log.file
+            self.fault_log = log_of_reducer
+        self.fault_log.trainer = trainer
         self.attach(trainer.strategy.model)
+
+    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+        """Note the step, which is over by the end of the batch."""
+        self._batch_step = trainer.global_step
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        """Compare the ranks, if RobustDDP lets their numbers of backward passes differ."""
+        if self._ends_with_batch:
+            self._compare_ranks(self._batch_step)
+
+    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        """Report the error that ends the training on this rank."""
+        if self._hooks:
+            self.fault_log.report_fatal_error(exception)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         """Stop watching. Log if no rank was named, because silence would hide a training that was too short."""
+        if not self._hooks:
+            return
         self.detach()
-        if self._comparison is None or self.suspects() or dist.get_rank(self._group):
+        for check in self._replica_checks:
+            check.compare(ends_training=True)
+        self.fault_log.trainer = None
+        if self.suspects() or self._reducer is not None or not self.fault_log.is_writer:
             return
         count, needed = -(-self._passes // self.every), self._comparison.min_comparisons
         remedy = "train longer" + (", or take RankWatch(every=1)" if self.every > 1 else "")
-        short = f", but most faults take {needed}: {remedy}" if count < needed else ""
+        short = f", but weak faults take {needed}: {remedy}" if count < needed else ""
         log.warning("RankWatch: no rank stood out in %d comparisons%s", count, short)
 
     # Each backward pass
 
     def _watch_model(self, model: nn.Module) -> None:
+        self.fault_log.attach(model, self._group)
+        if self._reducer is None:  # else it compares the replicas, and heals them
+            self._replica_checks += create_replica_checks(model, self.fault_log, heal=False)
         if sharded := find_fsdp_modules(model, "FSDPModule"):
             get_device_mesh(model)
             for module in sharded:
@@ -148,54 +194,84 @@ class RankWatch(Callback):
                 self._parameters.append(parameter)
                 self._sizes.append(parameter.numel())
 
-    def _begin_backward(self, norms: list[Tensor]) -> None:
-        """Choose the first small parameter for the norm. A fault anywhere in the backward pass has reached it."""
-        self._small_index = next((index for index, size in enumerate(self._sizes) if size <= MAX_SMALL_ELEMENTS), 0)
-        self._norms, self._norm, self._is_in_backward = norms, torch.zeros((), device=self._device), False
+    def _clear_records(self) -> None:
+        self._is_in_backward = self._is_half = self._is_discarded = False
+        self._stride = choose_sketch_stride(sum(self._sizes), self._width)
+        self._norms: dict[int, Tensor] = {}
+        self._sketches: dict[int, Tensor] = {}
         self._samples: dict[int, Tensor] = {}
 
     def _record_gradient(self, index: int, gradient: Tensor) -> None:
         """Remember some of a gradient. Autograd calls this before the gradient is accumulated or reduced."""
-        if not self._is_in_backward:
+        if not self._is_in_backward and not self._ends_with_batch:
             self._is_in_backward = True
             torch.autograd.Variable._execution_engine.queue_callback(self._end_backward)
         if gradient.is_sparse:
             return
-        self._sizes[index] = gradient.numel()
-        if index == self._small_index:
-            self._norm = torch.linalg.vector_norm(gradient, dtype=torch.float32)
+        gradient, self._sizes[index] = gradient.detach(), gradient.numel()
+        gradient = gradient.abs() if gradient.is_complex() else gradient
+        self._is_half |= gradient.dtype == torch.float16
+        self._is_discarded |= self._reducer is not None and not self._reducer.has_usable_gradient
+        wide = torch.promote_types(gradient.dtype, torch.float32)
+        self._norms[index] = torch.linalg.vector_norm(gradient, dtype=wide).to(self._device, torch.float32)
+        if self._passes:  # the first pass shows the sizes, and so the stride
+            self._sketches[index] = gradient.reshape(-1)[:: self._stride].to(self._device, torch.float32, copy=True)
         if self._passes % self.every == 0:
-            self._samples[index] = sample_coordinates(gradient, self._passes).to(self._device, torch.float32)
+            self._samples[index] = sample_coordinates(gradient, self._passes).to(self._device, torch.float32, copy=True)
 
     def _end_backward(self) -> None:
-        norms = [*self._norms, self._norm]
-        self._compare_gathered()  # of the previous exchange: a GPU has finished it by now
-        if self._passes % self.every == 0:
-            sizes = [min(size, SAMPLE_SIZE) for size in self._sizes]
-            parts = [self._samples.get(index, self._norm.new_zeros(size)) for index, size in enumerate(sizes)]
-            self._gathered = all_gather_rows(torch.cat([torch.stack(norms), *parts]), self._group), sizes
-            norms = []
-        self._passes += 1
-        self._begin_backward(norms)
+        self.fault_log.note_backward()
+        self._compare_ranks(self.fault_log.step)
+        for check in self._replica_checks:
+            check.end_backward()
 
-    def _compare_gathered(self) -> None:
-        if self._gathered is None or self._comparison is None:
-            return
-        (rows, sizes), self._gathered = self._gathered, None
-        rows = rows.cpu()
-        steps = rows.shape[1] - sum(sizes)
-        self._comparison.add_norms(rows[:, :steps].T)
-        self._comparison.add_samples(rows[:, steps:], sizes)
-        for rank, reason in self._comparison.suspects.items():
-            if dist.get_rank(self._group) == 0 and self._log_backoff.should_log(rank):
-                log.warning("rank %d (%s): %s", rank, self._names[rank], reason)
+    def _compare_ranks(self, step: int) -> None:
+        """Exchange the records and report at once: the fault may end the run before the next step."""
+        sizes = [min(size, SAMPLE_SIZE) for size in self._sizes] if self._passes % self.every == 0 else []
+        rows = all_gather_rows(self._pack_records(sizes), self._group).cpu()
+        has_scale = (self._scalers.pop_scale() or 1) > 1 or self._has_trainer_scale()
+        findings = find_faults(self._statistics, self._comparison, rows, sizes, has_scale)
+        for rank, kind, evidence, advice in findings:
+            if kind != "steady difference" or rank not in self._suspects:  # which says least
+                self._suspects[rank] = f"step {step}: {evidence}"
+            self.fault_log.report(self._ranks[rank], kind, evidence, advice, step=step)
+        self._passes += 1
+        self._clear_records()
+
+    def _has_trainer_scale(self) -> bool:
+        """Return whether a Trainer scales the loss. FSDP has a scaler of its own, which `ScalerWatch` does not see."""
+        trainer = self.fault_log.trainer
+        return trainer is not None and getattr(trainer.precision_plugin, "scaler", None) is not None
+
+    def _pack_records(self, sample_sizes: list[int]) -> Tensor:
+        """Return this rank's row for `find_faults`. A parameter without a gradient counts as zeros."""
+        zeros = partial(torch.zeros, dtype=torch.float32, device=self._device)
+        norm = torch.stack([zeros(()), *self._norms.values()]).norm()
+        flags = torch.tensor([bool(self._norms) and not self._is_discarded, self._is_half]).to(norm)
+        lengths = [-(-size // self._stride) for size in self._sizes] if self._passes else []
+        sketches = [self._sketches[k] if k in self._sketches else zeros(size) for k, size in enumerate(lengths)]
+        samples = [self._samples[k] if k in self._samples else zeros(size) for k, size in enumerate(sample_sizes)]
+        return torch.cat([norm[None], flags, fold_sketch(torch.cat([zeros(1), *sketches]), self._width), *samples])
+
+
+def find_faults(
+    statistics: RankStatistics, comparison: Comparison, rows: Tensor, sample_sizes: list[int], has_scale: bool
+) -> list[Finding]:
+    """Return the faults that one exchange shows.
+
+    Each row has a rank's norm, whether its gradient counts, whether that is float16, its sketch and its samples.
+    """
+    end = rows.shape[1] - sum(sample_sizes)
+    table = rows[:, :end].double().numpy()
+    norms, is_usable, is_half = table[:, 0], table[:, 1] > 0, table[:, 2] > 0
+    findings = statistics.add_nonfinite(~np.isfinite(norms), has_scale or bool(is_half.any()))
+    findings += statistics.add_sizes(np.where(is_usable, norms, np.nan))
+    if sample_sizes:
+        findings += comparison.add_samples(rows[:, end:], sample_sizes, torch.from_numpy(is_usable))
+    return keep_first_findings(findings + statistics.add_sketches(table[:, 3:], is_usable))
 
 
 def sample_coordinates(gradient: Tensor, pass_number: int) -> Tensor:
     """Return SAMPLE_SIZE coordinates of a gradient, the same on all ranks and others in another pass."""
     stride = max(1, gradient.numel() // SAMPLE_SIZE)
     return gradient.detach().reshape(-1)[pass_number * 7919 % stride :: stride][:SAMPLE_SIZE]
-
-
-def encode_device_name(device: torch.device) -> bytes:
-    return f"{socket.gethostname()} {device}".encode()[:DEVICE_NAME_BYTES].ljust(DEVICE_NAME_BYTES)

@@ -1,0 +1,222 @@
+"""Run by every rank: trains a small GPT while the last rank is faulty, and writes the log and the file of faults.
+
+`python -m tests.lightning.ranks 4 tests.lightning.faults FILE`. With a further argument, an error ends the run.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import lightning.pytorch as pl
+import msgspec
+import torch
+import torch.distributed as dist
+from lightning.fabric import Fabric
+from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.strategies import ModelParallelStrategy
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+
+from benchmarks import small_gpt
+from benchmarks.rank_watch import draw_noise, flip_exponent_bits
+from byzflow.common.fault_file import read_faults
+from byzflow.errors import SpecError
+from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
+from byzflow_lightning.reducer import robust_reducer
+from byzflow_lightning.reducer.collectives import all_gather_rows
+from tests.lightning import sharded
+from tests.lightning.ranks import silence
+from tests.lightning.run import fit, rank, world
+from tests.lightning.uses import said
+
+START = 12  # the first faulty step
+DAMAGES = {
+    "NaN": lambda g: g * torch.nan,
+    "flipped bits": flip_exponent_bits,
+    "garbage": partial(draw_noise, length=100),
+}
+LASTING = ("garbage", "corrupt shard")
+
+
+class FaultyGPT(pl.LightningModule):
+    """On the last rank, a fault happens in step START, or from then on."""
+
+    def __init__(self, fault="none"):
+        super().__init__()
+        self.net, self.fault, self.is_faulty = small_gpt.SmallGPT(), fault, False
+        self.batches = {kind: small_gpt.draw_batches(0, rank(), kind) for kind in ("code", "random")}
+        self.net.positions.register_hook(self.damage)
+
+    def damage(self, gradient):
+        if self.is_faulty and self.fault == "error in backward":
+            raise torch.OutOfMemoryError("no memory\x1b[2J")
+        return DAMAGES[self.fault](gradient) if self.is_faulty and self.fault in DAMAGES else None
+
+    def forward(self, step):
+        self.is_faulty = rank() == world() - 1 and (step >= START if self.fault in LASTING else step == START)
+        if self.is_faulty and self.fault == "error":
+            raise ValueError("bad batch")
+        if self.is_faulty and self.fault == "flipped weight":
+            self.net.positions.data.view(torch.int32)[0, 0] ^= 1 << 10
+        return self.net(*next(self.batches["random" if self.is_faulty and self.fault == "corrupt shard" else "code"]))
+
+    def configure_model(self):
+        if isinstance(self.trainer.strategy, ModelParallelStrategy):
+            fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
+
+    def training_step(self, batch, index):
+        return self(self.global_step)
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), lr=0.003)
+
+    def train_dataloader(self):
+        return DataLoader(range(1000))
+
+
+def list_faults(path):
+    return msgspec.to_builtins(read_faults(path)[0]) if rank() == 0 and path.exists() else []
+
+
+def count_steps(fault):
+    return START + (20 if fault in (*LASTING, "none", "flipped weight") else 1)
+
+
+def run_trainer(name, fault, *callbacks, ckpt_path=None, **options):
+    logger = CSVLogger(name, version=0)
+    options = {"max_steps": count_steps(fault), "logger": logger, "use_distributed_sampler": False, **options}
+    with said() as lines:
+        trainer = fit(FaultyGPT(fault), {}, options, *callbacks, ckpt_path=ckpt_path)
+    path = Path(logger.log_dir, "faults.jsonl")
+    return {"log": lines, "faults": list_faults(path), "file": path.exists(), "steps": trainer.global_step}, trainer
+
+
+def run_loop(name, fault, make_tool, host="DDP", passes=1):
+    path, module = Path(name, "faults.jsonl"), FaultyGPT(fault)
+    tool = make_tool(audit_file=path)
+    if host == "FSDP":
+        fully_shard(module)
+    model = DistributedDataParallel(module) if host == "DDP" else module
+    optimizer = module.configure_optimizers()
+    if host == "Fabric":
+        fabric = Fabric(accelerator="cpu", devices=world(), strategy="ddp", callbacks=[tool])
+        fabric.launch()
+        model, optimizer = fabric.setup(module, optimizer)
+    else:
+        tool.attach(model)
+    with said() as lines:
+        for step in range(count_steps(fault)):
+            optimizer.zero_grad()
+            for _ in range(passes):
+                loss = model(step)
+                if host == "FSDP" and module.is_faulty and fault in DAMAGES:  # FSDP replaces the parameter
+                    loss.register_hook(lambda g: g * (100 if fault == "garbage" else torch.nan))
+                loss.backward()
+            optimizer.step()
+    suspects = tool.suspects() if isinstance(tool, RankWatch) else {}
+    return {"log": lines, "faults": list_faults(path), "file": path.exists(), "suspects": suspects}
+
+
+def run_reports():
+    accidents, default = partial(RobustReducer, "accidents", 1), partial(RobustReducer, f=1)
+    runs = {}
+    for fault in ("none", "NaN", "flipped bits", "garbage", "corrupt shard"):
+        runs[f"RobustDDP/{fault}"] = run_trainer(f"robust {fault}", fault, RobustDDP("accidents", f=1))[0]
+        runs[f"RankWatch/{fault}"] = run_loop(f"watch {fault}", fault, RankWatch)
+    for fault in ("error", "error in backward"):
+        callbacks = RobustDDP(f=1), RankWatch(every=1)
+        runs[f"both/{fault}"] = run_trainer(fault, fault, *callbacks, max_steps=START + 3)[0]
+    runs["both/NaN"] = run_trainer("both", "NaN", RankWatch(), RobustDDP(f=1), accumulate_grad_batches=2)[0]
+    runs["RankWatch/flipped weight"] = run_loop("weight", "flipped weight", RankWatch)
+    runs["Fabric/garbage"] = run_loop("fabric", "garbage", default, "Fabric")
+    runs["accumulation/NaN"] = run_loop("accumulation", "NaN", default, passes=2)
+    for fault in ("NaN", "garbage", "corrupt shard"):
+        runs[f"FSDP/{fault}"] = run_loop(f"fsdp {fault}", fault, accidents, "FSDP")
+    run_trainer("first", "none", max_steps=START - 2)[1].save_checkpoint("first.ckpt")
+    runs["resumed/NaN"] = run_trainer("resumed", "NaN", RankWatch(), ckpt_path="first.ckpt")[0]
+    return runs
+
+
+def measure_exclusion():
+    """Return the distance of the gradient to the mean of the other ranks' gradients, and the faults of the log."""
+    own = sharded.network()
+    sharded.loss_of(own, sharded.batch(0)).backward()
+    expected = all_gather_rows(sharded.whole(own), dist.group.WORLD)[1:].mean(0)
+    gaps = {}
+    for host in ("DDP", "overlap", "FSDP"):
+        model = fully_shard(sharded.network()) if host == "FSDP" else DistributedDataParallel(sharded.network())
+        RobustReducer("accidents", 1, exclude_ranks=[0], audit_file="excluded.jsonl").attach(model, host == "overlap")
+        sharded.loss_of(model, sharded.batch(0)).backward()
+        gaps[host] = float((sharded.whole(model) - expected).abs().max())
+    return {"gaps": gaps, "file": Path("excluded.jsonl").exists()}
+
+
+def collect_refusals():
+    errors = {}
+    cases = {"range": {"exclude_ranks": [4]}, "half": {"exclude_ranks": [0, 1]}, "folder": {"audit_file": "."}}
+    for name, options in cases.items():
+        try:
+            RobustReducer(f=1, **options).attach(DistributedDataParallel(sharded.network()))
+        except SpecError as error:
+            errors[name] = str(error)
+    return errors
+
+
+def run_hybrid():
+    """Two replicas of two ranks. The first rank hears of the other replica's faults."""
+    model, reducer = sharded.network(), RobustReducer("mean", audit_file="hybrid.jsonl")
+    reducer.attach(fully_shard(model, mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("replica", "shard"))))
+    sharded.loss_of(model, sharded.batch(0), "NaN").backward()
+    return list_faults(Path("hybrid.jsonl"))
+
+
+class WrongAllGather:
+    def allocate(self, size, *, dtype, device):
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(self, output_tensor, input_tensor, group, async_op=False):
+        output_tensor.copy_(all_gather_rows(input_tensor + 5 * (rank() == world() - 1), group).flatten())
+
+
+def train_with_bad_owner(fault):
+    """Return the loss of a training with FSDP, whose last rank treats its part of the model wrongly."""
+    model, aggregate = fully_shard(sharded.network()), robust_reducer.aggregate_round
+    RobustReducer("accidents", 1).attach(model)
+    if fault == "wrong parameters":
+        model.set_custom_all_gather(WrongAllGather())
+    is_faulty = rank() == world() - 1
+
+    def aggregate_wrongly(*args, **kwargs):
+        result = aggregate(*args, **kwargs)
+        return replace(result, value=result.value + 5 * (is_faulty and fault == "wrong aggregation"))
+
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with mock.patch.object(robust_reducer, "aggregate_round", aggregate_wrongly):
+        for step in range(10):
+            optimizer.zero_grad()
+            sharded.loss_of(model, sharded.batch(step)).backward()
+            optimizer.step()
+            if is_faulty and fault == "wrong step":
+                for parameter in model.parameters():
+                    parameter.detach().to_local().add_(0.5)
+    return sharded.held_out(model)
+
+
+def main(arguments):
+    silence()
+    if arguments[1:] == ["FSDP"]:
+        run_trainer("ended", "error", RobustDDP("accidents", f=1), strategy=ModelParallelStrategy(world(), 1))
+    elif arguments[1:]:
+        run_trainer("ended", "error", RankWatch())
+    else:
+        owners = ("none", "wrong step", "wrong parameters", "wrong aggregation")
+        results = {"runs": run_reports(), "exclusion": measure_exclusion(), "refusals": collect_refusals()}
+        results |= {"hybrid": run_hybrid(), "owners": {fault: train_with_bad_owner(fault) for fault in owners}}
+        if rank() == 0:
+            Path(arguments[0]).write_text(json.dumps(results, indent=1))

@@ -1,0 +1,216 @@
+"""Reports of faulty ranks: the statistics alone, and trainings in real processes, see `tests.lightning.faults`."""
+
+import errno
+import pickle
+import socket
+from itertools import islice
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from benchmarks import rank_watch as benchmark
+from byzflow.common.fault_file import read_faults
+from byzflow.errors import SpecError
+from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
+from byzflow_lightning.reducer import fault_log
+from byzflow_lightning.reducer.rank_statistics import RankStatistics
+from byzflow_lightning.reducer.step_counter import StepCounter
+from tests.lightning.conftest import run_ranks
+
+START = 12
+EVERYBODY = np.ones(4, dtype=bool)
+
+
+@pytest.fixture(scope="module")
+def results(on_ranks):
+    return on_ranks(4, "faults")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("run", "kinds", "max_delay"),
+    [
+        *(
+            (f"{tool}/NaN", {"NaN"}, 0)
+            for tool in ("RobustDDP", "RankWatch", "FSDP", "both", "accumulation", "resumed")
+        ),
+        *((f"{tool}/flipped bits", {"NaN", "jump"}, 0) for tool in ("RobustDDP", "RankWatch")),
+        *((f"{tool}/garbage", {"jump", "large"}, 4) for tool in ("RobustDDP", "RankWatch", "FSDP", "Fabric")),
+        *((f"{tool}/corrupt shard", {"steady difference"}, 19) for tool in ("RobustDDP", "RankWatch", "FSDP")),
+        ("both/error", {"error"}, 0),
+        ("both/error in backward", {"error"}, 0),
+        ("RankWatch/flipped weight", {"replica"}, 19),
+    ],
+)
+def test_a_fault_is_in_the_log_and_in_the_file_within_20_steps(results, run, kinds, max_delay):
+    faults, lines = results["runs"][run]["faults"], results["runs"][run]["log"]
+    assert {fault["rank"] for fault in faults} == {3}
+    assert len({(fault["kind"], fault["step"]) for fault in faults}) == len(faults)
+    first = faults[0]
+    assert first["kind"] in kinds
+    assert START <= first["step"] <= START + max_delay
+    place = f"step {first['step']}: rank 3 ({socket.gethostname()[:64]} cpu): {first['evidence']}"
+    assert f"{place}. Next: {first['advice']}" in lines
+    if run.startswith("RankWatch"):
+        assert list(results["runs"][run]["suspects"]) == ["3"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("run", ["RobustDDP/none", "RankWatch/none"])
+def test_a_healthy_training_leaves_no_file(results, run):
+    assert not results["runs"][run]["file"]
+    assert not [line for line in results["runs"][run]["log"] if line.startswith("step")]
+
+
+@pytest.mark.slow
+def test_the_first_rank_quotes_the_error_of_another_and_the_training_continues(results):
+    for fault, text in (("error", "ValueError: bad batch"), ("error in backward", "OutOfMemoryError: no memory?[2J")):
+        run = results["runs"][f"both/{fault}"]
+        assert [report["evidence"] for report in run["faults"]] == [f"its step raised {text}"]
+        assert run["steps"] == START + 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("host", ["FSDP", "RankWatch"])
+def test_an_error_that_ends_the_run_stays_in_the_file(tmp_path, host):
+    with pytest.raises(AssertionError, match="bad batch"):
+        run_ranks(tmp_path, 4, "tests.lightning.faults", "unused", host)
+    (fault,), _ = read_faults(tmp_path / "faults.jsonl")
+    assert (fault.rank, fault.step, fault.kind) == (3, START, "error")
+
+
+@pytest.mark.slow
+def test_hybrid_sharding_names_a_rank_of_another_replica(results):
+    assert [(fault["rank"], fault["kind"]) for fault in results["hybrid"]] == [(3, "NaN")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["wrong step", "wrong parameters", "wrong aggregation"])
+def test_fsdp_believes_the_owner_of_a_shard(results, fault):
+    assert results["owners"]["none"] < 1.39  # guessing
+    assert not results["owners"][fault] < 1.1 * results["owners"]["none"]
+
+
+@pytest.mark.slow
+def test_an_excluded_rank_does_not_count_and_is_not_reported(results):
+    assert max(results["exclusion"]["gaps"].values()) < 1e-6
+    assert not results["exclusion"]["file"]
+
+
+@pytest.mark.slow
+def test_wrong_settings_end_the_run_before_it_trains(results):
+    assert "exclude_ranks must be below the 4" in results["refusals"]["range"]
+    assert "got [0, 1]" in results["refusals"]["half"]
+    assert "is a folder" in results["refusals"]["folder"]
+
+
+@pytest.mark.parametrize("tool", [RobustDDP, RobustReducer])
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [*(("exclude_ranks", v) for v in (3, "3", [-1], [True], [1.0])), *(("audit_file", v) for v in (1, "", "s3://a/b"))],
+)
+def test_invalid_arguments_are_refused(tool, key, value):
+    with pytest.raises(SpecError, match=key):
+        tool(f=1, **{key: value})
+
+
+def test_a_watch_can_be_sent_to_spawned_ranks(tmp_path):
+    assert pickle.loads(pickle.dumps(RankWatch(audit_file=tmp_path / "a"))).fault_log.file == tmp_path / "a"
+
+
+# The log, in a group of one rank
+
+
+@pytest.fixture
+def log(tmp_path, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        log = fault_log.FaultLog(tmp_path / "new" / "faults.jsonl")
+        with mock.patch.object(socket, "gethostname", return_value="a\nb\x1b" + 100 * "c"):
+            log.attach(nn.Linear(1, 1), dist.group.WORLD)
+        yield log
+    finally:
+        dist.destroy_process_group()
+
+
+def test_repeats_back_off_and_a_later_fault_is_reported_at_once(log):
+    for step in (*range(20), 19, 5000):
+        log.step = step
+        log.report(0, "NaN", "evidence", "advice")
+    faults, _ = read_faults(log.file)
+    assert [(fault.step, fault.count) for fault in faults] == [(0, 1), (1, 2), (3, 4), (7, 8), (15, 16), (5000, 21)]
+    assert faults[0].host == "a b?" + 60 * "c"
+
+
+def test_a_full_disk_is_logged_once_and_ends_nothing(log, caplog):
+    with mock.patch("os.fsync", side_effect=OSError(errno.ENOSPC, "No space left")):
+        for step in range(2):
+            log.report(0, "NaN", "evidence", "advice", step=step)
+    assert caplog.text.count("No space left") == 1
+    assert caplog.text.count("evidence") == 2
+
+
+@pytest.mark.parametrize("optimizers", [0, 1, 2])
+def test_steps_are_those_of_the_optimizers_or_by_hand(optimizers):
+    model, counter = nn.Linear(2, 1), StepCounter()
+    counter.add_model(model)
+    own = [torch.optim.SGD([p], lr=0.1) for p in list(model.parameters())[:optimizers]]
+    foreign, steps = torch.optim.SGD(nn.Linear(1, 1).parameters(), lr=0.1), []
+    for _ in range(3):
+        for _ in range(2):
+            model(torch.ones(2)).sum().backward()
+            counter.note_backward()
+            steps.append(counter.steps)
+        for optimizer in (*own, foreign):
+            optimizer.step()
+        if not own:
+            model.weight.detach().add_(1)
+    assert steps == [0, 0, 1, 1, 2, 2]
+
+
+# The statistics
+
+
+def test_overflows_of_a_loss_scale_name_only_a_rank_that_has_most_of_them():
+    any_rank, one_rank = RankStatistics(4), RankStatistics(4)
+    assert not any(any_rank.add_nonfinite(np.arange(4) == step % 4, is_scaled=True) for step in range(100))
+    findings = [one_rank.add_nonfinite(np.arange(4) == 1, is_scaled=True) for _ in range(16)]
+    assert not any(findings[:-1])
+    assert [finding.rank for finding in findings[-1]] == [1]
+
+
+def test_a_diverged_training_names_no_further_rank():
+    statistics = RankStatistics(4)
+    assert not statistics.add_nonfinite(np.arange(4) > 0, is_scaled=False)
+    assert not statistics.add_nonfinite(np.arange(4) == 0, is_scaled=False)
+    assert any(statistics.add_nonfinite(np.arange(4) == 0, is_scaled=False) for _ in range(10))
+
+
+def test_a_window_finds_an_ignored_rank_late_in_a_run_and_a_selection_names_nobody():
+    late, selection, generator = RankStatistics(4), RankStatistics(4), np.random.default_rng(0)
+    for _ in range(500):
+        assert not late.add_weights(np.full(4, 0.25), EVERYBODY)
+        assert not selection.add_weights(np.eye(4)[generator.integers(4)], EVERYBODY)
+    findings = [late.add_weights(np.array([0, 1, 1, 1]) / 3, EVERYBODY) for _ in range(20)]
+    assert [finding.rank for finding in findings[-1]] == [0]
+
+
+@pytest.mark.parametrize("value", [0.0, 1.0, np.nan, np.inf, 1e38])
+def test_equal_gradients_name_no_rank(value):
+    statistics = RankStatistics(4)
+    for _ in range(50):
+        assert not statistics.add_sizes(np.full(4, value))
+        assert not statistics.add_sketches(np.full((4, 8), value), EVERYBODY)
+
+
+def test_the_benchmark_names_garbage_and_no_healthy_rank():
+    steps = list(islice(benchmark.train(4, True, 0, 300), benchmark.FIRST_FAULTY_STEP + 5))
+    for make_observer in benchmark.TOOLS.values():
+        delay, false_alarms = benchmark.measure_delay(make_observer(4), steps, lambda g: benchmark.draw_noise(g, 100))
+        assert delay <= 5
+        assert false_alarms == 0
