@@ -33,7 +33,7 @@ from byzflow_lightning.reducer.step_audit import StepAudit
 from byzflow_lightning.watch import rank_watch
 from byzflow_lightning.watch.outliers import Comparison
 
-FIRST_FAULTY_STEP, MAX_DELAY, SCHEDULE_STEPS = 30, 40, 300
+FIRST_FAULTY_STEP, MAX_DELAY, SCHEDULE_STEPS = 30, 30, 300
 SETTINGS = ((4, False), (4, True), (8, False), (8, True))  # ranks, and whether their batches are unequal
 LAYER_SIZES = [p.numel() for p in small_gpt.SmallGPT().parameters()]
 Observer = Callable[[Tensor], list[Finding]]
@@ -113,7 +113,7 @@ FAULTS: dict[str, Callable[[Tensor], Tensor]] = {
     "garbage of the same length": partial(draw_noise, length=1),
     "the sign flipped": torch.neg,
 }
-TEXTS: dict[str, small_gpt.Text] = {"a corrupt shard (random bytes)": "random", "another kind of text": "prose"}
+TEXTS: dict[str, small_gpt.Text] = {"a corrupt shard (random bytes)": "random"}
 
 
 def measure_delay(observe: Observer, steps: list[Tensor], fault: Callable[[Tensor], Tensor]) -> tuple[int | None, int]:

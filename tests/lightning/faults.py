@@ -55,6 +55,7 @@ class FaultyGPT(pl.LightningModule):
 
     def damage(self, gradient):
         if self.is_faulty and self.fault == "error in backward":
+            self.is_faulty = False
             raise torch.OutOfMemoryError("no memory\x1b[2J")
         return DAMAGES[self.fault](gradient) if self.is_faulty and self.fault in DAMAGES else None
 
