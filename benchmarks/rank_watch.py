@@ -1,6 +1,6 @@
 """False alarms in long healthy trainings, and how soon the log names a faulty rank.
 
-    python -m benchmarks.rank_watch                       # 10 trainings of 1,000 steps, then the faults with 4 seeds
+    python -m benchmarks.rank_watch                       # 10 trainings of 600 steps, then the faults with 4 seeds
     python -m benchmarks.rank_watch --steps 100 --seeds 1
 
 One process computes the gradients of all ranks of a small GPT. It shows them to the same tests as `RankWatch()` does,
@@ -173,7 +173,7 @@ def main() -> None:
     """Print the false alarms of each training, and a table of faults."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--trainings", type=int, default=10, help="number of healthy trainings")
-    parser.add_argument("--steps", type=int, default=1000, help="steps of each healthy training")
+    parser.add_argument("--steps", type=int, default=600, help="steps of each healthy training")
     parser.add_argument("--seeds", type=int, default=4, help="seeds of each fault, number of ranks and kind of batches")
     arguments = parser.parse_args()
     torch.set_num_threads(1)

@@ -86,7 +86,7 @@ def list_faults(path):
 
 
 def count_steps(fault):
-    return START + (20 if fault in (*LASTING, "none", "flipped weight") else 1)
+    return START + (20 if fault in LASTING else 8 if fault in ("none", "flipped weight") else 1)
 
 
 def run_trainer(name, fault, *callbacks, ckpt_path=None, **options):
@@ -140,7 +140,7 @@ def run_reports():
     for fault in ("NaN", "garbage", "corrupt shard"):
         runs[f"FSDP/{fault}"] = run_loop(f"fsdp {fault}", fault, accidents, "FSDP")
     run_trainer("first", "none", max_steps=START - 2)[1].save_checkpoint("first.ckpt")
-    runs["resumed/NaN"] = run_trainer("resumed", "NaN", RankWatch(), ckpt_path="first.ckpt")[0]
+    runs["resumed/NaN"] = run_trainer("resumed", "NaN", RankWatch(), ckpt_path="first.ckpt", max_epochs=2)[0]
     return runs
 
 

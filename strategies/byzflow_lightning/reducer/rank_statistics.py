@@ -30,8 +30,9 @@ STREAK_WINDOWS, MIN_STREAK_SHARE, MAX_STREAK_PROBABILITY = (16, 20, 40, 80), 0.7
 STEADY_WINDOWS = (16, 48)
 STEADY_DECAY = 0.8  # of the sum of a rank's earlier deviations, in each step
 MIN_STEADY_COSINE = 0.2  # of a rank's deviation with that sum, as the mean of a window
-MIN_STEADY_T = 7.0  # that mean, in standard errors
+MIN_STEADY_T, MIN_STEADY_Z = 7.0, 5.5  # that mean, in standard errors: from its own window, or from all ranks and steps
 MIN_STEADY_RATIO = 1.5  # that mean, to the median of the other ranks
+MIN_STEADY_SHARE = 0.8  # that mean, of the highest one: a faulty rank shifts the mean, so all others deviate a little
 MIN_DEVIATION = 1e-3  # of a gradient of length 1 from the mean: less may be a rounding error
 MIN_SKETCH_WIDTH, MAX_SKETCH_WIDTH, MAX_SKETCH_ELEMENTS = 256, 2048, 1 << 16
 
@@ -147,10 +148,11 @@ class RankStatistics:
         history, findings = np.array(self._cosines), dict[int, Finding]()
         for window in (window for window in STEADY_WINDOWS if window <= len(history)):
             means = history[-window:].mean(0)
-            for rank in list_ranks(is_usable & (means > MIN_STEADY_COSINE)):
+            for rank in list_ranks(is_usable & (means > max(MIN_STEADY_COSINE, MIN_STEADY_SHARE * means.max()))):
                 others = float(np.median(means[is_usable & (np.arange(self.n) != rank)]))
-                standard_error = history[-window:, rank].std(ddof=1) / math.sqrt(window)
-                if means[rank] > max(MIN_STEADY_T * standard_error, MIN_STEADY_RATIO * others):
+                pooled_spread = math.sqrt(np.median(history.var(0, ddof=1)[is_usable]))
+                spread = min(MIN_STEADY_T * history[-window:, rank].std(ddof=1), MIN_STEADY_Z * pooled_spread)
+                if means[rank] > max(spread / math.sqrt(window), MIN_STEADY_RATIO * others):
                     evidence = (
                         f"its gradient has differed from the others' in one direction for {window} steps "
                         f"(cosine {means[rank]:.2f}, others {others:.2f})"

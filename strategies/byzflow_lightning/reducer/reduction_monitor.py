@@ -21,6 +21,7 @@ from byzflow_lightning.reducer.collectives import all_gather_rows
 from byzflow_lightning.reducer.fault_log import FaultLog, gather_texts, list_global_ranks
 from byzflow_lightning.reducer.rank_statistics import (
     Finding,
+    FloatArray,
     Mask,
     RankStatistics,
     choose_sketch_stride,
@@ -32,6 +33,7 @@ from byzflow_lightning.reducer.step_audit import StepAudit
 
 log = getLogger("byzflow_lightning")
 MAX_CAUSE_BYTES = 200
+MIN_VARIANCE_SHARE = 0.25  # of a squared distance; the estimate of one step may even be negative
 NONFINITE, NO_BATCH = "NaN", ""  # causes of a rejection; any other text is an error
 CHECK_ERROR = "check this rank's batch and memory; the other ranks train on"
 
@@ -70,11 +72,29 @@ def find_faults(statistics: RankStatistics, audit: StepAudit, table: Tensor) -> 
     sizes, sketches, noun = table[:, 0].numpy(), table[:, 1:].numpy(), "deviation"
     if np.isnan(sizes).all():  # a coordinate-wise rule measures no distance
         sizes, noun = np.linalg.norm(sketches, axis=1), "norm"
+    elif audit.weights:
+        sizes = _remove_error_of_mean(np.where(is_usable, sizes, 0), np.array(audit.weights))
     findings = statistics.add_sizes(np.where(is_usable, sizes, np.nan), noun)
     if audit.weights:
         findings += statistics.add_weights(np.array(audit.weights), is_usable)
     findings += statistics.add_sketches(sketches, is_usable)
     return keep_first_findings(findings)
+
+
+def _remove_error_of_mean(distances: FloatArray, weights: FloatArray) -> FloatArray:
+    """Return how far each gradient is from the true one, if the aggregate is a plain mean. Else return the distances.
+
+    A mean follows its outlier, so that among 4 ranks no distance exceeds 3 times the others. With independent errors
+    of variances s, the squared distance of a rank of weight w is `(1 - 2 w) s + c`, where c is the mean's variance.
+    """
+    is_kept = weights > 0
+    count = int(is_kept.sum())
+    if count < 3 or np.abs(weights[is_kept] * count - 1).max() > 1e-6:
+        return distances
+    squares = distances**2
+    variances = np.maximum(squares - squares[is_kept].sum() / (count * (count - 1)), MIN_VARIANCE_SHARE * squares)
+    deviations: FloatArray = np.sqrt(variances / (1 - 2 * weights))
+    return deviations
 
 
 class ReductionMonitor:
