@@ -19,7 +19,7 @@ Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True, tag_field="record", tag="fault"):
-    """One report of a rank. `host` and `device` are what that rank says of itself."""
+    """One report of a rank. `host` and `device` are claims of that rank."""
 
     format: int = formats.FAULTS
     time: str

@@ -89,8 +89,8 @@ class FaultLog:
     def report(self, rank: int, kind: str, evidence: str, advice: str, *, step: int | None = None) -> None:
         """Report the fault of a global rank. All ranks may call this; it does not communicate.
 
-        `kind` is a word or two for the table, such as "replica". `evidence` says what was seen, and `advice` what the
-        user should do; both without a full stop. `step` is the current one by default.
+        `kind` is a word or two for the table, such as "replica". `evidence` is the observation, and `advice` the user's
+        next step; both without a full stop. `step` is the current one by default.
         """
         if self.is_writer:
             self._write_fault(rank, kind, evidence, advice, self.step if step is None else step)
