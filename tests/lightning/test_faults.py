@@ -39,7 +39,10 @@ def results(on_ranks):
             for tool in ("RobustDDP", "RankWatch", "FSDP", "both", "accumulation", "resumed")
         ),
         *((f"{tool}/flipped bits", {"NaN", "jump"}, 0) for tool in ("RobustDDP", "RankWatch")),
-        *((f"{tool}/garbage", {"jump", "large", "ignored"}, 19) for tool in ("RobustDDP", "RankWatch", "FSDP", "Fabric")),
+        *(
+            (f"{tool}/garbage", {"jump", "large", "ignored"}, 19)
+            for tool in ("RobustDDP", "RankWatch", "FSDP", "Fabric")
+        ),
         *((f"{tool}/corrupt shard", {"steady difference"}, 19) for tool in ("RobustDDP", "RankWatch", "FSDP")),
         ("both/error", {"error"}, 0),
         ("both/error in backward", {"error"}, 0),
