@@ -1,4 +1,4 @@
-"""Names faulty ranks from what a robust reduction sees anyway: rejections, weights, distances and gradients."""
+"""Names faulty ranks by the rejections, weights, distances and gradients of a robust reduction."""
 
 from __future__ import annotations
 
