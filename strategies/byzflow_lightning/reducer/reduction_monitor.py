@@ -186,7 +186,7 @@ class ReductionMonitor:
         return findings
 
     def _log_without_fault(self, line: str) -> None:
-        """Log what says nothing against a single rank, such as the end of its data, or NaN on most ranks."""
+        """Log an event that blames no single rank, such as the end of its data, or NaN on most ranks."""
         if self._fault_log.is_writer and self._log_backoff.should_log(line):
             log.warning("step %d: %s", self._fault_log.step, line)
 
