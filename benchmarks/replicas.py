@@ -1,7 +1,7 @@
 """Flipped bits, false alarms and the cost of the comparison of replicas, with a small GPT on real ranks.
 
-    python -m benchmarks.replicas --ranks 4 --trainings 8
-    python -m benchmarks.replicas --ranks 8 --trainings 2
+    python -m benchmarks.replicas --ranks 4 --trainings 9
+    python -m benchmarks.replicas --ranks 8 --trainings 1
 
 All parts share one start of the ranks, which are forks of this process and talk over gloo.
 """

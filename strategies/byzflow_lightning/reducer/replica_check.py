@@ -75,7 +75,7 @@ class ReplicaCheck:
 
     Attributes
     ----------
-    suspects : global rank -> what differed there last. It is the same on every rank.
+    suspects : global rank -> its last difference. It is the same on every rank.
     state : the `ReplicaState` of this rank.
     """
 
@@ -160,7 +160,7 @@ class ReplicaCheck:
         return compute_checksum(tensors, self._copies.device)
 
     def _examine_replicas(self, sections: Sections) -> tuple[list[Finding], str]:
-        """Return what differs on which rank, after healing it, and a notice if some state is no longer compared."""
+        """Heal and return the differences of each rank, and a notice if some state is no longer compared."""
         group, notice = self._copies.replica_group, ""
         n, global_ranks = group.size(), dist.get_process_group_ranks(group)
         replicas = exchange_messages(compute_digests(sections), Digests, (n - 1) // 2, group, self._copies.device)
