@@ -4,7 +4,7 @@
     python -m benchmarks.rank_watch --steps 100 --seeds 1
 
 One process computes the gradients of all ranks of a small GPT. It shows them to the same tests as `RankWatch()` does,
-and as the first rank of `RobustReducer` does with each of two aggregators. The training takes the plain mean. Faults of
+and as `RobustReducer` does with each of two aggregators. The training takes the plain mean. Faults of
 the hardware are added to copies of the gradients, so that one training serves all of them.
 """
 
@@ -21,6 +21,7 @@ from torch import Tensor
 
 from benchmarks import small_gpt
 from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
+from byzflow.rows import Rows
 from byzflow_lightning.reducer import reduction_monitor
 from byzflow_lightning.reducer.rank_statistics import (
     Finding,
@@ -58,13 +59,16 @@ def make_watch(n: int, every: int = 10) -> Observer:
 
 def make_reducer(aggregator: str, n: int) -> Observer:
     operator, statistics = resolve_aggregator(aggregator, 1), RankStatistics(n)
-    evidence = reduction_monitor.AggregationEvidence(n, choose_sketch_width(n))
+    evidence = [reduction_monitor.AggregationEvidence(n, choose_sketch_width(n), rank) for rank in range(n)]
 
     def observe(gradients: Tensor) -> list[Finding]:
         result = aggregate_round(operator, gradients, f=1)
-        evidence.add_aggregation(gradients.chunk(n, 1)[0], result)  # the shard of the first rank
+        for own, shard in zip(evidence, gradients.chunk(n, 1), strict=True):
+            own.add_aggregation(Rows.of(shard), result)
+        distances, parts = zip(*(own.pop_step(gradients.device) for own in evidence), strict=True)
+        table = reduction_monitor.join_evidence(distances[0], torch.stack(parts))
         findings = statistics.add_nonfinite(np.isin(np.arange(n), result.rejected), is_scaled=False)
-        return findings + reduction_monitor.find_faults(statistics, StepAudit.of(result, 0.0), evidence.pop_table())
+        return findings + reduction_monitor.find_faults(statistics, StepAudit.of(result, 0.0), table)
 
     return observe
 

@@ -110,7 +110,7 @@ class Observer:
         absent, rounds = (*report.away, *report.missing, *report.rejected), self._state.run.rounds
         is_smaller = report.votes and not rounds.simulated  # a simulated network is expected to lose vectors
         if (is_smaller or report.problem) and self._repeats.should_log((absent, bool(report.problem))):
-            reason = report.problem or f"the step was smaller; votes of missing nodes for no change: {report.votes}"
+            reason = report.problem or f"the step may be smaller; votes of missing nodes for no change: {report.votes}"
             names = ", ".join(map(str, absent[:10])) + (" ..." if len(absent) > 10 else "")
             advice = f"; {MISSING_ADVICE}" if report.missing or report.away else ""
             log.warning("round %d: %s; missing or rejected: %s%s", report.round + 1, reason, names or "nobody", advice)

@@ -84,7 +84,7 @@ def _describe_missing_clients(audit: RoundAudit) -> str:
     usable = f"only {len(audit.distances)}" if audit.distances else "too few"
     return (
         f"round {audit.server_round}: {usable} replies can be used, so {audit.votes} missing "
-        f"clients count as 'no change' and the step is smaller. Missing: {node_ids or 'nodes that left'}. "
+        f"clients count as 'no change' and the step may be smaller. Missing: {node_ids or 'nodes that left'}. "
         "A longer timeout, more clients a round or a smaller f helps"
     )
 

@@ -39,34 +39,42 @@ CHECK_ERROR = "check this rank's batch and memory; the other ranks train on"
 
 
 class AggregationEvidence:
-    """Collects sizes and sketches of the gradients of one step, which FSDP aggregates module by module."""
+    """Collects sizes and sketches of the gradients of one step, which FSDP aggregates module by module.
 
-    def __init__(self, n: int, width: int) -> None:
-        self.n, self.width = n, width
+    Each rank sketches its own shard of all n gradients. One shard alone, such as a part of an embedding, hides faults
+    and blames healthy ranks.
+    """
+
+    def __init__(self, n: int, width: int, rank: int) -> None:
+        self.n, self._part_width, self._rank = n, -(-width // n), rank
         self._samples: list[Tensor] = []
         self._distances: list[Tensor | None] = []
 
-    def add_aggregation(self, rows: Any, result: Aggregation) -> None:
-        rows = Rows.of(rows)
-        if rows.n != self.n:  # of an earlier model with another group
-            return
+    def add_aggregation(self, rows: Rows, result: Aggregation) -> None:
         self._distances.append(result.distances)
         if rows.layout.d:
-            self._samples.append(rows.pick(_choose_coordinates(rows.layout.d, self.width)).float())
+            coordinates = _choose_coordinates(rows.layout.d, self._part_width, self._rank)
+            self._samples.append(rows.pick(coordinates).float())
 
-    def pop_table(self) -> Tensor:
-        """Return (n, 1 + width) on the CPU: the distance to the aggregate, or NaN if unknown, and the sketch."""
-        table = torch.zeros(self.n, 1 + self.width, dtype=torch.float64)
+    def pop_step(self, device: torch.device) -> tuple[Tensor, Tensor]:
+        """Return the distances to the aggregate, (n,) or NaN if unknown, and this rank's part of the sketches, flat."""
         known = [distances for distances in self._distances if distances is not None]
-        table[:, 0] = torch.stack(known).norm(dim=0) if known and len(known) == len(self._distances) else torch.nan
-        if self._samples:
-            table[:, 1:] = fold_sketch(torch.cat(self._samples, 1), self.width).cpu()
+        is_known = known and len(known) == len(self._distances)
+        distances = torch.stack(known).norm(dim=0) if is_known else torch.full((self.n,), torch.nan, device="cpu")
+        samples = self._samples or [torch.zeros(self.n, 1, dtype=torch.float32, device=device)]
         self._samples, self._distances = [], []
-        return table
+        return distances, fold_sketch(torch.cat(samples, 1), self._part_width).flatten().to(device)
+
+
+def join_evidence(distances: Tensor, parts: Tensor) -> Tensor:
+    """Return each gradient's distance and sketch as one row, on the CPU, from the parts of all n ranks, (n, k)."""
+    n = len(distances)
+    sketches = parts.cpu().view(n, n, -1).transpose(0, 1).flatten(1)
+    return torch.cat([distances.cpu().double()[:, None], sketches.double()], 1)
 
 
 def find_faults(statistics: RankStatistics, audit: StepAudit, table: Tensor) -> list[Finding]:
-    """Return the faults of ranks that were not rejected, from `AggregationEvidence.pop_table`."""
+    """Return the faults of ranks that were not rejected, from `join_evidence`."""
     is_usable = np.ones(statistics.n, dtype=bool)
     is_usable[list(audit.rejected)] = False
     sizes, sketches, noun = table[:, 0].numpy(), table[:, 1:].numpy(), "deviation"
@@ -100,8 +108,7 @@ def _remove_error_of_mean(distances: FloatArray, weights: FloatArray) -> FloatAr
 class ReductionMonitor:
     """Reports to a `FaultLog` after each reduction.
 
-    The first rank judges by its own shard of all gradients. So ranks exchange messages only to explain a rejection,
-    and between the replicas of hybrid sharding.
+    The first rank judges. In each step the ranks exchange one small message, and one more to explain a rejection.
 
     Attributes
     ----------
@@ -117,7 +124,7 @@ class ReductionMonitor:
         self._excluded = {int(rank) for rank in ranks if rank is not None}
         self.excluded_rows: frozenset[int] = frozenset()
         self.cause: str | None = None
-        self._evidence: AggregationEvidence | None = None
+        self._evidence: dict[int, AggregationEvidence] = {}  # by the size of a group
         self._statistics: dict[tuple[int, ...], RankStatistics] = {}  # by the ranks of a group
         self._log_backoff = LogBackoff()
 
@@ -134,14 +141,14 @@ class ReductionMonitor:
         self._fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
         self._device, self._statistics = next(model.parameters()).device, {}
         width = choose_sketch_width(len(ranks) if hybrid_mesh is None else hybrid_mesh.size())
-        is_needed = self._should_audit and (self._fault_log.is_writer or hybrid_mesh is not None)
-        self._evidence = AggregationEvidence(len(ranks), width) if is_needed else None
+        if self._should_audit:
+            self._evidence[len(ranks)] = AggregationEvidence(len(ranks), width, group.rank())
         if self._excluded and self._fault_log.is_writer:
             log.warning("exclude_ranks: the gradients of ranks %s do not count", sorted(self._excluded))
 
     def note_aggregation(self, rows: Any, result: Aggregation) -> None:
-        if self._evidence is not None:
-            self._evidence.add_aggregation(rows, result)
+        if self._evidence and (rows := Rows.of(rows)).n in self._evidence:
+            self._evidence[rows.n].add_aggregation(rows, result)
 
     def end_reduction(self, audit: StepAudit, group: Any, is_usable: bool, loss_scale: float = 1.0) -> None:
         """Report the faults of a reduction over a group or a mesh. Every rank must call this."""
@@ -158,18 +165,21 @@ class ReductionMonitor:
         elif audit.skipped and loss_scale <= 1:
             self._log_without_fault(audit.line())
         findings = self._explain_rejections(ranks, causes, loss_scale)
-        if self._evidence is not None:
-            table = self._gather_table(self._evidence, group)
-            if not audit.skipped and self._fault_log.is_writer and len(table) == len(ranks):
-                findings += find_faults(self._statistics[ranks], audit, table)
+        table = self._gather_table(group) if self._should_audit else None
+        if table is not None and not audit.skipped and self._fault_log.is_writer:
+            findings += find_faults(self._statistics[ranks], audit, table)
         for finding in findings:
             self._fault_log.report(ranks[finding.rank], *finding[1:])
 
-    def _gather_table(self, evidence: AggregationEvidence, group: Any) -> Tensor:
-        """Return the evidence on all ranks. With hybrid sharding, each replica has seen only its own."""
-        table = evidence.pop_table()
-        if not hasattr(group, "mesh"):
-            return table
+    def _gather_table(self, group: Any) -> Tensor | None:
+        """Return the evidence about all ranks, if it is needed here. A replica of hybrid sharding sees only its own."""
+        is_hybrid = hasattr(group, "mesh")
+        shard_group = group.get_group(1) if is_hybrid else group
+        distances, part = self._evidence[shard_group.size()].pop_step(self._device)
+        parts = all_gather_rows(part, shard_group)
+        if not is_hybrid:
+            return join_evidence(distances, parts) if self._fault_log.is_writer else None
+        table = join_evidence(distances, parts)
         tables = all_gather_rows(table.flatten().to(self._device), group.get_group(0)).cpu()
         gathered: Tensor = tables.view(-1, table.shape[1])[group.mesh.flatten().argsort()]
         return gathered
@@ -192,5 +202,7 @@ class ReductionMonitor:
 
 
 @lru_cache(maxsize=64)
-def _choose_coordinates(size: int, width: int) -> Tensor:
-    return torch.arange(0, size, choose_sketch_stride(size, width))
+def _choose_coordinates(size: int, width: int, rank: int) -> Tensor:
+    """Return about `width` coordinates. They differ by rank, since with trust="gather" all ranks have the same rows."""
+    stride = choose_sketch_stride(size, width)
+    return torch.arange(rank % stride, size, stride, device="cpu")
