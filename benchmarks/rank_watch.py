@@ -22,8 +22,8 @@ from torch import Tensor
 from benchmarks import small_gpt
 from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
 from byzflow.rows import Rows
-from byzflow_lightning.reducer import reduction_monitor
-from byzflow_lightning.reducer.rank_statistics import (
+from byzflow_lightning.reducer.faults import reduction_monitor
+from byzflow_lightning.reducer.faults.rank_statistics import (
     Finding,
     RankStatistics,
     choose_sketch_stride,

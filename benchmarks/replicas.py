@@ -25,7 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks import small_gpt
 from byzflow_lightning import RobustReducer
-from byzflow_lightning.reducer.replica_check import COMPARE_EVERY, ReplicaCheck
+from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, ReplicaCheck
 
 FLIPS = (("weight", 0), ("weight", 30), ("exp_avg_sq", 30))  # where, and which bit of a float32
 WIDE = 256  # the width of a second model, for the cost alone

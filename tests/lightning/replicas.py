@@ -28,9 +28,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
 from byzflow_lightning import RobustDDP, RobustReducer
-from byzflow_lightning.reducer import healing, rendezvous, replica_check
-from byzflow_lightning.reducer.fault_log import FaultLog
+from byzflow_lightning.reducer.faults.fault_log import FaultLog
 from byzflow_lightning.reducer.messages import view_as_bytes
+from byzflow_lightning.reducer.replicas import healing, rendezvous, replica_check
 from tests.lightning.model import Manual, Net, blobs
 from tests.lightning.ranks import silence
 from tests.lightning.run import fit, fresh, half, rank, shared_folder, world

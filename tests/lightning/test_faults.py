@@ -16,9 +16,9 @@ from benchmarks import rank_watch as benchmark
 from byzflow.common.fault_file import read_faults
 from byzflow.errors import SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
-from byzflow_lightning.reducer import fault_log
-from byzflow_lightning.reducer.rank_statistics import RankStatistics
-from byzflow_lightning.reducer.step_counter import StepCounter
+from byzflow_lightning.reducer.faults import fault_log
+from byzflow_lightning.reducer.faults.rank_statistics import RankStatistics
+from byzflow_lightning.reducer.faults.step_counter import StepCounter
 from tests.lightning.conftest import run_ranks
 
 START = 12

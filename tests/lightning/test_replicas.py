@@ -8,11 +8,11 @@ import torch
 
 from byzflow.errors import SpecError
 from byzflow_lightning import RobustDDP, RobustDDPStrategy, RobustReducer
-from byzflow_lightning.reducer import checksum
-from byzflow_lightning.reducer.checksum import compute_checksum
-from byzflow_lightning.reducer.rendezvous import is_in_signal_handler
-from byzflow_lightning.reducer.replica_state import WEIGHTS
-from byzflow_lightning.reducer.replica_vote import Digest, count_votes
+from byzflow_lightning.reducer.replicas import checksum
+from byzflow_lightning.reducer.replicas.checksum import compute_checksum
+from byzflow_lightning.reducer.replicas.rendezvous import is_in_signal_handler
+from byzflow_lightning.reducer.replicas.replica_state import WEIGHTS
+from byzflow_lightning.reducer.replicas.replica_vote import Digest, count_votes
 
 CPU = torch.device("cpu")
 DTYPES = (torch.float64, torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.complex64, torch.int8, torch.bool)

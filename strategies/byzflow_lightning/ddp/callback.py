@@ -15,7 +15,7 @@ from byzflow_lightning.ddp.subclasses import convert_strategy
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.checks import check_positive_int
 from byzflow_lightning.reducer.collectives import Trust
-from byzflow_lightning.reducer.replica_check import COMPARE_EVERY
+from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
 

@@ -29,10 +29,10 @@ from byzflow_lightning.ddp.subclasses import convert_launcher, register_strategy
 from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer.checks import check_optimizers, check_positive_int
 from byzflow_lightning.reducer.collectives import Trust
+from byzflow_lightning.reducer.faults.reduction_monitor import NONFINITE
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.loss_scale import note_scaler
-from byzflow_lightning.reducer.reduction_monitor import NONFINITE
-from byzflow_lightning.reducer.replica_check import COMPARE_EVERY
+from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
 if TYPE_CHECKING:

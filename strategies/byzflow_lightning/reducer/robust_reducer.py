@@ -25,14 +25,14 @@ from byzflow_lightning.reducer.buffers import BufferAgreement
 from byzflow_lightning.reducer.checks import check_all_parameters_reduced, check_layers, check_model, check_optimizers
 from byzflow_lightning.reducer.collectives import Trust, aggregate_gathered, aggregate_sharded
 from byzflow_lightning.reducer.deferred import DeferredReduction
-from byzflow_lightning.reducer.fault_log import FaultLog
+from byzflow_lightning.reducer.faults.fault_log import FaultLog
+from byzflow_lightning.reducer.faults.reduction_monitor import ReductionMonitor
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.overlap import Overlap
-from byzflow_lightning.reducer.reduction_monitor import ReductionMonitor
 from byzflow_lightning.reducer.replica import Replica, find_ddp_modules, unwrap_fabric_module
-from byzflow_lightning.reducer.replica_check import COMPARE_EVERY, ReplicaCheck, create_replica_checks
+from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
 from byzflow_lightning.reducer.step_audit import Record, StepAudit
 from byzflow_lightning.reducer.step_guard import StepGuard

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow_lightning.reducer.rank_statistics import CHECK_DEVICE_AND_DATA, MAX_SIZE_RATIO, Finding, FloatArray
+from byzflow_lightning.reducer.faults.rank_statistics import CHECK_DEVICE_AND_DATA, MAX_SIZE_RATIO, Finding, FloatArray
 
 MAX_FALSE_ALARM_PROBABILITY = 1e-9  # that one comparison names a healthy rank
 WINDOWS = (10, 20, 40, 80, 160, 320, 640)  # latest comparisons: few show a new fault soon, many show a small one at all

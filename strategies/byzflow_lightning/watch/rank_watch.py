@@ -16,10 +16,8 @@ from torch import Tensor, nn
 from byzflow.errors import ByzflowError, SpecError
 from byzflow_lightning.reducer.checks import check_positive_int
 from byzflow_lightning.reducer.collectives import all_gather_rows
-from byzflow_lightning.reducer.fault_log import FaultLog, list_global_ranks
-from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_device_mesh
-from byzflow_lightning.reducer.loss_scale import ScalerWatch
-from byzflow_lightning.reducer.rank_statistics import (
+from byzflow_lightning.reducer.faults.fault_log import FaultLog, list_global_ranks
+from byzflow_lightning.reducer.faults.rank_statistics import (
     Finding,
     RankStatistics,
     choose_sketch_stride,
@@ -27,8 +25,10 @@ from byzflow_lightning.reducer.rank_statistics import (
     fold_sketch,
     keep_first_findings,
 )
+from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_device_mesh
+from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.replica import unwrap_fabric_module
-from byzflow_lightning.reducer.replica_check import ReplicaCheck, create_replica_checks
+from byzflow_lightning.reducer.replicas.replica_check import ReplicaCheck, create_replica_checks
 from byzflow_lightning.watch.outliers import Comparison
 
 if TYPE_CHECKING:

@@ -22,15 +22,15 @@ from torch import Tensor, nn
 
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.errors import sanitize_line
-from byzflow_lightning.reducer import rendezvous
-from byzflow_lightning.reducer.checksum import compute_checksum
 from byzflow_lightning.reducer.collectives import all_gather_rows
-from byzflow_lightning.reducer.fault_log import CHECK_DEVICE, MAX_TEXT_CHARS, FaultLog
+from byzflow_lightning.reducer.faults.fault_log import CHECK_DEVICE, MAX_TEXT_CHARS, FaultLog
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_device_mesh
-from byzflow_lightning.reducer.healing import Healer, Outcome
 from byzflow_lightning.reducer.messages import exchange_messages
 from byzflow_lightning.reducer.replica import find_ddp_modules, unwrap_fabric_module
-from byzflow_lightning.reducer.replica_state import (
+from byzflow_lightning.reducer.replicas import rendezvous
+from byzflow_lightning.reducer.replicas.checksum import compute_checksum
+from byzflow_lightning.reducer.replicas.healing import Healer, Outcome
+from byzflow_lightning.reducer.replicas.replica_state import (
     FROZEN,
     WEIGHTS,
     ReplicaState,
@@ -39,7 +39,7 @@ from byzflow_lightning.reducer.replica_state import (
     get_local_tensor,
     is_known_section,
 )
-from byzflow_lightning.reducer.replica_vote import (
+from byzflow_lightning.reducer.replicas.replica_vote import (
     Difference,
     Digests,
     compute_digests,

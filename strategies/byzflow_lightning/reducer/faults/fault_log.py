@@ -17,7 +17,7 @@ from torch import nn
 from byzflow.common.fault_file import Fault, append_fault
 from byzflow.errors import ByzflowError, SpecError, format_error, sanitize_line
 from byzflow_lightning.reducer.collectives import all_gather_rows
-from byzflow_lightning.reducer.step_counter import StepCounter
+from byzflow_lightning.reducer.faults.step_counter import StepCounter
 
 log = getLogger("byzflow_lightning")
 FILE_NAME = "faults.jsonl"

@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow_lightning.reducer.fault_log import CHECK_DEVICE
+from byzflow_lightning.reducer.faults.fault_log import CHECK_DEVICE
 from byzflow_lightning.reducer.step_audit import MIN_RELATIVE_WEIGHT
 
 FloatArray = NDArray[np.float64]

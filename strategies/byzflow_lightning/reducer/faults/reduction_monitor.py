@@ -18,8 +18,8 @@ from byzflow.aggregation.participation import LogBackoff
 from byzflow.errors import SpecError
 from byzflow.rows import Rows
 from byzflow_lightning.reducer.collectives import all_gather_rows
-from byzflow_lightning.reducer.fault_log import FaultLog, gather_texts, list_global_ranks
-from byzflow_lightning.reducer.rank_statistics import (
+from byzflow_lightning.reducer.faults.fault_log import FaultLog, gather_texts, list_global_ranks
+from byzflow_lightning.reducer.faults.rank_statistics import (
     Finding,
     FloatArray,
     Mask,
