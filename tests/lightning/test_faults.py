@@ -217,3 +217,17 @@ def test_the_benchmark_names_garbage_and_no_healthy_rank():
         delay, false_alarms = benchmark.measure_delay(make_observer(4), steps, lambda g: benchmark.draw_noise(g, 100))
         assert delay <= 5
         assert false_alarms == 0
+
+
+@pytest.mark.parametrize("size", [1e30, np.inf])
+def test_a_rank_whose_huge_gradients_have_ended_is_not_blamed_for_its_data(size):
+    statistics, generator, kinds = RankStatistics(4), np.random.default_rng(0), []
+    direction = generator.normal(size=256)
+    for step in range(70):
+        sketches, sizes = generator.normal(size=(4, 256)), np.ones(4)
+        if 25 <= step < 40:  # from a flipped bit in a weight until it is healed
+            sketches[0], sizes[0] = 1e30 * direction, size
+        findings = statistics.add_nonfinite(np.isinf(sizes), is_scaled=False) + statistics.add_sizes(sizes)
+        kinds += [finding.kind for finding in findings + statistics.add_sketches(sketches, EVERYBODY)]
+    assert kinds
+    assert "steady difference" not in kinds

@@ -80,13 +80,14 @@ class RankStatistics:
         self._largest_sizes: deque[float] = deque(maxlen=JUMP_HISTORY_STEPS)
         self._diverged_steps = 0  # that are left
         self._gross_steps = np.zeros(n, dtype=int)  # in a row
+        self._is_nonfinite: Mask = np.zeros(n, dtype=bool)  # in this step
         self._overflows, self._large, self._ignored = Streaks(), Streaks(), Streaks()
         self._deviation_sums: Any = 0.0
         self._cosines: deque[FloatArray] = deque(maxlen=STEADY_WINDOWS[-1])
 
     def add_nonfinite(self, is_nonfinite: Mask, is_scaled: bool) -> list[Finding]:
         """Begin a step with the ranks that have NaN or Inf. With a loss scale, a rank must have most overflows."""
-        self._diverged_steps = max(0, self._diverged_steps - 1)
+        self._diverged_steps, self._is_nonfinite = max(0, self._diverged_steps - 1), is_nonfinite
         if 2 * is_nonfinite.sum() > self.n:
             self._diverged_steps = 0 if is_scaled else DIVERGED_STEPS
             return []
@@ -134,9 +135,10 @@ class RankStatistics:
     def add_sketches(self, sketches: FloatArray, is_usable: Mask) -> list[Finding]:
         """Add the same few coordinates of each gradient, (n, k). Find ranks that keep deviating in one direction.
 
-        The size of a gradient does not count. So a small batch, which only adds noise, is no steady difference.
+        The size of a gradient does not count. So a small batch, which only adds noise, is not a steady difference.
+        A gradient that is far too large is left out: it would still be named here after its rank was healed.
         """
-        is_usable = is_usable & np.isfinite(sketches).all(1)
+        is_usable = is_usable & np.isfinite(sketches).all(1) & (self._gross_steps == 0) & ~self._is_nonfinite
         if is_usable.sum() < 3:
             return []
         directions = _normalize_rows(np.where(is_usable[:, None], sketches, 0))
