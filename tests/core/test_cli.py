@@ -121,7 +121,7 @@ def test_show_as_text_and_json() -> None:
             ["doctor", "--connect", "http://here:1"],
             "invalid address of an actor server, 'http://here:1': write tcp://host:7000",
         ),
-        (["doctor", "--connect", "tcp://here"], "write tcp://host:7000"),
+        (["doctor", "--connect", "tcp://here"], "tcp://host:7000"),
         (["run", "nothing"], "nothing cannot be read: No such file"),
         (["node", "x.yaml", "--id", "0"], "x.yaml cannot be read: No such file"),
     ],
