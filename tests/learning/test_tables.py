@@ -58,7 +58,7 @@ def with_column(values, separator="\t", name="x"):
         PLAIN.encode("utf-16"),
         PLAIN.encode("utf-16-be"),
         PLAIN.encode("utf-32"),
-        gzip.compress(PLAIN.encode()),
+        gzip.compress(PLAIN.encode(), mtime=0),
         bz2.compress(PLAIN.encode()),
         lzma.compress(PLAIN.encode()),
         PLAIN.replace(",", ";").replace(".", ","),
@@ -80,7 +80,7 @@ def test_all_file_variants_give_the_same_table(read, content):
 
 
 def test_compressed_files_have_their_usual_endings(read, tmp_path):
-    assert contents(read(gzip.compress(PLAIN.encode()), "t.csv.gz")) == CELLS
+    assert contents(read(gzip.compress(PLAIN.encode(), mtime=0), "t.csv.gz")) == CELLS
     with zipfile.ZipFile(tmp_path / "t.zip", "w") as archive:
         archive.writestr("t.csv", PLAIN)
         archive.writestr("__MACOSX/._t.csv", "\0")
@@ -242,7 +242,7 @@ def test_names_of_columns(read, text, options, names, rows):
         (PLAIN.replace("Bern,ill", 'Bern,"ill'), "t.csv", "line 3: a quote"),
         (PLAIN.replace("well", "w" * 200_000), "t.csv", "a class of 200,000 characters"),
         (PLAIN.replace("Zürich", "Москва").encode("cp1251"), "t.csv", 'line 2: is not UTF-8.*"CSV UTF-8"'),
-        (gzip.compress(PLAIN.encode())[:-12], "t.csv.gz", "cannot be read"),
+        (gzip.compress(PLAIN.encode(), mtime=0)[:-12], "t.csv.gz", "cannot be read"),
         ("", "t.csv", "is empty"),
         ("version https://git-lfs.github.com/spec/v1\n", "t.parquet", "git lfs pull"),
         ("no table", "t.parquet", "cannot be read as a table"),
