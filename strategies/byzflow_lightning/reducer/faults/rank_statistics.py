@@ -136,7 +136,7 @@ class RankStatistics:
         """Add the same few coordinates of each gradient, (n, k). Find ranks that keep deviating in one direction.
 
         The size of a gradient does not count. So a small batch, which only adds noise, is not a steady difference.
-        A gradient that is far too large is left out: it would still be named here after its rank was healed.
+        A gradient that is far too large is skipped: it would still be named here after its rank was healed.
         """
         is_usable = is_usable & np.isfinite(sketches).all(1) & (self._gross_steps == 0) & ~self._is_nonfinite
         if is_usable.sum() < 3:
