@@ -32,7 +32,7 @@ def warn_of_attribute(owner: Any, old: str, new: str) -> Any:
 
 
 def find_successor(module: str, name: str) -> Any:
-    """Return the successor of an old name in a module. Raises AttributeError if there is none."""
+    """Return the successor of an old name in a module. Raises AttributeError for an unknown name."""
     path = NAMES.get(f"{module}.{name}") or (f"{MODULES[module]}.{name}" if module in MODULES else "")
     if not path or (name.startswith("__") and name.endswith("__")):
         raise AttributeError(f"module {module!r} has no attribute {name!r}")

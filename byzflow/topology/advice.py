@@ -107,7 +107,7 @@ def advise(
 
 
 def _suggest_aggregator(graph: Topology, aggregator: str, f: int, min_vectors: int) -> str:
-    """Return a message that names an aggregator which is certified on this graph, or says that there is none."""
+    """Return a message that names a certified aggregator for this graph, or says that no aggregator is certified."""
     for name in PROVEN_AGGREGATORS:
         if _check_convergence(graph, f, resolve_aggregator(name, f, own=True).bounds(min_vectors, f, None).rho).is_met:
             return f"nothing is proven for {aggregator}: use {name}, which is certified on this graph"

@@ -34,7 +34,7 @@ class CSPlus(BoundedWeightMixing):
     def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
         """Return min(1, tau / distance).
 
-        tau is the largest distance with weight <= sum(w) - 2 b up to it, or 0 if there is none.
+        tau is the largest distance within which the rows weigh at most sum(w) - 2 b. If no distance fits, tau is 0.
         """
         b = self.compute_byzantine_weight(w)
         order = np.argsort(distances, kind="stable")

@@ -37,7 +37,7 @@ trainer:
         n: 10
         f: 3
         attack: {attack}
-        split: byzflow_lightning.virtual_workers.callback.split_loaders
+        split: byzflow_lightning.virtual_workers.split_loaders
 """
 
 

@@ -19,6 +19,7 @@ from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
 from byzflow_lightning.reducer.faults import fault_log
 from byzflow_lightning.reducer.faults.rank_statistics import RankStatistics
 from byzflow_lightning.reducer.faults.step_counter import StepCounter
+from byzflow_lightning.reducer.replicas import replica_check
 from tests.lightning.conftest import run_ranks
 
 START = 12
@@ -231,3 +232,11 @@ def test_a_rank_whose_huge_gradients_have_ended_is_not_blamed_for_its_data(size)
         kinds += [finding.kind for finding in findings + statistics.add_sketches(sketches, EVERYBODY)]
     assert kinds
     assert "steady difference" not in kinds
+
+
+def test_no_claim_of_a_rank_decides_which_rank_logs(log, caplog, monkeypatch):
+    monkeypatch.setattr(replica_check, "all_gather_rows", lambda own, _: torch.full((1, own.numel()), -5))
+    monkeypatch.setattr(replica_check.rendezvous, "wait_for_ranks", lambda *_: False)
+    copies = replica_check.Copies({"weight": torch.ones(2)}, torch.device("cpu"), dist.group.WORLD)
+    assert not replica_check.ReplicaCheck(copies, log, every=20, heal=True).compare()
+    assert "not compared" in caplog.text

@@ -21,9 +21,6 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]
 
-MOVED_TIMEOUT = {
-    "*(supervision): its default was *supervision.Timeout*": "the same, and prints the new module of a class"
-}
 # Breaks that stay, each with its reason. `*` stands for any text.
 ACCEPTED = {
     "843d8bb": {
@@ -57,9 +54,7 @@ ACCEPTED = {
     },
     "7c9663f": {
         "byzflow*Federation(checkpoint): its default was Checkpoint(*": "means the same, and shows one more setting",
-        **MOVED_TIMEOUT,
     },
-    "085cdee": MOVED_TIMEOUT,
 }
 
 
@@ -94,9 +89,16 @@ def renamed(found: str) -> bool:
     return match is not None and match[2] in (names if match[3] == "gone" else names.values())
 
 
+def follow_moved_class(path):
+    """Return today's path of a class that a default prints. The rest of the default must be the same."""
+    module, _, name = path[0].rpartition(".")
+    return f"{MODULES[module]}.{name}" if module in MODULES else path[0]
+
+
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_release_is_not_broken(release: str, interface: ModuleType, rest: dict[str, list[Any]]) -> None:
-    before = json.loads((FOLDER / release / "interface.json").read_text(encoding="utf-8"))
+    listing = (FOLDER / release / "interface.json").read_text(encoding="utf-8")
+    before = json.loads(re.sub(r"(?<=<class ')[\w.]+", follow_moved_class, listing))
     now = dict(rest)
     for name in before["names"]:
         try:

@@ -131,7 +131,7 @@ class SteppedContext(NodeContext):
         return self.get_neighbourhood(t).senders
 
     def turn(self) -> Any:
-        """Return the number of the next round; None when there is none any more."""
+        """Return the number of the next round, or None after the last round."""
         self.step, self.arguments, self.exchange, self.heard = TURN, (), None, NO_MESSAGES
         self._neighbourhood_round = -1
         return self

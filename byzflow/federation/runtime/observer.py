@@ -10,6 +10,7 @@ from typing import Any
 
 from byzflow.aggregation.participation import LogBackoff, find_common_rejection
 from byzflow.common.metric_names import compute_metric_median
+from byzflow.common.name_lists import join_names
 from byzflow.errors import FederationError
 from byzflow.federation.clusters import Grouping
 from byzflow.federation.network.messages import NodeId
@@ -111,7 +112,7 @@ class Observer:
         is_smaller = report.votes and not rounds.simulated  # a simulated network is expected to lose vectors
         if (is_smaller or report.problem) and self._repeats.should_log((absent, bool(report.problem))):
             reason = report.problem or f"the step may be smaller; votes of missing nodes for no change: {report.votes}"
-            names = ", ".join(map(str, absent[:10])) + (" ..." if len(absent) > 10 else "")
+            names = join_names(absent, 10)
             advice = f"; {MISSING_ADVICE}" if report.missing or report.away else ""
             log.warning("round %d: %s; missing or rejected: %s%s", report.round + 1, reason, names or "nobody", advice)
 

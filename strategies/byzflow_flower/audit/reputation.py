@@ -72,7 +72,7 @@ class Reputation:
         return tuple(sorted(node for node, count in self.strikes.items() if after is not None and count >= after))
 
     def as_state(self) -> dict[str, ByNode]:
-        """Return the reputation as a state for `memory.save`."""
+        """Return the reputation as a state for `save_state`."""
         return {
             SUSPICION: ByNode({node: np.float64(score) for node, score in self.suspicion.items()}),
             STRIKES: ByNode(self.strikes),
@@ -81,7 +81,7 @@ class Reputation:
 
     @classmethod
     def of_state(cls, state: Mapping[str, Mapping[int, float]]) -> Reputation:
-        """Return the reputation in a state of `memory.load`; an empty one if there is none."""
+        """Return the reputation in a state of `load_state`. It is empty if the state has no reputation."""
         suspicion = {node: float(score) for node, score in state.get(SUSPICION, {}).items()}
         strikes, judged = (
             {node: int(count) for node, count in state.get(name, {}).items()} for name in (STRIKES, JUDGED)

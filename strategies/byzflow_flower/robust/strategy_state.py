@@ -42,7 +42,7 @@ class StrategyState:
         self._warned: set[str] = set()
 
     def collect_changes(self) -> dict[str, Any]:
-        """Return the changed attributes as `memory.save` takes them. Warn once of each that cannot be saved."""
+        """Return the changed attributes as `save_state` takes them. Warn once of each that cannot be saved."""
         changes = {}
         for name, value in self._get_attributes().items():
             initial, digest = self._initial.get(name, (None, ""))

@@ -1,6 +1,6 @@
 """Compare the replicas of a model, name a rank whose copy differs, and heal it from the majority.
 
-Sound replicas are equal bit by bit. A `checksum` shows whether they still are. Only if not, `replica_vote` finds the
+Healthy replicas are equal bit by bit. A `checksum` shows whether they still are. Only if not, `replica_vote` finds the
 ranks and values that differ, and `healing` copies them.
 
 Comparisons are counted in backward passes, and made at their end. All ranks get there together, whereas a faulty rank
@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from byzflow.aggregation.participation import LogBackoff
+from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow_lightning.reducer.collectives import all_gather_rows
 from byzflow_lightning.reducer.faults.fault_log import CHECK_DEVICE, MAX_TEXT_CHARS, FaultLog
@@ -61,7 +62,7 @@ class Copies:
 
     parameters: dict[str, Tensor]
     device: torch.device
-    """Of messages."""
+    """The device on which the ranks exchange messages."""
     replica_group: dist.ProcessGroup
     shard_group: dist.ProcessGroup | None = None
     """With hybrid sharding, the ranks that hold the other parts of this rank's replica."""
@@ -85,10 +86,11 @@ class ReplicaCheck:
         self.suspects: dict[int, str] = {}
         self.state = ReplicaState(copies.parameters)
         self._healer = Healer(self.state, copies.replica_group, copies.device) if heal else None
-        own = torch.tensor([dist.get_rank(), secrets.randbits(62)], device=copies.device)
-        table = self._gather_over_shards(all_gather_rows(own, copies.replica_group).flatten()).view(-1, 2)
-        self._ranks: list[int] = table[:, 0].tolist()
-        self._key = f"byzflow/replicas/{int(table[0, 1])}"  # in a store that may outlive a restart of the ranks
+        ranks = torch.tensor(dist.get_process_group_ranks(copies.replica_group), device=copies.device)
+        self._ranks: list[int] = self._gather_over_shards(ranks).flatten().tolist()
+        nonces = all_gather_rows(torch.tensor([secrets.randbits(62)], device=copies.device), copies.replica_group)
+        nonce = int(self._gather_over_shards(nonces.flatten()).flatten()[0])
+        self._key = f"byzflow/replicas/{nonce}"  # in a store that may outlive a restart of the ranks
         self._passes = self._calls = 0  # calls of `compare` since the last pass
         self._rejection_backoff = LogBackoff()
         self._private: set[str] = set()  # sections
@@ -99,7 +101,7 @@ class ReplicaCheck:
     def end_backward(self, rejected: Collection[int] = (), list_state: Callable[[], dict[str, Any]] = dict) -> None:
         """Compare if it is time, or in the 1st, 2nd, 4th ... rejection of a rank. Every rank must call this.
 
-        `list_state` returns further values that are equal on sound replicas.
+        `list_state` returns further values that are equal on healthy replicas.
         """
         self._passes, self._calls, self._has_ended = self._passes + 1, 0, False
         is_urgent = [self._rejection_backoff.should_log(rank) for rank in rejected]
@@ -168,7 +170,7 @@ class ReplicaCheck:
         self._private |= vote.split.keys()
         self._unshared = vote.unshared
         for section, name in list(vote.split.items())[:1]:
-            ranks = ", ".join(map(str, global_ranks[:MAX_LISTED_RANKS])) + (" ..." if n > MAX_LISTED_RANKS else "")
+            ranks = join_names(global_ranks, MAX_LISTED_RANKS)
             notice = (
                 f"ranks {ranks} differ in {describe_section(section)} ({name}), and no majority is equal: this is not "
                 "healed, and no longer compared; unless your program lets them differ, resume from a checkpoint"
@@ -211,8 +213,8 @@ def _describe_differences(differences: list[Difference], rank: int, n: int) -> s
     own = [difference for difference in differences if rank in difference.minority]
     parts = []
     for section in dict.fromkeys(difference.section for difference in own):
-        first, *others = [difference.name for difference in own if difference.section == section]
-        parts.append(f"{describe_section(section)} ({first}{f' and {len(others)} more' if others else ''})")
+        names = (difference.name for difference in own if difference.section == section)
+        parts.append(f"{describe_section(section)} ({join_names(names, 1)})")
     agreeing = min(len(difference.majority) for difference in own)
     return f"differs from {agreeing} of {n} replicas in {', '.join(parts)}"
 

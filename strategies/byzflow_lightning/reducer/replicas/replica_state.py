@@ -1,4 +1,4 @@
-"""All that is equal on sound replicas of a model: its weights, and the state and settings of its optimizers."""
+"""All that is equal on healthy replicas of a model: its weights, and the state and settings of its optimizers."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ class Digest(msgspec.Struct, frozen=True, array_like=True):
 
 
 Digests = dict[str, dict[str, Digest]]
-"""Of one replica, by section and name."""
+"""The digests of one replica, by section and name."""
 
 
 @dataclass
@@ -38,7 +38,7 @@ class Difference:
     section: str
     name: str
     digest: Digest
-    """Of the majority."""
+    """The digest that the majority has."""
     majority: list[int]
     minority: list[int]
 
@@ -49,7 +49,7 @@ class Vote:
     split: dict[str, str] = field(default_factory=dict)
     """Section -> a name in it, where no majority of the replicas is equal in the whole section."""
     unshared: set[tuple[str, str]] = field(default_factory=set)
-    """Sections and names that not all sound replicas have, such as optimizer state that one rank keeps for all."""
+    """Sections and names that not all healthy replicas have, such as optimizer state that one rank keeps for all."""
 
 
 def compute_digests(sections: Sections) -> Digests:
