@@ -5,14 +5,14 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Callable, Mapping
-from functools import partial, wraps
+from functools import wraps
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, TypeVar, cast
 
-from byzflow.common.renamed import ADAPTERS, LATEST_NAMES, MODULES, MODULES_BY_VERSION, NAMES
+from byzflow.common.renamed import ADAPTERS, MODULES, MODULES_BY_VERSION, NAMES, NAMES_BY_VERSION
 from byzflow.errors import ArgumentError
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -37,15 +37,16 @@ def find_successor(module: str, name: str) -> Any:
     if not path or (name.startswith("__") and name.endswith("__")):
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     successor = _import_name(path)
-    since = next((version for version, modules in MODULES_BY_VERSION.items() if module in modules), FIRST_VERSION)
-    if since is not None and f"{module}.{name}" not in LATEST_NAMES:
+    versions = [version for version, names in NAMES_BY_VERSION.items() if f"{module}.{name}" in names]
+    versions += [version for version, modules in MODULES_BY_VERSION.items() if module in modules]
+    if (since := versions[0]) is not None:
         warn_deprecated(f"{module}.{name}", path, since)
     return successor
 
 
 def keep_old_names(module: str) -> None:
     """Let a module serve its old names from the table. Type checkers see only the new ones."""
-    vars(sys.modules[module])["__getattr__"] = partial(find_successor, module)
+    vars(sys.modules[module])["__getattr__"] = lambda name: find_successor(module, name)
 
 
 def import_adapter(old: str) -> Any:

@@ -15,6 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 
 import byzflow
 from byzflow.cli import group
+from byzflow.common.renamed import MODULES_BY_VERSION
 from byzflow.config import config
 from byzflow.errors import FederationError, NotEnoughSenders, SpecError
 from byzflow.federation import Checkpoint, Rounds, Supervision
@@ -191,7 +192,13 @@ def test_a_file_of_nodes_with_the_keys_of_earlier_releases(tmp_path: Path) -> No
 
 @pytest.mark.parametrize(
     ("module", "name", "version"),
-    [("byzflow.gossip.topology", "Topology", "0.1.0"), ("byzflow_flower.audit", "RoundAudit", "0.2.0")],
+    [
+        ("byzflow.gossip.topology", "Topology", "0.1.0"),
+        ("byzflow_flower.audit", "RoundAudit", "0.2.0"),
+        ("byzflow.participation", "believed", "0.3.0"),
+        ("byzflow.ranks", "middle", "0.3.0"),
+        ("byzflow.registry", "canonical", "0.3.0"),
+    ],
 )
 def test_the_warning_of_an_old_path_tells_the_version(module, name, version):
     with pytest.warns(DeprecationWarning, match=f"{module}.{name} .*since byzflow {version}") as warnings:
@@ -199,7 +206,6 @@ def test_the_warning_of_an_old_path_tells_the_version(module, name, version):
     assert {warning.filename for warning in warnings} == {__file__}
 
 
-@pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize(
     ("module", "name"),
     [
@@ -211,8 +217,16 @@ def test_the_warning_of_an_old_path_tells_the_version(module, name, version):
         ("byzflow_lightning.step_audit", "StepAudit"),
     ],
 )
-def test_paths_of_the_latest_release_work_without_a_warning(module, name):
+def test_an_old_module_gives_all_its_names(module, name):
     names = {}
-    exec(f"from {module} import *", names)
+    with pytest.warns(DeprecationWarning, match="since byzflow 0.3.0"):
+        exec(f"from {module} import *", names)
     assert names[name] is getattr(import_module(module), name)
     assert names[name].__name__ == name
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_path_of_the_latest_release_works_without_a_warning(monkeypatch):
+    monkeypatch.delitem(MODULES_BY_VERSION["0.3.0"], "byzflow.federation.supervision")
+    monkeypatch.setitem(MODULES_BY_VERSION, None, {"byzflow.federation.supervision": Supervision.__module__})
+    assert import_module("byzflow.federation.supervision").Supervision is Supervision
