@@ -11,7 +11,7 @@ from inspect import signature
 import pytest
 from click.testing import CliRunner
 
-from tests import second_device
+from tests import metadata_mock, second_device
 
 pytest_plugins = ["tests.tiers"]
 collect_ignore = ["devices"] if second_device.DEVICE == "cpu" else []
@@ -20,6 +20,7 @@ if second_device.DEVICE == second_device.NAME:
     import_module("tests.second_device.device")
 
 os.environ.setdefault("RAY_worker_niceness", "0")
+metadata_mock.protect_children()
 
 if "mix_stderr" in signature(CliRunner).parameters:  # click 8.1 joins both streams
     CliRunner.__init__ = partialmethod(CliRunner.__init__, mix_stderr=False)  # type: ignore[method-assign]

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.metadata_mock import MetadataMock
 from tests.ports import free_port
 
 CAN_END = Path("/proc/self/environ").exists()  # what Flower left running is found in /proc
@@ -45,8 +46,13 @@ def end(variable: str) -> list[int]:
 
 @contextmanager
 def flower_home() -> Iterator[dict[str, str]]:
-    """An environment for `flwr`: offline, ports of its own. The folder's path is short, for Ray's sockets lie in it."""
+    """An environment for `flwr`: offline, ports of its own. The folder's path is short, for Ray's sockets lie in it.
+
+    The block fails if a process has asked a cloud's metadata address, or if Ray has started without the mock.
+    """
     home = Path(tempfile.mkdtemp(prefix="bz"))
+    metadata = MetadataMock(home)
+    metadata.name_no_cloud()
     variables = {
         "FLWR_HOME": str(home),
         "FLWR_TELEMETRY_ENABLED": "0",
@@ -59,11 +65,15 @@ def flower_home() -> Iterator[dict[str, str]]:
         "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
     }
     try:
-        yield os.environ | variables
+        yield os.environ | metadata.variables | variables
     finally:
         left = end(f"FLWR_HOME={home}")
+        requests = metadata.list_requests()
+        is_unwatched = any(home.glob("ray/*/logs/dashboard.log")) and not metadata.has_watched("dashboard.py")
         shutil.rmtree(home)
     assert not left
+    assert not requests, requests
+    assert not is_unwatched
 
 
 # `flwr` waits 15 seconds for the SuperLink that it starts, which is too short for a slow machine.

@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.metadata_mock import MetadataMock
+
 NODES = """
 import sys
 from ray.cluster_utils import Cluster
@@ -46,7 +48,10 @@ class TwoNodes:
 
 @contextmanager
 def two_nodes(folder: Path) -> Iterator[TwoNodes]:
-    """Start the cluster, which listens on 127.0.0.1 only and wants a token, and end it after the block."""
+    """Start the cluster, which listens on 127.0.0.1 only and wants a token, and end it after the block.
+
+    The block fails if a process has asked a cloud's metadata address.
+    """
     settings = {
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN": secrets.token_hex(32),
@@ -57,6 +62,9 @@ def two_nodes(folder: Path) -> Iterator[TwoNodes]:
         "PYTHONPATH": os.pathsep.join(path for path in sys.path if path),
     }
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")} | settings
+    metadata = MetadataMock(folder, environment)
+    metadata.name_no_cloud()
+    environment |= metadata.variables
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-c", NODES], env=environment, text=True, **pipes) as process:
         assert process.stdin is not None
@@ -67,3 +75,5 @@ def two_nodes(folder: Path) -> Iterator[TwoNodes]:
         finally:
             process.stdin.close()
             process.wait(300)
+    assert metadata.has_watched("dashboard.py")
+    assert not metadata.list_requests(), metadata.list_requests()

@@ -25,12 +25,15 @@ from typing import Any
 from unittest import mock
 
 from byzflow.registry.plugins import GROUP, Registry, load_registry
+from tests.metadata_mock import protect_children
 from tests.preloaded import preloaded_python
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 FENCE = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SETS_UP = ("make ", "pip ", "cd ", "flwr ")  # tested elsewhere, or a matter of the reader's machine
+
+protect_children()  # pages also run without pytest
 
 
 @dataclass(frozen=True)
