@@ -11,34 +11,62 @@ import tempfile
 import warnings
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, resolve
 from byzflow.actors.conformance import CHECKS, _run_check, echo
 from byzflow.errors import ActorError, WorkerDied
+from tests.metadata_mock import MetadataMock
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed")]
 TOKENS = find_spec("ray") is None or version("ray") != "2.51.1"  # the oldest Ray that byzflow takes has none
 
 
+@dataclass
+class Start:
+    """What the start of the cluster did."""
+
+    metadata: MetadataMock  # has the requests of the cluster's processes
+    own_requests: list[str]
+    changed_variables: set[str]
+
+
 @pytest.fixture(scope="module", autouse=True)
-def cluster() -> Iterator[None]:
-    with warnings.catch_warnings(), tempfile.TemporaryDirectory(prefix="ray", dir="/tmp") as folder:
+def cluster() -> Iterator[Start]:
+    """The cluster that `ray:` starts, for a user with an empty home and a device that Ray takes for a TPU."""
+    with (
+        warnings.catch_warnings(),
+        tempfile.TemporaryDirectory(prefix="ray", dir="/tmp") as folder,
+        pytest.MonkeyPatch.context() as patch,
+    ):
         warnings.simplefilter("ignore")
         import ray
+        import requests
 
-        from byzflow_ray.cluster import restrict_next_cluster
+        from byzflow_ray import internals
+        from byzflow_ray.cluster import join_cluster
 
-        if TOKENS:
-            restrict_next_cluster()
-        options = {"_temp_dir": folder} | ({} if TOKENS else {"_node_ip_address": "127.0.0.1"})
-        ray.init(num_cpus=3, include_dashboard=False, log_to_driver=False, configure_logging=False, **options)
-        yield
+        metadata = MetadataMock(Path(folder))
+        settings = {"RAY_TMPDIR": folder, "RAY_OVERRIDE_RESOURCES": '{"CPU": 3, "TPU": 1}', "TPU_VISIBLE_CHIPS": "0"}
+        for name, value in (metadata.variables | settings).items():
+            patch.setenv(name, value)
+        before = set(os.environ.items())
+        with mock.patch.object(requests.Session, "send", side_effect=requests.ConnectionError) as send:
+            if TOKENS:
+                join_cluster("local")
+            else:
+                with internals._prevent_metadata_requests():
+                    options = {"include_dashboard": False, "log_to_driver": False, "configure_logging": False}
+                    ray.init("local", _node_ip_address="127.0.0.1", **options)
+        changed = {name for name, _ in before ^ set(os.environ.items())}
+        yield Start(metadata, [call.args[0].url for call in send.call_args_list], changed)
         ray.shutdown()
 
 
@@ -115,6 +143,27 @@ def test_a_cluster_that_byzflow_starts_is_for_this_program_alone(tmp_path: Path)
     for environment, let_in in ((dict(os.environ), True), (without, False)):
         asked = subprocess.run([sys.executable, "-c", read], env=environment, capture_output=True, text=True)
         assert (asked.returncode == 0) == let_in, asked.stderr[-500:]
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_no_process_asks_a_metadata_address_and_the_home_stays(cluster: Start) -> None:
+    import ray
+    from ray._private import services
+    from ray._private.accelerators import tpu
+
+    async def find_home() -> Path:
+        tasks = resolve("ray:", resources={"TPU": 1}).tasks(None)
+        assert tasks is not None
+        async with tasks:
+            return await tasks.run_subtask(SubTask(Path.home))
+
+    assert ray.cluster_resources()["TPU"] == 1
+    assert asyncio.run(find_home()) == cluster.metadata.home
+    assert cluster.metadata.has_watched("default_worker.py")
+    assert cluster.metadata.list_requests() + cluster.own_requests == []
+    assert not list(cluster.metadata.home.glob("*ray*"))
+    assert all(name.startswith("RAY_") or name == "PYTHONBREAKPOINT" for name in cluster.changed_variables)  # Ray's
+    assert (services.start_api_server.__module__, tpu._get_tpu_metadata.__module__) == (services.__name__, tpu.__name__)
 
 
 def test_wrong_options_are_refused() -> None:
