@@ -39,6 +39,7 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow_flower.run_config": "byzflow_flower.robust.run_config",
         "byzflow_lightning.quiet": "byzflow_lightning.flower.silent_trainers",
         "byzflow_lightning.step_audit": "byzflow_lightning.reducer.step_audit",
+        "byzflow_lightning.strategy": "byzflow_lightning.ddp.strategy",
     },
 }
 """Version since which an old path warns -> old module -> new module.
@@ -88,6 +89,7 @@ NAMES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow.registry.load": "byzflow.registry.plugins.load_registry",
         "byzflow.topology.analysis.lambda2": "byzflow.topology.analysis.compute_lambda2",
         "byzflow.topology.analysis.mu2": "byzflow.topology.analysis.compute_mu2",
+    "byzflow_lightning.strategy.Hook": "byzflow_lightning.ddp.hooks.Hook",
     },
 }
 """The same for single names, where the successor of the old module does not have the name."""
