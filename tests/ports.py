@@ -4,17 +4,32 @@ from __future__ import annotations
 
 import os
 import socket
+from functools import cache
 from itertools import count
 
 FIRST, EACH = 10_000, 2_000  # below the ports that systems give to outgoing connections: these could take one first
+BLOCKS = 11
 _numbers = count()
+
+
+@cache
+def _reserve_block() -> int:
+    """Return the first port of a block that no other test process has. A UDP socket holds it until the process ends."""
+    for first in range(FIRST, FIRST + BLOCKS * EACH, EACH):
+        with socket.socket(type=socket.SOCK_DGRAM) as holder:
+            try:
+                holder.bind(("127.0.0.1", first))
+            except OSError:
+                continue
+            holder.detach()
+        return first
+    return FIRST + EACH * (os.getpid() % BLOCKS)  # more processes than blocks
 
 
 def free_port() -> int:
     """Return a port at which nobody listens. Test processes that run side by side get different ones."""
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 10
     for number in _numbers:
-        port = FIRST + EACH * worker + number % EACH
+        port = _reserve_block() + number % EACH
         with socket.socket() as probe:
             try:
                 probe.bind(("127.0.0.1", port))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -126,18 +127,34 @@ class Hub(Accounts):
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        if self._server is not None:
-            self._server.close()
-        tasks = list(self._serving.values())
-        for task in tasks:
+        for task in self._serving.values():
             task.cancel()
-        for links in self.links.values():
-            for link in links:
-                await link.close()
-        if tasks:
-            await asyncio.wait(tasks)
+        try:
+            await self._stop_accepting()
+        finally:
+            if self._server is not None and self._pending is not None:
+                self._server.close()
+                self._pending.abort_all()
+            for links in self.links.values():
+                for link in links:
+                    link.refuse("this link was closed")
+        await asyncio.sleep(0)  # asyncio closes the sockets in its next step
+        if self._serving:
+            await asyncio.wait(self._serving.values())
         if self._server is not None:
             await self._server.wait_closed()
+
+    async def _stop_accepting(self) -> None:
+        """Accept no further connection, and let those that are accepted already reach this hub.
+
+        asyncio leaves such a socket open if its listener closes first.
+        """
+        if self._server is not None:
+            for listener in self._server.sockets:
+                with suppress(NotImplementedError):  # the event loop of Windows
+                    asyncio.get_running_loop().remove_reader(listener.fileno())
+            await asyncio.sleep(0)  # asyncio makes the transport in one step,
+            await asyncio.sleep(0)  # and tells its protocol in the next
 
     def resolve_url(self, url: str) -> tuple[str, int, Keys | None]:
         """Return host, port and keys for a link to `url`. Raises ActorError for settings that do not allow it."""

@@ -6,6 +6,7 @@ import asyncio
 import ssl
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -32,6 +33,7 @@ MAX_QUEUED_FRAMES = 8  # received frames that may wait; then this end stops read
 HEARTBEAT_INTERVAL_S = 5.0
 SILENCE_TIMEOUT_S = 15.0  # without any byte, before a link counts as dead
 MIN_BYTES_PER_S = 1 << 16  # a peer must reach this rate within a frame
+LAST_HEARTBEAT = 1  # the number of a heartbeat that asks the other end to close the link; version 0.2 ignores it
 BUFFERS = BufferPool()
 
 
@@ -72,7 +74,7 @@ class SocketLink(Link, asyncio.BufferedProtocol):
         self._writable = asyncio.Event()
         self._frames: deque[tuple[Frame, int]] = deque()  # each with the bytes of its arrays
         self._frame_arrived = asyncio.Event()
-        self._close_reason = ""
+        self._close_reason, self._closed = "", asyncio.Event()
         self._sent = self._taken = 0  # sequence numbers
         self._prefix = bytearray(PREFIX.size)
         self._header: Header | None = None
@@ -192,6 +194,15 @@ class SocketLink(Link, asyncio.BufferedProtocol):
         self._abort_link("this link was closed")
         await asyncio.sleep(0)
 
+    async def _close_after_delivery(self) -> None:
+        """Wait until the peer has received all frames, and has closed the link. The caller must limit the time.
+
+        `close` alone drops the bytes that still wait in the buffers of this process and of the system.
+        """
+        with suppress(LinkClosed):
+            await self.send(Frame("", LAST_HEARTBEAT))
+        await self._closed.wait()
+
     async def _wait_until_writable(self) -> None:
         await self._yield_to_event_loop()
         await self._writable.wait()
@@ -227,6 +238,8 @@ class SocketLink(Link, asyncio.BufferedProtocol):
                 self._enqueue_frame(decode_frame(header, body), body.nbytes)
             else:
                 self._release_budget(body.nbytes)
+                if header.number == LAST_HEARTBEAT:
+                    self.eof_received()
 
     def _begin_body(self) -> None:
         self._held_bytes += self._body_length
@@ -308,6 +321,7 @@ class SocketLink(Link, asyncio.BufferedProtocol):
         if self._close_reason:
             return
         self._close_reason = message
+        self._closed.set()
         self._frame_arrived.set()
         self._writable.set()
         if self._watch is not None:

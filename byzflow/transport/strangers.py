@@ -36,6 +36,11 @@ class PendingHandshakes:
         """Remove a connection whose handshake has ended. Return False if it was dropped before."""
         return self._waiting.pop(str(address), None) is not None
 
+    def abort_all(self) -> None:
+        waiting, self._waiting = self._waiting, {}
+        for _, abort in waiting.values():
+            abort()
+
 
 class IncomingHandshake(asyncio.Protocol):
     """The TLS handshake of one connection that comes in.
@@ -63,6 +68,7 @@ class IncomingHandshake(asyncio.Protocol):
         if self._task is None:
             assert isinstance(transport, asyncio.Transport)
             transport.pause_reading()
+            self._pending.add_connection(transport.get_extra_info("peername"), transport.abort)
             self._task = asyncio.get_running_loop().create_task(self._run_handshake(transport))
 
     def data_received(self, data: bytes) -> None:
@@ -74,7 +80,8 @@ class IncomingHandshake(asyncio.Protocol):
 
     async def _run_handshake(self, tcp_transport: asyncio.Transport) -> None:
         address = tcp_transport.get_extra_info("peername")
-        self._pending.add_connection(address, tcp_transport.abort)
+        if tcp_transport.is_closing():  # dropped before this task began
+            return
         failure: Exception | None = None
         try:
             transport = await asyncio.get_running_loop().start_tls(
@@ -83,7 +90,7 @@ class IncomingHandshake(asyncio.Protocol):
         except (OSError, TimeoutError) as error:  # ssl.SSLError is an OSError
             failure, transport = error, None
         in_time = self._pending.remove_connection(address)
-        if transport is None:  # also if the connection was dropped meanwhile
+        if transport is None or not in_time:
             if in_time:
                 reason = f"no handshake: {getattr(failure, 'reason', None) or type(failure).__name__}"
                 is_untrusted = isinstance(failure, ssl.SSLCertVerificationError)

@@ -11,7 +11,7 @@ import torch
 
 import byzflow
 from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, here, resolve, spawn
-from byzflow.actors.conformance import CHECKS, Account, _run_check, doze, echo
+from byzflow.actors.conformance import CHECKS, Account, _run_check, echo
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError, MessageTimeout, WorkerDied
 from byzflow.graph import NodeScheduler, make_single_operator_graph
@@ -150,10 +150,12 @@ def test_calls_that_are_cancelled_at_once_end_at_once() -> None:
 def test_a_worker_that_does_not_answer_in_time_is_replaced() -> None:
     async def main() -> None:
         async with threads(2) as pool:
+            end = threading.Event()
             with pytest.raises(WorkerDied, match=r"no answer within 0\.05 s"):
-                await pool.run_subtask(SubTask(doze, (0.5,), timeout=0.05))
+                await pool.run_subtask(SubTask(end.wait, (300,), timeout=0.05))
+            end.set()
             assert sum(worker.restarts for worker in pool.workers.values()) == 1
-            assert await pool.run_many([SubTask(echo, (k,), timeout=10.0) for k in range(10)]) == list(range(10))
+            assert await pool.run_many([SubTask(echo, (k,), timeout=300) for k in range(10)]) == list(range(10))
 
     asyncio.run(main())
 

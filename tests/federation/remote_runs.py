@@ -138,6 +138,13 @@ def until(true: Any, seconds: float = 300) -> None:
         time.sleep(0.02)
 
 
+async def eventually(true: Any) -> None:
+    """Wait for it, while the other tasks run."""
+    async with asyncio.timeout(300):
+        while not true():
+            await asyncio.sleep(0.001)
+
+
 def in_one_process(plain: dict[str, Any]) -> str:
     """The digest to which `byzflow run` brings all nodes of the same file."""
     config = convert_to_struct(plain | {"metrics": plain.get("metrics", {}) | {"digests": True}}, Config, "the file")

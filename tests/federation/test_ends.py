@@ -209,17 +209,21 @@ def test_a_worker_whose_server_is_gone_in_the_last_round_gives_up_soon(monkeypat
     monkeypatch.setattr(process_roles, "LAST_ROUND_TIMEOUT_S", 0.1)
 
     async def main() -> None:
-        made = setup(nodes(free_port(), honest=3, federation={"patience": 2.0}))
-        running = [asyncio.create_task(Worker(made, id).run()) for id in range(3)]
+        port = free_port()
+        made, hasty = (setup(nodes(port, federation={"quorum": 3, "patience": seconds})) for seconds in (300, 0.05))
+        workers = [Worker(made, id) for id in range(3)]
+
+        def stop_listening(report: Any) -> None:
+            """Do so once all workers are linked."""
+            server.network.hub._server.close()
+            workers[2].common = hasty.run
+
+        server = CutsOff(made, sinks=[stop_listening])
+        running = [asyncio.create_task(each.run()) for each in (*workers, server)]
         async with asyncio.timeout(300):
-            server = CutsOff(made)
-            stopped = asyncio.create_task(server.run())
-            assert await server._wait_until(lambda: server.next == 4 and 2 not in server.network.lines, None)
-            stopped.cancel()
-            with pytest.raises(
-                CutShort, match=r"for 2 s: it was in round 4, the last one, so the run is probably over"
-            ):
+            with pytest.raises(CutShort, match=r"for 0.1 s: it was in round 4, the last one, so the run is probably"):
                 await running[2]
-            await asyncio.gather(stopped, *running, return_exceptions=True)
+            server.leave()
+            await asyncio.gather(*running, return_exceptions=True)
 
     asyncio.run(main())

@@ -15,6 +15,7 @@ import torch
 
 from byzflow.errors import FederationError, LinkClosed, QuorumLost, WireError
 from byzflow.federation.nodes import LearnerNode
+from byzflow.federation.processes import node_process
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.process_roles import Server, Worker
 from byzflow.federation.rounds.node_context import NodeContext
@@ -24,6 +25,7 @@ from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import PREFIX, Limits, decode_frame, encode_frame, read_header, read_lengths
 from tests.federation.remote_runs import (
     equal,
+    eventually,
     free_port,
     in_one_process,
     keyring,
@@ -109,7 +111,7 @@ def test_workers_may_come_before_their_server_and_one_may_come_late() -> None:
 
 def test_a_worker_that_is_too_slow_costs_its_own_vectors_alone() -> None:
     async def main() -> None:
-        plain = nodes(free_port(), honest=3, federation={"rounds": 8, "quorum": 2, "deadline": 0.2})
+        plain = nodes(free_port(), honest=3, federation={"rounds": 8, "quorum": 2, "deadline": 0.05})
         made = setup(plain)
         server, said = Server(made), []
 
@@ -143,15 +145,28 @@ def with_node(made: Deployment, node: Any) -> Deployment:
 # ---------------------------------------------------------------------- who lies, and is refused
 
 
+class Gated(Server):
+    """A server that begins once `may_begin()` holds."""
+
+    def may_begin(self) -> Any:
+        return False
+
+    async def _wait_for_quorum(self) -> None:
+        await eventually(lambda: self.may_begin())
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(node_process, "CONNECT_GRACE_S", 0.0)
+            await super()._wait_for_quorum()
+
+
 class Stranger:
     """A peer that says what it likes: `await Stranger.register(server, 3)`."""
 
-    def __init__(self, hub: Hub, link: SocketLink) -> None:
-        self.hub, self.link = hub, link
+    def __init__(self, hub: Hub, link: SocketLink, server: Gated) -> None:
+        self.hub, self.link, self.server = hub, link, server
         self.heard: list[Frame] = []
 
     @classmethod
-    async def register(cls, server: Server, node: Any, **other: Any) -> Stranger:
+    async def register(cls, server: Any, node: Any, **other: Any) -> Stranger:
         terms = server.deployment.contract
         hub = Hub(purpose=f"federation:{terms.run}", limits=Limits())
         link = await hub.dial(server.network.hub.url, "x", attempts=20)
@@ -159,18 +174,26 @@ class Stranger:
         for place, value in other.items():
             frame.body[("node", "run", "schema", "terms").index(place)] = value
         await link.send(frame)
-        return cls(hub, link)
+        return cls(hub, link, server)
 
     async def answer(self) -> Frame:
         async with asyncio.timeout(300):
             return await self.link.recv()
 
     async def listen(self, on: Any = None) -> None:
-        """Until it is told to stop; `on(type, round)` is awaited for each message."""
+        """Until it is told to stop; `on(type, round)` is awaited for each message. The rounds begin now."""
+        self.server.may_begin = self.is_heard
         while (frame := await self.link.recv()).kind != "message" or frame.body[2] != "stop":
             if on is not None and frame.kind == "message":
                 await on(frame.body[2], frame.body[3])
         await self.link.close()
+
+    def is_heard(self) -> bool:
+        """Return whether the server has handled all that the stranger has sent."""
+        line = self.server.network.lines.get(3)
+        return not self.link.open or (
+            line is not None and line.link._taken == self.link._sent and not line.link._frames
+        )
 
     async def say(self, type: str, value: Any, round: int | None, server: Server, **other: Any) -> None:
         frame = server.deployment.contract.message(type, value, round, 0)
@@ -188,13 +211,14 @@ def with_stranger(act: Any, **federation: Any) -> Server:
     """Three honest workers and a stranger, who does `act(server)`, as the fourth; the server, after its rounds."""
 
     async def main() -> Server:
-        given = {"rounds": 6, "quorum": 3, "deadline": 0.5} | federation
+        given = {"rounds": 6, "quorum": 3, "deadline": 0.02} | federation
         made = setup(nodes(free_port(), honest=4, federation=given))
-        server = Server(made)
+        server = Gated(made)
 
         async def acting() -> None:
             with suppress(LinkClosed):
                 await act(server)
+            server.may_begin = lambda: True
 
         async with asyncio.timeout(300), asyncio.TaskGroup() as group:
             group.create_task(server.run())
@@ -218,7 +242,7 @@ def test_a_silent_worker_costs_one_deadline_a_round_and_is_named() -> None:
     server = with_stranger(silent)
     assert all(report.missing == (3,) for report in server.history)
     assert all("connected, but silent" in report.absent[3] for report in server.history)
-    assert max(report.seconds for report in server.history) < 3
+    assert max(report.seconds for report in server.history) < server.common.rounds.patience
 
 
 @pytest.mark.parametrize(
@@ -411,10 +435,12 @@ def test_a_worker_whose_model_differs_is_reported_and_sent_the_right_one() -> No
 
 def test_too_few_workers_is_an_error_that_names_who_is_missing() -> None:
     async def main() -> None:
-        made = setup(nodes(free_port(), honest=3, federation={"patience": 0.5}))
-        worker = asyncio.create_task(Worker(made, 0).run())
-        with pytest.raises(QuorumLost, match=r"1 of 2 needed nodes came in 0.5 s; missing: .*1 \(never came"):
-            await asyncio.wait_for(Server(made).run(), 300)
+        port = free_port()
+        worker = asyncio.create_task(Worker(setup(nodes(port, honest=3)), 0).run())
+        server = Gated(setup(nodes(port, honest=3, federation={"patience": 0.05})))
+        server.may_begin = lambda: server.network.lines
+        with pytest.raises(QuorumLost, match=r"1 of 2 needed nodes came in 0.05 s; missing: .*1 \(never came"):
+            await asyncio.wait_for(server.run(), 300)
         assert not worker.done()  # it waits for the next server
         worker.cancel()
         await asyncio.gather(worker, return_exceptions=True)

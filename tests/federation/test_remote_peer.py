@@ -78,7 +78,7 @@ def test_one_file_gives_the_same_models_in_one_process_and_in_many(
     plain = network(
         honest=3,
         byzantine=1,
-        federation={"topology": topology, "quorum": 2, "program": program and f"{__name__}:{program}"},
+        federation={"topology": topology, "quorum": 2, "deadline": 300, "program": program and f"{__name__}:{program}"},
         aggregation={"aggregator": aggregator, "f": 0 if aggregator == "gossip" else 1},
     )
     outcomes = asyncio.run(together(peers_of(plain)))
@@ -158,7 +158,7 @@ def test_a_killed_peer_stops_nobody_and_catches_up_after_a_restart() -> None:
 
 def test_a_silent_neighbour_is_waited_for_until_the_deadline_alone() -> None:
     """The aggregation waits for its quorum, not for one neighbour."""
-    made = setup(network(honest=4, federation={"deadline": 0.3, "rounds": 4}))
+    made = setup(network(honest=4, federation={"deadline": 0.05, "rounds": 4}))
 
     async def main() -> None:
         peers = [Peer(made, id) for id in range(3)]
@@ -212,8 +212,8 @@ def test_messages_of_a_non_neighbour_are_refused() -> None:
 
 
 def test_too_few_neighbours_are_an_error_that_names_them() -> None:
-    made = setup(network(honest=3, federation={"patience": 0.4}))
-    with pytest.raises(QuorumLost, match=r"0 of 1 needed nodes came in 0.4 s; missing: 1 \(never came"):
+    made = setup(network(honest=3, federation={"patience": 0.05}))
+    with pytest.raises(QuorumLost, match=r"0 of 1 needed nodes came in 0.05 s; missing: 1 \(never came"):
         asyncio.run(Peer(made, 0).run())
 
 

@@ -13,14 +13,22 @@ from PIL import Image
 
 from byzflow.cli import group
 from byzflow.errors import ByzflowError, QuorumLost
+from byzflow.federation.processes import description_agreement
 from byzflow.federation.processes.description_agreement import Agreement
 from byzflow.learning import load_model
 from byzflow.learning.description.schema import Description
-from tests.federation.remote_runs import keyring
+from tests.federation.remote_runs import eventually, keyring
 from tests.sites.runs import SITES, Sites, finish
 
 RIGHT = "right.csv"
 SHORT = "federation.rounds=2"
+
+
+@pytest.fixture(autouse=True)
+def _patient_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Peers pass claims on at once, and stay for a neighbour on a slow machine."""
+    monkeypatch.setattr(description_agreement, "SEND_INTERVAL_S", 0.01)
+    monkeypatch.setattr(description_agreement, "HAND_OVER_S", 300.0, raising=False)
 
 
 @pytest.mark.parametrize("file", [RIGHT, "rows_in_another_order.csv", "columns_in_another_order.csv"])
@@ -93,9 +101,9 @@ def test_too_few_sites_end_the_server(tmp_path: Path) -> None:
 def descriptions_of(processes: dict[Any, Any]) -> list[Description]:
     async def agree() -> list[Any]:
         async with asyncio.timeout(300):
-            return await asyncio.gather(*(process.make_successor() for process in processes.values()))
+            return await asyncio.gather(*map(finish_agreement, processes.values()))
 
-    return [process.deployment.description for process in asyncio.run(agree())]
+    return asyncio.run(agree())
 
 
 @pytest.mark.parametrize(("topology", "f"), [("ring", 0), ("k_regular:4", 1), ("random_matchings", 0)])
@@ -105,6 +113,70 @@ def test_peers_find_the_same_description(tmp_path: Path, topology: str, f: int) 
     descriptions = descriptions_of({node: sites.process(node, file) for node, file in enumerate(files)})
     assert len(set(descriptions)) == 1
     assert (descriptions[0].shape, descriptions[0].outputs) == ((5,), 3)
+
+
+async def finish_agreement(process: Any) -> Description:
+    """Return the description of a peer, which has no open socket left."""
+    successor = await process.make_successor()
+    assert not process.network.hub.links
+    assert not process.network.hub._serving
+    assert all(task.done() for task in process.network._dialling)
+    return successor.deployment.description
+
+
+def test_a_peer_with_all_claims_stays_for_a_neighbour_that_is_not_linked_yet(tmp_path: Path) -> None:
+    """Peer 3 needs the claim of 0 from 0 itself, since it believes no single neighbour. It dials 0 last."""
+    sites = Sites(tmp_path, "nodes.count=4", "federation.topology=ring", "aggregation.f=1", peers=4)
+    peers = [sites.process(node, RIGHT) for node in range(4)]
+    may_dial, dial = asyncio.Event(), peers[3].network._stay_connected
+    rounds_with_all_claims, forward = 0, peers[0]._forward_claims
+
+    async def dial_late(node: int, url: str) -> None:
+        if node == 0:
+            await may_dial.wait()
+        await dial(node, url)
+
+    def count_and_forward() -> None:
+        nonlocal rounds_with_all_claims
+        forward()
+        rounds_with_all_claims += 1
+
+    peers[3].network._stay_connected, peers[0]._forward_claims = dial_late, count_and_forward
+    peers[0]._claims = {node: peer._own.to_json() for node, peer in enumerate(peers)}
+
+    async def agree() -> list[Description]:
+        tasks = [asyncio.create_task(finish_agreement(peer)) for peer in peers]
+        await eventually(lambda: tasks[0].done() or (rounds_with_all_claims > 3 and 0 in peers[1]._claims))
+        assert not tasks[0].done()
+        assert 0 not in peers[3]._claims
+        may_dial.set()
+        return await asyncio.gather(*tasks)
+
+    assert len(set(asyncio.run(agree()))) == 1
+
+
+@pytest.mark.parametrize("fault", ["dead", "silent", "dials again"])
+def test_a_neighbour_that_confirms_nothing_holds_no_peer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    monkeypatch.setattr(description_agreement, "HAND_OVER_S", 0.1)
+    sites = Sites(tmp_path, "nodes.count=2", "federation.topology=full", peers=2)
+    honest, faulty = (sites.process(node, RIGHT) for node in range(2))
+    faulty._collect_claims = asyncio.Event().wait
+    faulty.network.handlers["claims"] = lambda message: None
+
+    async def agree() -> None:
+        staying = asyncio.create_task(faulty.make_successor())
+        leaving = asyncio.create_task(finish_agreement(honest))
+        await eventually(lambda: 1 in honest._claims)
+        if fault == "dead":
+            staying.cancel()
+        await eventually(lambda: (fault == "dials again" and faulty.network.disconnect(0, "again")) or leaving.done())
+        staying.cancel()
+        await asyncio.gather(staying, return_exceptions=True)
+        assert (await leaving).outputs == 3
+
+    asyncio.run(agree())
 
 
 def test_a_peer_cannot_forge_the_claims_that_it_passes_on(tmp_path: Path) -> None:

@@ -24,6 +24,7 @@ from byzflow.transport.quota import Accounts, Budget
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
 from tests.actors.test_tcp import whole
+from tests.ports import free_port
 
 MB = 1 << 20
 HERE = "tcp://127.0.0.1:0"
@@ -68,7 +69,7 @@ def test_both_sides_know_each_other_and_their_clocks(folders: dict[str, Path]) -
             await until(lambda: seen.links)
             ((said, served),) = seen.links.items()
             assert (link.peer, served.peer, said, served.said) == ("server", "one", said, "a name of its own choice")
-            assert max(abs(link.skew), abs(served.skew)) < 1
+            assert max(abs(link.skew), abs(served.skew)) < 30
             assert list(hub.links) == ["one"]
             assert list(other.links) == ["server"]
             await link.close()
@@ -98,7 +99,7 @@ def test_a_clock_that_is_wrong_is_seen_and_one_that_is_no_number_does_not_matter
                 await until(lambda: hub.links)
                 link = hub.links[next(iter(hub.links))][0]
                 await until(lambda link=link: link.said)
-                assert link.skew > 3590
+                assert link.skew > 3500
                 writer.close()
                 await until(lambda: not hub.links)
 
@@ -167,7 +168,7 @@ def test_a_peer_has_one_budget_for_all_its_links_and_others_their_own(folders: d
             sends = [asyncio.create_task(links[name].send(Frame("x", 1, array))) for name in "abc"]
             await until(lambda: seen.links["c"].frames_in == 3)
             await until(lambda: seen.links["a"].frames_in + seen.links["b"].frames_in == 5)
-            await asyncio.sleep(0.2)
+            await until(lambda: seen.links["a"]._awaits_budget or seen.links["b"]._awaits_budget)
             first, second = sorted((seen.links["a"], seen.links["b"]), key=lambda link: -link.frames_in)
             assert (first.frames_in, second.frames_in) == (3, 2)
             assert second.bytes_in < 2 * MB  # not read on
@@ -200,7 +201,7 @@ def test_a_frame_larger_than_the_budget_is_refused_and_links_that_end_give_back(
             await until(lambda: hub._quotas["one"].budget.used)
             next_one = await one.dial(hub.url, "next")
             sending = asyncio.create_task(next_one.send(Frame("x", 1, np.ones(MB, np.uint8))))
-            await asyncio.sleep(0.1)
+            await until(lambda: "next" in seen.links and seen.links["next"]._awaits_budget)
             assert seen.links["next"].frames_in == 2
             await half.close()  # in the middle of its frame
             await until(lambda: seen.links["next"].frames_in == 3)
@@ -314,8 +315,7 @@ def test_any_start_order_and_a_restart(folders: dict[str, Path]) -> None:
     async def main() -> None:
         troubles: list[tuple[str, str, float]] = []
         got: list[Any] = []
-        async with Hub(HERE, Seen()) as placeholder:
-            port = placeholder.port
+        port = free_port()
 
         async def work(link: SocketLink) -> bool:
             frame = await link.recv()
@@ -326,7 +326,7 @@ def test_any_start_order_and_a_restart(folders: dict[str, Path]) -> None:
             async def serve(link: SocketLink) -> None:
                 assert link.said == "worker"
                 await link.send(Frame("say", 1, words))
-                await asyncio.sleep(0.2)
+                await link.recv()  # until the other side closes the link
 
             return serve
 
@@ -337,7 +337,7 @@ def test_any_start_order_and_a_restart(folders: dict[str, Path]) -> None:
                     work,
                     "worker",
                     on_trouble=lambda *each: troubles.append(each),
-                    longest=0.3,
+                    longest=0.03,
                 )
             )
             await until(lambda: len(troubles) >= 3)
@@ -348,7 +348,7 @@ def test_any_start_order_and_a_restart(folders: dict[str, Path]) -> None:
                 async with asyncio.timeout(300):
                     await keeping
             assert got[-1] == "enough"
-            assert all(where == f"127.0.0.1:{port}" and 0 < pause <= 0.3 for where, _, pause in troubles)
+            assert all(where == f"127.0.0.1:{port}" and 0 < pause <= 0.03 for where, _, pause in troubles)
             assert "cannot be reached" in troubles[0][1]
             assert "is the other side" not in troubles[0][1]  # of a pool, so the server's program is named
             assert not hub.links

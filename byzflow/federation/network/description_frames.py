@@ -8,7 +8,6 @@ Either of them may have dialled. The listener answers the registration, and the 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 from typing import Any
 
@@ -24,7 +23,6 @@ DESCRIBE, DESCRIPTION = "describe", "description"
 TERM, PENDING = "data.description", "to be agreed"
 """The term of a contract with the digest of the description, and its value before the nodes have agreed."""
 MAX_BYTES = 1 << 24
-READ_PAUSE_S = 0.05  # time to read the last frame before the link ends
 
 
 def make_pending_contract(run: str, terms: Mapping[str, Term]) -> Contract:
@@ -43,10 +41,13 @@ def find_other_stage(contract: Contract, registration: Frame) -> Any:
 
 
 async def send_description(link: SocketLink, description: bytes) -> None:
-    """Send the description, which may be larger than the model that sets the limits of the link."""
+    """Send the description, and wait until the receiver closes the link. The caller must limit the time.
+
+    The description may be larger than the model that sets the limits of the link.
+    """
     link.limits = make_pending_contract("", {}).limits
     await link.send(Frame(DESCRIPTION, 1, pack_bytes(description)))
-    await asyncio.sleep(READ_PAUSE_S)
+    await link._close_after_delivery()
 
 
 def read_description(frame: Frame) -> bytes:

@@ -30,6 +30,7 @@ from byzflow.transport.socket_link import SocketLink
 MAX_OUTBOX_MESSAGES = 8  # a node for which more are waiting does not read them
 MAX_RESENT_MESSAGES = 3  # sent again to a node that connects
 MAX_REFUSALS_PER_CONNECTION = 100
+LINGER_S = 1.0
 Handler = Callable[[Message], None]
 
 
@@ -62,9 +63,21 @@ class _Connection:
         """Send the queued frames for ever. Raises LinkClosed."""
         while True:
             frame, size = await self.outbox.get()
-            await self.link.send(frame)
-            self.queued_bytes -= size
+            try:
+                await self.link.send(frame)
+            finally:
+                self.queued_bytes -= size
+                self.outbox.task_done()
+
+    def drop_queued(self) -> None:
+        """Drop the frames that were not sent, so that no call waits for them."""
+        while not self.outbox.empty():
+            self.outbox.get_nowait()
             self.outbox.task_done()
+
+    async def close_after_delivery(self) -> None:
+        await self.outbox.join()
+        await self.link._close_after_delivery()
 
 
 class TcpNetwork:
@@ -95,6 +108,8 @@ class TcpNetwork:
     loose : whether all messages are outside of rounds, instead of all in rounds. Up to 64 messages of each sender wait
         until they are taken, with at most `most` bytes besides one message. The same number of bytes may wait to be
         sent.
+    linger : seconds for which the end of `async with` waits until the other nodes have received all messages. After
+        an error it does not wait.
     """
 
     def __init__(
@@ -115,6 +130,7 @@ class TcpNetwork:
         give_up: bool = False,
         resend: bool = False,
         loose: bool = False,
+        linger: float = LINGER_S,
     ) -> None:
         self.me, self.topology, self.contract = me, graph, contract
         self.accepts = {type: rule[0] if isinstance(rule, tuple) else rule for type, rule in accepts.items()}
@@ -132,6 +148,7 @@ class TcpNetwork:
         self._dial, self._names = dict(dial or {}), dict(names or {})
         self._on_link, self._on_end, self._on_trouble = on_link, on_end, on_trouble
         self._give_up, self._resend, self._loose = give_up, resend, loose
+        self._linger, self._leaving = linger, False
         self._recent_frames: deque[tuple[frozenset[NodeId], Frame]] = deque(maxlen=MAX_RESENT_MESSAGES)
         self._dialling: list[asyncio.Task[None]] = []
         self.most = 2 * contract.limits.body
@@ -170,6 +187,7 @@ class TcpNetwork:
         return received + sum(link.bytes_in for link in links), sent + sum(link.bytes_out for link in links)
 
     async def __aenter__(self) -> Self:
+        self._leaving = False
         try:
             await self.hub.__aenter__()
         except OSError as error:
@@ -184,14 +202,24 @@ class TcpNetwork:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
     ) -> None:
-        for task in self._dialling:
-            task.cancel()
-        await self.hub.__aexit__(kind, error, at)
-        await asyncio.gather(*self._dialling, return_exceptions=True)
+        self._leaving = True
+        try:
+            if kind is None:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._linger):
+                        await asyncio.gather(*(connection.close_after_delivery() for connection in self.lines.values()))
+        finally:
+            for task in self._dialling:
+                task.cancel()
+            await self.hub.__aexit__(kind, error, at)
+            await asyncio.gather(*self._dialling, return_exceptions=True)
 
     async def run(self) -> None:
-        """Stay connected for ever. Raises FederationError if this node is refused and `give_up` is set."""
-        await asyncio.gather(*self._dialling)
+        """Wait for ever. Raises FederationError if this node is refused and `give_up` is set.
+
+        A cancellation leaves the connections open.
+        """
+        await asyncio.gather(*map(asyncio.shield, self._dialling))
         await asyncio.Event().wait()
 
     def mailbox(self, node: NodeId) -> NodeMailbox:
@@ -295,7 +323,8 @@ class TcpNetwork:
                     self.on_description(node, read_description(answer))
                     raise LinkClosed(f"refused: {node} has begun to train, and sent its description of the data")
                 case Frame(kind="describe") if self.description is not None:
-                    await send_description(link, self.description)
+                    async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                        await send_description(link, self.description)
                     raise LinkClosed(f"refused: {node} still waits for the description of the data")
                 case Frame(kind="refused", body=str(reason)) if self._give_up:
                     raise FederationError(f"{node} refuses node {self.me}: {sanitize_text(reason, 500)}")
@@ -304,11 +333,15 @@ class TcpNetwork:
                 case _:
                     raise LinkClosed(f"{node} sent an invalid answer to the registration")
 
-        async def register_in_time(link: SocketLink) -> None:
+        async def register_in_time(link: SocketLink) -> bool:
             try:
                 await register(link)
+            except LinkClosed:
+                if not self._leaving:
+                    raise
             except TimeoutError:
                 raise LinkClosed(f"{node} does not answer") from None
+            return self._leaving
 
         await self.hub.keep(url, register_in_time, str(self.me), on_trouble=self._on_trouble)
 
@@ -334,7 +367,7 @@ class TcpNetwork:
             raise
         finally:
             writing.cancel()
-            await asyncio.gather(writing, return_exceptions=True)
+            connection.drop_queued()
             self._open_connections = [other for other in self._open_connections if other is not connection]
             received, sent = self._closed_bytes
             self._closed_bytes = received + link.bytes_in, sent + link.bytes_out
@@ -342,6 +375,7 @@ class TcpNetwork:
                 del self.lines[node]
                 self._mailbox.mark_down(node)
                 self._on_end(node, reason)
+            await asyncio.gather(writing, return_exceptions=True)
 
     def _handle_frame(self, node: NodeId, connection: _Connection, frame: Frame) -> None:
         type, kind, round = "", "", None

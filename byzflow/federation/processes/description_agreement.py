@@ -8,6 +8,7 @@ the nodes that have begun: from the server, or from f + 1 neighbours. It then se
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -26,8 +27,10 @@ from byzflow.federation.processes.node_process import NodeProcess, Outcome, form
 from byzflow.learning.description.claims import merge_claims
 from byzflow.learning.description.schema import Description, fold_name, fold_word, join_words
 from byzflow.topology.topology import Topology
+from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, MAX_BACKOFF_S
 
 FLUSH_S = 2.0
+HAND_OVER_S = MAX_BACKOFF_S + HANDSHAKE_TIMEOUT_S  # for a neighbour to dial again, and to take the claims
 SEND_INTERVAL_S = 0.1  # claims that arrive together are passed on together
 MAX_CLAIM_BYTES = MAX_BYTES // 4
 MakeProcess = Callable[..., NodeProcess]
@@ -72,7 +75,6 @@ class Agreement(NodeProcess):
                 for task in (agreeing, refused):
                     task.cancel()
                 await asyncio.gather(agreeing, refused, return_exceptions=True)
-            await self.network.flush(FLUSH_S)
         assert description is not None
         self.say(f"the description of the data is {description.digest()}")
         return self._make_process(self._pending.deploy(description), self.id, **self._options)
@@ -197,12 +199,14 @@ class PeerAgreement(Agreement):
         self._forwarded: dict[NodeId, dict[NodeId, bytes]] = {node: {} for node in self._contributors}
         """For each node whose claim is not certain yet, the version of each neighbour."""
         self._sent: dict[NodeId, int] = {}
+        self._complete: set[NodeId] = set()  # the neighbours that have passed on all claims, and so need none
 
     def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
         return {"claims": (check_bytes, self._handle_claims)}
 
     def _on_connect(self, node: NodeId) -> None:
         self._sent.pop(node, None)
+        self._complete.discard(node)  # it may have started again
         super()._on_connect(node)
 
     def _handle_claims(self, message: Message) -> None:
@@ -210,6 +214,8 @@ class PeerAgreement(Agreement):
             claims = msgspec.msgpack.decode(unpack_bytes(message.value), type=dict[int, bytes])
         except msgspec.MsgspecError:
             return
+        if claims.keys() >= {*range(len(self._contributors))}:
+            self._complete.add(message.sender)
         for index, node in enumerate(self._contributors):
             if node not in self._claims and index in claims and len(claims[index]) <= self._max_claim_bytes:
                 versions = self._forwarded[node]
@@ -225,8 +231,24 @@ class PeerAgreement(Agreement):
             self.network.post(behind, "claims", pack_bytes(msgspec.msgpack.encode(claims)), 0)
             self._sent |= dict.fromkeys(behind, len(claims))
 
+    async def _collect_and_hand_over(self) -> Description:
+        """Return the description once all neighbours have all claims, too.
+
+        A neighbour that does not confirm this delays the peer once, by `HAND_OVER_S` at most, and never until other
+        nodes lose their patience. It later gets the description from the nodes that have begun.
+        """
+        description = await self._collect_claims()
+        neighbours = {*self.common.at(0).neighbours(self.id)}
+
+        def may_leave() -> bool:
+            return neighbours <= self._complete | self._reported.keys() or self._find_running_description() is not None
+
+        if len(self._claims) == len(self._contributors):  # else the patience is over, or the run has begun
+            await self._wait_until(may_leave, min(HAND_OVER_S, (self.common.rounds.patience or math.inf) / 2))
+        return description
+
     async def _agree_on_description(self) -> Description:
-        collecting = asyncio.create_task(self._collect_claims())
+        collecting = asyncio.create_task(self._collect_and_hand_over())
         try:
             while not collecting.done():
                 await asyncio.wait([collecting], timeout=SEND_INTERVAL_S)

@@ -21,7 +21,7 @@ from byzflow.errors import FederationError, NotWritten, QuorumLost, Stopped
 from byzflow.federation.network import protocol
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.network.protocol import Check
-from byzflow.federation.network.tcp import Handler, TcpNetwork
+from byzflow.federation.network.tcp import LINGER_S, Handler, TcpNetwork
 from byzflow.federation.processes.deployment import Address, Deployment, format_url
 from byzflow.federation.round_report import TRAFFIC, History, RoundReport, Sink
 from byzflow.federation.rounds.aggregation import NodeAggregator, adapt_to_no_own_row
@@ -96,6 +96,7 @@ class NodeProcess:
         self._events: list[NodeEvent] = []
         self._reported_bytes = (0, 0)
         self._has_hinted, self._dial_errors = False, LogBackoff()
+        gossips = self.common.centre is None and deployment.pending is None
         self.network = TcpNetwork(
             id,
             graph,
@@ -110,7 +111,8 @@ class NodeProcess:
             on_end=self._on_disconnect,
             on_trouble=self._on_dial_error,
             give_up=self.common.centre is not None,
-            resend=self.common.centre is None and deployment.pending is None,
+            resend=gossips,
+            linger=(self.common.rounds.deadline or DEFAULT_DEADLINE_S) if gossips else LINGER_S,
         )
         self.network.description = None if deployment.description is None else deployment.description.to_json()
         file = self.resolve_own_path(deployment.checkpoint.model)

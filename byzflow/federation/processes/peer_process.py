@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from itertools import chain
 from typing import Any
@@ -16,7 +17,7 @@ from byzflow.federation.network.messages import NodeId
 from byzflow.federation.network.protocol import Check
 from byzflow.federation.network.tcp import MAX_RESENT_MESSAGES, Handler
 from byzflow.federation.processes.deployment import Deployment
-from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S, Follower, Outcome
+from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S, NEVER_CONNECTED, Follower, Outcome
 from byzflow.federation.rounds.schedule import RoundBarrier
 
 
@@ -50,15 +51,24 @@ class Peer(Follower):
                 if self._session is None:  # it has not jumped yet
                     self._run_program_from(0)
                 await self._over
-                receivers = {*self.common.receivers(self.id, total)}
-                self.network.post(tuple(receivers), "done", None, total)
-                deadline = self.common.rounds.deadline or DEFAULT_DEADLINE_S
-                await self._wait_until(lambda: receivers & self.network.lines.keys() <= self._done, deadline)
-                await self.network.flush(1.0)
+                await self._wait_for_neighbours_to_finish(total)
                 await self._save_model(self.node, total)
             finally:
                 await self._cancel_tasks()
             return await self._make_outcome(total)
+
+    async def _wait_for_neighbours_to_finish(self, total: int) -> None:
+        """Stay for at most a deadline. A neighbour that was cut off lately may return for the last vectors."""
+        receivers, senders = {*self.common.receivers(self.id, total)}, {*self.common.senders(self.id, total)}
+        self.network.post(tuple(receivers), "done", None, total)
+        deadline = self.common.rounds.deadline or DEFAULT_DEADLINE_S
+        recent = time.monotonic() - deadline
+
+        def is_expected(node: NodeId) -> bool:
+            reason, since = self._since[node]
+            return node in self.network.lines or (node in senders and reason != NEVER_CONNECTED and since > recent)
+
+        await self._wait_until(lambda: not any(map(is_expected, receivers - self._done)), deadline)
 
     def _run_program_from(self, round: int, jumped: bool = False) -> None:
 

@@ -221,22 +221,19 @@ class Server(NodeProcess):
             self.warn(f"still linked: {', '.join(map(str, self.network.linked))}")
 
     async def _notify_cut_off_workers(self) -> None:
-        """Wait for workers that were cut off in the last moments, to tell them that the run is over."""
+        """Wait for workers without the final model: those with a slow link, and those that were cut off lately."""
         patience, now = self.common.rounds.patience or LAST_STEPS_TIMEOUT_S, time.monotonic()
-        remaining_s = {
-            node: self._since[node][1] + patience - now for node in self._with_digest - {*self.network.linked}
-        }
-        cut = {node: seconds for node, seconds in remaining_s.items() if seconds > 0} - self._digests.get(
-            self.next, {}
-        ).keys()
 
-        def are_all_notified() -> bool:
-            return self.leaving or cut <= self._digests.get(self.next, {}).keys()
+        def find_remaining_seconds() -> dict[NodeId, float]:
+            remaining_s = {node: self._since[node][1] + patience - now for node in self._with_digest}
+            remaining_s |= dict.fromkeys(self.network.lines, patience)
+            finished = self._digests.get(self.next, {})
+            return {node: seconds for node, seconds in remaining_s.items() if seconds > 0 and node not in finished}
 
-        if not are_all_notified():
-            names, seconds = ", ".join(map(str, sorted(cut, key=str))), max(remaining_s[node] for node in cut)
+        if not self.leaving and (remaining_s := find_remaining_seconds()):
+            names, seconds = ", ".join(map(str, sorted(remaining_s, key=str))), max(remaining_s.values())
             self.say(f"all rounds are done; waiting up to {seconds:.0f} s to tell {names}")
-            if await self._wait_until(are_all_notified, seconds):
+            if await self._wait_until(lambda: self.leaving or not find_remaining_seconds(), seconds):
                 await self._wait_until(lambda: not self.network.lines, DISCONNECT_TIMEOUT_S)
 
     async def _evaluate(self) -> dict[str, float]:
@@ -396,17 +393,22 @@ class Worker(Follower):
         of the run. A worker waits for hours if the server was there before.
         """
         self._over = asyncio.get_running_loop().create_future()
-        async with await spawn(lambda: self.deployment.node(self.id)) as self.node, self.network:
-            self._start_link_timer()
-            connection = asyncio.create_task(self.network.run())
-            try:
-                await asyncio.wait([connection, self._over], return_when=asyncio.FIRST_COMPLETED)
-                await (self._over if self._over.done() else connection)
-            finally:
-                if self._patience is not None:
-                    self._patience.cancel()
-                await self._cancel_tasks(connection, self._stopping)
+        async with await spawn(lambda: self.deployment.node(self.id)) as self.node:
+            async with self.network:
+                await self._follow_server()
             return await self._make_outcome(self._rounds)
+
+    async def _follow_server(self) -> None:
+        self._start_link_timer()
+        connection = asyncio.create_task(self.network.run())
+        try:
+            await asyncio.wait([connection, self._over], return_when=asyncio.FIRST_COMPLETED)
+            await (self._over if self._over.done() else connection)
+        finally:
+            self._over.cancel()  # no later message starts a session or a timer
+            if self._patience is not None:
+                self._patience.cancel()
+            await self._cancel_tasks(connection, self._stopping)
 
     def _on_connect(self, node: NodeId) -> None:
         super()._on_connect(node)
@@ -442,7 +444,7 @@ class Worker(Follower):
             self._patience = asyncio.get_running_loop().call_later(patience, give_up)
 
     def _handle_init(self, message: Message) -> None:
-        if self._stopping is not None or message.round is None:
+        if self._over.done() or message.round is None:
             return
         round, (rounds, model, velocity) = message.round, message.value
         self._has_asked_for_model, self._total = False, rounds
@@ -457,6 +459,9 @@ class Worker(Follower):
             await (self.deployment.program or programs.worker)(self._make_context(barrier))
 
         self._start_session(round, session, rounds)
+        if self._stopping is not None:  # the worker had asked for the model just before the end of the run
+            self._stopping.cancel()
+            self._stopping = asyncio.create_task(self._stop_after_steps(round))
 
     def _handle_step(self, message: Message) -> None:
         mailbox = self.network.mailbox(self.id)
@@ -474,8 +479,10 @@ class Worker(Follower):
         if self._session is not None and not self._session.done():
             finished = asyncio.create_task(self.barrier.wait_until_finished(round - 1, [self.id]))
             tasks = [finished, self._session]
-            await asyncio.wait(tasks, timeout=LAST_STEPS_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
-            finished.cancel()
+            try:
+                await asyncio.wait(tasks, timeout=LAST_STEPS_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                finished.cancel()
         if not self._over.done():
             self._over.set_result(None)
 
