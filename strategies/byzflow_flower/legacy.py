@@ -30,6 +30,7 @@ from byzflow.errors import ArgumentError, FederationError
 from byzflow_flower import internals
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.robust import strategy as robust
+from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.claims import compute_median_metrics, get_value_layout
 from byzflow_flower.robust.metric_functions import MetricFunction, call_with_fallbacks, patch_metric_functions
 from byzflow_flower.robust.wrapping import list_nested_strategies
@@ -51,6 +52,7 @@ class Robust(LegacyStrategy):
       `sizes` has these ids as its keys.
     - Arrays have no names in this API. They are matched by position and named "0", "1", and so on. Buffers are
       recognized by their dtype, and BatchNorm's statistics by their order.
+    - A strategy's own `aggregate_evaluate` gets clipped numbers, unless `strategy_metrics` is set.
     - `accept_failures=False` of the wrapped strategy has no effect: a failure ends no run.
 
     Attributes
@@ -82,6 +84,7 @@ class Robust(LegacyStrategy):
         if isinstance(sizes := options.get("sizes"), Mapping):
             options["sizes"] = {self._assign_node_id(str(cid)): size for cid, size in sizes.items()}
         self.robust = robust.Robust(self._inner, aggregator, **options)
+        self._inner.guard = robust.get_claim_guard(self.robust)
 
     @property
     def audit(self) -> list[RoundAudit]:
@@ -177,9 +180,11 @@ class Robust(LegacyStrategy):
 class _LegacyAdapter(Strategy):
     """Adapter from a strategy of the older API to the Message API, as far as `byzflow_flower.Robust` needs it."""
 
+    guard: ClaimGuard
+
     def __init__(self, strategy: LegacyStrategy) -> None:
         self.strategy = strategy
-        self.results: dict[int, tuple[Any, object]] = {}  # by node: what it sent, and its metrics as a record
+        self.results: dict[int, tuple[Any, Any]] = {}  # by node: what it sent, and its metrics as a record
         self.messages: list[Message] = []
         self.proxies: dict[int, ClientProxy] = {}
         self.loss: float | None = None
@@ -227,15 +232,29 @@ class _LegacyAdapter(Strategy):
         result, record = self.results[reply.metadata.src_node_id]
         return dict(result.metrics if reply.content.get(REPORTED) is record else reply.content.get(REPORTED, {}))
 
+    def _select_claims(self, nodes: Sequence[int]) -> list[tuple[Any, dict[str, Any]]]:
+        """Return the number of examples and the metrics of each node, for the app's metric function."""
+        results, key = [self.results[node] for node in nodes], (EXAMPLES,)
+        sent = [
+            {key: np.asarray(result.num_examples).item()} | {(REPORTED, name): value for name, value in record.items()}
+            for result, record in results
+        ]
+        chosen, claims = self.guard.select_for_function(nodes, sent, key), []
+        for (result, record), own, values in zip(results, sent, chosen, strict=True):
+            unsendable = {name: value for name, value in result.metrics.items() if name not in record}
+            metrics = unsendable | {name[-1]: value for name, value in values.items() if name != key}
+            claims.append((result.num_examples, result.metrics) if values is own else (values[key], metrics))
+        return claims
+
     def _call_strategy(self, step: str, server_round: int, results: Sequence[tuple[int, Any]]) -> Any:
         """Return the result of the strategy's step, while its metric function gets each client's own values."""
         passed = [(node, result.metrics) for node, result in results]  # while they exist, their ids are unique
-        sent = {id(metrics): self.results[node][0] for node, metrics in passed}
+        senders = {id(metrics): node for node, metrics in passed}
 
         def report(function: MetricFunction, metrics: list[tuple[int, Any]]) -> Any:
-            if not all(id(values) in sent for _, values in metrics):  # the strategy has made metrics of its own
+            if not all(id(values) in senders for _, values in metrics):  # the strategy has made metrics of its own
                 return function(metrics)
-            claimed = [(sent[id(values)].num_examples, sent[id(values)].metrics) for _, values in metrics]
+            claimed = self._select_claims([senders[id(values)] for _, values in metrics])
             reported = call_with_fallbacks(function, claimed, metrics, lambda item: get_value_layout(item[1]))
             return {} if reported is None else reported
 

@@ -177,7 +177,7 @@ def _run_trial(
         if aggregator != PLAIN:
             if resolve_aggregator(aggregator, plan.f).needs_server_loss:
                 loss = AppLoss(aggregator, get_server_loss(own), arguments.get("evaluate_fn"))
-            strategy = _TrialRobust(strategy, aggregator, f=plan.f, server_loss=loss)
+            strategy = _TrialRobust(strategy, aggregator, f=plan.f, server_loss=loss, function_metrics="raw")
             if isinstance(grid, AttackedGrid):
                 grid.against = strategy
 

@@ -10,7 +10,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -22,25 +22,34 @@ LABEL_PATTERN = re.compile(r"(?!(?i:inf|infinity|nan)\s*$)[^\W\d][\w .\-/]{0,63}
 """Text that names something, such as a site or a data set, and holds no numbers to compute with."""
 NO_LABEL = "unknown"
 NUMBER = "number"
+MAX_OWN_FACTOR = 10
+"""A client may keep a number between 0 and this many times the ends of the honest range."""
 
 
 @dataclass(frozen=True)
 class ProtectedClaims:
-    """The values for each client, and the names of those that are withheld or are each client's own label."""
+    """The values for each client, and the names of those that are withheld or are each client's own label.
+
+    `replaced` has the client and the name of each number that was not plausible.
+    """
 
     values: list[dict[Any, Any]]
     withheld: list[Any]
     labels: list[Any]
+    replaced: list[tuple[int, Any]] = field(default_factory=list)
 
 
-def protect_claims(claims: Sequence[Claims], f: int, *, clip: bool = False) -> ProtectedClaims:
+def protect_claims(
+    claims: Sequence[Claims], f: int, *, clip: bool = False, keep_plausible: bool = False
+) -> ProtectedClaims:
     """Return values for each client that f malicious clients cannot choose.
 
     All clients get the same names: those that more than half of them report, with one type and length. A number becomes
     the median, and another value the most common one. Labels that differ between honest clients stay.
 
     With `clip`, each client keeps its own number, clipped to the range that is left without the f lowest and the f
-    highest. With f = 0, half of the clients are enough for a value.
+    highest. With f = 0, half of the clients are enough for a value. With `keep_plausible` too, only numbers beyond
+    MAX_OWN_FACTOR are clipped: f clients then choose theirs within this bound. Its range for f = 0 is the median.
     """
     protected = ProtectedClaims([{} for _ in claims], [], [])
     for (name, form), reporters in _group_clients_by_form(claims).items():
@@ -55,12 +64,14 @@ def protect_claims(claims: Sequence[Claims], f: int, *, clip: bool = False) -> P
             protected.withheld.append(name)
             continue
         else:
-            clipped = (
-                dict(zip(reporters, _clip_to_honest_range(reported, value, f), strict=True))
-                if clip and _is_numeric(form)
-                else {}
-            )
-            values = [clipped.get(client, value) for client in range(len(claims))]
+            values = [value] * len(claims)
+            if clip and _is_numeric(form):
+                trim = (len(reported) - 1) // 2 if keep_plausible and not f else f
+                clipped, plausible = _clip_to_honest_range(reported, value, trim), _find_plausible(reported, trim)
+                for client, own, bounded, is_plausible in zip(reporters, reported, clipped, plausible, strict=True):
+                    values[client] = own if keep_plausible and is_plausible else bounded
+                    if keep_plausible and not is_plausible and own != bounded:
+                        protected.replaced.append((client, name))
         for client_values, client_value in zip(protected.values, values, strict=True):
             client_values[name] = list(client_value) if isinstance(client_value, list) else client_value
     return protected
@@ -79,14 +90,27 @@ def compute_median_metrics(claims: Sequence[Claims], f: int) -> dict[Any, Any]:
 def compute_mean_metrics(claims: Sequence[Claims], weights: Sequence[float]) -> dict[Any, Any]:
     """Return the weighted mean of each number over the clients that report a finite one. Weights are finite and > 0."""
     means: dict[Any, Any] = {}
-    for (name, form), reporters in _group_clients_by_form(claims).items():
-        if _is_numeric(form):
-            numbers = _as_matrix([claims[client][name] for client in reporters])
-            shares = np.array([weights[client] / max(weights) for client in reporters])[:, None] * np.isfinite(numbers)
-            with np.errstate(all="ignore"):  # the mean of no values is NaN
-                mean = (np.nan_to_num(numbers) * (shares / shares.sum(0))).sum(0).tolist()
-            means.setdefault(name, mean[0] if form == NUMBER else mean)
+    for name, reporters, numbers in list_numeric_claims(claims):
+        mean = compute_finite_mean(numbers, np.array([weights[client] for client in reporters], np.float64)).tolist()
+        means.setdefault(name, mean if isinstance(claims[reporters[0]][name], list) else mean[0])
     return means
+
+
+def list_numeric_claims(claims: Sequence[Claims]) -> list[tuple[Any, list[int], NDArray[np.float64]]]:
+    """Return the name, the clients and the values of each number or list. Values that are not finite are NaN."""
+    return [
+        (name, reporters, _as_matrix([claims[client][name] for client in reporters]))
+        for (name, form), reporters in _group_clients_by_form(claims).items()
+        if _is_numeric(form)
+    ]
+
+
+def compute_finite_mean(numbers: NDArray[np.float64], weights: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the weighted mean of the finite values of each column, or NaN."""
+    shares = (weights / weights.max())[:, None] * np.isfinite(numbers)
+    with np.errstate(all="ignore"):  # the mean of no values is NaN
+        mean: NDArray[np.float64] = (np.nan_to_num(numbers) * (shares / shares.sum(0))).sum(0)
+    return mean
 
 
 def get_value_layout(claims: Claims) -> frozenset[tuple[Any, Hashable]]:
@@ -155,11 +179,24 @@ def _has_distinct_labels(reported: Sequence[str], clients: int, f: int) -> bool:
 def _clip_to_honest_range(reported: Sequence[Any], agreed: Any, f: int) -> list[Any]:
     """Return each client's numbers between the f + 1 lowest and the f + 1 highest. NaN and Inf become `agreed`."""
     numbers = _as_matrix(reported)
+    clipped = np.clip(numbers, *_find_honest_range(numbers, f))
+    return [_cast_like([agreed], row) for row in np.where(np.isfinite(clipped), clipped, _as_matrix([agreed]))]
+
+
+def _find_plausible(reported: Sequence[Any], f: int) -> list[bool]:
+    """Return for each client whether all its numbers lie between 0 and MAX_OWN_FACTOR times the honest range."""
+    numbers = _as_matrix(reported)
+    low, high = _find_honest_range(numbers, f)
+    shrunk = numbers / MAX_OWN_FACTOR
+    return list(((low.min(initial=0) <= shrunk) & (shrunk <= high.max(initial=0))).all(1))
+
+
+def _find_honest_range(numbers: NDArray[np.float64], f: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return the ends of each column without its f lowest and f highest finite values, or NaN if none is left."""
     ordered, finite = np.sort(numbers, axis=0), np.isfinite(numbers).sum(0)
     columns = np.arange(numbers.shape[1])
     low, high = ordered[min(f, len(ordered) - 1), columns], ordered[np.maximum(finite - 1 - f, 0), columns]
-    clipped = np.where(np.isfinite(numbers) & (finite > 2 * f), np.clip(numbers, low, high), _as_matrix([agreed]))
-    return [_cast_like([agreed], row) for row in clipped]
+    return np.where(finite > 2 * f, low, np.nan), np.where(finite > 2 * f, high, np.nan)
 
 
 def _as_list(value: Any) -> Iterable[Any]:

@@ -16,7 +16,10 @@ from flwr.serverapp.exception import AggregationError
 
 from byzflow.errors import FederationError, format_error
 from byzflow_flower.arrays.npy import BadArray, encode_array, read_numeric
+from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.claims import (
+    MAX_OWN_FACTOR,
+    Claims,
     ProtectedClaims,
     compute_mean_metrics,
     compute_median_metrics,
@@ -33,7 +36,7 @@ from byzflow_flower.robust.replies import Reply
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
 Step = Literal["train", "evaluate"]
-Protection = Literal["agreed", "clipped", "own"]
+Protection = Literal["agreed", "clipped", "plausible", "own"]
 MAIN_RECORD = None  # in place of the name of the record with the number of examples, which each client chooses
 MAX_CLAIMED_ARRAY_SIZE = 1 << 16  # numbers; a larger array in a reply of an evaluation is withheld
 
@@ -59,8 +62,9 @@ class Handover:
     weighted_by : name of the metric with a client's number of examples.
     f : malicious clients to withstand.
     protection : "agreed" gives all clients the same values, and "clipped" lets each keep numbers within the range of
-        honest ones: see `protect_claims`. "own" protects nothing.
+        honest ones: see `protect_claims`. "plausible" clips only numbers far outside of it. "own" protects nothing.
     weights : of the replies, to report weighted means as Flower does; None for medians.
+    guard : chooses the values for the app's metric functions.
     """
 
     def __init__(
@@ -70,15 +74,25 @@ class Handover:
         f: int,
         protection: Protection,
         weights: Sequence[float] | None,
+        guard: ClaimGuard,
     ) -> None:
-        self._weighted_by, self._f = weighted_by, f
+        self._weighted_by, self._f, self._guard = weighted_by, f, guard
+        self._examples_key = (MAIN_RECORD, MetricRecord, weighted_by)
         self._weights = weights and {id(reply): weight for reply, weight in zip(replies, weights, strict=True)}
         names = Counter((reply.arrays_name, reply.metrics_name) for reply in replies).most_common(1)
         self._arrays_name, self._metrics_name = names[0][0] if names else ("arrays", "metrics")
-        claims = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
-        if protection == "clipped":
-            claims = [own | _flatten_arrays(reply.message.content) for own, reply in zip(claims, replies, strict=True)]
-        self._protected = protect_claims(claims, f, clip=protection == "clipped")
+        claims: list[Claims] = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
+        if clip := protection in ("clipped", "plausible"):
+            claims = [{**own, **_flatten_arrays(r.message.content)} for own, r in zip(claims, replies, strict=True)]
+        if protection == "plausible":
+            claims = guard.cap_claims([reply.node_id for reply in replies], claims, self._examples_key)
+        self._protected = protect_claims(claims, f, clip=clip, keep_plausible=protection == "plausible")
+        for client, key in self._protected.replaced:
+            guard.warn_once(
+                (node := replies[client].node_id, key, "clipped"),
+                f"aggregate_evaluate gets {key[-1]!r:.40} of node {node} clipped, because it is not between 0 and "
+                f'{MAX_OWN_FACTOR} times the usual values. If you trust the clients, pass strategy_metrics="own"',
+            )
         self._clients, self._messages = list[_Client](), list[Message]()
         for reply, protected in zip(replies, self._protected.values, strict=True):
             content = self._build_content(protected)
@@ -154,7 +168,12 @@ class Handover:
             if not self._weights:
                 return MetricRecord(compute_median_metrics(claims, self._f))
             return MetricRecord(compute_mean_metrics(claims, [self._weights[id(reply)] for reply in replies]))
-        claimed = [reply.message.content for reply in replies]
+        sent = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
+        chosen = self._guard.select_for_function([reply.node_id for reply in replies], sent, self._examples_key)
+        claimed = [
+            reply.message.content if values is own else _replace_values(reply, values)
+            for reply, own, values in zip(replies, sent, chosen, strict=True)
+        ]
         result = call_with_fallbacks(
             lambda items: function(items, weighted_by),
             claimed,
@@ -190,6 +209,19 @@ def _flatten_values(content: RecordDict, metrics_name: str | None = None) -> dic
         if isinstance(record, kind)
         for name, value in record.items()
     }
+
+
+def _replace_values(reply: Reply, values: Claims) -> RecordDict:
+    """Return the reply's records with its arrays, and with these values in the form of `_flatten_values`."""
+    records: dict[str, Any] = {
+        name: record if isinstance(record, ArrayRecord) else type(record)()
+        for name, record in reply.message.content.items()
+    }
+    for (record_name, kind, name), value in values.items():
+        record = records.setdefault(reply.metrics_name if record_name is MAIN_RECORD else record_name, kind())
+        if isinstance(record, kind):
+            record[name] = value
+    return RecordDict(records)
 
 
 def _flatten_arrays(content: RecordDict) -> dict[Any, Any]:

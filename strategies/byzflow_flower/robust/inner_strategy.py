@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import numpy as np
 from flwr.app import ArrayRecord, MetricRecord
-from flwr.serverapp.strategy import FedXgbBagging, FedXgbCyclic, Strategy
+from flwr.serverapp.strategy import FedAvg, FedXgbBagging, FedXgbCyclic, Strategy
 
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.errors import ArgumentError, FederationError, RowsError
@@ -18,7 +18,10 @@ from byzflow_flower.arrays.arithmetic import compute_norm
 from byzflow_flower.arrays.buffers import compute_mean_buffers, compute_median_buffers
 from byzflow_flower.arrays.sent_model import Arrays
 from byzflow_flower.robust import wrapping
-from byzflow_flower.robust.handover import Handover, Protection, StepFailed
+from byzflow_flower.robust.claim_guard import ClaimGuard
+from byzflow_flower.robust.claims import MAX_OWN_FACTOR, compute_mean_metrics, compute_median_metrics
+from byzflow_flower.robust.handover import Handover, Protection, Step, StepFailed
+from byzflow_flower.robust.metric_functions import is_from_flower
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise, allow_zero_step, find_privacy_wrappers
 from byzflow_flower.robust.replies import Reply
@@ -49,12 +52,21 @@ class InnerStrategy:
 
     The plain mean withstands no malicious client. With it, nothing needs protection, and a strategy with a step of its
     own gets each client's own model and values, as without `Robust`. With `noise`, the aggregator clips each update, as
-    Flower's wrapper would.
+    Flower's wrapper would. `metrics` is the option `strategy_metrics` of `Robust`.
     """
 
     def __init__(
-        self, strategy: Strategy, model: ServerModel, nodes: Participants, noise: ServerNoise | None, is_plain: bool
+        self,
+        strategy: Strategy,
+        model: ServerModel,
+        nodes: Participants,
+        noise: ServerNoise | None,
+        is_plain: bool,
+        metrics: str | None,
+        guard: ClaimGuard,
     ) -> None:
+        is_plain = is_plain and metrics != "median"
+        self._metrics, self.guard = metrics, guard
         self._model, self._participants, self._noise, self.is_plain_mean = model, nodes, noise, is_plain
         self._strategy = wrapping.wrap_with_robust_average(strategy, model.finalize_model)
         self._privacy_wrappers = find_privacy_wrappers(strategy)
@@ -73,15 +85,19 @@ class InnerStrategy:
     def list_compatibility_warnings(self) -> list[str]:
         """Return a warning for each part of the strategy that may not work as it does alone."""
         warnings = []
-        if self._own_train and not self._gets_own_replies:
+        if self._own_train and not self._gets_own_replies and self._metrics != "own":
             warnings.append(
                 f"{self._own_train} gets the same robust model and the median of each metric in all replies, so what "
-                "it does for single clients, such as weighing or choosing them, has no effect"
+                "it does for single clients, such as weighing or choosing them, has no effect. "
+                'strategy_metrics="own" gives it the metrics of each client, without protection'
             )
-        if self._own_evaluate and not self.is_plain_mean:
+        if self._own_evaluate and not self.is_plain_mean and self._metrics is None:
             warnings.append(
-                f"{self._own_evaluate} gets metrics that are clipped to the range of honest ones. A metric function "
-                "gets the exact values, and its result is not protected"
+                f"{self._own_evaluate} gets each client's own numbers, up to {MAX_OWN_FACTOR} times the usual ones. "
+                'strategy_metrics="clipped" protects it better, as in byzflow 0.2, and "own" changes no value'
+                if isinstance(self._strategy, FedAvg)
+                else f"{self._own_evaluate} gets metrics that are clipped to the range of honest ones. "
+                'strategy_metrics="median" gives it medians, as in byzflow 0.1, and "own" changes no value'
             )
         if self._own_loop and not self.is_plain_mean:
             warnings.append(
@@ -123,8 +139,11 @@ class InnerStrategy:
         examples = (sizes or self._cap_claimed_examples(replies, settings.examples_cap))[: len(replies)]
         self._model.buffers = self._compute_buffers(buffer_rule, replies, array_f, examples)
         model = self._model.apply_update(result.update, all_floats=bool(self._privacy_wrappers))
-        protection: Protection = "own" if self._gets_own_replies else "agreed"
-        handover = Handover(replies, self.weighted_by_key, f, protection, examples if self.is_plain_mean else None)
+        self.guard.f = f
+        self._warn_of_means("train", replies, examples, buffer_rule == "mean")
+        is_own = self._gets_own_replies or (self._metrics == "own" and not self.is_plain_mean)
+        weights = examples if self.is_plain_mean else None
+        handover = Handover(replies, self.weighted_by_key, f, "own" if is_own else "agreed", weights, self.guard)
         if self._gets_own_replies:
             handover.set_models(self._model.with_client_arrays(reply, model) for reply in replies)
             handover.set_num_examples(examples)
@@ -152,19 +171,62 @@ class InnerStrategy:
     ) -> MetricRecord | None:
         f = min(settings.f, (len(self._participants.asked["evaluate"]) - 1) // 2)  # the most that so many withstand
         examples = self._cap_claimed_examples(replies, settings.examples_cap)
-        protection: Protection = "clipped" if self.is_plain_mean or (self._own_evaluate and f) else "agreed"
-        if self.is_plain_mean and self._own_evaluate:
-            protection = "own"
-        handover = Handover(replies, self.weighted_by_key, f, protection, examples if self.is_plain_mean else None)
-        if self.is_plain_mean and not self._own_evaluate:
-            handover.set_num_examples(examples)
+        self.guard.f = settings.f
+        self._warn_of_means("evaluate", replies, examples, False)
+
+        def call_strategy(protection: Protection) -> MetricRecord | None:
+            weights = examples if self.is_plain_mean else None
+            handover = Handover(replies, self.weighted_by_key, f, protection, weights, self.guard)
+            if self.is_plain_mean and not self._own_evaluate:
+                handover.set_num_examples(examples)
+            return cast(MetricRecord | None, handover.call_strategy(self._strategy, "evaluate", server_round))
+
         try:
-            metrics: MetricRecord | None = handover.call_strategy(self._strategy, "evaluate", server_round)
+            if (protection := self._choose_evaluation_protection(f)) != "plausible":
+                return call_strategy(protection)
+            try:
+                return call_strategy("plausible")
+            except StepFailed:
+                raise
+            except Exception as error:  # a client's value, such as 0, must not end the run
+                if self._repeats.should_log("plausible"):
+                    logger.warning("%s raised %.200r, and gets clipped metrics", self._own_evaluate, error)
+            return call_strategy("clipped" if f else "agreed")
         except StepFailed as error:
             if self._repeats.should_log("evaluate"):
                 logger.warning("aggregate_evaluate: round %d has no result: %s", server_round, error)
             return None
-        return metrics
+
+    def _choose_evaluation_protection(self, f: int) -> Protection:
+        if self.is_plain_mean:
+            return "own" if self._own_evaluate else "clipped"
+        if self._metrics == "own":
+            return "own"
+        if not self._own_evaluate or self._metrics == "median":
+            return "agreed"
+        if self._metrics is None and isinstance(self._strategy, FedAvg):  # its own result stays a median
+            return "plausible"
+        return "clipped" if f else "agreed"
+
+    def _warn_of_means(self, step: Step, replies: Sequence[Reply], examples: list[float], has_means: bool) -> None:
+        """Warn once if the plain mean gives another result than medians. `has_means` is about the buffers."""
+        if not self.is_plain_mean or self._metrics is not None or not replies:
+            return
+        differs = self._gets_own_replies or (
+            has_means and any(v.dtype.kind == "f" for v in self._model.buffers.values())
+        )
+        function = getattr(self.innermost, f"{step}_metrics_aggr_fn", None)
+        if function is None or is_from_flower(function):
+            claims = [{k: v for k, v in reply.metrics.items() if k != self.weighted_by_key} for reply in replies]
+            medians = compute_median_metrics(claims, 0)
+            means = compute_mean_metrics(claims, examples)
+            differs |= not all(np.allclose(medians[name], means[name], equal_nan=True) for name in medians)
+        if differs:
+            self.guard.warn_once(
+                "means",
+                "with the plain mean, metrics and BatchNorm's statistics are means, and your strategy's steps see each "
+                'client. Pass strategy_metrics="own" to keep that, or "median" for the medians of byzflow 0.1',
+            )
 
     def _get_unchanged_model(self) -> ArrayRecord | None:
         """Return the model that was sent, or None for a custom step, which may return a difference and no model."""

@@ -48,6 +48,16 @@ def check_options(
         raise ArgumentError(f"server_update must be a function that trains a model, got {type(server_update).__name__}")
 
 
+def check_metric_options(function_metrics: Any, strategy_metrics: Any, is_plain_mean: bool) -> None:
+    """Raise SpecError for an unknown choice, or one that would be ignored."""
+    if function_metrics not in ("capped", "raw", "median"):
+        raise SpecError(f"function_metrics must be 'capped', 'raw' or 'median', got {function_metrics!r}")
+    if strategy_metrics not in (None, "own", "clipped", "median"):
+        raise SpecError(f"strategy_metrics must be 'own', 'clipped', 'median' or None, got {strategy_metrics!r}")
+    if strategy_metrics == "clipped" and is_plain_mean:
+        raise SpecError("strategy_metrics='clipped' needs f > 0, and the plain mean has f=0: take 'own' or 'median'")
+
+
 def parse_patterns(name: str, patterns: object) -> tuple[str, ...]:
     """Return one shell pattern or several as a tuple. Raises ArgumentError for anything else."""
     items = tuple(patterns) if isinstance(patterns, Iterable) and not isinstance(patterns, str) else (patterns,)

@@ -33,9 +33,12 @@ KEYS: Mapping[str, tuple[tuple[type, ...], str]] = {
     "tensorboard-dir": ((str,), "tensorboard_dir"),
     "robust-checkpoint": ((str,), "checkpoint"),
     "robust-sizes": ((str,), "sizes"),
+    "robust-function-metrics": ((str,), "function_metrics"),
+    "robust-strategy-metrics": ((str,), "strategy_metrics"),
 }
 UNSET_IF_EMPTY = (
     "aggregator", "examples-cap", "exclude-after", "audit-file", "tensorboard-dir", "robust-checkpoint", "robust-sizes",
+    "robust-function-metrics", "robust-strategy-metrics",
 )  # fmt: skip
 WORDS = {str: "a string", int: "an integer", float: "a number", bool: "true or false"}
 MODEL_SUFFIXES = (

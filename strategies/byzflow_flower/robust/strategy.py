@@ -24,9 +24,10 @@ from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import check_flower
 from byzflow_flower.robust import privacy, round_settings
 from byzflow_flower.robust.checkpoint import ResumableRun, prepare_checkpoint_file
+from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
 from byzflow_flower.robust.log_filter import install_error_log_filter
-from byzflow_flower.robust.options import DEFAULT_BUFFERS, check_options, parse_patterns
+from byzflow_flower.robust.options import DEFAULT_BUFFERS, check_metric_options, check_options, parse_patterns
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.replies import ReplyValidator
 from byzflow_flower.robust.run_config import Scalar, read_options
@@ -53,6 +54,11 @@ def get_server_loss(strategy: Strategy) -> Callable[[ArrayRecord], Any] | None:
     return strategy._round_aggregator.server_loss if isinstance(strategy, Robust) else None
 
 
+def get_claim_guard(strategy: Robust) -> ClaimGuard:
+    """Return the guard of a `Robust`. As an attribute, it could hide one of the wrapped strategy."""
+    return strategy._wrapped.guard
+
+
 class Robust(Strategy):
     """Wraps a Flower strategy so that malicious, broken and silent clients cannot take over the training.
 
@@ -60,8 +66,8 @@ class Robust(Strategy):
 
     Each round the clients' updates are aggregated once, by `aggregator`. An update is a reply minus the model that was
     sent. The wrapped strategy gets that one result and the median of each metric in every reply. Its server optimiser,
-    momentum and proximal term go on working, and the app's metric functions get the exact values. A warning names
-    a strategy that may do something for single clients. With the plain mean, it gets each client's own reply.
+    momentum and proximal term go on working, and the app's metric functions get each client's values. A warning
+    names a strategy that may do something for single clients. With the plain mean, it gets each client's own reply.
 
     While at most f clients of a round are malicious:
 
@@ -70,9 +76,10 @@ class Robust(Strategy):
     * No reply ends the run. A reply is rejected for other keys, shapes or kinds of number, unreadable bytes, NaN or
       Inf, or a bad number of examples. The log and `audit` name its node and the reason. Only where nearly all replies
       of the first round are rejected for one reason, an error says so.
-    * How many examples a client claims to have plays no part, unless `examples_cap` is set.
+    * How many examples a client claims to have plays no part in the model, unless `examples_cap` is set.
     * Integer arrays and buffers stay out of every distance and of the server's optimiser and keep their dtype.
-    * Reported metrics are medians, unless the app has a function for them.
+    * Reported metrics are medians, unless the app has a function for them. There, f clients cannot take over a weighted
+      mean by their numbers of examples, and a warning names a client whose values alone change it much.
 
     Flower's differential privacy holds only with fixed clipping and an accountant inside `Robust`, and the aggregator
     "clipping(c=clipping_norm) | mean". Other combinations are refused or warned of. Secure aggregation cannot be used,
@@ -111,6 +118,13 @@ class Robust(Strategy):
         after the last saved round.
     server_loss : for "loss_selection", which needs no f: a function that returns the loss of a model, an `ArrayRecord`,
         on clean samples of the server. It is called about three times for each client and round.
+    function_metrics : the values for the app's metric functions. "capped": each client's own, but numbers of examples
+        are cut until f clients weigh less than half, if that changes a mean much. "raw": exactly as sent. "median":
+        the medians for all clients.
+    strategy_metrics : the values in the replies for the strategy's own steps. "own": exactly as sent, without
+        protection. "median": the medians, also with the plain mean. "clipped": the medians in training, and numbers
+        within the range of honest ones in an evaluation. None is "clipped", but `aggregate_evaluate` of a subclass of
+        FedAvg gets each client's own numbers up to 10 times that range.
 
     Attributes
     ----------
@@ -150,6 +164,8 @@ class Robust(Strategy):
         server_update: Callable[[ArrayRecord], ArrayRecord] | None = None,
         checkpoint: str | Path | None = None,
         server_loss: Callable[[ArrayRecord], Any] | None = None,
+        function_metrics: Literal["capped", "raw", "median"] = "capped",
+        strategy_metrics: Literal["own", "clipped", "median"] | None = None,
     ) -> None:
         check_flower()
         install_error_log_filter()
@@ -169,6 +185,8 @@ class Robust(Strategy):
         self._noise = self._find_server_noise(strategy, [name for name, is_set in conflicts.items() if is_set])
         check_options(self.operator, self.f, examples_cap, sizes, buffers, exclude_after, server_update)
         check_server_loss(self.operator, server_loss)
+        is_plain_mean = [stage.name for stage in self.operator.parts] == ["mean"]
+        check_metric_options(function_metrics, strategy_metrics, is_plain_mean)
         if not audit and (audit_file is not None or tensorboard_dir is not None):
             raise SpecError("audit_file and tensorboard_dir need the audit: remove them, or remove audit=False")
         self.examples_cap = examples_cap
@@ -182,8 +200,8 @@ class Robust(Strategy):
         self._run: ResumableRun | None = None
         self._rounds = round_settings.DEFAULT_NUM_ROUNDS
         self._model = model = ServerModel(tied)
-        is_plain_mean = [stage.name for stage in self.operator.parts] == ["mean"]
-        self._wrapped = InnerStrategy(strategy, model, nodes, self._noise, is_plain_mean)
+        guard = ClaimGuard(function_metrics)
+        self._wrapped = InnerStrategy(strategy, model, nodes, self._noise, is_plain_mean, strategy_metrics, guard)
         self._reply_validator = ReplyValidator(model, nodes, self._noise is not None)
         check_votes = self._wrapped.check_missing_votes
         self._round_aggregator = RoundAggregator(

@@ -1,0 +1,170 @@
+"""Each client's own values for the app's code, with a cap on numbers of examples and a warning of extreme values.
+
+The app's metric function may log or store its arguments, so it is never called for a trial. The guard judges by the
+two usual results: the weighted mean of a metric, or the sum of a count divided by the number of examples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import dataclass
+from logging import getLogger
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from byzflow.aggregation.participation import cap_weights
+from byzflow_flower.robust.claims import Claims, as_float, compute_finite_mean, list_numeric_claims, protect_claims
+
+logger = getLogger("flwr")  # Flower's own
+Floats = NDArray[np.float64]
+MIN_CHANGE = 0.1  # of a mean; a smaller change is never large
+MAX_INFLATION = 10  # of the sum of all examples; beyond it, claims are cut whatever the metrics are
+NAMING_SPREADS = 2  # a client is named if it moves a mean by so many times the range of the usual values
+CLEAR_FIT = 4  # a metric is a count, or none, if that explains the clients' values so many times better
+
+
+class ClaimGuard:
+    """Chooses the values for the app's code. `mode` is the option `function_metrics` of `Robust`.
+
+    The keys of claims are tuples that end with the name of the value. `f` is that of the latest step.
+    """
+
+    def __init__(self, mode: str) -> None:
+        self.mode, self.f = mode, 0
+        self._reported: set[Hashable] = set()
+
+    def select_for_function(self, nodes: Sequence[int], claims: Sequence[Claims], examples_key: Any) -> list[Claims]:
+        """Return the values for a metric function. Those of a client that did not change are the same object."""
+        if self.mode == "median":
+            return [{examples_key: 1} | values for values in protect_claims(claims, self.f).values]
+        return list(claims) if self.mode == "raw" else self.cap_claims(nodes, claims, examples_key)
+
+    @np.errstate(all="ignore")
+    def cap_claims(self, nodes: Sequence[int], claims: Sequence[Claims], examples_key: Any) -> list[Claims]:
+        """Return the claims, cut by `cap_weights` if that changes a mean much, and name clients with extreme values."""
+        capped, f = list(claims), self.f
+        if not f or not claims:
+            return capped
+        examples = np.array([as_float(values[examples_key]) for values in claims])
+        cap = float(cap_weights(examples, f).max() if len(claims) > 2 * f else examples.min())
+        metrics = list(_read_metrics(claims, examples_key, examples, f))
+        is_inflated = examples.sum() > MAX_INFLATION * np.minimum(examples, cap).sum()
+        if examples.max() > cap and (is_inflated or any(metric.needs_cap(examples, cap, f) for metric in metrics)):
+            for client in np.flatnonzero(examples > cap).tolist():
+                counts = {
+                    metric.key: metric.scale_count(client, claims[client][metric.key], examples[client], cap)
+                    for metric in metrics
+                    if metric.is_count and client in metric.clients
+                }
+                capped[client] = {**claims[client], **counts, examples_key: int(cap) if cap.is_integer() else cap}
+                if 2 * examples[client] >= examples.max():
+                    self.warn_once(
+                        (nodes[client], examples_key),
+                        f"node {nodes[client]} claims {examples[client]:g} examples. To protect the metrics with f={f},"
+                        f" your code gets at most {cap:g}, and counts in proportion. If you trust the claims, pass "
+                        'function_metrics="raw", or strategy_metrics="own" for a step of your strategy',
+                    )
+            examples = np.minimum(examples, cap)
+            metrics = list(_read_metrics(capped, examples_key, examples, f))
+        for metric in metrics:
+            for client in metric.find_extreme_clients(examples, f):
+                self.warn_once(
+                    (nodes[client], metric.key),
+                    f"node {nodes[client]} alone changes the mean of {metric.key[-1]!r:.40} much: it reports "
+                    f"{_format_numbers(claims[client][metric.key])}. A mean in your code is not protected: take a "
+                    'median, or pass function_metrics="median", or strategy_metrics="clipped" for aggregate_evaluate',
+                )
+        return capped
+
+    def warn_once(self, condition: Hashable, warning: str) -> None:
+        if condition not in self._reported:
+            self._reported.add(condition)
+            logger.warning("%s", warning)
+
+
+@dataclass(frozen=True)
+class _Metric:
+    """The values of one metric, (clients that report it, length), with NaN for all that is not finite.
+
+    A count, such as the number of correct answers, grows with the examples. `usual` is the median sum of a client's
+    values, and `usual_rate` the same per example.
+    """
+
+    key: Any
+    clients: list[int]
+    values: Floats
+    is_count: bool
+    usual: float
+    usual_rate: float
+
+    def needs_cap(self, examples: Floats, cap: float, f: int) -> bool:
+        """Return whether the cap changes the mean much, or a client above it lacks the metric that most report."""
+        if 2 * len(self.clients) > len(examples) and (np.delete(examples, self.clients) > cap).any():
+            return True
+        weights = examples[self.clients]
+        values = self.values / weights[:, None] if self.is_count else self.values
+        usual = values[_sort_by_deviation(values)[: max(len(values) - f, 1)]]
+        change = np.abs(compute_finite_mean(values, weights) - compute_finite_mean(values, np.minimum(weights, cap)))
+        return bool((change > _compute_tolerance(usual, 1)).any())
+
+    def scale_count(self, client: int, value: Any, examples: float, cap: float) -> Any:
+        """Return a client's value for `cap` examples. One that did not grow with its examples, such as an id, stays."""
+        numbers = self.values[self.clients.index(client)]
+        total = np.abs(numbers).sum()
+        if not (total > 2 * self.usual and total / examples > self.usual_rate / MAX_INFLATION):
+            return value
+        scaled = (numbers * (cap / examples)).tolist()
+        return scaled if isinstance(value, list) else scaled[0]
+
+    def find_extreme_clients(self, examples: Floats, f: int) -> list[int]:
+        """Return at most f clients that each move the mean much. A count must do so per example too."""
+        if len(self.clients) <= 2 * f:
+            return []
+        weights = examples[self.clients]
+        rows = _find_extreme_rows(self.values, weights, f)
+        if self.is_count:
+            rows &= _find_extreme_rows(self.values / weights[:, None], weights, f)
+        return [self.clients[row] for row in sorted(rows)]
+
+
+def _read_metrics(claims: Sequence[Claims], examples_key: Any, examples: Floats, f: int) -> Iterator[_Metric]:
+    """Yield each number or list that several clients report. In doubt, whole numbers are counts."""
+    for key, clients, values in list_numeric_claims(claims):
+        if key == examples_key or len(clients) < 2:
+            continue
+        weights = examples[clients]
+        smaller = np.argsort(weights, kind="stable")[: max(len(clients) - f, 1)]
+        totals = np.nansum(np.abs(values[smaller]), axis=1)
+        rates = totals / weights[smaller]
+        as_mean, as_count = (np.median(np.abs(x / np.median(x) - 1)) for x in (totals, rates))
+        is_whole = 2 * (values % 1 == 0).all(1).sum() > len(clients)
+        is_count = not CLEAR_FIT * as_mean < as_count if is_whole else CLEAR_FIT * as_count < as_mean
+        yield _Metric(key, clients, values, bool(is_count), float(np.median(totals)), float(np.median(rates)))
+
+
+def _find_extreme_rows(values: Floats, weights: Floats, f: int) -> set[int]:
+    """Return those of the f most unusual rows that each move the mean of the other rows much, or make it NaN."""
+    usual, unusual = np.split(_sort_by_deviation(values), [len(values) - f])
+    shares = weights[unusual] / (weights[unusual] + weights[usual].sum())
+    changes = shares[:, None] * np.abs(values[unusual] - compute_finite_mean(values[usual], weights[usual]))
+    spreads = NAMING_SPREADS * max(1, 4 / (len(usual) - 1))  # the range of fewer than five values is often too small
+    is_small = changes <= _compute_tolerance(values[usual], spreads)
+    return set(unusual[(~is_small & np.isfinite(values[usual]).all(0)).any(1)].tolist())
+
+
+def _sort_by_deviation(values: Floats) -> NDArray[np.intp]:
+    """Return the indices of the rows, from the nearest to the median to the farthest. Rows with NaN come last."""
+    median = np.sort(values, axis=0)[(len(values) - 1) // 2]
+    return np.argsort(np.abs(values - median)[:, np.isfinite(median)].sum(1), kind="stable")
+
+
+def _compute_tolerance(usual: Floats, spreads: float) -> float:
+    """Return the largest change of a mean that is not much: a part of the usual values, or `spreads` of their range."""
+    high, low = np.fmax.reduce(usual), np.fmin.reduce(usual)
+    return float(np.fmax.reduce(np.fmax(MIN_CHANGE * np.abs(high + low) / 2, spreads * (high - low)), initial=0))
+
+
+def _format_numbers(value: Any) -> str:
+    return f"a list of {len(value)} numbers" if isinstance(value, list) else f"{as_float(value):g}"
