@@ -96,10 +96,11 @@ def test_a_guessed_tie_is_warned_of_and_an_argument_decides(caplog: pytest.LogCa
         ("target_embedding.weight", "source_embedding.weight", True),
     ],
 )
-def test_the_guess_knows_the_names_of_copies(frozen: str, trained: str, is_tie: bool) -> None:
+def test_the_guess_knows_the_names_of_copies(frozen: str, trained: str, is_tie: bool, caplog: Any) -> None:
     start = record(dict.fromkeys((frozen, trained), START["head"]))
     result = robust("median").start(grid(lambda sent, place: {trained: sent[trained] + 1}), start, num_rounds=1)
     assert result.arrays[frozen].numpy() == pytest.approx(START["head"] + is_tie)
+    assert caplog.text.count(f"pass tied={ {frozen: trained} }") == 1
 
 
 @pytest.mark.parametrize("server_names", [tuple(START), ("embedding", "bias")])

@@ -7,7 +7,7 @@ Language models have them: the embedding is also the last layer. `state_dict()` 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from logging import getLogger
 
 from flwr.app import ArrayRecord
@@ -54,16 +54,18 @@ class Ties:
         """Unless ties are declared, tie each array that is not sent back to an equal one that is, and warn."""
         if not self._guesses or self._sent_back == frozenset(sent_back):
             return
+        is_first = self._sent_back is None
         self._sent_back, before = frozenset(sent_back), self.leaders
-        self.leaders = find_equal(
-            [name for name in model if name not in self._sent_back],
-            [name for name in model if name in self._sent_back],
-            lambda name: (
-                _get_shape_and_dtype(model, name),
-                frozenset(filter(COPY_NAME_PATTERN.fullmatch, name.split("."))),
-            ),
-            lambda name: model[name].numpy(),
-        )
+        self.leaders = _find_equal_arrays(model, model, self._sent_back, _find_copy_marks)
+        unmatched = [name for name in model if name not in self.leaders]
+        if is_first and any(map(_find_copy_marks, model)):
+            copies = _find_equal_arrays(model, unmatched, self._sent_back, lambda name: None)
+            for name, original in list(copies.items())[:1]:
+                logger.warning(
+                    "%r equals %r, but a name marks a copy, so it keeps its values. If that is right, pass tied={} or "
+                    "your other ties. If it is the same array, as byzflow 0.1 assumed, pass tied=%r",
+                    *(name, original, {name: original}),
+                )
         if new := [(name, leader) for name, leader in self.leaders.items() if name not in before]:
             more = f" ({len(new) - 1} more arrays are alike)" if len(new) > 1 else ""
             logger.warning(
@@ -77,6 +79,22 @@ class Ties:
         if not self.leaders:
             return model
         return ArrayRecord({name: model.get(self.leaders.get(name, name), array) for name, array in model.items()})
+
+
+def _find_equal_arrays(
+    model: ArrayRecord, names: Iterable[str], sent_back: Collection[str], get_marks: Callable[[str], Hashable]
+) -> dict[str, str]:
+    """Return name -> equal array that is sent back and has the same marks, for the names that are not sent back."""
+    return find_equal(
+        [name for name in names if name not in sent_back],
+        [name for name in model if name in sent_back],
+        lambda name: (_get_shape_and_dtype(model, name), get_marks(name)),
+        lambda name: model[name].numpy(),
+    )
+
+
+def _find_copy_marks(name: str) -> frozenset[str]:
+    return frozenset(filter(COPY_NAME_PATTERN.fullmatch, name.split(".")))
 
 
 def _get_shape_and_dtype(model: ArrayRecord, name: str) -> tuple[tuple[int, ...], str]:
