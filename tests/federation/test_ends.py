@@ -20,7 +20,7 @@ from byzflow.cli import group
 from byzflow.errors import CutShort, FederationError
 from byzflow.federation.processes import process_roles
 from byzflow.federation.processes.process_roles import Server, Worker
-from tests.federation.remote_runs import free_port, in_one_process, nodes, rounds_in, setup, until, write
+from tests.federation.remote_runs import eventually, free_port, in_one_process, nodes, rounds_in, setup, until, write
 
 
 def test_workers_wait_for_a_server_that_was_stopped_and_it_loses_no_round(tmp_path: Path) -> None:
@@ -196,9 +196,17 @@ class CutsOff(Server):
 def test_a_worker_that_is_cut_off_in_the_last_round_hears_of_the_end() -> None:
     async def main() -> None:
         made, lines = setup(nodes(free_port(), honest=3)), list[str]()
-        running = [asyncio.create_task(Worker(made, id).run()) for id in range(3)]
+        server, workers = CutsOff(made, say=lines.append), [Worker(made, id) for id in range(3)]
+        dial = workers[2].network.hub.dial
+
+        async def dial_once_the_server_waits(*args: Any, **kwargs: Any) -> Any:
+            await eventually(lambda: server.next < 4 or any("waiting up to" in line for line in lines))
+            return await dial(*args, **kwargs)
+
+        workers[2].network.hub.dial = dial_once_the_server_waits
+        running = [asyncio.create_task(worker.run()) for worker in workers]
         async with asyncio.timeout(300):
-            outcome = await CutsOff(made, say=lines.append).run()
+            outcome = await server.run()
             assert {(each.rounds, each.digest) for each in await asyncio.gather(*running)} == {(4, outcome.digest)}
         assert any("all rounds are done; waiting up to" in line and line.endswith("to tell 2") for line in lines)
 
