@@ -1,6 +1,7 @@
 """Writes the record of this version: `python -m tests.released.record`, or `make release-record`.
 
 A new kind of stored file gets its input, its command in `make.py` and its check in `open_all.py` in `template/`.
+A new behaviour or default gets a program in `template/meanings/`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import byzflow
-from tests.released.releases import DIGESTS, FOLDER, PAGES, ROOT
+from tests.released.releases import DIGESTS, FOLDER, MEANINGS, PAGES, ROOT
 
 TEMPLATE = Path(__file__).with_name("template")
 EDITABLE = ("README.md", "expected.json", "known_breaks.txt", DIGESTS)
@@ -43,7 +44,7 @@ def list_digests(record: Path) -> str:
 
 
 def write_record(record: Path, python: str = sys.executable) -> None:
-    """Write interface, pages and one stored file of each kind into a new folder. A failure leaves no folder."""
+    """Write interface, pages, figures and a stored file of each kind into a new folder. A failure leaves no folder."""
     if record.exists():
         raise SystemExit(f"{record} exists, and a release's record never changes: raise the version first")
     tracked = ["git", "ls-files", "README.md", "docs/*.md", "examples"]
@@ -51,7 +52,7 @@ def write_record(record: Path, python: str = sys.executable) -> None:
     with tempfile.TemporaryDirectory() as folder:
         draft = Path(shutil.copytree(TEMPLATE, Path(folder, "record"), ignore=shutil.ignore_patterns("__pycache__")))
         interface = [str(FOLDER / "interface.py"), "write", "interface.json", str(ROOT)]
-        for command in (["make.py"], ["open_all.py", "--write"], interface):
+        for command in (["make.py"], ["open_all.py", "--write"], ["-m", MEANINGS, "--write"], interface):
             subprocess.run([python, "-B", *command], cwd=draft, check=True, timeout=900)
         write_pages(ROOT, names.splitlines(), draft)
         (draft / DIGESTS).write_text(list_digests(draft))

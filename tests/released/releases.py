@@ -8,7 +8,7 @@ from types import ModuleType
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "tests" / "data" / "released"
-PAGES, DIGESTS = "pages.tar.gz", "SHA256SUMS"
+PAGES, DIGESTS, MEANINGS = "pages.tar.gz", "SHA256SUMS", "meanings"
 RELEASES = sorted(path.name for path in FOLDER.iterdir() if path.is_dir() and path.name != "__pycache__")
 
 

@@ -18,7 +18,7 @@ from byzflow.cli import group
 from byzflow.experiments.identity import hash_module_source
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.record import list_digests, write_record
-from tests.released.releases import DIGESTS, FOLDER, PAGES, RELEASES, program
+from tests.released.releases import DIGESTS, FOLDER, MEANINGS, PAGES, RELEASES, program
 
 WITH_OPENER = [release for release in RELEASES if release != "843d8bb"]  # test_formats.py opens the files of that one
 IN_ONE_PROCESS = ("sweep", "run", "flower")
@@ -91,6 +91,8 @@ def test_a_new_record_is_complete_and_is_written_once(tmp_path: Path) -> None:
     assert digests == list_digests(record)
     for name in (PAGES, "sweep/small.db", "flower/audit.jsonl", "lightning/ddp.ckpt", "lightning/faults.jsonl"):
         assert f"  {name}\n" in digests
+    for name in ("flower_apps.json", "slow_ranks.json", "stored_pickles/module.pt", "slow_keys/server/own.key"):
+        assert f"  {MEANINGS}/{name}\n" in digests
     assert '"sizes"' in (record / "run/sized_ledger/server.jsonl").read_text()
     open_in_processes(record, "run")
     with pytest.raises(SystemExit, match="raise the version first"):

@@ -1,0 +1,98 @@
+"""The programs in the folder `meanings` of each record still compute the figures that its release computed."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from importlib.util import module_from_spec, spec_from_file_location
+from typing import Any
+
+import pytest
+
+from tests.preloaded import LIGHTNING, preloaded_python
+from tests.released.record import TEMPLATE
+from tests.released.releases import FOLDER, MEANINGS, program
+
+ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
+    ("0.2.0", "flower_apps", "metric_function_with_a_false_number_of_examples", "accuracy"): (
+        0.72,  # 4 * 0.9 / 5
+        'one client set the weighted mean, so its number of examples is capped; function_metrics="raw" restores it',
+    ),
+    ("0.2.0", "flower_apps", "own_steps_get_protected_replies", "median", "accuracies"): (
+        [0.6, 0.65, 0.7, 0.8, 0.9],
+        'a subclass that lists its sites gets their own values, as in 0.1; strategy_metrics="clipped" restores it',
+    ),
+}
+"""(release, group, program, key, ...) -> today's figure, and the reason. CHANGELOG.md tells each of them."""
+
+FILES = sorted(FOLDER.glob(f"*/{MEANINGS}/*.json"))
+FIGURES = {(file.parents[1].name, file.stem): json.loads(file.read_text(encoding="utf-8")) for file in FILES}
+QUICK = [(*place, name) for place, figures in FIGURES.items() if not place[1].startswith("slow_") for name in figures]
+list_differences = program(TEMPLATE / MEANINGS / "tools.py").list_differences
+
+
+def apply_accepted(figures: Any, *place: str) -> Any:
+    """Return the recorded figures at this place, with today's in place of the accepted ones."""
+    if place in ACCEPTED:
+        return ACCEPTED[place][0]
+    if isinstance(figures, dict):
+        return {key: apply_accepted(value, *place, key) for key, value in figures.items()}
+    return figures
+
+
+@pytest.fixture
+def package(release: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Import the programs of one release. Those of all releases have the same name, which their pickles hold."""
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    spec = spec_from_file_location(MEANINGS, FOLDER / release / MEANINGS / "__init__.py")
+    sys.modules[MEANINGS] = module_from_spec(spec)
+    yield
+    for name in [name for name in sys.modules if name.partition(".")[0] == MEANINGS]:
+        del sys.modules[name]
+
+
+@pytest.mark.usefixtures("package")
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(("release", "group", "name"), QUICK)
+def test_a_program_gives_its_figures(release: str, group: str, name: str) -> None:
+    found = import_module(f"{MEANINGS}.tools").run_program(import_module(f"{MEANINGS}.{group}"), name)
+    expected = apply_accepted(FIGURES[release, group][name], release, group, name)
+    assert list_differences(expected, found, name) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", sorted({release for release, _ in FIGURES}))
+def test_programs_with_processes_give_their_figures(release: str) -> None:
+    groups = {group: figures for (of, group), figures in FIGURES.items() if of == release and group.startswith("slow_")}
+    command = [preloaded_python(LIGHTNING), "-B", "-m", MEANINGS, "--print", *groups]
+    result = subprocess.run(command, cwd=FOLDER / release, capture_output=True, text=True, timeout=900)
+    assert result.returncode == 0, result.stdout + result.stderr
+    found = json.loads(result.stdout.splitlines()[-1])
+    assert list_differences(apply_accepted(groups, release), found, release) == []
+
+
+def test_each_accepted_figure_differs_from_a_recorded_one() -> None:
+    for (release, group, *keys), (figure, reason) in ACCEPTED.items():
+        recorded = FIGURES[release, group]
+        for key in keys:
+            recorded = recorded[key]
+        assert list_differences(recorded, figure, "")
+        assert reason
+
+
+@pytest.mark.parametrize(
+    ("found", "is_same"),
+    [
+        ({"w": [0.30001, "nan"], "new": 1}, True),
+        ({"w": [0.301, "nan"]}, False),
+        ({"w": ["nan", "nan"]}, False),
+        ({"w": [0.3, 0.0]}, False),
+        ({"w": [0.3]}, False),
+        ({"renamed": [0.3, "nan"]}, False),
+    ],
+)
+def test_only_rounding_and_further_keys_are_no_difference(found: Any, is_same: bool) -> None:
+    assert (list_differences({"w": [0.3, "nan"]}, found, "") == []) == is_same
