@@ -6,14 +6,15 @@ from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from itertools import takewhile
 from logging import getLogger
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
 
 from byzflow.aggregation.state import has_checkpoint, load_state
 from byzflow.common.torch_internals import TRAINER_ATTRIBUTE
-from byzflow.errors import FederationError, ModelError, SpecError
+from byzflow.errors import CheckpointError, FederationError, ModelError, SpecError
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import ByzantineNode, LearnerNode
@@ -21,7 +22,7 @@ from byzflow.federation.round_report import History, RoundReport
 from byzflow.federation.rounds.node_context import call_node
 from byzflow.federation.runtime.members import VirtualNode
 from byzflow.learning.randomness import seed_global_rngs
-from byzflow.learning.trainer_needs import list_trainer_needs
+from byzflow.learning.trainer_needs import TRAINER_FREE_MEMBERS, list_trainer_needs
 from byzflow.learning.training import is_lightning, make_optimizer
 from byzflow.operators import Operator
 from byzflow.topology.topology import Source
@@ -52,7 +53,8 @@ class GossipTraining(Federation):
     steps : optimizer steps of a round; with manual optimization, batches.
     trainer : arguments of each peer's Trainer, such as callbacks, precision or gradient_clip_val. Default: the module's
         device, no logs and no checkpoints. Without max_steps or max_epochs, `train(rounds)` sets the length. Only the
-        first peer writes logs and checkpoints.
+        first peer writes logs and checkpoints. False trains as version 0.1 did: without a Trainer and without hooks,
+        and the optimizer starts anew in each round. None warns if that would be another training; `{}` does not.
     test : a loader of (x, y) pairs, on which `forward` is evaluated.
     attackers : Byzantine nodes besides the peers, such as `AttackNode("dissensus")`.
     settings : further arguments of `Federation`. With `supervision=Supervision(backend="process:")`, each peer lives in
@@ -72,7 +74,7 @@ class GossipTraining(Federation):
         f: int | None = None,
         *,
         steps: int = 1,
-        trainer: Mapping[str, Any] | None = None,
+        trainer: Mapping[str, Any] | Literal[False] | None = None,
         test: Any = None,
         attackers: Sequence[ByzantineNode] = (),
         **settings: Any,
@@ -94,15 +96,20 @@ class GossipTraining(Federation):
             raise SpecError("a star has a server, and gossip has none: take another topology, or a Federation")
         check_lightning(module)
         self._plan: FitPlan | None = None
-        if trainer is not None and find_lightning_package(module) is None:
+        options = None if trainer is False else trainer
+        if options is not None and find_lightning_package(module) is None:
             raise SpecError(f"trainer needs a LightningModule, got a {type(module).__name__}: remove trainer")
-        if trainer is not None or _needs_trainer(module, loaders):
-            self._plan = FitPlan(TrainerFactory({} if trainer is None else trainer), steps)
+        if trainer is None and _needs_trainer(module, loaders):
+            options = {}
+            _warn_of_changes_since_0_1(module, loaders)
+        if options is not None:
+            self._plan = FitPlan(TrainerFactory(options), steps)
             options, device = self._plan.trainers.options, torch.device(getattr(module, "device", "cpu"))
             devices = [device.index] if device.index is not None and "accelerator" not in options else 1
             self._plan.trainers.options = {"accelerator": device.type, "devices": devices} | options
             settings.setdefault("begin", "copy")  # layers that `setup` builds get other random numbers on each peer
-        node_class, plan = (Peer, steps) if self._plan is None else (TrainerPeer, self._plan)
+        plain_class = _HooklessPeer if trainer is False else Peer
+        node_class, plan = (plain_class, steps) if self._plan is None else (TrainerPeer, self._plan)
         arguments = [(module, loader, plan, test, k) for k, loader in enumerate(loaders)]
         peers: list[Any] = [VirtualNode(node_class, k, "train-eval", args=args) for k, args in enumerate(arguments)]
         super().__init__(dict(enumerate([*peers, *attackers])), topology, aggregator, f, **settings)
@@ -161,19 +168,54 @@ def _needs_trainer(module: nn.Module, loaders: Sequence[Any]) -> bool:
     validates = any("val_dataloader" in vars(base) for base in user_classes)
     if validates or list_trainer_needs(module) or not all(layer.training for layer in module.modules()):
         return True
-    for loader in loaders:
-        samplers = getattr(loader, "sampler", None), getattr(getattr(loader, "batch_sampler", None), "sampler", None)
-        if loader is None or is_datamodule(loader) or has_several_loaders(loader):
-            return True
-        if any(hasattr(sampler, "set_epoch") for sampler in samplers):
-            return True
+    if not all(map(_is_plain_loader, loaders)) or any(map(_has_set_epoch, loaders)):
+        return True
+    optimizer = _try_make_optimizer(module)
+    return optimizer is None or _has_state(optimizer) or any(group["weight_decay"] for group in optimizer.param_groups)
+
+
+def _warn_of_changes_since_0_1(module: nn.Module, loaders: Sequence[Any]) -> None:
+    """Warn if version 0.1 trained this module too, and in another way than a Trainer does."""
+    needs = list_trainer_needs(module)
+    if not all(map(_is_plain_loader, loaders)) or "automatic_optimization" in needs or "trainer" in needs:
+        return
+    if (optimizer := _try_make_optimizer(module)) is None:
+        return
+    base = next(base for base in reversed(type(module).__mro__) if base.__name__ == "LightningModule")
+    members = [name for name in needs if name in set(dir(base)) - set(dir(nn.Module)) - TRAINER_FREE_MEMBERS]
+    changes = {
+        "the optimizer keeps its state from round to round": _has_state(optimizer),
+        f"the Trainer serves {', '.join(members)}": bool(members),
+        "layers stay in evaluation mode": not all(layer.training for layer in module.modules()),
+        "samplers get set_epoch": any(map(_has_set_epoch, loaders)),
+    }
+    if effects := [effect for effect, applies in changes.items() if applies]:
+        log.warning(
+            "GossipTraining gives each peer a Trainer since byzflow 0.2, so %s: pass trainer=False for the training "
+            "of 0.1, with a new optimizer in each round and no hooks, or trainer={} to keep this",
+            ", and ".join(effects),
+        )
+
+
+def _is_plain_loader(loader: Any) -> bool:
+    return not (loader is None or is_datamodule(loader) or has_several_loaders(loader))
+
+
+def _has_set_epoch(loader: Any) -> bool:
+    owners = loader, getattr(loader, "batch_sampler", None)
+    return any(hasattr(getattr(owner, "sampler", None), "set_epoch") for owner in owners)
+
+
+def _try_make_optimizer(module: nn.Module) -> torch.optim.Optimizer | None:
     try:
         with seed_global_rngs(0):
-            optimizer = make_optimizer(deepcopy(module))
+            return make_optimizer(deepcopy(module))
     except Exception:  # a scheduler, several optimizers, or an error that the Trainer will raise again
-        return True
-    groups = optimizer.param_groups
-    return type(optimizer) is not torch.optim.SGD or any(group["momentum"] or group["weight_decay"] for group in groups)
+        return None
+
+
+def _has_state(optimizer: torch.optim.Optimizer) -> bool:
+    return type(optimizer) is not torch.optim.SGD or any(group["momentum"] for group in optimizer.param_groups)
 
 
 class _NoTrainer:
@@ -200,3 +242,24 @@ class Peer(LearnerNode):
         finally:
             attributes[TRAINER_ATTRIBUTE] = None
         return model
+
+
+class _HooklessPeer(LearnerNode):
+    """A node that calls only `training_step`, with a new optimizer in each round. `global_step` stays 0."""
+
+    def __init__(self, module: nn.Module, loader: Any, steps: int, test: Any, seed: int) -> None:
+        module = deepcopy(module)
+        # The program has chosen to skip the hooks. A `Learner` objects to them unless a Trainer is running.
+        vars(module)[TRAINER_ATTRIBUTE] = SimpleNamespace(state=SimpleNamespace(status="running"))
+        super().__init__(module, loader, local_steps=steps, test=test, seed=seed)
+        vars(module)[TRAINER_ATTRIBUTE] = None
+
+    def half_step(self) -> Tensor:
+        """Return the model (d,) after the local steps; the model itself stays."""
+        model: Tensor = self.learner.model.get() + self.local_update()
+        return model
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        if "fit" in state:
+            raise CheckpointError("the checkpoint is of peers with a Trainer: resume with trainer={}, not False")
+        super().load_state(state)

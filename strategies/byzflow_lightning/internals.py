@@ -35,10 +35,14 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".trainer.connectors.logger_connector.result:_ResultMetric", "_computed _forward_cache"),
 )
 TORCHMETRICS_NAMES = (
-    PrivateNames("torchmetrics:Metric", "_computed _defaults _is_synced _reductions _sync_dist _to_sync _update_count"),
+    PrivateNames(
+        "torchmetrics:Metric",
+        "_computed _defaults _forward_cache _is_synced _reductions _sync_dist _to_sync _update_count",
+    ),
 )
 BATCH_TRANSFER_HOOK = "_on_before_batch_transfer"
 STEPPED_BATCHES_KEY = "_batches_that_stepped"  # in a checkpoint, within the state of the epoch loop
+METRIC_SYNC_SWITCHES = ("sync_on_compute", "_to_sync", "dist_sync_on_step")
 
 
 def list_private_names(package: str) -> list[PrivateNames]:
@@ -207,8 +211,9 @@ def needs_sync(metric: Any) -> bool:
     return bool(metric._to_sync and not metric._is_synced and metric._computed is None)
 
 
-def set_sync_on_compute(metric: Any, syncs: bool) -> None:
-    metric.sync_on_compute = metric._to_sync = syncs
+def was_called(metric: Any) -> bool:
+    """Return whether a metric got samples by a call since its last reset, and not by `update` alone."""
+    return metric._forward_cache is not None
 
 
 def count_updates(metric: Any) -> int:

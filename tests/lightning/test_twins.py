@@ -6,6 +6,7 @@ from tests.lightning.conftest import ROOT, run_python
 from tests.lightning.twins.evaluation import FEEDS
 from tests.lightning.twins.harness import differences, programs_of
 from tests.lightning.twins.loops import LOOPS
+from tests.lightning.twins.upgrades import NO_CHANGES
 
 pytestmark = pytest.mark.slow
 
@@ -86,6 +87,55 @@ def test_a_watch_among_fabrics_callbacks_sees_all_models(loops):
 )
 def test_setups_whose_replicas_would_diverge_are_refused(loops, case, message):
     assert loops["refusals"][case].startswith(message)
+
+
+def check_versions(runs, old, new, figures):
+    """No option gives the figure of 0.2 and one warning; each option gives its release's figure, and none."""
+    (warning,) = runs["None"]["warnings"]
+    assert f"='{old}'" in warning
+    assert f"='{new}'" in warning
+    assert runs[old] == {"result": pytest.approx(figures[0], rel=1e-4), "warnings": []}
+    assert runs[new] == {"result": pytest.approx(figures[1], rel=1e-4), "warnings": []}
+    assert runs["None"]["result"] == runs[new]["result"]
+
+
+@pytest.mark.parametrize(
+    ("change", "figures"),
+    [
+        ("clip", ([2 / 3, 1 / 3], [0.002, 1])),
+        ("clip that the aggregate does not reach", ([2 / 3, 500 / 3], [2 / 3, 1000 / 3])),
+        ("replace", ([2 / 3, 1 / 3], [1, 1])),
+        ("data", ([2 / 3, 1 / 3], [2 / 3, 1])),
+        ("one rank, late", ([5 / 3, 1003 / 3], [17 / 9, 1009 / 9])),
+        ("unscale and clip", ([2 / 3, 1 / 3], [0.002, 1])),
+        ("accumulate and clip", ([2 / 3, 1 / 3], [0.002, 1])),
+    ],
+)
+def test_a_loop_that_changes_gradients_before_reduce_has_the_results_of_both_versions(loops, change, figures):
+    check_versions(loops["upgrades"][change], "reduce", "backward", figures)
+
+
+def test_buffers_and_metrics_have_the_results_of_both_versions(loops):
+    runs = loops["upgrades"]
+    check_versions(runs["buffer"], "median", "select", ({"level": 4}, {"level": 2}))
+    check_versions(runs["sum"], "trimmed", "pooled", ({"level": 0, "sum": 6}, {"level": 0, "sum": 5.7}))
+    check_versions(runs["torchmetrics"], "trimmed", "pooled", ({"level": 0, "mean": 2}, {"level": 0, "mean": 1.9}))
+    assert runs["update"] == pytest.approx(1.9)
+
+
+def test_only_programs_whose_results_differ_between_the_versions_warn(loops):
+    unchanged = loops["upgrades"]["unchanged"]
+    assert unchanged.keys() > NO_CHANGES.keys()
+    assert not any(unchanged.values()), unchanged
+    assert len(loops["upgrades"]["second optimizer"]) == 1
+    assert "aggregate_in='reduce'" in loops["upgrades"]["overlap"]
+
+
+@pytest.mark.parametrize("setup", ["callback", "strategy", "watch", "workers"])
+def test_a_module_that_is_saved_during_fit_holds_nothing_of_byzflow(loops, setup):
+    saved = loops["upgrades"]["saved"][setup]
+    assert saved["copies"] >= 12
+    assert saved["traces"] == saved["left"] == []
 
 
 @pytest.fixture

@@ -8,12 +8,15 @@ from typing import Any
 
 from byzflow import Operator
 from byzflow.common.deprecation import accept_old_arguments
+from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import SpecError
 from byzflow_lightning.ddp.checks import check_strategy
+from byzflow_lightning.ddp.metrics import MetricRule
 from byzflow_lightning.ddp.strategy import MAX_ERRORS, RobustRanks
 from byzflow_lightning.ddp.subclasses import convert_strategy
 from byzflow_lightning.packages import Callback
-from byzflow_lightning.reducer.checks import check_positive_int
+from byzflow_lightning.reducer.buffers import BufferRule
+from byzflow_lightning.reducer.checks import check_choice, check_positive_int
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
@@ -27,6 +30,8 @@ class RobustDDP(Callback):
     It turns a DDPStrategy into a `RobustDDPStrategy`, and others alike. See there for parameters and errors.
     """
 
+    _metric_rule: MetricRule = None
+
     @accept_old_arguments(operator="aggregator", overlap="")
     def __init__(
         self,
@@ -39,9 +44,12 @@ class RobustDDP(Callback):
         audit_file: str | PathLike[str] | None = None,
         exclude_ranks: Iterable[int] = (),
         compare_every: int | None = COMPARE_EVERY,
+        buffers: BufferRule = None,
+        metrics: MetricRule = None,
     ) -> None:
         super().__init__()
         check_positive_int("max_errors", max_errors)
+        check_choice("metrics", metrics, "pooled", "trimmed")
         self.reducer = RobustReducer(
             aggregator,
             f,
@@ -50,8 +58,12 @@ class RobustDDP(Callback):
             audit_file=audit_file,
             exclude_ranks=exclude_ranks,
             compare_every=compare_every,
+            aggregate_in="backward",
+            buffers=buffers,
         )
-        self.max_errors = max_errors
+        self.max_errors, self._metric_rule = max_errors, metrics
+
+    __setstate__ = make_setstate(max_errors=MAX_ERRORS)
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Make the strategy robust before it is used."""
@@ -61,6 +73,7 @@ class RobustDDP(Callback):
             raise SpecError("the training is robust twice: remove a RobustDDP, or the RobustDDPStrategy")
         convert_strategy(strategy, RobustRanks)
         strategy.reducer, strategy.max_errors = self.reducer, self.max_errors
+        strategy._metric_rule = self._metric_rule or strategy._metric_rule
         strategy.connect(pl_module)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

@@ -1,17 +1,21 @@
-"""Methods of a user's object, wrapped while a Trainer runs."""
+"""Methods of a user's object, wrapped while a Trainer runs. Its pickles and copies hold nothing of that."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import update_wrapper
+from operator import getitem
 from typing import Any
 
 Method = Callable[..., Any]
 
 
 class Hook:
-    """Replacement for a method that calls `wrapper(method, *args)`. Copies of the owner have the plain method."""
+    """Replacement for a method that calls `wrapper(method, *args)`.
+
+    Modules that versions 0.1 and 0.2 saved during `fit` call this class with `wrapper=None` when they are opened.
+    """
 
     def __init__(self, owner: Any, name: str, wrapper: Method | None = None, instance_method: Any = None) -> None:
         """`instance_method` is the method that the owner had as an attribute, if it was not that of its class."""
@@ -26,33 +30,85 @@ class Hook:
         return original(*args, **kwargs) if self.wrapper is None else self.wrapper(original, *args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Hook, (self.owner, self.name, None, self.instance_method)
+        """Become the plain method, for an owner that copies its attributes without `__getstate__`."""
+        if self.instance_method is not None:
+            return getitem, ([self.instance_method], 0)
+        return getattr, (self.owner, self.name)
+
+
+class _OriginalState:
+    """The `__getstate__` of one object. It returns the state without the attributes that `set_attribute` has set."""
+
+    def __init__(self, owner: Any) -> None:
+        self.owner = owner
+        self.changes: list[tuple[str, Any, Any]] = []  # name, value, and the earlier value or None
+
+    def __call__(self) -> Any:
+        state = getattr(type(self.owner), "__getstate__", vars)(self.owner)
+        if not isinstance(state, dict):
+            return state
+        state = {name: value for name, value in state.items() if value is not self}
+        for change in reversed(self.changes):
+            _undo_change(state, *change)
+        return state
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (self.owner, "__getstate__")
+
+
+def _undo_change(attributes: dict[str, Any], name: str, value: Any, previous: Any) -> None:
+    if attributes.get(name) is value:
+        if previous is None:
+            del attributes[name]
+        else:
+            attributes[name] = previous
+
+
+def set_attribute(owner: Any, name: str, value: Any) -> None:
+    """Set an attribute that pickles and copies of the owner do not get."""
+    attributes = vars(owner)
+    if not isinstance(attributes.get("__getstate__"), _OriginalState):
+        attributes["__getstate__"] = _OriginalState(owner)
+    attributes["__getstate__"].changes.append((name, value, attributes.get(name)))
+    attributes[name] = value
+
+
+def restore_attribute(owner: Any, name: str) -> None:
+    """Undo the last `set_attribute` of this name, unless the program has set the attribute since."""
+    attributes = vars(owner)
+    state = attributes.get("__getstate__")
+    if not isinstance(state, _OriginalState):
+        return
+    if indices := [index for index, change in enumerate(state.changes) if change[0] == name]:
+        _undo_change(attributes, *state.changes.pop(indices[-1]))
+    if not state.changes:
+        del attributes["__getstate__"]
 
 
 def wrap_method(owner: Any, name: str, wrapper: Method) -> None:
     """Let a method of an object call `wrapper(method, *args)`, instead of an earlier wrapper."""
-    current = vars(owner).get(name)
-    vars(owner)[name] = Hook(owner, name, wrapper, current.instance_method if isinstance(current, Hook) else current)
+    _unwrap_method(owner, name)
+    set_attribute(owner, name, Hook(owner, name, wrapper, vars(owner).get(name)))
 
 
 def unwrap_methods(owner: Any) -> None:
-    for name, hook in list(vars(owner).items()):
-        if isinstance(hook, Hook):
-            del vars(owner)[name]
-            if hook.instance_method is not None:
-                vars(owner)[name] = hook.instance_method
+    for name in list(vars(owner)):
+        _unwrap_method(owner, name)
+
+
+def _unwrap_method(owner: Any, name: str) -> None:
+    if isinstance(hook := vars(owner).get(name), Hook):
+        restore_attribute(owner, name)
+        _undo_change(vars(owner), name, hook, hook.instance_method)  # a hook from an old file
 
 
 @contextmanager
 def replace_method(owner: Any, name: str, replacement: Method) -> Iterator[None]:
-    previous = vars(owner).get(name)
-    vars(owner)[name] = replacement
+    set_attribute(owner, name, replacement)
     try:
         yield
     finally:
-        del vars(owner)[name]
-        if previous is not None:
-            vars(owner)[name] = previous
+        restore_attribute(owner, name)
 
 
 def do_nothing(*_: Any, **__: Any) -> None:

@@ -37,17 +37,24 @@ class Estimate(NamedTuple):
 
     value: float
     is_score: bool  # whether the number does not grow with the samples, as an accuracy
+    was_called: bool = False  # whether the metric got samples by a call
 
 
 class MetricStates:
-    """The metrics within a module, which communicate through `agreement` until `release`."""
+    """The metrics within a module, which communicate through `agreement` until `release`.
 
-    def __init__(self, module: nn.Module, f: int, group: dist.ProcessGroup, device: torch.device) -> None:
+    Without `pools`, a metric that gets its samples by calls keeps each rank's own result, as in version 0.1.
+    """
+
+    def __init__(
+        self, module: nn.Module, f: int, group: dist.ProcessGroup, device: torch.device, pools: bool = True
+    ) -> None:
+        self._pools = pools
         self.agreement = Agreement(f, group, device, self._exchange_states)
         self.estimates: dict[Any, dict[float, Estimate]] = {}  # by the id of a metric, and by its results
         self.estimates_only = False  # whether `compute` returns this rank's estimate
         self.metrics: dict[str, Any] = {}
-        self._unsynced: list[tuple[Any, bool, bool]] = []
+        self._unsynced: list[Any] = []
         self._states: list[State | None] = []
         torchmetrics = sys.modules.get("torchmetrics")
         for name, metric in module.named_modules() if torchmetrics else ():
@@ -62,16 +69,16 @@ class MetricStates:
             self.metrics[name] = metric
             hooks.wrap_method(metric, "compute", partial(self._compute_across_ranks, name))
         elif self.agreement.f:  # it would trust every rank, so each rank keeps its own value
-            self._unsynced.append((metric, metric.sync_on_compute, metric.dist_sync_on_step))
-            internals.set_sync_on_compute(metric, False)
-            metric.dist_sync_on_step = False
+            self._unsynced.append(metric)
+            for switch in internals.METRIC_SYNC_SWITCHES:
+                hooks.set_attribute(metric, switch, False)
 
     def release(self) -> None:
         for metric in self.metrics.values():
             hooks.unwrap_methods(metric)
-        for metric, on_compute, on_step in self._unsynced:
-            internals.set_sync_on_compute(metric, on_compute)
-            metric.dist_sync_on_step = on_step
+        for metric in self._unsynced:
+            for switch in internals.METRIC_SYNC_SWITCHES:
+                hooks.restore_attribute(metric, switch)
 
     def clear_cached_results(self) -> None:
         """Drop cached results, as the update would have done that a failed step has missed."""
@@ -87,6 +94,9 @@ class MetricStates:
         metric = self.metrics[name]
         if not internals.needs_sync(metric):
             return compute()
+        was_called = internals.was_called(metric) or metric.dist_sync_on_step
+        if was_called and not self._pools:
+            return internals.compute_without_sync(metric, compute, internals.count_updates(metric))
         self.agreement.exchange({}, Topic.METRIC, name)
         states, self._states = self._states, []
         local, f, has_samples = _get_state(metric), self.agreement.f, internals.count_updates(metric) > 0
@@ -107,7 +117,7 @@ class MetricStates:
         internals.set_cached_result(metric, result if metric.compute_with_cache else None)
         estimates = chain(_iter_loggable_numbers(estimate), iter(lambda: math.nan, None))
         self.estimates[id(metric)] = {
-            _round_as_logged(number): Estimate(local_value, is_score)
+            _round_as_logged(number): Estimate(local_value, is_score, was_called)
             for number, local_value in zip(_iter_loggable_numbers(result), estimates, strict=False)
         }
         return result

@@ -10,7 +10,8 @@ import math
 import re
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from logging import getLogger
+from typing import Any, Literal, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -21,6 +22,8 @@ from byzflow_lightning.ddp.metric_states import MetricStates
 from byzflow_lightning.reducer.agreement import Numbers, combine_robustly, has_outlier, mark_plausible, sum_robustly
 from byzflow_lightning.reducer.host.copies import JoinedCopy
 
+log = getLogger("byzflow_lightning")
+MetricRule = Literal["pooled", "trimmed"] | None
 REDUCTIONS = ("own", "mean", "sum", "max", "min")  # a value's `reduce_fx` with `sync_dist=True`, else "own"
 
 
@@ -48,15 +51,18 @@ class LoggedMetrics:
     With f = 0 the result is Lightning's, except for ranks with NaN or without a value. With f > 0, a value that may
     control the run is a trimmed mean over the ranks: a mean during `fit`, and anything that is monitored. Other values
     stay exact unless a rank is an outlier.
+
+    With the rule "trimmed", unpooled values are trimmed means. None becomes "pooled", with a warning, when they differ.
     """
 
-    def __init__(self, trainer: Any, states: MetricStates) -> None:
-        self.trainer, self.states = trainer, states
+    def __init__(self, trainer: Any, states: MetricStates, rule: MetricRule = None) -> None:
+        self.trainer, self.states, self.rule = trainer, states, rule
         self.f, self.n = states.agreement.f, states.agreement.group.size()
         self.is_muted = False  # whether `log` does nothing
         self._tensors: dict[str, tuple[Tensor, float]] = {}  # each with this rank's own value
         self._started: tuple[list[NewValue], JoinedCopy] = [], JoinedCopy([])
         self._maybe_derived: set[str] = set()  # names that were logged after torchmetrics had computed other numbers
+        self._always_pooled: set[str] = set()  # names of torchmetrics that only get `update`, which 0.1 pooled too
         self._last: Numbers = {}
         for results in internals.list_result_collections(self.trainer):
             results.log = partial(self._log_without_sync, type(results).log.__get__(results))
@@ -106,6 +112,7 @@ class LoggedMetrics:
                 self._maybe_derived.update(names if "_epoch_end" in meta.fx or not entry.is_tensor else ())
             if estimate is not None:
                 details["score" if estimate.is_score else "estimate"] = estimate.value
+                self._always_pooled.update(() if estimate.was_called else names)
             for name in names:
                 self._tensors[name] = tensor, value
                 numbers |= {f"{kind} {name}": number for kind, number in {reduction: value, **details}.items()}
@@ -134,9 +141,11 @@ class LoggedMetrics:
             if reduction not in REDUCTIONS or len(senders) <= self.f:
                 continue
             value = self._combine_rank_values(reduction, name, senders, _strip_step_or_epoch(name) in monitored)
+            if self.rule is None and self.f and name not in self._always_pooled:
+                self._warn_if_not_trimmed(reduction, name, senders, value)
             if math.isfinite(value):
                 self._last[key] = value
-            stays_local = reduction == "own" and not self.f
+            stays_local = reduction == "own" and not self.f and self.rule != "trimmed"
             tensor, own = self._tensors.get(name, (None, math.nan))
             if tensor is None:
                 if has_failed or not stays_local:
@@ -145,19 +154,35 @@ class LoggedMetrics:
                 with torch.inference_mode(tensor.is_inference()):
                     tensor.data.fill_(value if tensor.is_floating_point() else round(value))
 
+    def _warn_if_not_trimmed(self, reduction: str, name: str, senders: list[Numbers], value: float) -> None:
+        estimates = _list_estimates(reduction, name, senders)
+        if len(estimates) < self.n or not all(map(math.isfinite, [value, *estimates])):
+            return
+        if not math.isclose(value, combine_robustly(estimates, self.n, self.f, reduction), rel_tol=1e-5):
+            self.rule = "pooled"
+            if self.trainer.is_global_zero:
+                log.warning(
+                    "the metric %s counts the samples of all ranks since byzflow 0.2: pass metrics='trimmed' to "
+                    "RobustDDP for the trimmed mean over the ranks of 0.1, or metrics='pooled' to keep this",
+                    name,
+                )
+
     def _combine_rank_values(self, reduction: str, name: str, senders: list[Numbers], is_monitored: bool) -> float:
         n, f, key = self.n, self.f, f"{reduction} {name}"
         values = [numbers[key] for numbers in senders]
         trimmed = partial(combine_robustly, n=n, f=f, last=self._last.get(key))
+        is_pooled = sum(f"score {name}" in numbers or f"estimate {name}" in numbers for numbers in senders) > f
+        if self.rule == "trimmed" and reduction != "sum" and not is_pooled:
+            return trimmed(values, reduction=reduction)
         if is_monitored and name in self._maybe_derived and max(map(values.count, values)) >= n - f:
             self.states.estimates_only = True  # equal values on all ranks come from a result over all ranks
         if reduction in ("own", "mean"):
-            estimates = [sent.get(f"score {name}", sent.get(f"estimate {name}", sent[key])) for sent in senders]
+            estimates = _list_estimates(reduction, name, senders)
             is_score = sum(f"score {name}" in numbers for numbers in senders) > f
             estimates = [estimate for estimate in estimates if not math.isnan(estimate)]  # as of a rank without samples
             if estimates and (is_monitored or (is_score and has_outlier(estimates, f))):
                 return trimmed(estimates if len(estimates) > f else values)
-        if reduction == "sum" and not (f and is_monitored):
+        if reduction == "sum" and not (f and is_monitored) and self.rule != "trimmed":
             return sum_robustly(values, n, f)
         if reduction == "mean" and not (f and self.trainer.state.fn == "fit") and not has_outlier(values, f):
             weights = [numbers.get(f"weight {name}", 1.0) for numbers in senders]
@@ -174,6 +199,10 @@ class LoggedMetrics:
         controllers = (*self.trainer.callbacks, *self.trainer.lr_scheduler_configs)
         monitors = (getattr(controller, "monitor", None) for controller in controllers)
         return {_strip_step_or_epoch(monitor) for monitor in monitors if isinstance(monitor, str)}
+
+
+def _list_estimates(reduction: str, name: str, senders: list[Numbers]) -> list[float]:
+    return [sent.get(f"score {name}", sent.get(f"estimate {name}", sent[f"{reduction} {name}"])) for sent in senders]
 
 
 def _strip_step_or_epoch(name: str) -> str:

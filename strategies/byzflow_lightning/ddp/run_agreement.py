@@ -12,21 +12,27 @@ import torch.distributed as dist
 
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.metric_states import MetricStates
-from byzflow_lightning.ddp.metrics import LoggedMetrics
+from byzflow_lightning.ddp.metrics import LoggedMetrics, MetricRule
 from byzflow_lightning.reducer.agreement import Numbers, Topic, combine_robustly
 
 
 class RunAgreement:
     """Replaces the communication of Lightning's metrics and of torchmetrics, until `release`."""
 
-    def __init__(self, trainer: Any, f: int, group: dist.ProcessGroup, device: torch.device) -> None:
+    def __init__(
+        self, trainer: Any, f: int, group: dist.ProcessGroup, device: torch.device, rule: MetricRule = None
+    ) -> None:
         self.trainer, self.f, self.n = trainer, f, group.size()
-        self._states = MetricStates(trainer.lightning_module, f, group, device)
-        self._logged = LoggedMetrics(trainer, self._states)
+        self._states = MetricStates(trainer.lightning_module, f, group, device, pools=rule != "trimmed")
+        self._logged = LoggedMetrics(trainer, self._states, rule)
         self._agreement = self._states.agreement
         self._last_lrs: Numbers = {}
         self._wants_to_stop = self._has_failed = False
         self._evaluation_error: Exception | None = None  # since the last agreement
+
+    @property
+    def metric_rule(self) -> MetricRule:
+        return self._logged.rule
 
     def release(self) -> None:
         self._logged.release()

@@ -23,12 +23,14 @@ from byzflow_lightning.ddp.failed_backward import BackwardTracker
 from byzflow_lightning.ddp.failed_steps import FailureHandler
 from byzflow_lightning.ddp.hooks import Method, replace_method, unwrap_methods, wrap_method
 from byzflow_lightning.ddp.loaders import wrap_loader
+from byzflow_lightning.ddp.metrics import MetricRule
 from byzflow_lightning.ddp.module_hooks import ModuleHooks
 from byzflow_lightning.ddp.reports import AuditLogger
 from byzflow_lightning.ddp.run_agreement import RunAgreement
 from byzflow_lightning.ddp.subclasses import convert_launcher, register_strategy_class
 from byzflow_lightning.packages import INSTALLED_PACKAGES
-from byzflow_lightning.reducer.checks import check_optimizers, check_positive_int
+from byzflow_lightning.reducer.buffers import BufferRule
+from byzflow_lightning.reducer.checks import check_choice, check_optimizers, check_positive_int
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.faults.lasting_error import is_lasting_error
 from byzflow_lightning.reducer.fsdp import is_sharded
@@ -71,6 +73,10 @@ class RobustRanks(Base):
     compare_every : steps from one comparison of the replicas to the next, >= 1; None never compares. A rank whose
         weights or optimizer state differ from the majority's is named and healed. Each reduction counts as a step.
         They are also compared before each checkpoint, and at the end of `fit`.
+    buffers : as in `RobustReducer`.
+    metrics : "pooled" counts the samples of all ranks in metrics that do not steer the run. "trimmed" makes each logged
+        value the trimmed mean of the ranks' own values, as version 0.1 did; torchmetrics that only get `update`
+        stay pooled. None is "pooled", and warns once if f > 0 and the two differ.
     ddp : options of Lightning's DDPStrategy.
 
     Attributes
@@ -86,6 +92,7 @@ class RobustRanks(Base):
 
     reducer: RobustReducer
     max_errors: int
+    _metric_rule: MetricRule = None
     _run: RunAgreement | None = None  # from `setup` to `teardown`; never in a process that only spawns the ranks
     _backward_tracker: BackwardTracker | None = None
 
@@ -100,10 +107,13 @@ class RobustRanks(Base):
         audit_file: str | PathLike[str] | None = None,
         exclude_ranks: Iterable[int] = (),
         compare_every: int | None = COMPARE_EVERY,
+        buffers: BufferRule = None,
+        metrics: MetricRule = None,
         **ddp: Any,
     ) -> None:
         super().__init__(**ddp)
         check_positive_int("max_errors", max_errors)
+        check_choice("metrics", metrics, "pooled", "trimmed")
         self.reducer = RobustReducer(
             aggregator,
             f,
@@ -112,8 +122,10 @@ class RobustRanks(Base):
             audit_file=audit_file,
             exclude_ranks=exclude_ranks,
             compare_every=compare_every,
+            aggregate_in="backward",
+            buffers=buffers,
         )
-        self.max_errors = max_errors
+        self.max_errors, self._metric_rule = max_errors, metrics
 
     @property
     def f(self) -> int:
@@ -156,7 +168,7 @@ class RobustRanks(Base):
         if self._run is not None:
             self._run.release()
         world: Any = dist.group.WORLD
-        self._run = RunAgreement(trainer, self.f, world, self.root_device)
+        self._run = RunAgreement(trainer, self.f, world, self.root_device, self._metric_rule)
         self._failures = FailureHandler(self, self._run, self._backward_tracker, is_sharded(self.model))
         self._hooks.failures = self._failures
 
@@ -300,6 +312,7 @@ class RobustRanks(Base):
             self._backward_tracker.release()
         if self._run is not None:
             self._audit_logger.log_mean_weights()
+            self._metric_rule = self._run.metric_rule  # a later run does not warn again
             self._run.release()
             self._run = self._hooks.failures = self.reducer.fault_log.trainer = None
             del self._failures  # it holds batches, and the process group, which cannot be pickled

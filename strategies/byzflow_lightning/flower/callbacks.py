@@ -144,6 +144,10 @@ class TrainingMetrics(Callback):
     on_train_epoch_end = on_train_batch_end
     on_validation_end = on_validation_batch_end
 
+    def is_validated(self, name: str | None, *, in_training_too: bool) -> bool:
+        """Return whether the validation has logged this metric and, if asked for, the training too."""
+        return name in self._validation_names and (name in self._training or not in_training_too)
+
     def collect_metrics(self, trainer: Any) -> dict[str, Any]:
         if self.keep_validation:
             return dict(trainer.callback_metrics)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from functools import wraps
+from functools import cache, partial, wraps
+from logging import getLogger
 from typing import Any, Literal
 
 import torch
@@ -17,10 +18,12 @@ from byzflow.learning.randomness import derive_seed, seed_global_rngs
 from byzflow_flower.mods import MODS, ClientAppCallable, Mod, byzantine, send, wants_label_flip
 from byzflow_flower.robust.replies import get_only_record
 from byzflow_lightning import batches
-from byzflow_lightning.flower import optimizer_state
+from byzflow_lightning.ddp.hooks import set_attribute
+from byzflow_lightning.flower import optimizer_state, upgrade_warnings
 from byzflow_lightning.flower.callbacks import LoadArrays, LoadOptimizers, ProximalTerm, SampleCounter, TrainingMetrics
 from byzflow_lightning.flower.silent_trainers import TrainerFactory, seed_random_state, silence
 
+log = getLogger("byzflow_lightning")
 BufferPolicy = Literal["send", "received", "local"]
 Config = dict[str, Any]
 OPTIMIZER_RECORD, BUFFERS_RECORD = "byzflow-optimizer", "byzflow-buffers"  # records in the client's own state
@@ -32,7 +35,7 @@ def client_app(
     datamodule: Callable[..., Any],
     trainer: Mapping[str, Any] | Callable[..., Mapping[str, Any]] | None = None,
     keep_optimizer: bool = False,
-    proximal: bool = True,
+    proximal: bool | None = None,
     deltas: bool = False,
     buffers: BufferPolicy = "send",
     attack: str | Mod | None = None,
@@ -64,11 +67,12 @@ def client_app(
     datamodule : function that returns the LightningDataModule of this node. It is called for each message.
     trainer : arguments of the Trainer, or a function that returns them. A round is one `Trainer(**trainer).fit`, with
         its validation. Default: one epoch, unless an argument or `EarlyStopping` sets the length, on the CPU. Each
-        message gets copies of the callbacks and plugins.
+        message gets copies of the callbacks and plugins. The app warns once if a second epoch begins without
+        `max_epochs`, or if the validation changes the training without `limit_val_batches`.
     keep_optimizer : whether to keep moments and step counts between rounds, in this node's `context.state`. Learning
         rates and schedules start again in each round.
     proximal : whether to add FedProx's term `mu / 2 * norm(weights - received)**2` to the loss, if the server's config
-        has `proximal-mu`. Pass False if the module adds this term itself.
+        has `proximal-mu`. Pass False if the module adds this term itself. None adds it, and warns once.
     deltas : whether to reply with changes instead of weights, for a server that adds them. `Robust` and Flower's own
         strategies need weights.
     buffers : handling of arrays that are no parameters, such as BatchNorm's statistics. "send" sends those of the
@@ -92,6 +96,7 @@ def client_app(
     fixed_trainers = None if callable(trainer) else _make_cpu_trainers({} if trainer is None else trainer)
     attack_mods = [] if attack is None else [byzantine(_resolve_attack_mod(attack, poison), f)]
     app = ClientApp(mods=[*mods, *([_reply_with_deltas] if deltas else []), *attack_mods])
+    warn_once = cache(partial(log.warning, "%s"))
 
     def get_trainers(context: Context, config: Config) -> TrainerFactory:
         return fixed_trainers or _make_cpu_trainers(make_options(context, config) if make_options else {})
@@ -126,8 +131,14 @@ def client_app(
             local_trainer.callbacks.append(training_metrics)
             if keep_optimizer and OPTIMIZER_RECORD in context.state:
                 local_trainer.callbacks.append(LoadOptimizers(context.state.array_records[OPTIMIZER_RECORD]))
-            if proximal and (mu := config.get("proximal-mu", config.get("proximal_mu", 0.0))):
+            if (proximal or proximal is None) and (mu := config.get("proximal-mu", config.get("proximal_mu", 0.0))):
                 local_trainer.callbacks.append(ProximalTerm(mu))
+                if proximal is None:
+                    warn_once(upgrade_warnings.PROXIMAL_TERM)
+            if "max_epochs" not in trainers.options:
+                local_trainer.callbacks.append(upgrade_warnings.SecondEpochWarning(warn_once))
+            if not asks_for_validation:
+                local_trainer.callbacks.append(upgrade_warnings.ValidationWarning(warn_once, training_metrics))
             if wants_label_flip(message):
                 _poison_training_step(net, poison)
             local_trainer.fit(net, datamodule=make_datamodule(context, config))
@@ -233,7 +244,7 @@ def _poison_training_step(net: Any, poison: Any) -> None:
     def run_poisoned_step(batch: Any, *rest: Any) -> Any:
         return step(poison(batch), *rest)
 
-    net.training_step = run_poisoned_step
+    set_attribute(net, "training_step", run_poisoned_step)
 
 
 def _reply_with_deltas(message: Message, context: Context, call_next: ClientAppCallable) -> Message:

@@ -14,6 +14,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import partial
+from logging import getLogger
+from typing import Literal
 
 import torch
 import torch.distributed as dist
@@ -29,6 +31,8 @@ from byzflow_lightning.reducer.host.buffer_copies import BufferCopies, Tensors, 
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.messages import DTYPES, exchange_messages
 
+log = getLogger("byzflow_lightning")
+BufferRule = Literal["select", "median"] | None
 Layout = tuple[str, tuple[int, ...]]  # dtype and shape
 RanksByName = dict[str, list[int]]
 MAX_RADIUS_RATIO = 2.0  # how much farther from the others a rank's buffer may be than those of most ranks are
@@ -39,10 +43,19 @@ class BufferAgreement:
 
     If `shared` is False, the ranks are meant to have buffers of their own. Then a rank takes an agreed buffer only
     instead of one that has become NaN or Inf, and with f > 0 for the running statistics.
+
+    With the rule "median", all floating-point buffers count as running statistics, also with f = 0, and the others
+    stay as they are. Without a rule, rank 0 warns once if f > 0 and "median" would give another result.
     """
 
     def __init__(
-        self, module: nn.Module, f: int, group: dist.ProcessGroup, shared: bool, ignored: Collection[str] = ()
+        self,
+        module: nn.Module,
+        f: int,
+        group: dist.ProcessGroup,
+        shared: bool,
+        ignored: Collection[str] = (),
+        rule: BufferRule = None,
     ) -> None:
         """Agree for the first time. Every rank must call this."""
         self.f, self.group, self.shared, self.ignored = f, group, shared, ignored
@@ -53,6 +66,10 @@ class BufferAgreement:
             for name in ("running_mean", "running_var")
             if is_batch_or_instance_norm(owner)
         }
+        self._takes_medians = rule == "median"
+        if self._takes_medians:
+            self._statistics = {name for name, value in self._named_buffers() if value.isfinite().all()}
+        self._should_warn = rule is None and f > 0 and group.rank() == 0
         self._device, self._copies = get_compute_device(module), BufferCopies()
         self._median = resolve_aggregator("median", f)
         self._last: dict[str, Tensor] = {}
@@ -86,6 +103,8 @@ class BufferAgreement:
             usable[name] = _filter_finite_ranks(rows[name], usable[name], self._last.get(name), strict)
         values = self._compute_medians(rows, usable)
         medians = set(values)
+        if self._should_warn:
+            self._warn_of_selection({name: rows[name][usable[name]] for name in rows if name not in self._statistics})
         order = sorted(range(len(messages)), key=lambda rank: not messages[rank][0])
         values |= self._select_rank_values({name: rows[name] for name in rows if name not in medians}, usable, order)
         for name, value in values.items():
@@ -96,11 +115,25 @@ class BufferAgreement:
             if replaces and name in local and _get_layout(local[name]) == _get_layout(value):
                 self._copies.write(name, buffers[name], local[name], value)
 
+    def _warn_of_selection(self, rows: Tensors) -> None:
+        for name, values in rows.items():
+            if name in self._last and values.is_floating_point() and (values[1:] - values[:1]).abs().gt(0).any():
+                self._should_warn = False
+                log.warning(
+                    "the buffer %s differs between the ranks, and does not get their median since byzflow 0.2: pass "
+                    "buffers='median' to RobustDDP or RobustReducer for the median of 0.1, or buffers='select' to "
+                    "keep this",
+                    name,
+                )
+                return
+
     def _named_buffers(self) -> Iterator[tuple[str, Tensor]]:
         for prefix, owner in self._owners:
             for key, value in get_own_buffers(owner).items():
                 name = f"{prefix}.{key}".lstrip(".")
-                if value is not None and name not in self.ignored and _is_dense(value):
+                if value is None or name in self.ignored or not _is_dense(value):
+                    continue
+                if value.is_floating_point() or not self._takes_medians:
                     yield name, value
 
     def _find_majority_layouts(self, changes: list[dict[str, Layout]]) -> dict[str, Layout]:
@@ -137,7 +170,7 @@ class BufferAgreement:
         for name in rows:
             last = self._last.get(name)
             has_last = last is not None and _get_layout(last) == _get_layout(rows[name][0])
-            if self.f and name in self._statistics and has_last:
+            if (self.f or self._takes_medians) and name in self._statistics and has_last:
                 batches.setdefault(tuple(usable[name]), []).append(name)
         medians = {}
         for ranks, names in batches.items():

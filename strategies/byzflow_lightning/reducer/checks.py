@@ -14,6 +14,11 @@ from byzflow.errors import SpecError
 from byzflow.operators import Operator
 
 
+def check_choice(name: str, value: Any, *choices: str) -> None:
+    if value is not None and value not in choices:
+        raise SpecError(f"{name} must be {', '.join(map(repr, choices))} or None, got {value!r}")
+
+
 def check_positive_int(name: str, value: Any) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
         raise SpecError(f"{name} must be an int >= 1, got {value!r}")

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from byzflow.common import torch_internals
 from byzflow.errors import SpecError
 from byzflow_lightning.internals import unwrap_fabric_module
-from byzflow_lightning.reducer.buffers import BufferAgreement
+from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.overlap import Overlap, make_future
 
 BUFFER_SWITCHES = ("forward_sync_buffers", "broadcast_buffers")
@@ -66,6 +66,7 @@ class Replica:
         overlap: Overlap | None,
         mark_unusable: Callable[[Tensor], None],
         on_backward: Callable[[Replica, bool], None],
+        buffer_rule: BufferRule = None,
     ) -> None:
         """Replace DDP's reduction of gradients and its broadcast of buffers. Every rank must call this."""
         try:  # without annotations: torch reads them, and not as strings
@@ -82,7 +83,7 @@ class Replica:
         self._mark_unusable, self._on_backward = mark_unusable, on_backward
         broadcasts = stop_buffer_broadcast(ddp) and ddp.module is module
         shared = broadcasts or (ddp.module is not module and f > 0)
-        self.buffers = BufferAgreement(module, f, self.group, shared, ddp.parameters_to_ignore)
+        self.buffers = BufferAgreement(module, f, self.group, shared, ddp.parameters_to_ignore, buffer_rule)
         self._buffers_due = False
         if broadcasts and next(module.buffers(), None) is not None:
             disable: Any = torch.compiler.disable

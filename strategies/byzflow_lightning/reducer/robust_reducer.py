@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import nullcontext
 from copy import deepcopy
 from functools import partial
 from logging import getLogger
 from os import PathLike
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -23,10 +24,11 @@ from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, NotEnoughSenders, RowsError, SpecError
 from byzflow_lightning import deprecated
 from byzflow_lightning.internals import unwrap_fabric_module
-from byzflow_lightning.reducer.buffers import BufferAgreement
+from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import (
     check_aggregator,
     check_all_parameters_reduced,
+    check_choice,
     check_layers,
     check_model,
     check_optimizers,
@@ -37,6 +39,7 @@ from byzflow_lightning.reducer.faults.fault_log import FaultLog
 from byzflow_lightning.reducer.faults.reduction_monitor import NONFINITE, ReductionMonitor
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
+from byzflow_lightning.reducer.gradient_changes import CHANGED_GRADIENTS, ChangeWatch
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.overlap import Overlap
@@ -77,6 +80,12 @@ class RobustReducer(deprecated.RobustReducer):
         step, and f stays the same.
     compare_every : steps from one comparison of the replicas to the next, >= 1; None never compares. A rank whose
         weights or optimizer state differ from the majority's is named and healed. Each reduction counts as a step.
+    aggregate_in : "backward" aggregates before `backward` returns. "reduce" leaves each rank its own gradient until
+        `reduce`, which every step must then call, as in version 0.1; it needs DDP without `overlap`. None is
+        "backward", and warns once if the loop changes gradients between the two calls.
+    buffers : "select" takes one rank's value of each buffer, except for running statistics. "median" takes the median
+        of all floating-point buffers and leaves the others alone, as version 0.1 did. None is "select", and warns once
+        if f > 0 and such a buffer differs between the ranks.
 
     Attributes
     ----------
@@ -94,6 +103,10 @@ class RobustReducer(deprecated.RobustReducer):
     NotEnoughSenders : in `attach`: too few ranks for the aggregator.
     """
 
+    _aggregate_in: str | None = None
+    _buffer_rule: BufferRule = None
+    _changes: ChangeWatch | None = None
+
     @accept_old_arguments(operator="aggregator", overlap="")
     def __init__(
         self,
@@ -105,8 +118,13 @@ class RobustReducer(deprecated.RobustReducer):
         audit_file: str | PathLike[str] | None = None,
         exclude_ranks: Iterable[int] = (),
         compare_every: int | None = COMPARE_EVERY,
+        aggregate_in: Literal["backward", "reduce"] | None = None,
+        buffers: BufferRule = None,
     ) -> None:
         self.aggregator = resolve_aggregator(aggregator, f)
+        check_choice("aggregate_in", aggregate_in, "backward", "reduce")
+        check_choice("buffers", buffers, "select", "median")
+        self._aggregate_in, self._buffer_rule = aggregate_in, buffers
         if trust not in ("shard", "gather"):
             raise SpecError(f"trust must be 'shard' or 'gather', got {trust!r}")
         if compare_every is not None and (type(compare_every) is not int or compare_every < 1):
@@ -181,7 +199,8 @@ class RobustReducer(deprecated.RobustReducer):
         for module in [module for _, module in replicated] or [model]:
             check_layers(module)
         self._forget_models(set(map(id, model.parameters())))
-        self._scalers = ScalerWatch()
+        self._changes = ChangeWatch() if self._aggregate_in is None else None
+        self._scalers = ScalerWatch(self._changes)
         if is_sharded(model):
             self._attach_fsdp(model)
             return
@@ -194,8 +213,10 @@ class RobustReducer(deprecated.RobustReducer):
             self._run_trial(group, next(ddp.parameters()).device)
             self.monitor.attach(module, group)
             overlaps = overlap and not self._state_keys and not self._by_layer and self.trust == "shard"
+            if overlaps and self._aggregate_in == "reduce":
+                raise SpecError("overlap=True aggregates in the backward pass: remove it, or aggregate_in='reduce'")
             hook = Overlap(self._aggregate_rows, group) if overlaps else None
-            replica = Replica(ddp, module, self.f, hook, self._mark_unusable, self._note_backward)
+            replica = Replica(ddp, module, self.f, hook, self._mark_unusable, self._note_backward, self._buffer_rule)
             self._replicas.append(replica)
             self._add_checks(replica, ddp if ddp.module is module else module)
             self.buffer_agreements.append(replica.buffers)
@@ -204,6 +225,8 @@ class RobustReducer(deprecated.RobustReducer):
 
     def _attach_fsdp(self, model: nn.Module) -> None:
         shards = ShardReducer(model)
+        if self._aggregate_in == "reduce":
+            raise SpecError("FSDP aggregates in the backward pass: remove aggregate_in='reduce'")
         if self.trust == "gather":
             raise SpecError("trust='gather' needs whole gradients on each rank, and FSDP keeps shards: remove trust")
         if self._by_layer:
@@ -214,7 +237,7 @@ class RobustReducer(deprecated.RobustReducer):
             raise SpecError(f"{self.aggregator} remembers earlier steps, which FSDP does not support: use another")
         self.monitor.attach(model, shards.group, shards.hybrid_mesh)
         name, aggregate = str(self.aggregator), self._aggregate_rows
-        shards.replace_reduction(aggregate, name, self.f, self._mark_unusable, self._note_backward)
+        shards.replace_reduction(aggregate, name, self.f, self._mark_unusable, self._note_backward, self._buffer_rule)
         self._shards, self.buffer_agreements = shards, [shards.buffers]
         self._add_checks(shards, model)
         if dist.get_rank() == 0:
@@ -316,7 +339,11 @@ class RobustReducer(deprecated.RobustReducer):
         assert self._scalers is not None
         self._scaler = self._scalers.scaler or self._scaler
         self._deferred.loss_scale = self._scalers.pop_scale()
+        if self._aggregate_in == "reduce":
+            return
         self._deferred.aggregate_new_gradients([m for m in models if isinstance(m, Replica) and m.overlap is None])
+        if self._changes is not None:
+            self._changes.mark_gradients(p for b in self._deferred.buffers if b.holds_aggregate for p in b.parameters)
         for model in models:
             if isinstance(model, ShardReducer):
                 self.note_audit(model.collect_audit(), model.group if model.hybrid_mesh is None else model.hybrid_mesh)
@@ -334,7 +361,8 @@ class RobustReducer(deprecated.RobustReducer):
 
     def _compare_if_due(self, model: Replica | ShardReducer) -> None:
         audits = [self.audit]
-        if isinstance(model, Replica) and model.overlap is None:  # the last audit may be of another group of ranks
+        is_pending = isinstance(model, Replica) and model.overlap is None and self._aggregate_in != "reduce"
+        if is_pending:  # the last audit may be of another group of ranks
             audits = [b.pending for b in self._deferred.buffers if b.pending and b.group is model.group]
         rejected = {rank for audit in audits if not audit.skipped for rank in audit.rejected}
         for check in model.checks:
@@ -365,6 +393,8 @@ class RobustReducer(deprecated.RobustReducer):
         they differ between the ranks by now, or if a rank has cleared `has_usable_gradient`. `scale` is the loss scale
         by which they are still multiplied; that of a GradScaler is detected anyway.
 
+        With aggregate_in="reduce", this call aggregates them, and `scale` is not detected.
+
         If no rank has a usable gradient, all gradients become None; with a loss scale they stay Inf.
         """
         optimizer = _unwrap_optimizer(optimizer)
@@ -379,14 +409,33 @@ class RobustReducer(deprecated.RobustReducer):
         elif not _is_covered_by_overlap(replicas, parameter_ids):
             for replica in replicas:
                 replica.overlap = None
-            self.get_gradient_buffer(optimizer)
-            assert self._scalers is not None
-            self._deferred.loss_scale = self._scalers.pop_scale() or self._deferred.loss_scale  # of no_sync passes too
-            self._deferred.end_optimizer_step(optimizer, replicas, scale)
+            self._end_deferred_step(optimizer, replicas, scale)
         self.has_usable_gradient, self.is_loss_nan = True, None
         if scale == 1.0 and self._guard.clear_gradients(optimizer) and not self.audit.skipped:
             self.audit = StepAudit.of_none(dist.get_world_size())  # by an earlier pass
         return self.audit
+
+    def _end_deferred_step(self, optimizer: Optimizer, replicas: list[Replica], scale: float) -> None:
+        deferred, buffer = self._deferred, self.get_gradient_buffer(optimizer)
+        assert self._scalers is not None
+        deferred.loss_scale = self._scalers.pop_scale() or deferred.loss_scale  # of no_sync passes too
+        if self._aggregate_in == "reduce" and scale == 1.0:  # the loop may have unscaled its gradients
+            deferred.loss_scale = None
+        if (changes := self._changes) is not None:
+            changes.forget_gradients(
+                p for b in deferred.buffers if b.pending and not b.holds_aggregate for p in b.parameters
+            )
+            changes.compare_gradients(list_trainable_parameters(optimizer))
+            buffer.read_flag = changes.has_changed
+        with nullcontext() if changes is None else changes.ignore_changes():
+            deferred.end_optimizer_step(optimizer, replicas, scale)
+        if changes is not None and buffer.is_flag_set:
+            self._aggregate_in = "backward"
+            self._changes = self._scalers.changes = None
+            if buffer.group.rank() == 0:
+                log.warning(CHANGED_GRADIENTS)
+        for replica in replicas if self._aggregate_in == "reduce" else ():
+            self._compare_if_due(replica)
 
     # Checkpoints
 

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from byzflow import Aggregation
 from byzflow.common import torch_internals
 from byzflow.errors import RowsError, SpecError
-from byzflow_lightning.reducer.buffers import BufferAgreement
+from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import check_all_parameters_reduced
 from byzflow_lightning.reducer.collectives import (
     Aggregate,
@@ -71,11 +71,13 @@ class ShardReducer:
         f: int,
         mark_unusable: Callable[[Tensor], None],
         on_backward: Callable[[ShardReducer, bool], None],
+        buffer_rule: BufferRule = None,
     ) -> None:
         """Replace FSDP's reduction. `on_backward` runs before each module is reduced. Every rank must call this."""
         self._aggregate, self._aggregator = aggregate, aggregator
         self._mark_unusable, self._on_backward = mark_unusable, on_backward
-        self.buffers = BufferAgreement(self.model, f, self.group, shared=f > 0)  # FSDP leaves each rank its own
+        is_shared = f > 0  # FSDP leaves each rank its own buffers
+        self.buffers = BufferAgreement(self.model, f, self.group, is_shared, rule=buffer_rule)
         for module in self._fsdp2_modules:
             module.set_custom_reduce_scatter(self)
         for module in self._fsdp1_modules:

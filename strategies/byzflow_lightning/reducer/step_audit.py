@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 from collections import Counter
 from dataclasses import dataclass, field
+from typing import Any
 
 from byzflow import Aggregation
+from byzflow.common.old_pickles import make_setstate
 
 MIN_IGNORED_SHARE = 0.9  # of steps with weight 0, from which a rank is reported if at most f ranks reach it
 MIN_WEIGHED_STEPS = 10  # before a rank is reported
@@ -57,6 +59,12 @@ class StepAudit:
         is_shrunk = self.votes and not math.isclose(sum(self.weights), 1)  # an aggregator may give votes no weight
         votes = f"; too few are left for f, so that {self.votes} count as zeros" if is_shrunk else ""
         return f"{ranks} without a usable gradient{votes}"
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "operator" in state:  # of the first release
+            aggregator = "" if state["skipped"] else state["operator"]
+            state = vars(StepAudit(aggregator, state["weights"], tuple(state["rejected"]), 0, state["seconds"]))
+        vars(self).update(state)
 
 
 @dataclass
@@ -113,3 +121,5 @@ class Record:
         parts += [f"rank {r} was rejected in {k} of {self.steps} steps" for r, k in sorted(self.rejected.items())]
         parts += [f"{self.skipped} steps changed nothing"] if self.skipped else []
         return "; ".join(parts)
+
+    __setstate__ = make_setstate()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 import torch
@@ -18,6 +18,7 @@ from byzflow.errors import RowsError, SpecError
 from byzflow.learning.training import extract_loss
 from byzflow.operators import Attack, Operator
 from byzflow_lightning import batches
+from byzflow_lightning.ddp.hooks import restore_attribute, set_attribute
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.virtual_workers import checks, worker_step
 from byzflow_lightning.virtual_workers.attack_step import AttackStep
@@ -126,6 +127,15 @@ class VirtualWorkers(Callback):
         self._has_stepped = False
         self._device = torch.device("cpu")
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "_has_stepped" not in state:  # version 0.1 had other parts
+            aggregator = state["aggregator"] if "aggregator" in state else state["operator"]
+            poison = None if state.get("_trigger") else state["poison"]
+            attackers = state["n"], state["f"], state["attack"]
+            VirtualWorkers.__init__(self, *attackers, aggregator, state["beta"], poison, state["split"])
+            self.aggregation = state["aggregation"]
+        vars(self).update(state | vars(self))
+
     def __repr__(self) -> str:
         attack = "" if self.attack is None else f", attack={str(self.attack)!r}"
         return f"VirtualWorkers(n={self.n}, f={self.f}{attack}, aggregator={str(self.aggregator)!r})"
@@ -149,19 +159,13 @@ class VirtualWorkers(Callback):
         self._device = pl_module.device
         self._restore_rank_state(trainer.global_rank, trainer.world_size)
         step = pl_module.training_step
-        instance_step = vars(pl_module).get("training_step")  # for example a compiled one
-
-        def restore_step() -> None:
-            vars(pl_module).pop("training_step", None)
-            if instance_step is not None:
-                pl_module.training_step = instance_step
 
         @wraps(step)
         def run_workers(batch: Any, *rest: Any) -> Any:
             return self._run_workers(trainer, pl_module, step, batch, rest)
 
-        self._restore_step = restore_step
-        pl_module.training_step = run_workers
+        self._restore_step = partial(restore_attribute, pl_module, "training_step")
+        set_attribute(pl_module, "training_step", run_workers)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         if self.split is batches.split:

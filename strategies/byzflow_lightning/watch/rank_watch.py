@@ -81,6 +81,11 @@ class RankWatch(Callback):
         self._reducer: Any = None  # of RobustDDP in the same Trainer
         self._ends_with_batch = False  # whether ranks exchange after each batch, and not after each backward pass
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "fault_log" not in state:  # of version 0.1
+            RankWatch.__init__(self, state["every"])
+        vars(self).update(state)
+
     def attach(self, model: nn.Module, group: dist.ProcessGroup | None = None) -> None:
         """Watch the gradients of a model, after DDP or FSDP has wrapped it. Every rank must call this.
 

@@ -30,6 +30,7 @@ from tests.lightning.model import CLASSES, FEATURES, blobs
 from tests.lightning.ranks import silence
 from tests.lightning.run import device, rank, world
 from tests.lightning.twins.harness import FAULTS, differences, of_all_ranks, spoil, whole
+from tests.lightning.twins.upgrades import upgrades
 
 STEPS = 8
 
@@ -374,6 +375,7 @@ def main(arguments):
         agreed_buffers,
         watched_in_fabric,
         refusals,
+        upgrades,
     )
     reports |= {scenario.__name__: scenario() for scenario in scenarios}
     if rank() == 0:

@@ -1,0 +1,284 @@
+"""Programs of version 0.1 whose results 0.2 has changed: the default warns, and an option gives each result.
+
+The expected figures are those of the two releases. The programs with several ranks are in `twins/upgrades.py`.
+"""
+
+from __future__ import annotations
+
+import pickle
+import pickletools
+from copy import deepcopy
+from pathlib import Path
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from torch.utils.data import DataLoader, DistributedSampler
+
+from byzflow.errors import ByzflowError, SpecError
+from byzflow.federation.federation import Checkpoint
+from byzflow_lightning import GossipTraining, RobustDDP, RobustReducer, VirtualWorkers
+from byzflow_lightning.ddp import hooks
+from tests.lightning.small import fit, lightning_as_it_is
+from tests.lightning.test_client_app import ArrayRecord, ConfigRecord, LocalGrid, Message, RecordDict, client_app
+
+SAVED_MODULES = Path(__file__).parents[1] / "data" / "inputs" / "saved_modules"
+
+
+class Line(pl.LightningModule):
+    """The loss is w, so each step of plain SGD lowers w by 0.1."""
+
+    def __init__(self, **options):
+        super().__init__()
+        self.w, self.options = torch.nn.Parameter(torch.zeros(1)), options
+
+    def training_step(self, batch, index):
+        self.log("loss", self.w.sum())
+        return self.w.sum()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1, **self.options)
+
+
+def list_warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.name.startswith("byzflow")]
+
+
+def check_warning(caplog, *names):
+    """There is one warning with all these names, or none without names."""
+    lines = list_warnings(caplog)
+    assert len(lines) == bool(names), lines
+    assert all(name in lines[0] for name in names)
+
+
+# client_app
+
+
+class Data(pl.LightningDataModule):
+    def train_dataloader(self):
+        return DataLoader(torch.ones(2, 1))
+
+    val_dataloader = train_dataloader
+
+
+class OwnProximalTerm(Line):
+    def training_step(self, batch, index):
+        return (self.w + 0.5 * self.w.square()).sum()
+
+
+class Validates(Line):
+    def validation_step(self, batch, index):
+        self.log("error", 1.0)
+
+
+class AdaptsInValidation(Validates):
+    def on_validation_epoch_end(self):
+        self.w.data += 1
+
+
+class SlowsInValidation(Validates):
+    def on_validation_epoch_end(self):
+        self.optimizers().param_groups[0]["lr"] /= 2
+
+
+def train_client(module, config=None, rounds=1, **options):
+    app = client_app(module=lambda context: module(), datamodule=lambda context: Data(), **options)
+    content = RecordDict({"arrays": ArrayRecord(module().state_dict()), "config": ConfigRecord(config or {})})
+    for _ in range(rounds):
+        (reply,) = LocalGrid({1: app}).send_and_receive([Message(content, 1, "train")])
+    assert not reply.has_error(), reply.error
+    return float(reply.content["arrays"]["w"].numpy()[0])
+
+
+@pytest.mark.parametrize(
+    ("mu", "options", "w", "names"),
+    [
+        (1.0, {}, -0.18, ["proximal=False", "proximal=True"]),
+        (1.0, {"proximal": True}, -0.18, []),
+        (1.0, {"proximal": False}, -0.19, []),
+        (0.0, {}, -0.19, []),
+    ],
+)
+def test_a_client_that_may_add_the_proximal_term_twice_warns_once(mu, options, w, names, caplog):
+    assert train_client(OwnProximalTerm, {"proximal-mu": mu}, rounds=2, **options) == pytest.approx(w)
+    check_warning(caplog, *names)
+
+
+def stop_early(monitor, **options):
+    return {"callbacks": [pl.callbacks.EarlyStopping(monitor, min_delta=9, patience=1, **options)]}
+
+
+@pytest.mark.parametrize(
+    ("trainer", "w", "warns"),
+    [
+        ({"max_steps": 5}, -0.5, True),
+        ({"max_steps": 5, "max_epochs": None}, -0.5, False),
+        ({"max_steps": 5, "max_epochs": 1}, -0.2, False),
+        ({"max_steps": 2}, -0.2, False),
+        ({"min_epochs": 2, "max_steps": 4}, -0.4, True),
+        ({"min_epochs": 2, "max_epochs": 1}, -0.2, False),
+        (stop_early("loss"), -0.4, True),
+        ({"max_time": {"days": 1}, "max_epochs": 1}, -0.2, False),
+    ],
+)
+def test_a_round_that_outlasts_one_epoch_unasked_warns(trainer, w, warns, caplog):
+    assert train_client(Line, trainer=trainer) == pytest.approx(w)
+    check_warning(caplog, *["'max_epochs': 1", "'max_epochs': None"] * warns)
+
+
+@pytest.mark.parametrize(
+    ("module", "trainer", "w", "warns"),
+    [
+        (AdaptsInValidation, {}, 0.8, True),
+        (AdaptsInValidation, {"limit_val_batches": 1.0}, 0.8, False),
+        (AdaptsInValidation, {"limit_val_batches": 0}, -0.2, False),
+        (SlowsInValidation, {"max_epochs": 2}, -0.3, True),
+        (SlowsInValidation, {}, -0.2, False),
+        (Validates, {"max_epochs": 3, **stop_early("error", strict=False)}, -0.4, True),
+        (Validates, {"max_epochs": 3, **stop_early("error")}, -0.4, False),  # an error in 0.1
+        (Validates, {"max_epochs": 2}, -0.4, False),
+    ],
+)
+def test_a_validation_that_changes_the_training_warns(module, trainer, w, warns, caplog):
+    assert train_client(module, trainer=trainer) == pytest.approx(w)
+    check_warning(caplog, *["'limit_val_batches': 0"] * warns)
+
+
+# GossipTraining
+
+
+class DoublesItsLoss(Line):
+    def backward(self, loss):
+        (2 * loss).backward()
+
+
+class CountsSteps(Line):
+    def training_step(self, batch, index):
+        return (1 + self.global_step) * self.w.sum()
+
+
+class Scheduled(Line):
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 100)]
+
+
+def train_peers(module, sampler=None, **options):
+    with lightning_as_it_is():
+        loaders = [DataLoader(torch.ones(8, 1), sampler=sampler) for _ in range(2)]
+        training = GossipTraining(module, loaders, "line", "gossip", **options)
+        training.train(rounds=3)
+    return training[0].learner.module.w.item()
+
+
+@pytest.mark.parametrize(
+    ("module", "cause", "old", "new"),
+    [
+        (Line(momentum=0.9), "optimizer keeps", -0.3, -0.561),
+        (DoublesItsLoss(), "backward", -0.3, -0.6),
+        (CountsSteps(), "global_step", -0.3, -0.6),
+    ],
+)
+def test_peers_that_0_1_trained_in_another_way_warn(module, cause, old, new, caplog):
+    assert train_peers(module, trainer=False) == pytest.approx(old)
+    assert train_peers(module, trainer={}) == pytest.approx(new)
+    check_warning(caplog)
+    assert train_peers(module) == pytest.approx(new)
+    check_warning(caplog, cause, "trainer=False", "trainer={}")
+
+
+def test_frozen_modes_and_samplers_with_epochs_warn(caplog):
+    sampler = DistributedSampler(range(8), 2, 0)
+    GossipTraining(Line().eval(), [DataLoader(torch.ones(8, 1), sampler=sampler)] * 2, "line", "gossip")
+    check_warning(caplog, "evaluation mode", "set_epoch")
+
+
+@pytest.mark.parametrize("module", [Line(), Line(weight_decay=0.1), Validates(), Scheduled(momentum=0.9)])
+def test_peers_that_train_as_in_0_1_or_were_refused_there_do_not_warn(module, caplog):
+    GossipTraining(module, [DataLoader(torch.ones(8, 1))] * 2, "line", "gossip")
+    check_warning(caplog)
+
+
+def test_peers_without_a_trainer_resume_only_their_own_checkpoints(tmp_path):
+    plain, other = (Checkpoint(tmp_path / name, every=1, resume=True) for name in ("plain", "other"))
+    train_peers(Line(momentum=0.9), trainer=False, checkpoint=plain)
+    assert train_peers(Line(momentum=0.9), trainer=False, checkpoint=plain) == pytest.approx(-0.6)
+    train_peers(Line(), trainer={}, checkpoint=other)
+    with pytest.raises(ByzflowError, match="of peers with a Trainer"):
+        train_peers(Line(), trainer=False, checkpoint=other)
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"), [(RobustReducer, "aggregate_in"), (RobustReducer, "buffers"), (RobustDDP, "metrics")]
+)
+def test_an_unknown_choice_is_an_error(kind, name):
+    with pytest.raises(SpecError, match=f"{name} must be .* got 'old'"):
+        kind(f=1, **{name: "old"})
+
+
+# Modules that are saved during fit
+
+
+def check_is_plain(module):
+    """Pickles and copies have the attributes of a module that byzflow has never seen."""
+    data = pickle.dumps(module)
+    assert not [text for _, text, _ in pickletools.genops(data) if "byzflow" in str(text)]
+    for twin in (pickle.loads(data), deepcopy(module)):
+        assert not {"training_step", "__getstate__", "log", "log_dict"} & vars(twin).keys()
+
+
+class SavesItself(Line):
+    saves = 0
+
+    def training_step(self, batch, index):
+        check_is_plain(self)
+        SavesItself.saves += 1
+        return super().training_step(batch, index)
+
+
+@pytest.mark.parametrize(
+    "train",
+    [
+        lambda: fit(SavesItself(), DataLoader(torch.ones(4, 1), 4), VirtualWorkers(n=2, f=0, aggregator="mean")),
+        lambda: train_client(SavesItself, attack="label_flip", f=1, poison=lambda batch: batch),
+        lambda: train_peers(SavesItself()),
+    ],
+    ids=["VirtualWorkers", "client_app", "GossipTraining"],
+)
+def test_a_module_that_is_saved_within_its_step_holds_nothing_of_byzflow(train, monkeypatch):
+    monkeypatch.setattr(SavesItself, "saves", 0)
+    train()
+    assert SavesItself.saves
+
+
+class CopiesItsAttributes(Line):
+    def __getstate__(self):
+        return [dict(vars(self))]
+
+    def __setstate__(self, state):
+        vars(self).update(state[0])
+
+
+@pytest.mark.parametrize("kind", [Line, CopiesItsAttributes])
+def test_a_saved_module_has_its_own_methods(kind):
+    module = kind()
+    module.on_train_end = dict
+    for name in ("on_train_end", "on_train_start"):
+        hooks.wrap_method(module, name, lambda method: "wrapped")
+    data = pickle.dumps(module)
+    twin = pickle.loads(data)
+    assert b"byzflow" not in data
+    assert (module.on_train_end(), twin.on_train_end(), twin.on_train_start()) == ("wrapped", {}, None)
+    hooks.unwrap_methods(module)
+    assert vars(module).keys() == {*vars(kind()), "on_train_end"}
+
+
+@pytest.mark.parametrize("release", ["7c9663f", "085cdee", "4cdd64a"])
+def test_a_module_that_a_release_saved_during_fit_opens_and_trains(release):
+    saved = torch.load(SAVED_MODULES / f"{release}.pt", weights_only=False)
+    module, before = saved["module"], saved["module"].layer.weight.clone()
+    assert isinstance(module.on_train_epoch_end, hooks.Hook)
+    assert torch.allclose(module(torch.ones(1, 32)), saved["output"], atol=1e-6)
+    assert b"byzflow" not in pickle.dumps(module)
+    fit(module, None, max_steps=1)
+    assert not torch.equal(module.layer.weight, before)
