@@ -35,6 +35,9 @@ class UnknownOperator(SpecError):
         self.name, self.missing = name, missing
         super().__init__(f"unknown {what} {name!r}; {suggest_names(name, known, otherwise)}{missing}")
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self).__new__, (type(self), *self.args), vars(self)  # `args` has only the message
+
 
 class ArgumentError(ByzflowError, TypeError):
     """Raised for an argument of the wrong type, or one that is given twice."""
@@ -91,8 +94,14 @@ class GraphError(ByzflowError, ValueError):
     """Raised for a graph with invalid names, inputs or outputs."""
 
 
+GraphCycle = UnknownDependency = GraphError  # for pickles of version 0.1
+
+
 class ActorError(ByzflowError, RuntimeError):
     """Raised for a worker, an object on a worker, a channel, keys or certificates that cannot be used."""
+
+
+KeyFault = ActorError  # for pickles of version 0.1
 
 
 class WorkerDied(ActorError):

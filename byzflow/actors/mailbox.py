@@ -14,6 +14,7 @@ from torch import Tensor
 
 from byzflow.actors import deprecated
 from byzflow.common.deprecation import accept_old_arguments
+from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import MailboxFull, MessageTimeout, Stopped
 
 
@@ -31,6 +32,8 @@ class Message(deprecated.Message):
     sender: str | int = ""
     round: int | None = None
     version: int = 0
+
+    __setstate__ = make_setstate({"message_type": "type", "payload": "value"})
 
 
 MessageFilter = Callable[[Message], bool]
@@ -69,6 +72,8 @@ class Mailbox:
         self._waiting: list[tuple[MessageFilter, asyncio.Future[Message]]] = []
         self._message_taken = asyncio.Event()
         self._stopped = False
+
+    __setstate__ = make_setstate({"_kept": "_queued", "_taken": "_message_taken", "_each": "_per_sender"})
 
     def __len__(self) -> int:
         return len(self._queued)

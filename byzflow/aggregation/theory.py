@@ -13,6 +13,7 @@ from typing import Any
 
 from byzflow.bounds import Bounds, compute_min_kappa
 from byzflow.common.deprecation import accept_old_arguments
+from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.operators import Attack, Operator
 from byzflow.registry.spec import parse
@@ -36,6 +37,8 @@ class Theory:
     def as_dict(self) -> dict[str, Any]:
         """Return the fields as a dict that can be written as JSON."""
         return asdict(self)
+
+    __setstate__ = make_setstate({"spec": "aggregator"})
 
 
 @accept_old_arguments(spec="aggregator")

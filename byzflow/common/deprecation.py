@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import sys
 import warnings
 from collections.abc import Callable, Mapping
@@ -9,14 +10,15 @@ from functools import wraps
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any, TypeVar, cast
 
-from byzflow.common.renamed import ADAPTERS, MODULES, MODULES_BY_VERSION, NAMES, NAMES_BY_VERSION
+from byzflow.common.renamed import ADAPTERS, MODULES, MODULES_BY_VERSION, NAMES, NAMES_BY_VERSION, PICKLED_CLASSES
 from byzflow.errors import ArgumentError
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 FIRST_VERSION = "0.1.0"
+_OLD_MODULES = {*MODULES, *(path.rpartition(".")[0] for path in PICKLED_CLASSES)}
 
 
 def warn_deprecated(old: str, new: str, since: str = FIRST_VERSION) -> None:
@@ -33,15 +35,25 @@ def warn_of_attribute(owner: Any, old: str, new: str) -> Any:
 
 def find_successor(module: str, name: str) -> Any:
     """Return the successor of an old name in a module. Raises AttributeError for an unknown name."""
+    if f"{module}.{name}" in PICKLED_CLASSES:
+        return _import_name(PICKLED_CLASSES[f"{module}.{name}"])
     path = NAMES.get(f"{module}.{name}") or (f"{MODULES[module]}.{name}" if module in MODULES else "")
     if not path or (name.startswith("__") and name.endswith("__")):
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     successor = _import_name(path)
     versions = [version for version, names in NAMES_BY_VERSION.items() if f"{module}.{name}" in names]
     versions += [version for version, modules in MODULES_BY_VERSION.items() if module in modules]
-    if (since := versions[0]) is not None:
+    if (since := versions[0]) is not None and not _is_unpickling(sys._getframe(2)):
         warn_deprecated(f"{module}.{name}", path, since)
     return successor
+
+
+def _is_unpickling(frame: FrameType) -> bool:
+    """Return whether a frame seems to open a pickle. Its paths are no words of the user, so they need no warning."""
+    code = frame.f_code
+    is_in_call = "CALL" in dis.opname[code.co_code[frame.f_lasti]]  # the compiled unpickler has no frame of its own
+    calls_unpickler = is_in_call and not {"load", "loads", "find_class"}.isdisjoint(code.co_names)
+    return calls_unpickler or frame.f_globals.get("__name__") == "pickle"
 
 
 def keep_old_names(module: str) -> None:
@@ -63,7 +75,7 @@ class _OldModuleFinder(Loader):
     """Imports modules by their old paths, after all other finders have failed."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        return ModuleSpec(name, self, is_package=name == "byzflow.gossip") if name in MODULES else None
+        return ModuleSpec(name, self, is_package=name == "byzflow.gossip") if name in _OLD_MODULES else None
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
         return None
@@ -72,11 +84,11 @@ class _OldModuleFinder(Loader):
         old = module.__name__
 
         def get_attribute(name: str) -> Any:
-            if name == "__all__":  # for `from old import *`
+            if name == "__all__" and old in MODULES:  # for `from old import *`
                 return [public for public in dir(import_module(MODULES[old])) if not public.startswith("_")]
             return find_successor(old, name)
 
-        module.__doc__ = f"The old name of {MODULES[old]}."
+        module.__doc__ = f"The old name of {MODULES[old]}." if old in MODULES else "Classes of old pickles."
         module.__getattr__ = get_attribute  # type: ignore[method-assign]
 
 

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from byzflow.aggregation.layers import Layers, apply_attack, needs_layers
 from byzflow.common.deprecation import accept_old_arguments
+from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import FederationError, ModelError, RowsError, SpecError
 from byzflow.federation.site_metrics import SAMPLES
 from byzflow.learning.batches import TensorBatches
@@ -182,6 +183,10 @@ class AttackNode(ByzantineNode):
         self._aggregator, self._step_method = "", "honest_gradient_for_next_batch"
         self._attack_calls = 0
 
+    __setstate__ = make_setstate(
+        {"_against": "_aggregator", "_step": "_step_method", "_lies": "_attack_calls"}, _aggregator=""
+    )
+
     def attack_against(self, aggregator: str, step: str) -> list[str]:
         """Set the aggregator in use, and the method by which honest nodes make their vectors.
 
@@ -342,6 +347,8 @@ class LearnerNode(HonestNode):
         """The learners in this process with which it computes its steps in one batch; None to compute alone."""
         self._server_step = OptimizerStep(server_lr, server_momentum)
         self._server_velocity: Tensor | None = None
+
+    __setstate__ = make_setstate(validation=None, aim=None, site_test=None, together=None, _worker_momentum=0.0)
 
     def samples(self) -> float:
         """Return the number of samples in its data; 1 if that is unknown."""

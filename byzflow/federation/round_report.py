@@ -23,6 +23,7 @@ import torch
 from byzflow.common import formats
 from byzflow.common.metric_names import add_site_prefix, drop_recalls
 from byzflow.common.name_lists import join_names
+from byzflow.common.old_pickles import make_setstate
 from byzflow.engine.walk import has_state
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.network.messages import NodeId
@@ -168,6 +169,8 @@ class RoundReport:
             parts.append(self.problem)
         return " | ".join(parts)
 
+    __setstate__ = make_setstate()
+
 
 def _average_weights(outcomes: Iterable[Outcome]) -> dict[NodeId, float]:
     total: dict[NodeId, float] = defaultdict(float)
@@ -222,6 +225,8 @@ class Reports:
     ledger: str | Path | None = None
     sites: Mapping[NodeId, str] = field(default_factory=dict, repr=False)
 
+    __setstate__ = make_setstate()
+
 
 class History(list[RoundReport]):
     """The reports of all rounds, oldest first."""
@@ -229,6 +234,11 @@ class History(list[RoundReport]):
     def metric(self, name: str) -> list[float]:
         """Return the values of a metric, for the rounds that have it."""
         return [report.metrics[name] for report in self if name in report.metrics]
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        attributes = dict(state)
+        self.extend(attributes.pop("rounds", ()))  # in the first release, a history held its list
+        vars(self).update(attributes)
 
 
 class Ledgers:

@@ -10,6 +10,7 @@ from typing import Any
 
 from byzflow.actors.calls import await_with_plain_errors, call_with_plain_errors, wait_ignoring_errors
 from byzflow.actors.subtask import Pool, SubTask, run_subtasks
+from byzflow.common.deprecation import keep_old_names
 from byzflow.errors import GraphError
 
 
@@ -95,3 +96,6 @@ class CallableOp(Operator):
     async def run(self, inputs: Mapping[str, Any], *, context: OpContext, pool: Pool | None = None) -> Any:
         """Return `fn(**inputs)`, computed in this process."""
         return await call_without_blocking(self.fn, **self.arguments(inputs))
+
+
+keep_old_names(__name__)

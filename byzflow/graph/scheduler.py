@@ -9,6 +9,7 @@ from byzflow.actors.calls import task_group
 from byzflow.actors.mailbox import Mailbox
 from byzflow.actors.mailbox import Message as Message  # exported by this package
 from byzflow.actors.subtask import Pool
+from byzflow.common.deprecation import keep_old_names
 from byzflow.errors import GraphError
 from byzflow.graph.nodes import ComputationGraph, GraphInput, GraphNode, MessageSource
 from byzflow.graph.operator import OpContext
@@ -91,3 +92,6 @@ async def run_operator(operator: Any, inputs: Mapping[str, Any], *, pool: Pool |
     """Return the result of one operator on these inputs."""
     graph = make_single_operator_graph(node_name="result", operator=operator, input_keys=tuple(inputs))
     return (await NodeScheduler(graph, pool=pool).run(inputs))["result"]
+
+
+keep_old_names(__name__)

@@ -11,7 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from byzflow.common.deprecation import keep_old_names
 from byzflow.common.numerics import is_finite
+from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import DataError, ModelError, SpecError
 from byzflow.learning.batches import make_batches
 from byzflow.learning.metrics import evaluate
@@ -132,6 +134,10 @@ class Learner:
         self._uses_rng = foreign_loss or can_draw_random_numbers(module)
         self._frozen = None if bool(self.model.trainable.all()) else ~self.model.trainable
         self.last_batch: Any = None
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        added = {"task": CLASSIFICATION, "device": state["model"].trainable.device} if "task" not in state else {}
+        make_setstate({"_learning_parameters": "_trained_parameters", "_draws": "_uses_rng"}, **added)(self, state)
 
     weight_decay, prox_mu = _make_step_property("weight_decay"), _make_step_property("prox_mu")
 
@@ -368,3 +374,6 @@ def _is_tensor_like(value: Any, expected: Tensor) -> bool:
 
 def _describe_value(value: Any) -> str:
     return f"{value.dtype} of {tuple(value.shape)}" if isinstance(value, Tensor) else f"{value!r:.40}"
+
+
+keep_old_names(__name__)

@@ -9,7 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.aggregation.state import hash_tensors
+from byzflow.common.deprecation import keep_old_names
 from byzflow.common.numerics import is_finite
+from byzflow.common.old_pickles import make_setstate
 from byzflow.common.torch_internals import check_torch, get_own_buffers, get_own_parameters
 from byzflow.errors import ModelError, NonFiniteRows, SpecError
 
@@ -104,6 +106,8 @@ class ModelVector:
         self.trainable = torch.cat(masks).to(self._flat.device)
         """(n,) bool: the coordinates that training may change. Frozen parameters and buffers are False."""
 
+    __setstate__ = make_setstate({"_shared": "_shared_kinds", "_places": "_locations"})
+
     def __len__(self) -> int:
         return self._flat.numel()
 
@@ -174,3 +178,6 @@ class _ViewLocation(NamedTuple):
     owner: nn.Module
     key: str
     address: int
+
+
+keep_old_names(__name__)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any
 
+from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import SpecError
 from byzflow.topology.fixed import is_graph_function, read_graph
 from byzflow.topology.graph import Node, Topology, validate_node_ids
@@ -48,6 +49,8 @@ class Varying:
             self._cache.clear()
         self._cache[t] = replace(graph, version=t)
         return self._cache[t]
+
+    __setstate__ = make_setstate({"_drawn": "_cache"})
 
 
 def random_regular_each(nodes: tuple[Node, ...], k: int, *, seed: int = 0) -> Varying:

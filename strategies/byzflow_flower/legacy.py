@@ -25,7 +25,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 import byzflow
-from byzflow.common.deprecation import accept_old_arguments
+from byzflow.common.deprecation import accept_old_arguments, keep_old_names
 from byzflow.errors import ArgumentError, FederationError
 from byzflow_flower import internals
 from byzflow_flower.audit.round_audit import RoundAudit
@@ -193,6 +193,11 @@ class _LegacyAdapter(Strategy):
         self.min_evaluate_nodes = int(getattr(strategy, "min_evaluate_clients", 0))
         self.min_available_nodes = int(getattr(strategy, "min_available_clients", 0))
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "legacy" in state:  # of version 0.1
+            _LegacyAdapter.__init__(self, state["legacy"])
+        vars(self).update(state)
+
     def summary(self) -> None:
         """Do nothing: the older API logs nothing at its start."""
 
@@ -311,3 +316,6 @@ def _to_content(result: FitRes | EvaluateRes) -> RecordDict:
 
 def _select_scalars(metrics: MetricRecord | None) -> dict[str, Scalar]:
     return {name: value for name, value in (metrics or {}).items() if not isinstance(value, list)}
+
+
+keep_old_names(__name__)

@@ -12,20 +12,6 @@ class RobustReducer:
 
     has_usable_gradient: bool
 
-    def __setstate__(self: Any, state: dict[str, Any]) -> None:
-        """Take the state of a pickle. That of version 0.1 has other parts, so they are built anew."""
-        if "fault_log" in state:
-            vars(self).update(state)
-            return
-        from byzflow_lightning.reducer import robust_reducer
-
-        aggregator = state["aggregator"] if "aggregator" in state else state["operator"]
-        audit = state.get("_audits", True)
-        robust_reducer.RobustReducer.__init__(self, aggregator, trust=state["trust"], audit=audit)
-        self.f, self.audit, self.weigh = state["f"], state["audit"], state["weigh"]
-        self._record = state.get("record", self._record)
-        vars(self).update(state | vars(self))
-
     @property
     def sound(self) -> bool:
         return self.has_usable_gradient

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation.state import ByNode, as_checkpoint_error, has_checkpoint, load_state
+from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import FederationError
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport
@@ -122,6 +123,8 @@ class Checkpoint:
     def due(self, done: int) -> Path | None:
         """Return the file to write after this many rounds; None if no checkpoint is due."""
         return None if done % self.every else self.file
+
+    __setstate__ = make_setstate()
 
 
 def describe_run(run: Run, operator: Operator, done: int) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from typing import Any, Self
 from byzflow.actors.backend import Backend
 from byzflow.actors.ref import ActorRef, spawn
 from byzflow.actors.schemes import resolve
+from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import ActorError, FederationError, WorkerDied, format_error
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import ByzantineNode
@@ -187,6 +188,8 @@ class VirtualNode:
         self.handle: Any = None
         """The node, or an `ActorRef` if it lives on a worker; None before it is built."""
         self._build_lock: asyncio.Lock | None = None
+
+    __setstate__ = make_setstate({"_making": "_build_lock"})
 
     def __repr__(self) -> str:
         return f"VirtualNode({self.id!r}, {self.role}, {'built' if self.built else 'not built'})"

@@ -12,6 +12,7 @@ from typing import Any
 
 from byzflow.actors.ref import ActorRef, ping_worker
 from byzflow.actors.subtask import Pool
+from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import ActorError, CheckpointError, FederationError, Stopped, WorkerDied, format_error
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.rounds.node_context import call_node, has_method
@@ -115,6 +116,8 @@ class Supervision:
         for name in ("call_timeout", "start_timeout"):
             if (value := getattr(self, name)) is not None and value <= 0:
                 raise FederationError(f"{name} must be > 0 seconds, got {value!r}")
+
+    __setstate__ = make_setstate()
 
 
 class Supervisor:

@@ -9,6 +9,7 @@ from statistics import median_low
 import numpy as np
 
 from byzflow.aggregation.state import ByNode
+from byzflow.common.old_pickles import make_setstate
 from byzflow_flower.audit.round_audit import Rejection
 
 FAR_DISTANCE_RATIO = 2.5  # times the median distance; honest clients with data of their own reach up to 2
@@ -88,6 +89,8 @@ class Reputation:
         )
         settled = dict.fromkeys(suspicion, round(1 / (1 - SUSPICION_DECAY)))  # earlier releases counted no judgements
         return cls(suspicion, strikes, settled | judged)
+
+    __setstate__ = make_setstate()
 
 
 def _judge_replies(weights: Mapping[int, float], distances: Mapping[int, float]) -> dict[int, float]:

@@ -18,6 +18,7 @@ from byzflow.aggregation import state as memory
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
 from byzflow.errors import ArgumentError, ByzflowError, FederationError, SpecError
+from byzflow_flower import deprecated
 from byzflow_flower.audit import reputation
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.audit.trail import AuditTrail
@@ -213,6 +214,12 @@ class Robust(Strategy):
             names = " and ".join(hidden)
             log(WARNING, "Robust has its own %s: reach those of your strategy as .strategy.%s", names, hidden[0])
         self.strategy = strategy  # from here on, its attributes can be set through this object
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "_wrapped" not in state:  # version 0.1 had other parts
+            Robust.__init__(self, state["strategy"], **deprecated.read_pickled_options(state))
+            deprecated.restore_pickled_run(self, state)
+        vars(self).update(state | vars(self))
 
     def __getattr__(self, name: str) -> Any:
         """Return an attribute of the wrapped strategy, so that an app can use its own attributes and methods."""

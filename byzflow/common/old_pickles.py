@@ -1,0 +1,31 @@
+"""Objects in old pickles get the attributes of today. `renamed.PICKLED_CLASSES` finds their classes."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any
+
+
+def make_setstate(renamed: Mapping[str, str] | None = None, **added: Any) -> Callable[[Any, Any], None]:
+    """Return a `__setstate__` that also takes the state of earlier releases.
+
+    `renamed` maps old attributes to new ones. `added` has immutable values for attributes that an old state lacks.
+    A missing field of a dataclass gets its default.
+    """
+    successors = renamed or {}
+
+    def set_state(instance: Any, state: Any) -> None:
+        attributes, slots = state if isinstance(state, tuple) else (state, {})
+        values = added | {successors.get(name, name): value for name, value in {**(attributes or {}), **slots}.items()}
+        for field in dataclasses.fields(instance) if dataclasses.is_dataclass(instance) else ():
+            if field.name not in values and field.default_factory is not dataclasses.MISSING:
+                values[field.name] = field.default_factory()
+        for name, value in values.items():
+            object.__setattr__(instance, name, value)
+
+    return set_state
+
+
+class RemovedPart:
+    """The attributes of a private part of an old object. The object reads them, and builds its parts anew."""
