@@ -44,6 +44,7 @@ def command(
     """
 
     from byzflow.experiments import report
+    from byzflow.experiments.corrections import describe_corrected_runs
     from byzflow.experiments.figure import render_figure
     from byzflow.experiments.page import render_folded_maps, render_repeat_section, render_sweep_page
     from byzflow.experiments.plan import read_plan
@@ -74,6 +75,9 @@ def command(
     plan = plan.match_stored_runs(results)
     if outdated := plan.describe_outdated_runs(results):
         click.echo(f"byzflow: {outdated}", err=True)
+    corrections = describe_corrected_runs(plan.runs, results)
+    for line in corrections:
+        click.echo(f"byzflow: {line}", err=True)
     done = [result for run in plan.runs if (result := run.find_entry(results)) is not None]
     if not done:
         raise ByzflowError(f"no run of {file} is done: run `byzflow sweep {file}` first")
@@ -89,6 +93,7 @@ def command(
         text = (
             f"{report.format_caption(plan, tables, best=best)} {len(done)} of {len(plan.runs)} runs, byzflow {release}."
         )
+        text += "".join(f" {line}." for line in corrections)
         failed = sorted({result.error for result in done if result.error})
         words = ["byzflow", "sweep", Path(file).name, *(word for override in overrides for word in ("--set", override))]
         appendix = render_repeat_section(words)

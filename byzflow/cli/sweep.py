@@ -75,6 +75,7 @@ def command(
     """
 
     from byzflow.actors.schemes import resolve
+    from byzflow.experiments.corrections import describe_corrected_runs
     from byzflow.experiments.plan import read_plan
     from byzflow.experiments.report import build_tables, format_markdown, get_database_path
     from byzflow.experiments.store import Store, find_overflow_files
@@ -114,6 +115,8 @@ def command(
     click.echo(status, err=not check)
     if outdated := plan.describe_outdated_runs(results):
         note(outdated)
+    for line in () if again else describe_corrected_runs(runs, results):
+        note(line)
     if pending and plan is not written_plan:
         note(
             "an early byzflow 0.1 began this sweep, so aggregators without an f go on with single gradients; "

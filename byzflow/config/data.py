@@ -14,7 +14,7 @@ from byzflow.config.config import Config, is_data_path
 from byzflow.config.description_file import load_description
 from byzflow.config.own_code import import_attribute
 from byzflow.config.typed_file import prefix_errors
-from byzflow.errors import DataError, SpecError, format_error
+from byzflow.errors import ByzflowError, DataError, SpecError, format_error
 from byzflow.learning import data_files, datasets
 from byzflow.learning.description.claims import merge_claims
 from byzflow.learning.description.inference import add_code_values, describe_site, merge_user_edits
@@ -139,6 +139,18 @@ def describe_legacy_data(config: Config) -> Description:
         )
     assert split.description is not None
     return split.description
+
+
+def do_readers_agree(config: Config) -> bool:
+    """Return whether the readers of version 0.1 and of today give a run the same data. Not so if one of them fails."""
+    share = {} if config.data.test_share is None else {"test_share": config.data.test_share}
+    try:
+        old, new = _load_legacy_file(config, share), load_split(config)
+        for name in ("train_x", "train_y", "test_x", "test_y", "groups"):
+            torch.testing.assert_close(getattr(old, name), getattr(new, name), check_dtype=False)
+    except (ByzflowError, AssertionError):
+        return False
+    return old.classes == new.classes
 
 
 def describe_split(config: Config, split: datasets.Split) -> Description | None:

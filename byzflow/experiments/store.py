@@ -8,7 +8,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from glob import escape
 from pathlib import Path
 from tempfile import mkdtemp
@@ -62,6 +62,8 @@ class Result:
     metrics: Sequence[MetricValue]
     seconds: float
     error: str = ""
+    version: str = field(default=__version__, compare=False, repr=False)
+    """The version of byzflow that trained the run."""
 
 
 Run = tuple[str, Mapping[str, Any], Result]
@@ -121,8 +123,10 @@ class Store:
         if self._has_table("run"):
             for id, *value in self._query("SELECT run, round, name, value FROM metric"):
                 values.setdefault(id, []).append(tuple(value))
-        runs = self._query("SELECT id, seconds, error FROM run") if self._has_table("run") else ()
-        results = {id: Result(values.get(id, []), seconds, error or "") for id, seconds, error in runs}
+        runs = self._query("SELECT id, seconds, error, version FROM run") if self._has_table("run") else ()
+        results = {
+            id: Result(values.get(id, []), seconds, error or "", version or "") for id, seconds, error, version in runs
+        }
         for other in find_overflow_files(self.path):
             with Store(other, self._note) as overflow:
                 results |= overflow.read_results()

@@ -10,10 +10,14 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from click.testing import CliRunner
+from PIL import Image
 
 from byzflow.cli import group
+from byzflow.config import config
+from byzflow.config.data import do_readers_agree
 from byzflow.experiments import plan, trainer
 from byzflow.experiments.identity import RESULT_NEUTRAL_KEYS
 from byzflow.parameters import ALWAYS, format_spec_value, load_first_defaults
@@ -139,3 +143,89 @@ def test_ids_have_the_first_names_of_operators() -> None:
     """Make a new name an alias: the class keeps its `name`."""
     names = load_first_defaults()["operators"]
     assert [name for name in names if installed().find(name).operator.name != name] == []
+
+
+# Runs of version 0.1 whose figures 0.2 corrected
+
+
+def read_notes(*arguments: str) -> str:
+    result = CliRunner().invoke(group, arguments, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.stderr
+
+
+def read_scores(*arguments: str) -> list[float]:
+    return [row["accuracy"] for row in json.loads(byzflow("report", *arguments, "--format", "json"))]
+
+
+@pytest.fixture
+def misread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Copy a sweep of 085cdee on a table with ids into the working folder. Return the scores of that release."""
+    shutil.copytree(FOLDER / "085cdee" / "misread_sweep", tmp_path, dirs_exist_ok=True, copy_function=shutil.copyfile)
+    monkeypatch.chdir(tmp_path)
+    return [row["accuracy"] for row in json.loads(Path("ids_report.json").read_text())]
+
+
+def test_runs_on_a_misread_table_keep_their_figures_and_each_command_tells_it(misread: list[float]) -> None:
+    more = "--set", 'aggregation.aggregator=["mean", "trimmed_mean(f=0)"]'
+    assert read_scores("ids.toml") == misread
+    for command in (["sweep", "--check"], ["sweep", "--on", "thread:"], ["report"], ["report", "ids.db"]):
+        assert "0.1 read ids.csv differently" in read_notes(command[0], "ids.toml", *command[1:], *more)
+    assert "0.1 read ids.csv differently" in byzflow("report", "ids.toml", "--format", "html")
+    stored, added = read_scores("ids.toml", *more)
+    assert stored == misread[0] != added
+
+    legacy = *more, "--set", "data.reader=legacy"
+    assert "0.1" not in read_notes("sweep", "ids.toml", "--on", "thread:", *legacy)
+    assert read_scores("ids.toml", *legacy) == pytest.approx([stored, stored])
+
+    assert "0.1" not in read_notes("sweep", "ids.toml", "--on", "thread:", "--again", *more)
+    assert read_scores("ids.toml", *more) == pytest.approx([added, added])
+    assert read_notes("report", "ids.toml", *more) == ""
+
+
+@pytest.mark.usefixtures("misread")
+def test_runs_that_ended_with_nan_are_told() -> None:
+    assert "1 of its runs have NaN: `byzflow sweep --again`" in read_notes("report", "nan.toml")
+    byzflow("sweep", "nan.toml", "--on", "thread:", "--again")
+    assert read_notes("report", "nan.toml") == ""
+
+
+@pytest.mark.parametrize("sweeps", ["085cdee", "0.2.0"], indirect=True)
+def test_runs_on_a_table_that_both_readers_read_alike_need_no_word(sweeps: Path) -> None:
+    assert read_notes("report", "table.toml") == read_notes("sweep", "table.toml", "--check") == ""
+
+
+def write_images(folders: tuple[str, ...], dtype: type = np.uint8) -> str:
+    for number in range(16):
+        file = Path("images", folders[number % len(folders)], "ab"[number // 8], f"{number}.png")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(np.full((4, 4), np.iinfo(dtype).max // (number + 2), dtype)).save(file)
+    return "images"
+
+
+def write_table(name: str, **columns: list[Any]) -> str:
+    from pyarrow import csv, parquet, table
+
+    rows = table(columns | {"dose": np.sin(np.arange(60.0)).round(2), "label": [0, 1, 1] * 20})
+    parquet.write_table(rows, name) if name.endswith(".parquet") else csv.write_csv(rows, name)
+    return name
+
+
+@pytest.mark.parametrize(
+    ("write", "agree"),
+    [
+        (lambda: write_images(("",)), True),
+        (lambda: write_images(("train", "test")), True),
+        (lambda: write_images(("Training", "Testing")), False),
+        (lambda: write_images(("",), np.uint16), False),
+        (lambda: write_table("rows.parquet"), True),
+        (lambda: write_table("rows.parquet", id=[number**2 for number in range(60)]), False),
+        (lambda: write_table("rows.csv", smoker=["yes", "no", "no", "once"] * 15), True),
+        (lambda: write_table("rows.csv", share=["<5", *(str(10 + n % 23) for n in range(59))]), False),
+    ],
+)
+def test_the_readers_are_compared_on_each_kind_of_file(write, agree, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("run.toml").write_text(f"data.name = {str(tmp_path / write())!r}")
+    assert do_readers_agree(config.load("run.toml")) is agree
