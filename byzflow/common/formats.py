@@ -20,6 +20,10 @@ LIGHTNING = 2
 """The state of ranks and workers in a checkpoint of Lightning."""
 FAULTS = 1
 """Faults of ranks as JSON lines."""
+MODEL = 1
+"""The file of a trained model."""
+DESCRIPTION = 1
+"""The description of the data. Format 1 is written without its number, because version 0.2 refuses unknown keys."""
 
 
 def check_version(source: object, version: int, max_version: int) -> None:

@@ -9,6 +9,7 @@ from functools import partial
 
 import msgspec
 
+from byzflow.common import formats
 from byzflow.common.deprecation import keep_old_names
 from byzflow.config.config import Config, NodesSection
 from byzflow.config.data import describe_legacy_data, describe_split, has_data_files, load_configured_description
@@ -84,6 +85,8 @@ def _load_stored_description(config: Config) -> Description | None:
         return None
     if DESCRIPTION not in metadata:  # if each node has its own file, only the server's file gives the description
         return None if config.data.partition == OWN and not config.data.description else describe_legacy_data(config)
+    source = f"the description in {config.federation.checkpoint}"
+    formats.check_line_version(source, metadata[DESCRIPTION], formats.DESCRIPTION)
     with prefix_errors("federation.checkpoint"):
         stored = Description.from_json(metadata[DESCRIPTION])
         stored.check()

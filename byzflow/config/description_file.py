@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from byzflow.common import formats
 from byzflow.config.typed_file import convert_to_struct, read_config_file
 from byzflow.learning.data_files import prefix_errors_with_path
 from byzflow.learning.description.schema import Description
@@ -26,6 +27,8 @@ COLUMNS_COMMENT = """\
 def load_description(path: str | Path, *, complete: bool = True) -> Description:
     """Return the description in a file. Raises SpecError if it is malformed, and DataError unless it is `complete`."""
     data = read_config_file(path)
+    if isinstance(version := data.get("format"), int):
+        formats.check_version(path, version, formats.DESCRIPTION)
     parts = [data.get("label"), *(data["columns"] if isinstance(data.get("columns"), list) else ())]
     for part in (part for part in parts if isinstance(part, dict)):
         for key in part.keys() & {"words", "classes", "missing"}:  # people write codes without quotes

@@ -12,9 +12,11 @@ from typing import Any
 from torch import Tensor, nn
 
 from byzflow.aggregation.state import write_tensors
-from byzflow.errors import FederationError, NotWritten
+from byzflow.common import formats
+from byzflow.errors import FederationError, ModelError, NotWritten
 
 SUFFIX = ".safetensors"
+_FORMAT_KEY = "byzflow_format"  # other libraries expect "pt" under "format"
 
 
 def check_model_path(path: str | Path) -> None:
@@ -57,10 +59,20 @@ def save_model(
     path: str | Path, arrays: Mapping[str, Tensor], rounds: int, metadata: Mapping[str, str] | None = None
 ) -> None:
     """Write the arrays of a model after this many rounds, or raise NotWritten and keep the file before it."""
+    own_metadata = {"format": "pt", _FORMAT_KEY: str(formats.MODEL), "rounds": str(rounds)}
     try:
-        write_tensors(Path(path), dict(arrays), {**(metadata or {}), "format": "pt", "rounds": str(rounds)})
+        write_tensors(Path(path), dict(arrays), {**(metadata or {}), **own_metadata})
     except Exception as error:
         raise NotWritten(f"no model was written to {path}: {error}") from None
+
+
+def check_model_format(path: Path, metadata: Mapping[str, str]) -> None:
+    """Raise NewerFormat for the metadata of a newer model's file. A file without a number has format 1."""
+    try:
+        version = int(metadata.get(_FORMAT_KEY, 1))
+    except ValueError:
+        raise ModelError(f"{path}: {_FORMAT_KEY} must be a whole number, got {metadata[_FORMAT_KEY]!r:.40}") from None
+    formats.check_version(path, version, formats.MODEL)
 
 
 def format_load_hint(path: str | Path, node: str | int | None = None, described: bool = False) -> str:

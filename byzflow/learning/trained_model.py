@@ -14,11 +14,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from byzflow.common import formats
 from byzflow.errors import DataError, ModelError, format_error
 from byzflow.learning.data_files import as_table, prefix_errors_with_path, read_raw
 from byzflow.learning.description.encoding import encode_inputs
 from byzflow.learning.description.schema import Description, format_number, join_words
 from byzflow.learning.layers import build_layers, describe_layers
+from byzflow.learning.model_file import check_model_format
 from byzflow.learning.placement import get_module_device, move_batch, move_module
 from byzflow.learning.readers.cells import MISSING
 from byzflow.learning.readers.image_folders import decode_images
@@ -136,13 +138,15 @@ def load_model(
     By default that is the CPU, or the device of `module`.
 
     Raises ModelError if the file is not such a model, or needs a module, and SpecError if the device is not there.
+    Raises NewerFormat if only a later byzflow reads the file.
     """
     arrays, metadata = read_model_file(Path(path))
     if DESCRIPTION not in metadata:
         raise ModelError(
-            f"{path} has no description of its data: resume or repeat its run with this byzflow, or load the weights "
-            "with module.load_state_dict(safetensors.torch.load_file(file))"
+            f"{path} has no description of its data: train it anew with `byzflow run`, without an old checkpoint and "
+            "without data.reader, or load the weights with module.load_state_dict(safetensors.torch.load_file(file))"
         )
+    formats.check_line_version(f"the description in {path}", metadata[DESCRIPTION], formats.DESCRIPTION)
     with prefix_errors_with_path(Path(path)):
         description = Description.from_json(metadata[DESCRIPTION])
         description.check()
@@ -163,12 +167,14 @@ def make_metadata(module: nn.Module, description: Description) -> dict[str, str]
 
 
 def read_model_file(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Return the arrays and the metadata of a safetensors file. Raises ModelError if it cannot be read."""
+    """Return the arrays and the metadata of a model's file. Raises ModelError if it cannot be read, or NewerFormat."""
     from safetensors import SafetensorError, safe_open
 
     try:
         with safe_open(path, framework="pt") as file:
-            return {name: file.get_tensor(name).clone() for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
+            metadata = file.metadata() or {}
+            check_model_format(path, metadata)
+            return {name: file.get_tensor(name).clone() for name in file.keys()}, metadata  # noqa: SIM118
     except (OSError, SafetensorError) as error:
         raise ModelError(f"{path} cannot be read as a model: {format_error(error)}") from None
 

@@ -14,17 +14,21 @@ import numpy as np
 import pytest
 import torch
 from click.testing import CliRunner
+from safetensors.torch import save_file
 
 import byzflow
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.state import ByNode
 from byzflow.cli import group
 from byzflow.common import formats
-from byzflow.errors import NewerFormat
+from byzflow.config.description_file import format_description, load_description
+from byzflow.errors import DataError, ModelError, NewerFormat
 from byzflow.experiments.run_page import render_run_page
 from byzflow.federation.round_report import RoundFile, RoundReport
 from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.federation.runtime.checkpoint_v1 import upgrade_checkpoint
+from byzflow.learning.description.schema import Description
+from byzflow.learning.trained_model import load_model, read_model_file
 from byzflow.ledger import Ledger, check, read_entries
 from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.round_audit import RoundAudit
@@ -170,6 +174,54 @@ def test_a_newer_format_is_told_in_one_line(
         with pytest.raises(NewerFormat) as told:
             read(file)
         assert f"has format {newest + 1}, and this byzflow reads formats up to {newest}: upgrade" in str(told.value)
+
+
+DESCRIPTION = '{"label":{"classes":["a","b"]},"columns":[{"name":"x","kind":"number","centre":0.0,"scale":1.0}]}'
+NEWER = "has format 2, and this byzflow reads formats up to 1: upgrade"
+
+
+def add_format(description: str, version: int) -> str:
+    return json.dumps(json.loads(description) | {"format": version} | ({"news": 1} if version > 1 else {}))
+
+
+def test_a_description_of_format_1_is_written_as_version_0_2_wrote_it(tmp_path: Path) -> None:
+    description = Description.from_json(add_format(DESCRIPTION, 1))
+    assert description.to_json().decode() == DESCRIPTION
+    assert description.digest() == "42f2cb45f4008240"  # by 0.2.0
+    file, text = tmp_path / "description.toml", format_description(description)
+    assert "format" not in text
+    file.write_text(f"format = 1\n{text}")
+    assert load_description(file) == description
+    file.write_text(f"format = 2\nnews = 1\n{text}")
+    with pytest.raises(NewerFormat, match=NEWER):
+        load_description(file)
+    with pytest.raises(DataError, match="format"):  # as for each malformed claim of a node
+        Description.from_json(json.dumps(json.loads(DESCRIPTION) | {"format": 2}))
+
+
+def test_newer_models_and_their_descriptions_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shutil.copy(FOLDER / "085cdee" / "misread" / "ids_with_gaps.csv", tmp_path / "rows.csv")
+    monkeypatch.chdir(tmp_path)
+    Path("run.toml").write_text(
+        "federation = {rounds = 1, checkpoint = 'saved'}\nnodes.count = 2\nmodel.file = 'model.safetensors'\n"
+        "data = {name = 'rows.csv', label = 'outcome'}"
+    )
+    assert run("run", "run.toml").exit_code == 0
+    file = Path("model.safetensors")
+    arrays, metadata = read_model_file(file)
+    assert (metadata.pop("byzflow_format"), metadata["format"]) == ("1", "pt")
+    save_file(arrays, file, metadata)
+    assert load_model(file).classes
+    newer_description = {"description": add_format(metadata["description"], 2)}
+    for change in ({"byzflow_format": "2"}, newer_description):
+        save_file(arrays, file, metadata | change)
+        assert NEWER in run("predict", file, "rows.csv").stderr
+    save_file(arrays, file, metadata | {"byzflow_format": "new"})
+    with pytest.raises(ModelError, match="byzflow_format must be a whole number"):
+        load_model(file)
+    checkpoint = Checkpoint("saved").file
+    memory.save_state(checkpoint, memory.load_state(checkpoint) | {"metadata": newer_description})
+    assert NEWER in run("run", "run.toml", "--resume").stderr
 
 
 def test_the_documentation_has_every_format() -> None:

@@ -165,6 +165,20 @@ def test_a_checkpoint_resumes_with_the_reading_of_its_release(name, tmp_path, mo
     assert train_to_loss() != expected
 
 
+def test_predict_advises_a_step_that_gives_a_description(tmp_path, monkeypatch) -> None:
+    shutil.copytree(FOLDER / "085cdee" / "misread", tmp_path, dirs_exist_ok=True, copy_function=shutil.copyfile)
+    monkeypatch.chdir(tmp_path)
+    settings = "data.name=ids_with_gaps.csv", "federation.rounds=4", "model.file=model.safetensors"
+    run = "run", "run.toml", *(word for setting in settings for word in ("--set", setting))
+    predict = "predict", "model.safetensors", "ids_with_gaps.csv"
+    for words in (("--resume", "--set", "federation.checkpoint=ids_with_gaps"), ("--set", "data.reader=legacy")):
+        invoke(*run, *words)
+        advice = CliRunner().invoke(group, predict).stderr
+        assert "anew with `byzflow run`, without an old checkpoint and without data.reader" in advice
+    invoke(*run)
+    assert invoke(*predict)
+
+
 # Plugins
 
 ATTACK = """

@@ -17,6 +17,7 @@ from typing import Annotated, Self
 import msgspec
 from msgspec import Meta
 
+from byzflow.common import formats
 from byzflow.errors import DataError, format_error
 from byzflow.learning.readers import cells
 from byzflow.learning.samples import Kind, ReadOptions
@@ -82,6 +83,7 @@ class Description(_Part, frozen=True):
     label: Label
     columns: tuple[Input, ...] = ()
     array: Array | None = None
+    _format: Annotated[int, Meta(ge=1, le=formats.DESCRIPTION)] = msgspec.field(default=1, name="format")
 
     @property
     def shape(self) -> tuple[int, ...]:
