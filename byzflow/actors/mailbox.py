@@ -73,7 +73,9 @@ class Mailbox:
         self._message_taken = asyncio.Event()
         self._stopped = False
 
-    __setstate__ = make_setstate({"_kept": "_queued", "_taken": "_message_taken", "_each": "_per_sender"})
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        renamed = {"_kept": "_queued", "_taken": "_message_taken", "_each": "_per_sender"}
+        make_setstate(renamed, _message_taken=asyncio.Event(), _stopped=False)(self, state)
 
     def __len__(self) -> int:
         return len(self._queued)

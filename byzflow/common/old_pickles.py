@@ -10,7 +10,7 @@ from typing import Any
 def make_setstate(renamed: Mapping[str, str] | None = None, **added: Any) -> Callable[[Any, Any], None]:
     """Return a `__setstate__` that also takes the state of earlier releases.
 
-    `renamed` maps old attributes to new ones. `added` has immutable values for attributes that an old state lacks.
+    `renamed` maps old attributes to new ones. `added` has values for attributes that an old state lacks.
     A missing field of a dataclass gets its default.
     """
     successors = renamed or {}

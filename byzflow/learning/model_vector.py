@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -106,7 +106,9 @@ class ModelVector:
         self.trainable = torch.cat(masks).to(self._flat.device)
         """(n,) bool: the coordinates that training may change. Frozen parameters and buffers are False."""
 
-    __setstate__ = make_setstate({"_shared": "_shared_kinds", "_places": "_locations"})
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        kinds = KIND_ORDER[:2] if state["buffers"] == "mix" else KIND_ORDER[:1]
+        make_setstate({"_places": "_locations"}, _shared_kinds=kinds)(self, state)
 
     def __len__(self) -> int:
         return self._flat.numel()

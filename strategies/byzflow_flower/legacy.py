@@ -86,6 +86,10 @@ class Robust(LegacyStrategy):
         self.robust = robust.Robust(self._inner, aggregator, **options)
         self._inner.guard = robust.get_claim_guard(self.robust)
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._inner.guard = robust.get_claim_guard(self.robust)  # earlier releases had none
+
     @property
     def audit(self) -> list[RoundAudit]:
         """A `RoundAudit` for each round of training."""

@@ -12,6 +12,15 @@ class RobustReducer:
 
     has_usable_gradient: bool
 
+    def __setstate__(self: Any, state: dict[str, Any]) -> None:
+        if "fault_log" not in state:  # version 0.1 had other parts
+            reducer_class: Any = next(cls for cls in type(self).__mro__ if RobustReducer in cls.__bases__)
+            aggregator = state["aggregator"] if "aggregator" in state else state["operator"]
+            reducer_class.__init__(self, aggregator, trust=state["trust"], audit=state.get("_audits", True))
+            self.f, self.audit, self.weigh = state["f"], state["audit"], state["weigh"]
+            self._record = state.get("record", self._record)
+        vars(self).update(state | vars(self))
+
     @property
     def sound(self) -> bool:
         return self.has_usable_gradient

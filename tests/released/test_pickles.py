@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import io
 import json
 import pickle
 import sys
@@ -17,9 +18,10 @@ import byzflow
 from byzflow.common.renamed import PICKLED_CLASSES
 from byzflow.errors import UnknownOperator
 from byzflow.federation import Supervision
+from byzflow_flower.robust.strategy import get_claim_guard
 from tests.released.releases import FOLDER, RELEASES, program
 
-WITH_PICKLES = [release for release in RELEASES if (FOLDER / release / "held_objects.json.gz").exists()]
+PICKLE_FOLDERS = {file.parent.name: file.parent for file in sorted(FOLDER.parent.glob("*/*/held_objects.json.gz"))}
 ACCEPTED = {
     "they hold a socket, a thread, a lock or an open file, which pickle refuses": (
         "TcpNetwork _Line SocketLink Hub Host ExecutionSession RoundFile CsvFile"
@@ -36,6 +38,7 @@ ACCEPTED = {
     "pickle calls their constructor": "NonFiniteRows UnknownOperator",
 }
 """Reason -> classes whose pickles need no migration, or are not promised."""
+list_attributes = cache(program(FOLDER / "classes.py").list_attributes)
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +50,7 @@ def held_objects():
         yield module
 
 
-def find_fault(name, attributes, list_attributes):
+def find_fault(name, attributes):
     """Return why an instance with these attributes would not open today, or would lack one; "" if it is fine."""
     try:
         cls = resolve_name(name)
@@ -69,10 +72,10 @@ def find_fault(name, attributes, list_attributes):
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_each_released_class_is_found_and_gets_its_new_attributes():
     """`python classes.py RECORD` in tests/data/released/ lists the classes of a new release."""
-    list_attributes, faults = cache(program(FOLDER / "classes.py").list_attributes), {}
+    faults = {}
     for release in RELEASES:
         for name, attributes in json.loads((FOLDER / f"classes_{release}.json").read_text()).items():
-            if fault := find_fault(name, attributes, list_attributes):
+            if fault := find_fault(name, attributes):
                 faults[name] = fault
     accepted = {name for names in ACCEPTED.values() for name in names.split()}
     remaining = [
@@ -94,20 +97,41 @@ def approximate(value):
     return pytest.approx(value, rel=1e-3, abs=1e-5) if isinstance(value, float) else value
 
 
-@pytest.mark.parametrize("release", WITH_PICKLES)
+class PartCollector(pickle.Pickler):
+    """Collects all objects of byzflow in a pickle, also the private ones."""
+
+    def __init__(self, file):
+        super().__init__(file)
+        self.parts = []
+
+    def persistent_id(self, part):
+        if type(part).__module__.startswith("byzflow"):
+            self.parts.append(part)
+
+
+@pytest.mark.parametrize("release", PICKLE_FOLDERS)
 def test_pickles_open_without_a_warning_and_work_as_in_their_release(release, held_objects, subtests):
-    for name, (data, expected) in held_objects.read_objects(FOLDER / release).items():
+    for name, (data, expected) in held_objects.read_objects(PICKLE_FOLDERS[release]).items():
         with subtests.test(name), warnings.catch_warnings():
             held = pickle.loads(data)
             warnings.simplefilter("ignore")
             make, use = held_objects.find_functions(name)
             repr(held)
-            if dataclasses.is_dataclass(held):
-                assert all(hasattr(held, field.name) for field in dataclasses.fields(held))
+            collector = PartCollector(file := io.BytesIO())
+            collector.dump(held)
+            for part in collector.parts:
+                lacking = {attribute for attribute in list_attributes(type(part)) if not hasattr(part, attribute)}
+                assert not lacking, type(part)
             if name.startswith("operator ") or name in held_objects.CONSTANT:
                 assert held == make()
-            held = pickle.loads(pickle.dumps(held))  # today's pickle of it opens, too
+            held = pickle.loads(file.getvalue())  # today's pickle of it opens, too
             assert held_objects.to_plain(use(held)) == approximate(expected)
+
+
+@pytest.mark.parametrize("release", PICKLE_FOLDERS)
+def test_a_strategy_of_the_older_api_guards_its_metric_function(release, held_objects):
+    strategy = pickle.loads(held_objects.read_objects(PICKLE_FOLDERS[release])["strategy of the older API"][0])
+    assert strategy._inner.guard is get_claim_guard(strategy.robust)
 
 
 @pytest.mark.parametrize("load", [lambda data: pickle.loads(data), pickle._loads])

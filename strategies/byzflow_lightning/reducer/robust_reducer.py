@@ -156,14 +156,6 @@ class RobustReducer(deprecated.RobustReducer):
         self._current_checks: list[ReplicaCheck] = []
         self._scaler: Any = None  # of the last scaled backward pass
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        if "fault_log" not in state:  # version 0.1 had other parts
-            aggregator = state["aggregator"] if "aggregator" in state else state["operator"]
-            RobustReducer.__init__(self, aggregator, trust=state["trust"], audit=state.get("_audits", True))
-            self.f, self.audit, self.weigh = state["f"], state["audit"], state["weigh"]
-            self._record = state.get("record", self._record)
-        vars(self).update(state | vars(self))
-
     @property
     def model(self) -> DistributedDataParallel:
         """The DistributedDataParallel that was attached last."""
