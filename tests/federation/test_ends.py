@@ -18,7 +18,7 @@ from click.testing import CliRunner, Result
 
 from byzflow.cli import group
 from byzflow.errors import CutShort, FederationError
-from byzflow.federation.processes import process_roles
+from byzflow.federation.processes import worker_process
 from byzflow.federation.processes.process_roles import Server, Worker
 from tests.federation.remote_runs import eventually, free_port, in_one_process, nodes, rounds_in, setup, until, write
 
@@ -214,7 +214,7 @@ def test_a_worker_that_is_cut_off_in_the_last_round_hears_of_the_end() -> None:
 
 
 def test_a_worker_whose_server_is_gone_in_the_last_round_gives_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_roles, "LAST_ROUND_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(worker_process, "LAST_ROUND_TIMEOUT_S", 0.1)
 
     async def main() -> None:
         port = free_port()

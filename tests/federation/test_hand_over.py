@@ -17,7 +17,7 @@ from byzflow.actors.mailbox import Message
 from byzflow.federation.network.description_frames import check_bytes, make_pending_contract
 from byzflow.federation.network.protocol import Contract
 from byzflow.federation.network.tcp import TcpNetwork
-from byzflow.federation.processes import process_roles
+from byzflow.federation.processes import process_roles, worker_process
 from byzflow.federation.processes.process_roles import Peer, Server, Worker
 from byzflow.topology.topology import Topology
 from byzflow.transport.hub import Hub
@@ -217,7 +217,7 @@ def test_a_worker_that_takes_no_last_step_holds_the_server_only_for_its_patience
 
 @pytest.mark.usefixtures("_hasty_server")
 def test_a_worker_takes_the_model_that_it_asked_for_just_before_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_roles, "LAST_STEPS_TIMEOUT_S", 10.0)
+    monkeypatch.setattr(worker_process, "LAST_STEPS_TIMEOUT_S", 10.0)
 
     class Behind(Worker):
         """It misses the last step. Its request for the model crosses the server's "stop"."""
