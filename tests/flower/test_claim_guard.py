@@ -161,9 +161,19 @@ def test_a_subclass_gets_no_implausible_number(lie, f, handed, caplog):
     assert "gets 'accuracy' of node 1 clipped" in caplog.text
 
 
+def test_a_subclass_that_computes_the_result_itself_gets_clipped_numbers(caplog):
+    class Largest(FedAvg):
+        def aggregate_evaluate(self, server_round, replies):
+            return MetricRecord({"largest": max(reply.content["metrics"]["accuracy"] for reply in replies)})
+
+    assert list_sites((5.0, *ACCURACIES[1:]), Largest, f=1)["evaluate"] == {"largest": 0.93}
+    assert '"own" changes no value' in caplog.text
+
+
 def test_a_false_number_of_examples_does_not_take_over_the_mean_of_a_subclass():
     class Weighing(FedAvg):
         def aggregate_evaluate(self, server_round, replies):
+            super().aggregate_evaluate(server_round, replies)
             return summarize_records([reply.content for reply in replies], "num-examples")
 
     claims = [(900, {"accuracy": 0.0, "correct": 0}), *[HONEST] * 6]
@@ -173,6 +183,7 @@ def test_a_false_number_of_examples_does_not_take_over_the_mean_of_a_subclass():
 def test_a_step_that_raises_on_a_clients_number_gets_clipped_ones(caplog):
     class Inverse(FedAvg):
         def aggregate_evaluate(self, server_round, replies):
+            super().aggregate_evaluate(server_round, replies)
             return MetricRecord({"inverse": max(1 / reply.content["metrics"]["accuracy"] for reply in replies)})
 
     assert list_sites(strategy=Inverse, f=1)["evaluate"] == {"inverse": 1 / 0.31}

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import numpy as np
 from flwr.app import ArrayRecord, MetricRecord
-from flwr.serverapp.strategy import FedAvg, FedXgbBagging, FedXgbCyclic, Strategy
+from flwr.serverapp.strategy import FedXgbBagging, FedXgbCyclic, Strategy
 
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.errors import ArgumentError, FederationError, RowsError
@@ -98,7 +98,7 @@ class InnerStrategy:
             warnings.append(
                 f"{self._own_evaluate} gets each client's own numbers, up to {MAX_OWN_FACTOR} times the usual ones. "
                 'strategy_metrics="clipped" protects it better, as in byzflow 0.2, and "own" changes no value'
-                if isinstance(self._strategy, FedAvg)
+                if wrapping.extends_fedavg_evaluation(self._strategy)
                 else f"{self._own_evaluate} gets metrics that are clipped to the range of honest ones. "
                 'strategy_metrics="median" gives it medians, as in byzflow 0.1, and "own" changes no value'
             )
@@ -207,7 +207,7 @@ class InnerStrategy:
             return "own"
         if not self._own_evaluate or self._metrics == "median":
             return "agreed"
-        if self._metrics is None and isinstance(self._strategy, FedAvg):  # its own result stays a median
+        if self._metrics is None and wrapping.extends_fedavg_evaluation(self._strategy):  # FedAvg's result is a median
             return "plausible"
         return "clipped" if f else "agreed"
 

@@ -125,7 +125,7 @@ class Robust(Strategy):
     strategy_metrics : the values in the replies for the strategy's own steps. "own": exactly as sent, without
         protection. "median": the medians, also with the plain mean. "clipped": the medians in training, and numbers
         within the range of honest ones in an evaluation. None is "clipped", but `aggregate_evaluate` of a subclass of
-        FedAvg gets each client's own numbers up to 10 times that range.
+        FedAvg gets each client's own numbers up to 10 times that range, if it calls that of its base.
 
     Attributes
     ----------

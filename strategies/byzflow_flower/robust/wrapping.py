@@ -7,6 +7,7 @@ with the dtypes and buffers that are sent out next.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Collection, Iterable
 from functools import cache
 from typing import Any
@@ -64,6 +65,12 @@ def find_custom_step(strategy: Any, steps: Iterable[str], averages: Collection[s
             if not is_from_flower(method) or (step in TRAIN_STEPS and owner not in averages):
                 return f"{type(layer).__name__}.{step}"
     return ""
+
+
+def extends_fedavg_evaluation(strategy: Any) -> bool:
+    """Return whether a subclass of FedAvg has an `aggregate_evaluate` whose code calls that of its base."""
+    code = getattr(inspect.unwrap(strategy.aggregate_evaluate), "__code__", None)
+    return isinstance(strategy, FedAvg) and code is not None and "aggregate_evaluate" in code.co_names
 
 
 def find_unknown_aggregate_method(strategy: Any) -> str:
