@@ -10,6 +10,7 @@ import pickletools
 from copy import deepcopy
 from pathlib import Path
 
+import cloudpickle
 import lightning.pytorch as pl
 import pytest
 import torch
@@ -85,7 +86,8 @@ def train_client(module, config=None, rounds=1, **options):
     app = client_app(module=lambda context: module(), datamodule=lambda context: Data(), **options)
     content = RecordDict({"arrays": ArrayRecord(module().state_dict()), "config": ConfigRecord(config or {})})
     for _ in range(rounds):
-        (reply,) = LocalGrid({1: app}).send_and_receive([Message(content, 1, "train")])
+        copy = cloudpickle.loads(cloudpickle.dumps(app))  # as in Flower's simulation
+        (reply,) = LocalGrid({1: copy}).send_and_receive([Message(content, 1, "train")])
     assert not reply.has_error(), reply.error
     return float(reply.content["arrays"]["w"].numpy()[0])
 

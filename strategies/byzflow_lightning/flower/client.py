@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache, partial, wraps
-from logging import getLogger
+from functools import partial, wraps
 from typing import Any, Literal
+from uuid import uuid4
 
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
@@ -23,7 +23,6 @@ from byzflow_lightning.flower import optimizer_state, upgrade_warnings
 from byzflow_lightning.flower.callbacks import LoadArrays, LoadOptimizers, ProximalTerm, SampleCounter, TrainingMetrics
 from byzflow_lightning.flower.silent_trainers import TrainerFactory, seed_random_state, silence
 
-log = getLogger("byzflow_lightning")
 BufferPolicy = Literal["send", "received", "local"]
 Config = dict[str, Any]
 OPTIMIZER_RECORD, BUFFERS_RECORD = "byzflow-optimizer", "byzflow-buffers"  # records in the client's own state
@@ -96,7 +95,7 @@ def client_app(
     fixed_trainers = None if callable(trainer) else _make_cpu_trainers({} if trainer is None else trainer)
     attack_mods = [] if attack is None else [byzantine(_resolve_attack_mod(attack, poison), f)]
     app = ClientApp(mods=[*mods, *([_reply_with_deltas] if deltas else []), *attack_mods])
-    warn_once = cache(partial(log.warning, "%s"))
+    warn_once = partial(upgrade_warnings.warn_once, uuid4())
 
     def get_trainers(context: Context, config: Config) -> TrainerFactory:
         return fixed_trainers or _make_cpu_trainers(make_options(context, config) if make_options else {})

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
+from logging import getLogger
 from typing import Any
+from uuid import UUID
 
 from torch.nn.parameter import is_lazy
 
@@ -23,6 +26,12 @@ VALIDATION = (
     "client_app validates within a round since byzflow 0.2, and that changes this training: add "
     "'limit_val_batches': 0 to trainer for the rounds of 0.1, or 'limit_val_batches': 1.0 to validate"
 )
+
+
+@cache
+def warn_once(app_id: UUID, warning: str) -> None:
+    """Log a warning once for each app and process. Flower's simulation sends a copy of the app with each message."""
+    getLogger("byzflow_lightning").warning("%s", warning)
 
 
 class SecondEpochWarning(Callback):
