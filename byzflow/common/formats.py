@@ -23,7 +23,7 @@ FAULTS = 1
 MODEL = 1
 """The file of a trained model."""
 DESCRIPTION = 1
-"""The description of the data. Format 1 is written without its number, because version 0.2 refuses unknown keys."""
+"""The description of the data. Its JSON has no number in format 1, so that its digest stays that of version 0.2."""
 
 
 def check_version(source: object, version: int, max_version: int) -> None:

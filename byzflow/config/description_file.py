@@ -43,7 +43,8 @@ def load_description(path: str | Path, *, complete: bool = True) -> Description:
 
 def format_description(description: Description) -> str:
     data = msgspec.to_builtins(description)
-    lines = ["# The description of the data. Give it to all nodes, and name it in data.description.", ""]
+    lines = ["# The description of the data. Give it to all nodes, and name it in data.description."]
+    lines += [f"format = {formats.DESCRIPTION}", ""]
     lines += _format_table("[label]", data["label"])
     if description.array is not None:
         lines += ["# Images have the shape [colours, height, width]. The values low to high become 0 to 1."]

@@ -184,15 +184,17 @@ def add_format(description: str, version: int) -> str:
     return json.dumps(json.loads(description) | {"format": version} | ({"news": 1} if version > 1 else {}))
 
 
-def test_a_description_of_format_1_is_written_as_version_0_2_wrote_it(tmp_path: Path) -> None:
+def test_a_description_has_a_number_and_keeps_the_digest_of_version_0_2(tmp_path: Path) -> None:
     description = Description.from_json(add_format(DESCRIPTION, 1))
     assert description.to_json().decode() == DESCRIPTION
     assert description.digest() == "42f2cb45f4008240"  # by 0.2.0
     file, text = tmp_path / "description.toml", format_description(description)
-    assert "format" not in text
-    file.write_text(f"format = 1\n{text}")
+    assert "\nformat = 1\n" in text
+    file.write_text(text)
     assert load_description(file) == description
-    file.write_text(f"format = 2\nnews = 1\n{text}")
+    file.write_text(text.replace("format = 1", ""))  # as version 0.2 wrote it
+    assert load_description(file) == description
+    file.write_text(text.replace("format = 1", "format = 2\nnews = 1"))
     with pytest.raises(NewerFormat, match=NEWER):
         load_description(file)
     with pytest.raises(DataError, match="format"):  # as for each malformed claim of a node
