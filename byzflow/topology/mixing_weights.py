@@ -128,3 +128,6 @@ class _LazyWeights(Mapping[Node, dict[Node, float]]):
 
     def __len__(self) -> int:
         return len(self.topology)
+
+    def __reduce__(self) -> tuple[type, tuple[object]]:
+        return dict, (dict(self),)  # pickle cannot store the function

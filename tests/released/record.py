@@ -52,11 +52,13 @@ def write_record(record: Path, python: str = sys.executable) -> None:
     with tempfile.TemporaryDirectory() as folder:
         draft = Path(shutil.copytree(TEMPLATE, Path(folder, "record"), ignore=shutil.ignore_patterns("__pycache__")))
         interface = [str(FOLDER / "interface.py"), "write", "interface.json", str(ROOT)]
-        for command in (["make.py"], ["open_all.py", "--write"], ["-m", MEANINGS, "--write"], interface):
+        pickles = [str(FOLDER / "held_objects.py"), "."]
+        for command in (["make.py"], ["open_all.py", "--write"], ["-m", MEANINGS, "--write"], interface, pickles):
             subprocess.run([python, "-B", *command], cwd=draft, check=True, timeout=900)
         write_pages(ROOT, names.splitlines(), draft)
         (draft / DIGESTS).write_text(list_digests(draft))
         shutil.move(draft, record)
+    subprocess.run([python, "-B", FOLDER / "classes.py", record], check=True, timeout=900)  # a file beside the record
 
 
 if __name__ == "__main__":

@@ -55,6 +55,7 @@ ACCEPTED = {
     "7c9663f": {
         "byzflow*Federation(checkpoint): its default was Checkpoint(*": "means the same, and shows one more setting",
     },
+    "0.2.0": {"byzflow_lightning.client_app(proximal): its default was True*": "None means the same, and warns once"},
 }
 
 

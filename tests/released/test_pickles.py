@@ -21,7 +21,6 @@ from byzflow.federation import Supervision
 from byzflow_flower.robust.strategy import get_claim_guard
 from tests.released.releases import FOLDER, RELEASES, program
 
-PICKLE_FOLDERS = {file.parent.name: file.parent for file in sorted(FOLDER.parent.glob("*/*/held_objects.json.gz"))}
 ACCEPTED = {
     "they hold a socket, a thread, a lock or an open file, which pickle refuses": (
         "TcpNetwork _Line SocketLink Hub Host ExecutionSession RoundFile CsvFile"
@@ -71,7 +70,6 @@ def find_fault(name, attributes):
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_each_released_class_is_found_and_gets_its_new_attributes():
-    """`python classes.py RECORD` in tests/data/released/ lists the classes of a new release."""
     faults = {}
     for release in RELEASES:
         for name, attributes in json.loads((FOLDER / f"classes_{release}.json").read_text()).items():
@@ -109,9 +107,9 @@ class PartCollector(pickle.Pickler):
             self.parts.append(part)
 
 
-@pytest.mark.parametrize("release", PICKLE_FOLDERS)
+@pytest.mark.parametrize("release", RELEASES)
 def test_pickles_open_without_a_warning_and_work_as_in_their_release(release, held_objects, subtests):
-    for name, (data, expected) in held_objects.read_objects(PICKLE_FOLDERS[release]).items():
+    for name, (data, expected) in held_objects.read_objects(FOLDER / release).items():
         with subtests.test(name), warnings.catch_warnings():
             held = pickle.loads(data)
             warnings.simplefilter("ignore")
@@ -128,9 +126,9 @@ def test_pickles_open_without_a_warning_and_work_as_in_their_release(release, he
             assert held_objects.to_plain(use(held)) == approximate(expected)
 
 
-@pytest.mark.parametrize("release", PICKLE_FOLDERS)
+@pytest.mark.parametrize("release", RELEASES)
 def test_a_strategy_of_the_older_api_guards_its_metric_function(release, held_objects):
-    strategy = pickle.loads(held_objects.read_objects(PICKLE_FOLDERS[release])["strategy of the older API"][0])
+    strategy = pickle.loads(held_objects.read_objects(FOLDER / release)["strategy of the older API"][0])
     assert strategy._inner.guard is get_claim_guard(strategy.robust)
 
 

@@ -94,6 +94,8 @@ def test_a_new_record_is_complete_and_is_written_once(tmp_path: Path) -> None:
     for name in ("flower_apps.json", "slow_ranks.json", "stored_pickles/module.pt", "slow_keys/server/own.key"):
         assert f"  {MEANINGS}/{name}\n" in digests
     assert '"sizes"' in (record / "run/sized_ledger/server.jsonl").read_text()
+    assert "  held_objects.json.gz\n" in digests
+    assert "byzflow.errors:SpecError" in json.loads((tmp_path / "classes_9.9.9.json").read_text())
     open_in_processes(record, "run")
     with pytest.raises(SystemExit, match="raise the version first"):
         write_record(record)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import pickle
 from typing import Any
 
 import numpy as np
@@ -126,3 +127,9 @@ def test_the_report_is_plain_data() -> None:
     for wrong in ({"f": -1}, {"f": 1, "byzantine": [0]}, {"byzantine": range(5)}, {"byzantine": [9]}):
         with pytest.raises(SpecError):
             analyse(Topology(tuple(range(5)), ((0, 1), (2, 3))), **wrong)
+
+
+@pytest.mark.parametrize("make_weights", [uniform, metropolis_hastings])
+def test_weights_open_from_their_pickle(make_weights) -> None:
+    weights = make_weights(read("line", 4))
+    assert np.array_equal(pickle.loads(pickle.dumps(weights)).matrix, weights.matrix)
