@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 from typing import Any
 
 import pytest
@@ -465,6 +466,9 @@ def test_queued_messages_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -
     async def main() -> None:
         a, b = meshed("ab", numbers=1_000_000)
         await asyncio.gather(a.start(), b.start())
+        for connection in (line for node in (a, b) for line in node.context.network.lines.values()):
+            for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):  # else the system may let them grow to 32 MB
+                connection.link._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, option, 1 << 18)
         large, sent = torch.zeros(1_000_000), 0
         while not (unsent := await a.broadcast_message("weights", large)):
             sent += 1

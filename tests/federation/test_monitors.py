@@ -54,16 +54,27 @@ def test_prometheus_reads_a_server_while_it_runs(tmp_path: Path) -> None:
     plain = nodes(free_port(), honest=3, federation=given, metrics={"monitors": [f"prometheus:{port}"]})
     made, seen = setup(plain), list[str]()
 
+    is_over = threading.Event()
+
     async def work() -> None:
-        await asyncio.gather(*(Worker(made, id).run() for id in range(3)))
+        workers = [asyncio.create_task(Worker(made, id).run()) for id in range(3)]
+        await asyncio.to_thread(is_over.wait)
+        for worker in workers:  # else they wait for the server to return
+            worker.cancel()
 
     def advanced() -> bool:
         if numbers(text := page(port)).get("round", 0) > 2:
             seen.append(text)
         return bool(seen)
 
-    threading.Thread(target=lambda: asyncio.run(work()), daemon=True).start()
-    ended = started("node", write(plain, tmp_path / "n.json"), "--id", "server", when=advanced, signals=signal.SIGTERM)
+    file = write(plain, tmp_path / "n.json")
+    thread = threading.Thread(target=lambda: asyncio.run(work()))
+    thread.start()
+    try:
+        ended = started("node", file, "--id", "server", when=advanced, signals=signal.SIGTERM)
+    finally:
+        is_over.set()
+        thread.join()
     assert ended.exit_code == 75, ended.output
     found = numbers(seen[0])
     assert (found["connected"], found["missing"], found["rejected"]) == (3, 0, 0)
