@@ -12,9 +12,11 @@ export FLWR_TELEMETRY_ENABLED := 0
 export FLWR_DISABLE_UPDATE_CHECK := 1
 export RAY_USAGE_STATS_ENABLED := 0
 export MPLBACKEND := Agg
+# Without bytecode, each process of a test compiles the source again.
+unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-slow test-weekly test-all test-paths test-device test-released test-oldest test-newest release-record lint reference docs build constraints clean
+.PHONY: help demo test test-slow test-repeat test-weekly test-all test-paths test-device test-released test-oldest test-newest release-record lint reference docs build constraints clean
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | while IFS="$$(printf '\t')" read -r name text; \
@@ -28,8 +30,17 @@ demo: $(VENV)/ready  ## train on real digits while clients lie; print and draw w
 # A process that dies ends the run with the name of its test: after a new start, pytest-xdist waits for ever.
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest --max-worker-restart 0 --dist loadfile --no-loadscope-reorder
 
-test: $(VENV)/ready-dev  ## run the quick tests, in about five minutes (TEST="tests/core -x" runs some)
+test: $(VENV)/ready-dev  ## run the quick tests, in about four minutes (TEST="tests/core -x" runs some)
 	$(PYTEST) -n 2 -m "smoke or not slow" $(TEST)
+
+# Many of these tests wait, so more of them run than there are cores. In the second pass they also slow each other down.
+CONCURRENT := build/concurrent.json
+REPEAT := $(PYTEST) -q --dist load --repeat-listed $(CONCURRENT)
+
+test-repeat: $(VENV)/ready-dev  ## repeat the quick tests with sockets, threads, processes or clocks 30 times, idle and busy
+	$(PYTEST) -q -n 2 -m "smoke or not slow" --list-concurrent $(CONCURRENT) $(TEST)
+	$(REPEAT) -n 3 $(TEST)
+	$(REPEAT) -n 6 --busy 2 $(TEST)
 
 # The slow tests of these files check the benchmarks, repeat a table of the manual, train a large example, or start hosts.
 WEEKLY := tests/benchmarks tests/actors/test_ray_cluster.py tests/actors/test_namespaces.py \

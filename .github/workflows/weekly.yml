@@ -11,11 +11,11 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
-        target: [test-weekly, test-newest]
+        target: [test-weekly, test-newest, test-repeat]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -38,7 +38,7 @@ def join_cluster(address: str | None = None) -> bool:
         elif "://" not in address:
             url = urlsplit(f"//{address}")
             socket.create_connection((url.hostname, url.port), CONNECT_TIMEOUT_S).close()  # Ray tries for minutes
-        with internals._prevent_metadata_requests(), warnings.catch_warnings():
+        with internals.prevent_metadata_requests(), warnings.catch_warnings():
             warnings.simplefilter("ignore", FutureWarning)  # of later versions, about GPUs that were not asked for
             ray.init(address=address, include_dashboard=False, log_to_driver=False, configure_logging=False)
     except ActorError:

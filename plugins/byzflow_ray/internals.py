@@ -38,7 +38,7 @@ def get_address_file() -> Path:
 
 
 @contextmanager
-def _prevent_metadata_requests() -> Iterator[None]:
+def prevent_metadata_requests() -> Iterator[None]:
     """Let a cluster that starts in this block, without a dashboard, ask no metadata address of a cloud.
 
     Ray has no setting for that. Its API server asks three clouds, and without a dashboard it serves usage statistics

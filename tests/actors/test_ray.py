@@ -62,7 +62,7 @@ def cluster() -> Iterator[Start]:
             if TOKENS:
                 join_cluster("local")
             else:
-                with internals._prevent_metadata_requests():
+                with internals.prevent_metadata_requests():
                     options = {"include_dashboard": False, "log_to_driver": False, "configure_logging": False}
                     ray.init("local", _node_ip_address="127.0.0.1", **options)
         changed = {name for name, _ in before ^ set(os.environ.items())}

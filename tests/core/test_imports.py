@@ -33,7 +33,7 @@ def imports(code: str) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
         elif (
             isinstance(node, ast.Call)
-            and ast.unparse(node.func).endswith(("import_module", "__import__"))
+            and getattr(node.func, "attr", getattr(node.func, "id", "")).endswith(("import_module", "__import__"))
             and not isinstance(node.args[0], ast.Name)  # a name that is only known when it runs
         ):
             yield ast.unparse(node.args[0]).strip("""f'\"""")
@@ -50,15 +50,17 @@ def roots(code: str) -> set[str]:
 
 def unsafe(code: str) -> set[str]:
     """Names in the code that read bytes by running them: unpicklers, and loaders that unpickle."""
-    found, tree = {name for name in imports(code) if set(name.split(".")) & UNPICKLERS}, ast.parse(code)
-    calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call)]
+    imported, nodes = set(imports(code)), list(ast.walk(ast.parse(code)))
+    found = {name for name in imported if set(name.split(".")) & UNPICKLERS}
+    calls = [node for node in nodes if isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "load"]
     plain = [call.func for call in calls if "allow_pickle=False" in map(ast.unparse, call.keywords)]
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Name | ast.Attribute) and node not in plain:
-            name = ast.unparse(node)
+    for node in nodes:
+        is_load = isinstance(node, ast.Attribute) and node.attr == "load"
+        if (isinstance(node, ast.Name) or is_load) and node not in plain:
+            name = ast.unparse(node) if is_load else node.id
             if name in ("torch.load", "np.load", "numpy.load") or name in UNPICKLERS:
                 found.add(name)
-    return found | ({"torch.load", "numpy.load"} & set(imports(code)))
+    return found | ({"torch.load", "numpy.load"} & imported)
 
 
 def third_party(names: set[str]) -> set[str]:

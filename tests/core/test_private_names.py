@@ -20,11 +20,24 @@ OF_PYTHON = {"_asdict", "_codecs", "_exit", "_fields", "_getframe", "_replace"}
 NOT_OF_LIBRARIES = {
     "byzflow.actors.conformance": {"_inside"},  # a method of its own test object
     "byzflow.engine.kernels": {"_kernels_"},
+    "byzflow.federation.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
+    "byzflow.federation.network.tcp": {"_close_after_delivery"},
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
     "byzflow.topology.named": {"_edges"},
     "byzflow_compat.byzpy.actors": {"_kind", "_methods", "_number", "_owns"},  # of byzflow's ActorRef
     "byzflow_compat.red.federations": {"_setup_train", "_train"},  # methods that users write
     "byzflow_lightning.ddp.metrics": {"_epoch_end"},  # the end of the names of hooks
+}
+IN_OLD_PICKLES = {
+    "byzflow.actors.mailbox": {"_each", "_kept", "_taken"},
+    "byzflow.common.renamed": {"_LegacyAdapter", "_LoaderBatches", "_Place", "_Translated", "_ViewLocation"},
+    "byzflow.federation.nodes": {"_against", "_lies", "_step"},
+    "byzflow.federation.runtime.members": {"_making"},
+    "byzflow.learning.learner": {"_draws"},
+    "byzflow.learning.model_vector": {"_places"},
+    "byzflow.topology.varying": {"_drawn"},
+    "byzflow_flower.deprecated": {"_audits", "_checkpoint", "_exclude_after", "_file", "_server_update", "_trail"},
+    "byzflow_lightning.deprecated": {"_audits"},
 }
 
 
@@ -62,7 +75,7 @@ def find_foreign_names(sources, modules):
     foreign = {}
     for module in modules:
         defined, on_self, elsewhere = read_names(sources[module])
-        known = (defined - listed) | OF_PYTHON | NOT_OF_LIBRARIES.get(module, set())
+        known = (defined - listed) | OF_PYTHON | NOT_OF_LIBRARIES.get(module, set()) | IN_OLD_PICKLES.get(module, set())
         if names := (on_self - own_names) | (elsewhere - known):
             foreign[module] = names
     return foreign

@@ -18,6 +18,7 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
 from types import ModuleType
@@ -109,6 +110,13 @@ def opened(page: Path) -> Iterator[tuple[list[Block], dict[str, Any]]]:
 
 def installed_with(module: ModuleType) -> Registry:
     """What is installed, and this module as one more plugin."""
+    hooks = tuple(value for name, value in vars(module).items() if name.startswith("byzflow_") and callable(value))
+    return _load_registry_with(module, hooks)
+
+
+@cache
+def _load_registry_with(module: ModuleType, hooks: tuple[object, ...]) -> Registry:
+    """Load the plugins anew only if the page has defined other hooks."""
     return load_registry((*entry_points(group=GROUP), EntryPoint(module.__name__, module.__name__, GROUP)))
 
 

@@ -1,0 +1,28 @@
+"""The workflow for GitHub checks all that `.ci/run` checks, and each Python that the package names."""
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+import yaml
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.fixture
+def jobs():
+    matrix = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["test"]["strategy"]["matrix"]
+    product = {(target, python) for target in matrix["target"] for python in matrix["python"]}
+    return product | {(job["target"], job["python"]) for job in matrix["include"]}
+
+
+def test_each_target_of_the_script_is_a_job(jobs):
+    targets = re.findall(r"^make (\S+)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    assert {target for target, _ in jobs} == set(targets)
+
+
+def test_the_quick_tier_runs_on_each_python(jobs):
+    classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
+    versions = re.findall(r"Python :: (3\.\d+)", "\n".join(classifiers))
+    assert {python for target, python in jobs if target == "test"} == set(versions)
