@@ -21,7 +21,6 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Generator
 from functools import cache, wraps
-from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -133,9 +132,9 @@ class Repetition:
         sizes = Counter(map(_get_function, sharing))
         self.runs_by_case = dict.fromkeys(uses_by_case, repeats)
         self.runs_by_case |= {case: math.ceil(repeats / sizes[_get_function(case)]) for case in sharing}
-        self.runs_by_function = {
-            _get_function(case): runs for case, runs in sorted(self.runs_by_case.items(), key=itemgetter(1))
-        }
+        self.runs_by_function = Counter[str]()
+        for case, runs in self.runs_by_case.items():
+            self.runs_by_function |= Counter({_get_function(case): runs})  # the largest
 
     @pytest.fixture
     def repetition(self) -> None:

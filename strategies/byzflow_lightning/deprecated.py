@@ -17,8 +17,8 @@ class RobustReducer:
             reducer_class: Any = next(cls for cls in type(self).__mro__ if RobustReducer in cls.__bases__)
             aggregator = state["aggregator"] if "aggregator" in state else state["operator"]
             reducer_class.__init__(self, aggregator, trust=state["trust"], audit=state.get("_audits", True))
-            self.f, self.audit, self.weigh = state["f"], state["audit"], state["weigh"]
-            self._record = state.get("record", self._record)
+            vars(self).update({name: state[name] for name in ("f", "audit", "weigh")})
+            vars(self)["_record"] = state.get("record", self.record)
         vars(self).update(state | vars(self))
 
     @property

@@ -37,7 +37,7 @@ IN_OLD_PICKLES = {
     "byzflow.learning.model_vector": {"_places"},
     "byzflow.topology.varying": {"_drawn"},
     "byzflow_flower.deprecated": {"_audits", "_checkpoint", "_exclude_after", "_file", "_server_update", "_trail"},
-    "byzflow_lightning.deprecated": {"_audits"},
+    "byzflow_lightning.deprecated": {"_audits", "_record"},
 }
 
 

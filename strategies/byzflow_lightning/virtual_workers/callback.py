@@ -133,7 +133,7 @@ class VirtualWorkers(Callback):
             poison = None if state.get("_trigger") else state["poison"]
             attackers = state["n"], state["f"], state["attack"]
             VirtualWorkers.__init__(self, *attackers, aggregator, state["beta"], poison, state["split"])
-            self.aggregation = state["aggregation"]
+            vars(self)["aggregation"] = state["aggregation"]
         vars(self).update(state | vars(self))
 
     def __repr__(self) -> str:
