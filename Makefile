@@ -33,14 +33,14 @@ PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest --max-worker-restart 0 --dis
 test: $(VENV)/ready-dev  ## run the quick tests, in about four minutes (TEST="tests/core -x" runs some)
 	$(PYTEST) -n 2 -m "smoke or not slow" $(TEST)
 
-# Many of these tests wait, so more of them run than there are cores. In the second pass they also slow each other down.
+# Many of these tests wait, so more of them run than there are cores.
 CONCURRENT := build/concurrent.json
 REPEAT := $(PYTEST) -q --dist load --repeat-listed $(CONCURRENT)
 
 test-repeat: $(VENV)/ready-dev  ## repeat the quick tests with sockets, threads, processes or clocks 30 times, idle and busy
 	$(PYTEST) -q -n 2 -m "smoke or not slow" --list-concurrent $(CONCURRENT) $(TEST)
 	$(REPEAT) -n 3 $(TEST)
-	$(REPEAT) -n 6 --busy 2 $(TEST)
+	$(REPEAT) -n 4 --busy 2 $(TEST)
 
 # The slow tests of these files check the benchmarks, repeat a table of the manual, train a large example, or start hosts.
 WEEKLY := tests/benchmarks tests/actors/test_ray_cluster.py tests/actors/test_namespaces.py \

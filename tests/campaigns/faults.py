@@ -280,6 +280,7 @@ def repeat(name: str, repeats: int, seed: int = 0, tick: Callable[[], object] = 
     """One fault, so many times."""
     record = Record()
     templates_started()
+    free_port()  # the first call opens a socket that stays
     before = holdings()
     asyncio.run(_repeat(record, name, repeats, seed, tick))
     deadline = time.monotonic() + 5  # what was told to end needs a moment

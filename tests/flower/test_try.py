@@ -109,7 +109,7 @@ def test_a_backdoor_is_measured_if_the_clients_poison_their_data(app: Path) -> N
     for module in [name for name in sys.modules if name.partition(".")[0] == "tried_app"]:
         del sys.modules[module]
     done = tried(*given)
-    assert "must check wants_backdoor(message)" in done.output
+    assert "must check wants_backdoor(message)" in done.stderr
     assert done.exit_code == 2
 
 
@@ -136,7 +136,7 @@ def test_only_the_apps_own_metrics_are_offered(app: Path, reported: str, ending:
     client.write_text(client.read_text().replace('"train_loss": loss, ', reported))
     done = tried(str(app), "--run-config", "num-server-rounds=1 fraction-evaluate=0.0")
     assert done.exit_code == 2
-    assert done.output.strip().endswith(ending)
+    assert done.stderr.strip().endswith(ending)
 
 
 def test_a_metric_of_the_last_round_alone_is_shown(app: Path) -> None:
@@ -362,4 +362,4 @@ def test_loss_selection_is_refused_for_an_app_without_a_loss(app: Path, evaluate
     server.write_text(server.read_text().replace("evaluate_fn=evaluate_held_out", f"evaluate_fn={evaluate}"))
     done = tried(str(app), "--aggregator", "loss_selection", *ONE_SHORT_RUN)
     assert done.exit_code != 0
-    assert message in done.output
+    assert message in done.stderr
