@@ -252,6 +252,7 @@ class Record:
 
 def holdings() -> dict[str, int]:
     """What this process holds that a fault might leave behind."""
+    free_port()  # the first call opens a socket that stays
     gc.collect()
     children = forked() | set(Path(f"/proc/{os.getpid()}/task/{os.getpid()}/children").read_text().split())
     segments = sum("memfd:byzflow" in line for line in Path("/proc/self/maps").read_text().splitlines())
@@ -280,7 +281,6 @@ def repeat(name: str, repeats: int, seed: int = 0, tick: Callable[[], object] = 
     """One fault, so many times."""
     record = Record()
     templates_started()
-    free_port()  # the first call opens a socket that stays
     before = holdings()
     asyncio.run(_repeat(record, name, repeats, seed, tick))
     deadline = time.monotonic() + 5  # what was told to end needs a moment
