@@ -35,10 +35,10 @@ test: $(VENV)/ready-dev  ## run the quick tests, in about four minutes (TEST="te
 
 # Many of these tests wait, so more of them run than there are cores.
 CONCURRENT := build/concurrent.json
-REPEAT := $(PYTEST) -q --dist load --repeat-listed $(CONCURRENT)
+REPEAT := $(PYTEST) -q --dist load --repeat-listed=$(CONCURRENT)
 
 test-repeat: $(VENV)/ready-dev  ## repeat the quick tests with sockets, threads, processes or clocks 30 times, idle and busy
-	$(PYTEST) -q -n 2 -m "smoke or not slow" --list-concurrent $(CONCURRENT) $(TEST)
+	$(PYTEST) -q -n 2 -m "smoke or not slow" --list-concurrent=$(CONCURRENT) $(TEST)
 	$(REPEAT) -n 3 $(TEST)
 	$(REPEAT) -n 4 --busy 2 $(TEST)
 
