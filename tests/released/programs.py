@@ -29,6 +29,10 @@ ACCEPTED = {
         "docs/gossip.md: 62": "the report on a graph has no line for the weakest nodes any more",
         "examples/remote_tcp/test_local.sh": "all nodes train; its last line reads a key of the rounds that is gone",
     },
+    "7c9663f": {
+        "docs/tutorial_flower.md: 56": "the model is the same; the clipped attacker equals the others up to rounding, "
+        "and since 0.2.0 it counts as one of them",
+    },
     "085cdee": {"docs/federation_remote.md: 80": "it needs the run on several hosts that the page shows before it"},
     "0.2.0": {"docs/federation_remote.md": "its programs need the run on several hosts that the page shows"},
 }
