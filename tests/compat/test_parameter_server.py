@@ -180,6 +180,7 @@ class Asleep(Fixed):
 
 def test_a_silent_worker_is_left_out_round_after_round() -> None:
     """One silent worker made every round of the original's remote server wait 60 s, and skip its step."""
+    Asleep.end.clear()
 
     async def main() -> None:
         nodes = [await HonestNodeActor.spawn(Fixed, [float(k)], backend="thread") for k in range(4)]

@@ -19,7 +19,7 @@ from torch import nn
 
 from byzflow.aggregation import state as memory
 from byzflow.cli import group
-from byzflow.config import config
+from byzflow.config import config, learners
 from byzflow.config.build import make_plan
 from byzflow.errors import ByzflowError, DataError, ModelError
 from byzflow.learning import load_model
@@ -166,6 +166,7 @@ def test_an_edited_description_is_used(folder: Path, caplog: pytest.LogCaptureFi
     byzflow("describe", "run.toml", "-o", "data.toml", "--update")
     columns = {column["name"]: column for column in tomllib.loads((folder / "data.toml").read_text())["columns"]}
     assert (columns["chol"]["centre"], columns["chol"]["missing"], columns["bed"]["kind"]) == (220, ["-9"], "unused")
+    learners._log_once.cache_clear()  # an earlier test may have logged the same lines
     with caplog.at_level("INFO", "byzflow.data"):
         byzflow("run", "run.toml", federation_rounds=1, data_description="data.toml")
     for line in ("pain: one input for each of 3 words", "bed: not used", "scale 16.33; 10 missing", "a: 20, b: 20"):
