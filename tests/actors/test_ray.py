@@ -31,7 +31,7 @@ TOKENS = find_spec("ray") is None or version("ray") != "2.51.1"  # the oldest Ra
 
 @dataclass
 class Start:
-    """What the start of the cluster did."""
+    """The effects of the start of the cluster."""
 
     metadata: MetadataMock  # has the requests of the cluster's processes
     own_requests: list[str]

@@ -1,4 +1,4 @@
-"""What holds for the tests of nodes in one process."""
+"""Fixtures for the tests of nodes in one process."""
 
 from __future__ import annotations
 

@@ -1,3 +1,3 @@
-"""What holds for the tests of sites."""
+"""Fixtures for the tests of sites."""
 
 from tests.federation.conftest import _patient_nodes  # noqa: F401 (a fixture)
