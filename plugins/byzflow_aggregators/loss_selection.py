@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, ClassVar
 
 import numpy as np
@@ -12,19 +14,26 @@ import torch
 from torch import Tensor
 
 from byzflow.errors import ExtraError, RowsError
-from byzflow.gram import Floats
+from byzflow.gram import Floats, Gram, dot, matvec
 from byzflow.layout import Flat
 from byzflow.operators import RowsOperator, param
-from byzflow.passes import fork_global_rngs, materialize_rows
+from byzflow.passes import compute_inner_products, fork_global_rngs, materialize_rows
 from byzflow.rows import AnyRows, Mixed
+from byzflow_aggregators.caf import CAF
+from byzflow_preaggregators.arc import ARC
 
 ServerLoss = Callable[[Any], Any]
 NORM_TILE_ELEMENTS = 1 << 20  # converted to float64 at a time
+MIN_PROGRESS = 0.75  # of the robust step; more loses rare classes
+MIN_RELATIVE_NORM = 1e-3  # of the longest clipped update; the direction of a shorter result may be rounding noise
 
 
 @dataclass(frozen=True)
 class LossSelection(RowsOperator):
     """Average the majority of the updates that has the lowest loss on clean samples of the server. Needs no f.
+
+    Set `progress=true`. Without it, an attack as simple as `ipm(tau=7)` can stop the training: on a plateau, a mean in
+    which the attackers cancel the honest updates has the lowest loss. That form logs a warning, once in a process.
 
     Attackers that know the samples can destroy the model, so keep them secret. The rule also fails where the samples
     cannot show the harm. It does not stop a backdoor, which leaves the loss on clean samples low: put
@@ -38,6 +47,11 @@ class LossSelection(RowsOperator):
     of the mean without each update, highest first. The second is by the loss of each update alone, lowest first. Of
     each order, it tries the means of the first k updates, for all k > n/2. The mean with the lowest loss wins.
 
+    With `progress=true`, each mean must go at least 3/4 of a robust step. One that falls short is moved along that step
+    before its loss is computed, so the weights can add up to more than 1. The step does not depend on the loss. It is
+    one of the results of `arc | caf` with up to five values of f, from 0 to (n - 1)/2. The updates are projected on the
+    direction of each, and the highest lower median wins. If the result is shorter than this median, it is lengthened.
+
     A loss of NaN or Inf counts as the highest. Of means with equal losses, the larger one wins, and then that of the
     first order. Updates with equal losses keep their order. If no mean has a finite loss, it raises an error.
 
@@ -50,21 +64,66 @@ class LossSelection(RowsOperator):
     name: ClassVar[str] = "loss_selection"
     needs_server_loss: ClassVar[bool] = True
     clip: float = param("largest norm of an update, as a multiple of the median norm", 3.0, ge=1)
+    progress: bool = param("whether the result must advance along a robust step; recommended", False, kw_only=True)
 
     def produce(self, rows: AnyRows, *, server_loss: ServerLoss | None = None) -> list[Flat]:
-        """Return the mean of the selected rows."""
+        """Return the mean of the selected rows, plus the part of the robust step that it lacks."""
         return self.explained(rows, server_loss=server_loss)[0]
 
     def explained(self, rows: AnyRows, **extras: Any) -> tuple[list[Flat], Tensor | None]:
-        """Return also the weights: the clipping factor / k for each of the k selected rows, and 0 for the others."""
+        """Return also the weights. Without `progress`, those of the k selected rows are their clipping factors / k."""
         if not callable(server_loss := extras.get("server_loss")):
             actual = "" if server_loss is None else f", got {type(server_loss).__name__}"
             raise ExtraError(f"{self} needs a function that returns the server's loss{actual}: pass server_loss=...")
+        if not self.progress:
+            _warn_of_plateaus()
         factors = _compute_clip_factors(rows, self.clip)
-        selected = _Search(rows, factors, server_loss).select_rows()
+        step = _find_robust_step(rows, factors) if self.progress else None
+        selected = _Search(rows, factors, server_loss, step).select_rows()
         weights = np.zeros(rows.n)
         weights[selected] = factors[selected] / len(selected)
+        if step is not None:
+            weights += step.compute_shortfall(selected) * step.weights
         return [_combine_rows(rows, weights)], torch.from_numpy(weights)
+
+
+@cache
+def _warn_of_plateaus() -> None:
+    problem = "a simple attack such as ipm(tau=7) can stop the training with loss_selection"
+    logging.getLogger("byzflow").warning("%s: use loss_selection(progress=true)", problem)
+
+
+@dataclass(frozen=True)
+class _RobustStep:
+    """The vector `weights @ rows`. `progress` has the projection of each clipped row on it, as a multiple of it."""
+
+    vector: Flat
+    weights: Floats
+    progress: Floats
+
+    def compute_shortfall(self, members: Sequence[int]) -> float:
+        """Return the multiple of the step that the mean of these rows lacks."""
+        return max(0.0, MIN_PROGRESS - float(self.progress[list(members)].mean()))
+
+
+def _find_robust_step(rows: AnyRows, factors: Floats) -> _RobustStep | None:
+    """Return the result of `arc | caf` along which most clipped rows go farthest; None if all results are near 0."""
+    gram = Gram(compute_inner_products(_mix_rows(rows, np.diag(factors)), [])[0], rows.n)
+    products, middle = gram.products.numpy(), (rows.n - 1) // 2
+    steps = []
+    for f in sorted({math.ceil(middle * quarters / 4) for quarters in range(5)}):
+        clipping = ARC(f).weights(gram)
+        weights = (CAF(f).weights(gram.mixed(clipping)) * clipping.diagonal()).numpy()
+        inner = matvec(products, weights)
+        norm = math.sqrt(max(0.0, float(dot(inner, weights))))
+        if norm > MIN_RELATIVE_NORM * math.sqrt(products.max()):
+            steps.append((np.sort(inner)[middle] / norm, norm, weights / norm, inner / norm))
+    if not steps:
+        return None
+    median, norm, unit_weights, projections = max(steps, key=lambda step: step[0])
+    length = max(median, norm)
+    weights = length * unit_weights * factors
+    return _RobustStep(_combine_rows(rows, weights), weights, projections / length)
 
 
 @dataclass(frozen=True)
@@ -74,6 +133,7 @@ class _Search:
     rows: AnyRows
     factors: Floats
     server_loss: ServerLoss
+    step: _RobustStep | None
 
     def select_rows(self) -> list[int]:
         """Return the rows of the mean with the lowest loss. Raises RowsError if no mean has a finite loss."""
@@ -81,13 +141,13 @@ class _Search:
         total = self._make_zeros()
         for row in range(n):
             self._add_row(total, row)
-        losses = {tuple(range(n)): self._compute_loss(total, n)}
+        losses = {tuple(range(n)): self._compute_loss(total, n, range(n))}
         for order in self._order_rows(total) if n > 2 else ():
             prefix = self._make_zeros()
             for count, row in enumerate(order[:-1], 1):
                 self._add_row(prefix, row)
                 if 2 * count > n and (members := tuple(sorted(order[:count]))) not in losses:
-                    losses[members] = self._compute_loss(prefix, count)
+                    losses[members] = self._compute_loss(prefix, count, members)
         best = min(losses, key=lambda members: (losses[members], -len(members)))
         if losses[best] == math.inf:
             raise RowsError("server_loss is NaN or Inf for every mean of the updates: check the function and its data")
@@ -117,12 +177,18 @@ class _Search:
         for total_leaf, leaf in zip(total, self._read_share(row), strict=True):
             total_leaf.add_(leaf)
 
-    def _compute_loss(self, total: Flat, count: int) -> float:
-        """Return the loss of the mean of `count` rows, from the sum of their shares; inf if it is not finite."""
+    def _compute_loss(self, total: Flat, count: int, members: Sequence[int] = ()) -> float:
+        """Return the loss of the mean of `count` rows, from the sum of their shares; inf if it is not finite.
+
+        With `members`, the mean is a possible result, and gets the part of the robust step that it lacks.
+        """
         layout = self.rows.layout
         mean = layout.empty(1)[0]
         for leaf, total_leaf in zip(mean, total, strict=True):
             torch.mul(total_leaf, self.rows.n / count, out=leaf)
+        if members and self.step is not None and (shortfall := self.step.compute_shortfall(members)):
+            for leaf, step_leaf in zip(mean, self.step.vector, strict=True):
+                leaf.add_(step_leaf, alpha=shortfall)
         with fork_global_rngs():
             result = self.server_loss(layout.restore(mean))
         loss = _convert_loss(result)
@@ -161,7 +227,11 @@ def _read_row(rows: AnyRows, row: int, factor: float = 1.0) -> Flat:
 
 
 def _combine_rows(rows: AnyRows, weights: Floats) -> Flat:
+    return materialize_rows(_mix_rows(rows, weights[None]))[0]
+
+
+def _mix_rows(rows: AnyRows, weights: Floats) -> Mixed:
     """Return weights @ rows. It reads only the stored rows that have a weight in it, also behind a pre-aggregator."""
     if isinstance(rows, Mixed) and rows.parts:
-        return materialize_rows(Mixed(rows.parts, weights[None] @ rows.lines))[0]
-    return materialize_rows(Mixed([rows], weights[None]))[0]
+        return Mixed(rows.parts, weights @ rows.lines)
+    return Mixed([rows], weights)

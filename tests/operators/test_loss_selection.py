@@ -15,8 +15,10 @@ from byzflow.errors import ByzflowError, ExtraError, RowsError, SpecError
 from byzflow.operators import Mixing
 from byzflow.rows import Rows, Shifted
 from byzflow.testing import check_operator
+from byzflow_aggregators import loss_selection
 
 RULE = byzflow.parse("loss_selection")
+PROGRESS = byzflow.parse("loss_selection(progress=true)")
 
 
 def make_updates(n, seed=0):
@@ -31,15 +33,24 @@ def distance_to_ones(update):
     return (update - 1).square().sum()
 
 
-def compute_reference_weights(updates, loss):
-    """Return the weights by the definition, with each mean computed from scratch."""
+def add_progress(mean, clipped):
+    """Return a mean of up to 10 updates after the correction of `progress=true`, by the definition."""
+    results = [byzflow.aggregate("arc | caf", clipped, f=f) for f in range((len(clipped) + 1) // 2)]
+    result = max(results, key=lambda result: (clipped @ result).median() / result.norm())
+    direction = result / result.norm()
+    length = max(result.norm(), (clipped @ direction).median())
+    return mean + max(0, 0.75 * length - mean @ direction) * direction
+
+
+def compute_reference_weights(updates, loss, correct=lambda mean, clipped: mean):
+    """Return the weights of the selected mean by the definition, with each mean computed from scratch."""
     n, norms = len(updates), updates.norm(dim=1)
     factors = (3 * norms.median() / norms).clamp(max=1)
     clipped = updates * factors[:, None]
     without = sorted(range(n), key=lambda i: -loss(clipped[torch.arange(n) != i].mean(0)))
     alone = sorted(range(n), key=lambda i: loss(clipped[i]))
     sets = [order[:k] for k in range(n, n // 2, -1) for order in (without, alone)]
-    best = min(sets, key=lambda rows: loss(clipped[rows].mean(0)))
+    best = min(sets, key=lambda rows: loss(correct(clipped[rows].mean(0), clipped)))
     return factors * torch.tensor([row in best for row in range(n)]) / len(best)
 
 
@@ -53,15 +64,65 @@ def test_it_follows_the_definition(n):
         assert 2 * int((result.weights > 0).sum()) > n
 
 
-def test_it_works_behind_a_pre_aggregator_and_on_differences():
+@pytest.mark.parametrize("loss", [distance_to_ones, torch.linalg.vector_norm])
+@pytest.mark.parametrize("n", [1, 2, 3, 4, 7, 10])
+def test_progress_follows_the_definition(n, loss):
+    for seed in range(4):
+        updates = make_updates(n, seed)
+        clipped = updates * (3 * updates.norm(dim=1).median() / updates.norm(dim=1)).clamp(max=1)[:, None]
+        mean = compute_reference_weights(updates, loss, add_progress) @ updates
+        result = PROGRESS.explain(updates, server_loss=loss)
+        torch.testing.assert_close(result.value, add_progress(mean, clipped))
+        torch.testing.assert_close(result.value, result.weights @ updates)
+
+
+@pytest.mark.parametrize(("attack", "f"), [("ipm(tau=7)", 1), ("zero_sum", 2), ("ipm", 3), ("sign_flip", 3)])
+def test_attackers_cannot_stop_the_training_where_each_step_raises_the_loss(attack, f):
+    honest = 1 + 3 * torch.randn(10 - f, 200, generator=torch.Generator().manual_seed(0))
+    updates, mean = torch.cat([honest, byzflow.attack(attack, honest, f)]), honest.mean(0)
+    without, with_progress = (
+        rule(updates, server_loss=lambda update: (update @ mean).abs()) @ mean / (mean @ mean)
+        for rule in (RULE, PROGRESS)
+    )
+    assert without < 0.15
+    assert with_progress > 0.4
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64])
+@pytest.mark.parametrize("extreme", [math.nan, math.inf, 3e38])
+def test_progress_withstands_an_extreme_update(extreme, dtype):
+    updates = torch.tensor([[1.0, 2.0]] * 4 + [[extreme, -extreme]], dtype=dtype)
+    result = PROGRESS(updates, nonfinite="keep", server_loss=torch.linalg.vector_norm)
+    assert 0.7 < float(result @ updates[0]) / 5 < 1.1
+
+
+@pytest.mark.parametrize("updates", [torch.zeros(5, 2), torch.tensor([[0.1, 0.7], [-0.1, -0.7]])])
+def test_progress_adds_nothing_if_no_direction_is_known(updates):
+    result = PROGRESS.explain(updates, server_loss=distance_to_ones)
+    assert result.weights.tolist() == [1 / len(updates)] * len(updates)
+
+
+def test_only_the_form_without_progress_warns_and_only_once(caplog):
+    loss_selection._warn_of_plateaus.cache_clear()
+    PROGRESS(make_updates(3), server_loss=distance_to_ones)
+    assert not caplog.messages
+    for _ in range(2):
+        RULE(make_updates(3), server_loss=distance_to_ones)
+    (message,) = caplog.messages
+    assert str(PROGRESS) in message
+    assert str(RULE) == "loss_selection"
+
+
+@pytest.mark.parametrize("rule", [RULE, PROGRESS], ids=str)
+def test_it_works_behind_a_pre_aggregator_and_on_differences(rule):
     updates, model = make_updates(9), torch.arange(6.0).double()
-    chained = byzflow.parse("nnm | loss_selection", f=2).explain(updates, server_loss=distance_to_ones)
+    chained = byzflow.parse(f"nnm | {rule}", f=2).explain(updates, server_loss=distance_to_ones)
     mixed = byzflow.aggregate("nnm", updates, f=2)
-    torch.testing.assert_close(chained.value, RULE(mixed, server_loss=distance_to_ones))
+    torch.testing.assert_close(chained.value, rule(mixed, server_loss=distance_to_ones))
     torch.testing.assert_close(chained.value, chained.weights @ updates)
-    shifted = RULE(Shifted(updates + model, model), server_loss=distance_to_ones)
-    torch.testing.assert_close(shifted, RULE(updates, server_loss=distance_to_ones))
-    check_operator("arc | loss_selection", f=1)
+    shifted = rule(Shifted(updates + model, model), server_loss=distance_to_ones)
+    torch.testing.assert_close(shifted, rule(updates, server_loss=distance_to_ones))
+    check_operator(f"arc | {rule}", f=1)
 
 
 @pytest.mark.parametrize("worst", [math.nan, math.inf, -math.inf])
@@ -87,7 +148,8 @@ def test_a_long_update_is_clipped_even_if_the_loss_favours_it():
     assert float(RULE(updates, nonfinite="keep", server_loss=lambda update: -update)) == pytest.approx(1)
 
 
-def test_it_evaluates_3n_candidates_one_at_a_time():
+@pytest.mark.parametrize("rule", [RULE, PROGRESS], ids=str)
+def test_it_evaluates_3n_candidates_one_at_a_time(rule):
     candidates = []
 
     def loss(update):
@@ -95,7 +157,7 @@ def test_it_evaluates_3n_candidates_one_at_a_time():
         candidates.append(weakref.ref(update))
         return float(distance_to_ones(update))
 
-    RULE(make_updates(30), server_loss=loss)
+    rule(make_updates(30), server_loss=loss)
     assert 60 < len(candidates) <= 90
 
 
@@ -114,7 +176,8 @@ def test_the_function_changes_neither_the_result_nor_the_random_state():
     assert draws == {draw()}
 
 
-def test_the_function_gets_whole_state_dicts():
+@pytest.mark.parametrize("rule", [RULE, PROGRESS], ids=str)
+def test_the_function_gets_whole_state_dicts(rule):
     torch.manual_seed(0)
     models = [torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2)).eval() for _ in range(5)]
 
@@ -123,7 +186,7 @@ def test_the_function_gets_whole_state_dicts():
         return models[0](torch.ones(1, 2)).square().sum()
 
     states = [{name: array.clone() for name, array in model.state_dict().items()} for model in models]
-    result = byzflow.aggregate("loss_selection", states, server_loss=loss)
+    result = byzflow.aggregate(rule, states, server_loss=loss)
     assert loss(result) <= loss(byzflow.aggregate("mean", states))
 
 
