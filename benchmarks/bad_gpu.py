@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -26,6 +27,8 @@ from byzflow.aggregation.participation import DEFAULT, aggregate_round, resolve_
 
 AGGREGATORS = (DEFAULT, "accidents")
 Fault = Callable[[Tensor, torch.Generator], Tensor]
+Adam = tuple[float, float] | None
+"""The first beta and the learning rate, in place of those of `small_gpt`."""
 
 
 @dataclass(frozen=True)
@@ -84,19 +87,26 @@ class Comparison:
         return f"{statistics.mean(excess):+z.1f}{error} ({100 * statistics.mean(self.exact_shares):.1f})"
 
 
-def train(aggregator: str, scenario: Scenario, ranks: range, seed: int, steps: int) -> tuple[small_gpt.SmallGPT, float]:
+def train(
+    aggregator: str, scenario: Scenario, ranks: range, seed: int, steps: int, adam: Adam = None
+) -> tuple[small_gpt.SmallGPT, float]:
     """Return the trained model, and the share of steps in which the result was the mean of the healthy ranks."""
     f = 0 if aggregator == "mean" else 1
     operator, model = resolve_aggregator(aggregator, f), small_gpt.SmallGPT(seed)
     optimizer, schedule = small_gpt.make_optimizer(model, steps)
+    if adam is not None:
+        group = optimizer.param_groups[0]
+        group.update(betas=(adam[0], group["betas"][1]), lr=group["lr"] * adam[1] / small_gpt.LR)
+        schedule.base_lrs = [adam[1]]
     loaders, generator = [scenario.draw_batches(seed, rank) for rank in ranks], torch.Generator().manual_seed(seed)
     is_healthy = torch.tensor([rank > 0 or not scenario.is_faulty for rank in ranks], dtype=torch.float64)
-    exact_steps = 0
+    exact_steps, state = 0, dict[str, Any]()
     for _ in range(steps):
         gradients = small_gpt.compute_rank_gradients(model, [next(loader) for loader in loaders])
         if scenario.fault is not None:
             gradients[0] = scenario.fault(gradients[0], generator)
-        result = aggregate_round(operator, gradients, f=f)
+        result = aggregate_round(operator, gradients, f=f, extras=state)
+        state = dict(result.state)
         assert result.weights is not None
         exact_steps += torch.allclose(result.weights, is_healthy / is_healthy.sum(), rtol=0, atol=1e-12)
         small_gpt.set_gradient(model, result.value)
@@ -112,11 +122,11 @@ def compute_baseline_loss(scenario: Scenario, ranks: range, seed: int, steps: in
     return small_gpt.compute_validation_loss(train("mean", scenario, ranks, seed, steps)[0])
 
 
-def compare(name: str, ranks: int, aggregator: str, seeds: int, steps: int) -> Comparison:
+def compare(name: str, ranks: int, aggregator: str, seeds: int, steps: int, adam: Adam = None) -> Comparison:
     """Train with an aggregator and with the baseline, for each seed."""
     scenario = SCENARIOS[name]
     healthy = (Scenario(), range(1, ranks)) if scenario.is_faulty else (scenario, range(ranks))
-    runs = [train(aggregator, scenario, range(ranks), seed, steps) for seed in range(seeds)]
+    runs = [train(aggregator, scenario, range(ranks), seed, steps, adam) for seed in range(seeds)]
     losses = [small_gpt.compute_validation_loss(model) for model, _ in runs]
     baseline_losses = [compute_baseline_loss(*healthy, seed, steps) for seed in range(seeds)]
     return Comparison(name, ranks, aggregator, losses, baseline_losses, [share for _, share in runs])
@@ -130,18 +140,21 @@ def main() -> None:
     parser.add_argument("--aggregators", nargs="+", default=AGGREGATORS)
     parser.add_argument("--seeds", type=int, default=4)
     parser.add_argument("--steps", type=int, default=300)
+    parser.add_argument("--adam", type=float, nargs=2, metavar=("BETA1", "LR"), help="for all but the baseline")
     parser.add_argument("--json", type=Path, help="write the losses of all seeds to this file")
     arguments = parser.parse_args()
     if min(arguments.ranks) < 3 or min(arguments.seeds, arguments.steps) < 1:
         parser.error("--ranks must be at least 3, and --seeds and --steps at least 1")
+    if arguments.adam and not (0 <= arguments.adam[0] < 1 and arguments.adam[1] > 0):
+        parser.error(f"--adam needs 0 <= BETA1 < 1 and LR > 0, got {arguments.adam}")
     torch.set_num_threads(1)
     columns = [(ranks, aggregator) for ranks in arguments.ranks for aggregator in arguments.aggregators]
     headings = [f"{ranks} ranks, `{aggregator}`".replace("|", r"\|") for ranks, aggregator in columns]
     print("Loss over the baseline in %, ± its standard error (% of steps that are the mean of the healthy ranks)\n")
     print(f"| scenario | {' | '.join(headings)} |\n|---|{'---:|' * len(columns)}")
-    comparisons = []
+    comparisons, options = [], (arguments.seeds, arguments.steps, arguments.adam)
     for name in arguments.scenarios:
-        row = [compare(name, ranks, aggregator, arguments.seeds, arguments.steps) for ranks, aggregator in columns]
+        row = [compare(name, ranks, aggregator, *options) for ranks, aggregator in columns]
         print(f"| {name} | {' | '.join(comparison.format_cell() for comparison in row)} |", flush=True)
         comparisons += row
         if arguments.json:
