@@ -31,6 +31,7 @@ from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
 from byzflow_lightning.reducer import robust_reducer
 from byzflow_lightning.reducer.collectives import all_gather_rows
+from byzflow_lightning.reducer.faults.reduction_monitor import MIN_CUTS, RARE_SAMPLES_RULE
 from tests.lightning import sharded
 from tests.lightning.ranks import silence
 from tests.lightning.run import fit, rank, world
@@ -168,6 +169,54 @@ def run_reports():
     return runs
 
 
+class RareClass(pl.LightningModule):
+    """In each step, another rank has the only positive sample."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net, self.generator = torch.nn.Linear(32, 1), torch.Generator().manual_seed(rank())
+
+    def forward(self, step):
+        labels = ((torch.arange(16) == 0) & (step % world() == rank())).float()[:, None]
+        outputs = self.net(torch.randn(16, 32, generator=self.generator) + labels)
+        return torch.nn.functional.binary_cross_entropy_with_logits(outputs, labels, pos_weight=torch.tensor(500.0))
+
+    def training_step(self, batch, index):
+        return self(index)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=1e-4)
+
+    def train_dataloader(self):
+        return DataLoader(range(1000))
+
+
+def run_rare_samples():
+    """Return the lines that speak of rare samples or blame a rank, for each kind of reduction."""
+    rules = ("accidents", "layerwise(rule=arc | caf)", RARE_SAMPLES_RULE)
+    reducers = {name: RobustReducer(f=1) for name in ("default", "overlap", "FSDP")}
+    reducers |= {rule: RobustReducer(rule, 1) for rule in rules} | {"mean": RobustReducer("mean")}
+    reducers |= {"gather": RobustReducer(f=1, trust="gather"), "reduce": RobustReducer(f=1, aggregate_in="reduce")}
+    logs, steps = {}, MIN_CUTS + 6
+    for name, reducer in reducers.items():
+        module = RareClass()
+        model = fully_shard(module) if name == "FSDP" else DistributedDataParallel(module)
+        optimizer = module.configure_optimizers()
+        reducer.attach(model, overlap=name == "overlap")
+        with said() as logs[name]:
+            for step in range(steps):
+                optimizer.zero_grad()
+                model(step).backward()
+                if name == "reduce":
+                    reducer.reduce(optimizer)
+                optimizer.step()
+    for rule in ("arc | caf", "median"):  # a Trainer computes the median's weights in every tenth step
+        with said() as logs[f"RobustDDP/{rule}"]:
+            fit(RareClass(), {}, {"max_steps": steps + 10}, RobustDDP(rule, f=1), RankWatch())
+    return {name: [line for line in lines if line.startswith("step")] for name, lines in logs.items()}
+
+
 def measure_exclusion():
     """Return the distance of the gradient to the mean of the other ranks' gradients, and the faults of the log."""
     own = sharded.network()
@@ -247,5 +296,6 @@ def main(arguments):
         owners = ("none", "wrong step", "wrong parameters", "wrong aggregation")
         results = {"runs": run_reports(), "exclusion": measure_exclusion(), "refusals": collect_refusals()}
         results |= {"hybrid": run_hybrid(), "owners": {fault: train_with_bad_owner(fault) for fault in owners}}
+        results["rare samples"] = run_rare_samples()
         if rank() == 0:
             Path(arguments[0]).write_text(json.dumps(results, indent=1))

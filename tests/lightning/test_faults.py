@@ -18,6 +18,7 @@ from byzflow.errors import SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
 from byzflow_lightning.reducer.faults import fault_log
 from byzflow_lightning.reducer.faults.rank_statistics import RankStatistics
+from byzflow_lightning.reducer.faults.reduction_monitor import RARE_SAMPLES_RULE
 from byzflow_lightning.reducer.faults.step_counter import StepCounter
 from byzflow_lightning.reducer.replicas import replica_check
 from tests.lightning.conftest import run_ranks
@@ -68,6 +69,14 @@ def test_a_fault_is_in_the_log_and_in_the_file_within_20_steps(results, run, kin
 def test_a_healthy_training_leaves_no_file(results, run):
     assert not results["runs"][run]["file"]
     assert not [line for line in results["runs"][run]["log"] if line.startswith("step")]
+
+
+@pytest.mark.slow
+def test_each_reduction_that_cuts_rare_samples_warns_once(results):
+    logs = dict(results["rare samples"])
+    assert logs.pop("mean") == logs.pop(RARE_SAMPLES_RULE) == []
+    assert {name: len(lines) for name, lines in logs.items()} == dict.fromkeys(logs, 1)
+    assert all("rare samples" in line and RARE_SAMPLES_RULE in line for (line,) in logs.values())
 
 
 @pytest.mark.slow

@@ -46,7 +46,7 @@ from byzflow_lightning.reducer.overlap import Overlap
 from byzflow_lightning.reducer.replica import Replica, find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
-from byzflow_lightning.reducer.step_audit import Record, StepAudit
+from byzflow_lightning.reducer.step_audit import Record, StepAudit, create_record
 from byzflow_lightning.reducer.step_guard import StepGuard
 
 log = getLogger("byzflow_lightning")
@@ -141,7 +141,7 @@ class RobustReducer(deprecated.RobustReducer):
         self._should_audit = audit
         self.is_loss_nan: HostCopy | None = None  # see `note_loss`
         self._state_keys: frozenset[str] = frozenset()
-        self._record = Record()
+        self._record = create_record(self.aggregator)
         self.fault_log = FaultLog(audit_file)
         self.monitor = ReductionMonitor(self.fault_log, exclude_ranks, audit)
         self._guard = StepGuard()
@@ -211,7 +211,7 @@ class RobustReducer(deprecated.RobustReducer):
             group = ddp.process_group
             self.f = self.withstands(group.size())
             self._run_trial(group, next(ddp.parameters()).device)
-            self.monitor.attach(module, group)
+            self.monitor.attach(module, group, self.aggregator)
             overlaps = overlap and not self._state_keys and not self._by_layer and self.trust == "shard"
             if overlaps and self._aggregate_in == "reduce":
                 raise SpecError("overlap=True aggregates in the backward pass: remove it, or aggregate_in='reduce'")
@@ -235,7 +235,7 @@ class RobustReducer(deprecated.RobustReducer):
         self._run_trial(shards.group, shards.device)
         if self._state_keys:
             raise SpecError(f"{self.aggregator} remembers earlier steps, which FSDP does not support: use another")
-        self.monitor.attach(model, shards.group, shards.hybrid_mesh)
+        self.monitor.attach(model, shards.group, self.aggregator, shards.hybrid_mesh)
         name, aggregate = str(self.aggregator), self._aggregate_rows
         shards.replace_reduction(aggregate, name, self.f, self._mark_unusable, self._note_backward, self._buffer_rule)
         self._shards, self.buffer_agreements = shards, [shards.buffers]

@@ -7,7 +7,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
-from byzflow import Aggregation
+from byzflow import Aggregation, Operator
 from byzflow.common.old_pickles import make_setstate
 
 MIN_IGNORED_SHARE = 0.9  # of steps with weight 0, from which a rank is reported if at most f ranks reach it
@@ -82,6 +82,7 @@ class Record:
     """Rank -> number of steps in which its gradient was usable but got weight 0, or hardly more."""
     weights: dict[int, float] = field(default_factory=dict)
     """Rank -> its mean weight in the steps with weights."""
+    _memory_steps = 1
 
     def add(self, audit: StepAudit) -> None:
         """Count one step."""
@@ -92,7 +93,7 @@ class Record:
         for rank, weight in enumerate(audit.weights):
             mean = self.weights.get(rank, 0.0)
             self.weights[rank] = mean + (weight - mean) / self.weighed
-        limit = MIN_RELATIVE_WEIGHT / max(1, len(audit.weights))
+        limit = MIN_RELATIVE_WEIGHT / max(1, len(audit.weights)) / self._memory_steps
         self.ignored.update(r for r, weight in enumerate(audit.weights) if weight < limit and r not in audit.rejected)
 
     def suspects(self, f: int) -> dict[int, float]:
@@ -101,7 +102,7 @@ class Record:
         If there are more than f such ranks, return {}. For example, an aggregator that selects one gradient ignores all
         others, which says nothing against them.
         """
-        if self.weighed < MIN_WEIGHED_STEPS:
+        if self.weighed < MIN_WEIGHED_STEPS * self._memory_steps:
             return {}
         shares = {rank: count / self.weighed for rank, count in self.ignored.items()}
         suspects = {rank: share for rank, share in sorted(shares.items()) if share >= MIN_IGNORED_SHARE}
@@ -123,3 +124,14 @@ class Record:
         return "; ".join(parts)
 
     __setstate__ = make_setstate()
+
+
+def count_memory_steps(aggregator: Operator) -> int:
+    """Return the number of steps over which a `momentum` stage averages each rank's gradients; 1 without one."""
+    return max(round(1 / (1 - getattr(s, "beta", 0))) if "momentum" in s.memories else 1 for s in aggregator.parts)
+
+
+def create_record(aggregator: Operator) -> Record:
+    record = Record()
+    record._memory_steps = count_memory_steps(aggregator)
+    return record

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from functools import cache
+from statistics import median_low
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,6 +24,8 @@ Mask = NDArray[np.bool_]
 
 JUMP_RATIO, JUMP_HISTORY_STEPS = 100.0, 100  # to the largest gradient of any rank in so many earlier steps
 WARMUP_JUMP_RATIO, JUMP_WARMUP_STEPS = 1e4, 10  # to the median gradient, until there are so many earlier steps
+COMPARABLE_RATIO = 10.0  # a jump so near to its limit is weak; one so near to those of other ranks is no fault
+MAX_REPEAT_PROBABILITY = 0.02  # that the first rare samples of a training all fall on one rank
 DIVERGED_STEPS = 10  # after NaN or a jump on most ranks: until then, one on a single rank is a consequence
 GROSS_SIZE_RATIO, GROSS_WINDOW = 10.0, 5  # to the median gradient, in so many steps in a row
 MAX_SIZE_RATIO = 2.5  # to the median gradient; unequal data may give 2.2
@@ -75,8 +78,11 @@ class Streaks:
 class RankStatistics:
     """Compares n ranks in each step. Each method returns the faults that this step shows or confirms."""
 
-    def __init__(self, n: int) -> None:
-        self.n = n
+    def __init__(self, n: int, memory_steps: int = 1) -> None:
+        self.n, self._memory_steps, self._steps, self._next_weighed_step = n, memory_steps, 0, 0
+        self._peak_ratios = np.zeros(n)  # to the median, without strong jumps
+        self._waiting_jumps: dict[int, list[float]] = {}  # ratios, by rank
+        self._has_rare_samples = False
         self._largest_sizes: deque[float] = deque(maxlen=JUMP_HISTORY_STEPS)
         self._diverged_steps = 0  # that are left
         self._gross_steps = np.zeros(n, dtype=int)  # in a row
@@ -88,6 +94,7 @@ class RankStatistics:
     def add_nonfinite(self, is_nonfinite: Mask, is_scaled: bool) -> list[Finding]:
         """Begin a step with the ranks that have NaN or Inf. With a loss scale, a rank must have most overflows."""
         self._diverged_steps, self._is_nonfinite = max(0, self._diverged_steps - 1), is_nonfinite
+        self._steps += 1
         if 2 * is_nonfinite.sum() > self.n:
             self._diverged_steps = 0 if is_scaled else DIVERGED_STEPS
             return []
@@ -107,29 +114,52 @@ class RankStatistics:
         if is_known.sum() < 3 or not (median := float(np.median(sizes[is_known]))) > 0:
             return []
         ratios = np.where(is_known, sizes, 0) / median
-        is_jump = ratios > WARMUP_JUMP_RATIO
+        is_jump = is_strong = ratios > WARMUP_JUMP_RATIO
         if len(self._largest_sizes) >= JUMP_WARMUP_STEPS:
-            is_jump = ratios > JUMP_RATIO * max(self._largest_sizes) / median
+            limit = JUMP_RATIO * max(self._largest_sizes) / median
+            is_jump, is_strong = ratios > limit, ratios > COMPARABLE_RATIO * limit
+        self._peak_ratios = np.maximum(self._peak_ratios, np.where(is_strong, 0, ratios))
+        is_jump[is_jump] = [not self._is_common(rank, ratios[rank]) for rank in list_ranks(is_jump)]
         if 2 * is_jump.sum() >= is_known.sum():
             is_jump[:], self._diverged_steps = False, DIVERGED_STEPS
         self._largest_sizes.append(float(sizes[is_known & ~is_jump].max()))
         self._gross_steps = np.where(ratios > GROSS_SIZE_RATIO, self._gross_steps + 1, 0)
         streaks = self._large.add_flags(ratios > MAX_SIZE_RATIO)
-        streaks |= dict.fromkeys(list_ranks(self._gross_steps >= GROSS_WINDOW), f"each of the last {GROSS_WINDOW}")
+        self._has_rare_samples = bool(median_low(self._peak_ratios) > GROSS_SIZE_RATIO)
+        chance = median_low(np.mean(self._large._flags, 0)) if self._has_rare_samples else 0  # of a large size
+        is_gross = (self._gross_steps >= GROSS_WINDOW) & (chance**self._gross_steps < MAX_STREAK_PROBABILITY)
+        streaks |= dict.fromkeys(list_ranks(is_gross), f"each of the last {GROSS_WINDOW}")
+        jumps = {} if self._diverged_steps else self._confirm_jumps(ratios, is_jump, is_strong)
 
         def describe_size(rank: int) -> str:
-            return f"the {noun} of its gradient is {ratios[rank]:.3g} times the median"
+            verb = "was, in an earlier step," if rank in jumps and not is_jump[rank] else "is"
+            return f"the {noun} of its gradient {verb} {jumps.get(rank, ratios[rank]):.3g} times the median"
 
-        jumps = [] if self._diverged_steps else [rank for rank in list_ranks(is_jump) if rank not in streaks]
-        return [Finding(rank, "jump", describe_size(rank), CHECK_BATCH_AND_DEVICE) for rank in jumps] + [
+        return [Finding(r, "jump", describe_size(r), CHECK_BATCH_AND_DEVICE) for r in jumps if r not in streaks] + [
             Finding(rank, "large", f"{describe_size(rank)}, and was large in {streak} steps", CHECK_DEVICE_AND_DATA)
             for rank, streak in streaks.items()
         ]
 
+    def _is_common(self, rank: int, ratio: float) -> bool:
+        """Return whether two other ranks have had a comparable ratio; or one, where two are no minority."""
+        return bool(sum(np.delete(self._peak_ratios, rank) > ratio / COMPARABLE_RATIO) >= min(2, (self.n - 1) // 2))
+
+    def _confirm_jumps(self, ratios: FloatArray, is_jump: Mask, is_strong: Mask) -> dict[int, float]:
+        """Return the ratios to report. A weak jump may be the first rare sample, so it waits for a full history."""
+        for rank in list_ranks(is_jump):
+            self._waiting_jumps.setdefault(rank, []).append(ratios[rank])
+        waiting = {rank: own for rank, own in self._waiting_jumps.items() if not self._is_common(rank, max(own))}
+        self._waiting_jumps, is_due = waiting, is_strong | (len(self._largest_sizes) == JUMP_HISTORY_STEPS)
+        due = [r for r, own in waiting.items() if is_due[r] or self.n ** (1 - len(own)) < MAX_REPEAT_PROBABILITY]
+        return {rank: waiting.pop(rank)[-1] for rank in due}
+
     def add_weights(self, weights: FloatArray, is_usable: Mask) -> list[Finding]:
-        """Add each rank's weight in the aggregate."""
+        """Add each rank's weight in the aggregate. It counts once in `memory_steps`, for which a decision lasts."""
+        if self._memory_steps > 1 and self._steps < self._next_weighed_step:
+            return []
+        self._next_weighed_step, weights = self._steps + self._memory_steps, weights * self._memory_steps
         streaks = self._ignored.add_flags(is_usable & (weights < MIN_RELATIVE_WEIGHT / self.n)).items()
-        evidence = "the aggregator ignored its gradient in {} steps"
+        evidence = "the aggregator ignored its gradient in {} " + ("checks" if self._memory_steps > 1 else "steps")
         return [Finding(rank, "ignored", evidence.format(streak), CHECK_DEVICE_AND_DATA) for rank, streak in streaks]
 
     def add_sketches(self, sketches: FloatArray, is_usable: Mask) -> list[Finding]:
@@ -139,11 +169,14 @@ class RankStatistics:
         A gradient that is far too large is skipped: it would still be named here after its rank was healed.
         """
         is_usable = is_usable & np.isfinite(sketches).all(1) & (self._gross_steps == 0) & ~self._is_nonfinite
+        is_usable &= ~self._large._flags[-1] if self._has_rare_samples else True  # a few of them look like other data
         if is_usable.sum() < 3:
             return []
         directions = _normalize_rows(np.where(is_usable[:, None], sketches, 0))
         deviations = (directions - directions.sum(0) / is_usable.sum()) * is_usable[:, None]
         deviations = _normalize_rows(deviations, MIN_DEVIATION)
+        if self._has_rare_samples:  # all ranks without one deviate in the same direction
+            deviations[is_usable] -= deviations[is_usable].mean(0)
         if isinstance(self._deviation_sums, np.ndarray):
             self._cosines.append(np.einsum("ij,ij->i", deviations, _normalize_rows(self._deviation_sums)))
         self._deviation_sums = STEADY_DECAY * self._deviation_sums + deviations

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from byzflow import Aggregation
+from byzflow import Aggregation, Operator
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.errors import SpecError
 from byzflow.rows import Rows
@@ -31,13 +31,16 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
 )
 from byzflow_lightning.reducer.fsdp import get_compute_device
 from byzflow_lightning.reducer.host.copies import HostCopy
-from byzflow_lightning.reducer.step_audit import StepAudit
+from byzflow_lightning.reducer.step_audit import StepAudit, count_memory_steps
 
 log = getLogger("byzflow_lightning")
 MAX_CAUSE_BYTES = 200
 MIN_VARIANCE_SHARE = 0.25  # of a squared distance; the estimate of one step may even be negative
 NONFINITE, NO_BATCH = "NaN", ""  # causes of a rejection; any other text is an error
 CHECK_ERROR = "check this rank's batch and memory; the other ranks train on"
+RARE_SAMPLES_RULE = "momentum(beta=0.95) | nnm | caf"
+MIN_LONG_RATIO, MAX_CUT_WEIGHT, MIN_CUT_COSINE = 4.0, 0.5, 0.15  # to the median; of an equal share; between ranks
+MIN_CUTS, MAX_CUTS_PER_RANK, CUT_WINDOW_STEPS, TYPICAL_NORM_STEPS = 24, 8, 1000, 20
 
 
 class AggregationEvidence:
@@ -112,6 +115,41 @@ def _remove_error_of_mean(distances: FloatArray, weights: FloatArray) -> FloatAr
     return deviations
 
 
+class CutHistory:
+    """The latest long gradients that lost most of their weight. They are of rare samples if they point one way, or are
+    longer than typical gradients ever were. Those of single mistakes, late in an ordinary training, are neither."""
+
+    def __init__(self) -> None:
+        self._cuts: list[tuple[int, int, float, FloatArray]] = []  # step, rank, norm, direction
+        self._step, self._typical_norm, self._peak_norm, self._is_cut = 0, 0.0, 0.0, False
+
+    def add_step(self, sketches: FloatArray, audit: StepAudit) -> str:
+        """Add some coordinates of each gradient, (n, k). Return a warning, or "" if there is no reason for one."""
+        norms = np.linalg.norm(sketches, axis=1)
+        norms[[*audit.rejected, *np.flatnonzero(~np.isfinite(norms))]] = 0
+        self._step, rank, median = self._step + 1, int(norms.argmax()), float(np.median(norms))
+        self._typical_norm += (median - self._typical_norm) / TYPICAL_NORM_STEPS
+        self._peak_norm, is_long = max(self._peak_norm, self._typical_norm), norms[rank] > MIN_LONG_RATIO * median > 0
+        if is_long and audit.weights:  # else the last answer holds: a Trainer skips weights that cost another pass
+            self._is_cut = audit.weights[rank] < MAX_CUT_WEIGHT / len(norms)
+        if not (is_long and self._is_cut):
+            return ""
+        if len(own := [index for index, cut in enumerate(self._cuts) if cut[1] == rank]) == MAX_CUTS_PER_RANK:
+            del self._cuts[own[0]]
+        self._cuts = [*self._cuts[1 - MIN_CUTS :], (self._step, rank, norms[rank], sketches[rank] / norms[rank])]
+        steps, ranks, lengths, directions = map(np.array, zip(*self._cuts, strict=True))
+        if len(steps) < MIN_CUTS or (span := self._step - steps[0] + 1) > CUT_WINDOW_STEPS:
+            return ""
+        cosine = np.einsum("ik,jk->ij", directions, directions)[ranks[:, None] != ranks].mean()
+        if cosine < MIN_CUT_COSINE and np.median(lengths) < MIN_LONG_RATIO * self._peak_norm:
+            return ""
+        return (
+            f"rare samples lose their weight: the longest gradient was over {MIN_LONG_RATIO:g} times the median and "
+            f"was cut in at least {MIN_CUTS} of the last {span} steps, on {len(set(ranks))} different ranks. "
+            f'Next: use the aggregator "{RARE_SAMPLES_RULE}" (not with FSDP), or larger batches'
+        )
+
+
 class ReductionMonitor:
     """Reports to a `FaultLog` after each reduction.
 
@@ -135,7 +173,7 @@ class ReductionMonitor:
         self._statistics: dict[tuple[int, ...], RankStatistics] = {}  # by the ranks of a group
         self._log_backoff = LogBackoff()
 
-    def attach(self, model: nn.Module, group: dist.ProcessGroup, hybrid_mesh: Any = None) -> None:
+    def attach(self, model: nn.Module, group: dist.ProcessGroup, aggregator: Operator, hybrid_mesh: Any = None) -> None:
         """Begin to watch the reductions over a group. Every rank must call this."""
         ranks, world_size = list_global_ranks(group), dist.get_world_size()
         if self._excluded and max(self._excluded) >= world_size:
@@ -146,7 +184,12 @@ class ReductionMonitor:
                 raise SpecError(f"exclude_ranks must name {limit}, got {sorted(self._excluded)}")
         self.excluded_rows = frozenset(row for row, rank in enumerate(ranks) if rank in self._excluded)
         self._fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
-        self._device, self._statistics = get_compute_device(model), {}
+        self._device, self._statistics, self._memory_steps = (
+            get_compute_device(model),
+            {},
+            count_memory_steps(aggregator),
+        )
+        self._cuts = dict[tuple[int, ...], CutHistory]()  # by the ranks of a group, until its warning
         width = choose_sketch_width(len(ranks) if hybrid_mesh is None else hybrid_mesh.size())
         if self._should_audit:
             self._evidence[len(ranks)] = AggregationEvidence(len(ranks), width, group.rank())
@@ -166,7 +209,9 @@ class ReductionMonitor:
         """Report the faults of a reduction over a group or a mesh. Every rank must call this."""
         ranks = tuple(list_global_ranks(group))
         if ranks not in self._statistics:
-            self._statistics[ranks] = RankStatistics(len(ranks))
+            self._statistics[ranks] = RankStatistics(len(ranks), self._memory_steps)
+            if self._memory_steps == 1:  # with momentum, a cut gradient still counts in later steps
+                self._cuts[ranks] = CutHistory()
         self._fault_log.note_backward()
         cause = self.cause or (NONFINITE if is_usable else NO_BATCH)
         self.cause, causes = None, {}
@@ -180,6 +225,9 @@ class ReductionMonitor:
         table = self._gather_table(group) if self._should_audit else None
         if table is not None and not audit.skipped and self._fault_log.is_writer:
             findings += find_faults(self._statistics[ranks], audit, table)
+            if ranks in self._cuts and (warning := self._cuts[ranks].add_step(table.numpy()[:, 1:], audit)):
+                del self._cuts[ranks]
+                log.warning("step %d: %s", self._fault_log.step, warning)
         for finding in findings:
             self._fault_log.report(ranks[finding.rank], *finding[1:])
 
