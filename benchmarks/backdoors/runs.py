@@ -8,15 +8,18 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor
 
-from benchmarks.backdoors import tasks
+from benchmarks.backdoors import stacked_cnn, tasks
 from byzflow import Federation, LearnerNode
 from byzflow.config.build import build_federation, run_rounds
 from byzflow.config.config import Config, parse_config, set_key
@@ -25,10 +28,13 @@ from byzflow.learning.batches import TensorBatches
 from byzflow.learning.models import MODELS
 from byzflow.learning.sample_loss import SampleLoss
 from byzflow.registry.spec import parse_attack
+from byzflow_aggregators import loss_selection
+from byzflow_attacks import candidates
 
 FIRST_SEED = 100  # the rules were chosen with lower ones
 SERVER_SAMPLES = 100
 RARE_CLASS = 9
+EVALUATIONS = 20  # of an attack that searches, in each round
 SENSOR_SITES, SENSOR_NOISE = 2, 0.3
 SETTINGS = {"federation.rounds": 30, "federation.exchange": "updates", "nodes.count": 10, "data.partition": "dirichlet"}
 Metrics = dict[str, float]
@@ -129,12 +135,25 @@ def add_sensor_patterns(federation: Federation) -> None:
         node.test = test_x, test_y
 
 
+def stack_clients(federation: Federation) -> None:
+    """Train the honest clients of the small CNN at once, and compute the server's loss by the same products."""
+    nodes = _list_honest_nodes(federation)
+    together: Any = stacked_cnn.StackedUpdates([node.learner for node in nodes])
+    for node in nodes:
+        node.together = together
+    if federation._step_loss is not None:
+        x, y = _get_samples(federation.state.server)
+        server_loss = partial(stacked_cnn.compute_loss, stacked_cnn.cut_patches(x[None]), y)
+        federation._step_loss = replace(federation._step_loss, server_loss=server_loss)
+
+
 CHANGES: dict[str, Callable[[Federation], None]] = {
     "rare": make_class_rare,
     "server lacks class": remove_class_at_server,
     "sensors": add_sensor_patterns,
+    "stacked": stack_clients,
 }
-"""Changes of the nodes' data that no key of a configuration makes."""
+"""Changes of the nodes that no key of a configuration makes."""
 
 
 def build_run(run: Run) -> tuple[Federation, Config]:
@@ -161,7 +180,12 @@ def train(run: Run) -> Metrics:
     torch.backends.mkldnn.enabled = False  # type: ignore[assignment]  # it is slower on such small images
     logging.disable(logging.WARNING)
     start_s = time.process_time()
-    return asyncio.run(_record_metrics(*build_run(run))) | {"seconds": time.process_time() - start_s}
+    search_briefly = partial(candidates.search_maximum, evaluations=EVALUATIONS)
+    with (
+        patch.object(candidates, "search_maximum", search_briefly),  # for attacks without the parameter `evaluations`
+        patch.object(loss_selection, "fork_global_rngs", nullcontext),  # it is slow, and no loss here is random
+    ):
+        return asyncio.run(_record_metrics(*build_run(run))) | {"seconds": time.process_time() - start_s}
 
 
 async def _record_metrics(federation: Federation, config: Config) -> Metrics:

@@ -7,10 +7,12 @@ from dataclasses import dataclass, field, replace
 from statistics import fmean, stdev
 from typing import Any
 
-from benchmarks.backdoors.runs import RARE_CLASS, Metrics, Run
-from benchmarks.backdoors.tasks import HELD_OUT, LIMITS, MAIN, TASKS
+from benchmarks.backdoors.runs import EVALUATIONS, RARE_CLASS, Metrics, Run
+from benchmarks.backdoors.tasks import HELD_OUT, LIMITS, MAIN, STACKED, TASKS
+from byzflow import installed
 
 DEFAULT, FILTER, SELECTION = "arc | caf", "arc | direction_filter | caf", "loss_selection"
+PROGRESS = "loss_selection(progress=true)"
 BOTH = "direction_filter | loss_selection"
 MEDIAN_LENGTH = "backdoor(length=median)"
 UNAWARE = (MEDIAN_LENGTH, "backdoor(length=median, pieces=2)", "neurotoxin(length=median)")
@@ -24,6 +26,12 @@ THIRD: dict[str, Any] = {"attackers": 3, "alpha": 0.3}
 RARE: dict[str, Any] = {"changes": ("rare",), "alpha": 1.0}
 LACKS_CLASS = "server lacks class"
 LAST_ATTACKED_ROUND, LATER_ROUNDS = 30, 60
+PLATEAU_ATTACK = "ipm(tau=7)"
+WRAPPERS = {
+    "mixture": f"mixture(first={PLATEAU_ATTACK}, second=zero)",
+    "sampled": f"sampled(attack={PLATEAU_ATTACK})",
+    "switching": f"switching(first={PLATEAU_ATTACK}, second=sign_flip)",
+}
 Results = Mapping[str, Metrics]
 
 
@@ -96,6 +104,67 @@ class Table:
         return {row.title: {task: row.compute_values(task, results) for task in self.tasks} for row in self.rows}
 
 
+def list_attacks() -> list[str]:
+    """Return `PLATEAU_ATTACK`, and each installed attack that applies to a server."""
+    attacks = [PLATEAU_ATTACK]
+    for kind in (entry.operator for entry in installed().of_kind("attack") if not entry.operator.starts_from_own):
+        options = f"(evaluations={EVALUATIONS})" if hasattr(kind, "evaluations") else ""
+        attacks.append(WRAPPERS.get(kind.name, kind.name + options))
+    return attacks
+
+
+@dataclass(frozen=True)
+class AttackTable:
+    """The accuracy under each attack, with the default and with `PROGRESS`. `format` shows the worst attacks only."""
+
+    task: str
+    cases: Mapping[str, Row]
+    """Further lines by title. They also show the rule without `progress`, and do not count in the mean."""
+
+    def make_table(self) -> Table:
+        """Return a table with one row for each attack and rule."""
+        rows = [
+            Row(f"{attack}: {rule}", rule, "accuracy", (attack,))
+            for attack in list_attacks()
+            for rule in (DEFAULT, PROGRESS)
+        ]
+        for title, row in self.cases.items():
+            rows += [replace(row, title=f"{title}: {rule}", rule=rule) for rule in (DEFAULT, PROGRESS, SELECTION)]
+        return Table("", [self.task], rows)
+
+    def iterate_runs(self, tasks: Sequence[str]) -> Iterator[Run]:
+        return self.make_table().iterate_runs(tasks)
+
+    def as_dict(self, results: Results) -> dict[str, dict[str, list[float] | None]]:
+        return self.make_table().as_dict(results)
+
+    def format(self, results: Results) -> str:
+        """Return the table in Markdown. A line has dashes if one of its runs is missing."""
+        values = {title: row[self.task] for title, row in self.as_dict(results).items()}
+
+        def join_values(names: Sequence[str], rule: str) -> list[float]:
+            lists = [values.get(f"{name}: {rule}") or [] for name in names]
+            return [value for part in lists for value in part] if all(lists) else []
+
+        def list_changes(names: Sequence[str]) -> list[float]:
+            return [new - old for new, old in zip(join_values(names, PROGRESS), join_values(names, DEFAULT))]  # noqa: B905
+
+        def format_line(title: str, names: Sequence[str]) -> list[str]:
+            if not (changes := list_changes(names)):
+                return [title, *["-"] * 5]
+            accuracies = (join_values(names, rule) for rule in (DEFAULT, SELECTION, PROGRESS))
+            cells = [f"{fmean(part):.1f} ± {stdev(part):.1f}" if part else "-" for part in accuracies]
+            return [title, *cells, f"{fmean(changes):+z.1f}", f"{min(changes):+z.1f}"]
+
+        attacks = list_attacks()
+        ranked = sorted(attacks, key=lambda attack: fmean(list_changes([attack]) or [0]))
+        lines = [["accuracy, %", "default", "without `progress`", "with `progress`", "change", "in the worst run"]]
+        lines += [["---"] * 6, format_line(f"all {len(attacks)} attacks", attacks)]
+        lines += [format_line(f"`{attack}`", [attack]) for attack in ranked[:3]]
+        lines += [format_line(title, [title]) for title in self.cases]
+        return "\n".join("| " + " | ".join(line) + " |" for line in lines)
+
+
 TRIGGER_ROWS = (
     Row("no attacker", DEFAULT, SUCCESS),
     Row("default", DEFAULT, SUCCESS, UNAWARE),
@@ -163,8 +232,24 @@ OTHER_ROWS = (
     ),
     Row("no attack: change with `median`", "median", "accuracy", baseline=DEFAULT, decimals=1),
 )
+PROGRESS_ROWS = [
+    Row(f"{title}: {name}", rule, metric, (attack,), options)
+    for title, metric, attack, options in (
+        (f"`{PLATEAU_ATTACK}`", "accuracy", PLATEAU_ATTACK, {}),
+        ("3 of 10 send `sign_flip`", "accuracy", "sign_flip", THIRD),
+        ("rare class", RARE_RECALL, "", RARE),
+        ("no attack", "accuracy", "", {}),
+    )
+    for name, rule in (("default", DEFAULT), ("with `progress`", PROGRESS))
+]
+HARD_CASES = {
+    f"1 or 2 of 10 send `{PLATEAU_ATTACK}`": Row("", "", "accuracy", (PLATEAU_ATTACK,)),
+    "4 of 10 send `ipm(tau=3)`": Row("", "", "accuracy", ("ipm(tau=3)",), THIRD | {"attackers": 4}),
+}
 
-TABLES = {
+TABLES: dict[str, Table | AttackTable] = {
+    "attacks": AttackTable("stacked", HARD_CASES),
+    "progress": Table("accuracy, %", [*STACKED, *HELD_OUT], PROGRESS_ROWS),
     "trigger": Table("success of the trigger, %", [*MAIN], TRIGGER_ROWS),
     "accuracy": Table("accuracy, %", [*MAIN], (*THIRD_ROWS, *RARE_ROWS)),
     "peace": Table("no attack, %", [*MAIN], PEACE_ROWS),

@@ -150,4 +150,5 @@ LIMITS = {
     "lora": Task("LoRA", "load_texts", "LowRankAdapter", 2),
     "sensors": replace(DIGITS, title="sensors", seeds=2, changes=("sensors",)),
 }
-TASKS = MAIN | HELD_OUT | LIMITS
+STACKED = {"stacked": replace(MAIN["cnn"], seeds=10, changes=("stacked",))}
+TASKS = MAIN | HELD_OUT | LIMITS | STACKED

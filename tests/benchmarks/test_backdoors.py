@@ -2,16 +2,19 @@
 
 import json
 import logging
+import re
+from copy import deepcopy
 from dataclasses import replace
 
 import pytest
 import torch
 
-from benchmarks.backdoors import runs, tasks
+from benchmarks.backdoors import runs, stacked_cnn, tasks
 from benchmarks.backdoors.__main__ import PAGE, main
 from benchmarks.backdoors.runs import RARE_CLASS, Run, build_run, read_results
-from benchmarks.backdoors.tables import DEFAULT, FILTER, PEACE_SEEDS, SELECTION, SUCCESS, TABLES, Row
+from benchmarks.backdoors.tables import DEFAULT, FILTER, PEACE_SEEDS, PROGRESS, SELECTION, SUCCESS, TABLES, Row
 from benchmarks.experiments import tables
+from byzflow.learning.learner import Learner
 
 
 @pytest.fixture
@@ -63,13 +66,41 @@ def test_a_command_resumes(short_digits, tmp_path, monkeypatch, capsys):
     assert capsys.readouterr().out == output
 
 
+def test_the_table_of_attacks_shows_the_worst_attack_first():
+    table = TABLES["attacks"]
+    results = {run.key: {"accuracy": 0.8} for run in table.iterate_runs(["stacked"])}
+    results[Run("stacked", PROGRESS, "zero", 3).key] = {"accuracy": 0.3}
+    summary, worst = table.format(results).splitlines()[2:4]
+    assert worst == "| `zero` | 80.0 ± 0.0 | - | 75.0 ± 15.8 | -5.0 | -50.0 |"
+    assert summary.endswith("| -50.0 |")
+
+
+def test_stacked_clients_take_the_steps_of_single_ones():
+    def make_learners():
+        torch.manual_seed(0)
+        start = tasks.make_small_cnn()
+        data = [(torch.rand(count, 1, 14, 14), torch.randint(10, (count,))) for count in (40, 7)]
+        return [Learner(deepcopy(start), samples, lr=0.1, momentum=0.9, batch_size=16) for samples in data]
+
+    learners = make_learners()
+    stack = stacked_cnn.StackedUpdates(learners)
+    for stacked, single in list(zip(learners, make_learners(), strict=True)) * 2:
+        torch.testing.assert_close(stack.update(stacked, 3), single.update(3))
+    x, y = single.batches.x, single.batches.y
+    loss = stacked_cnn.compute_loss(stacked_cnn.cut_patches(x[None]), y, single.model.get())
+    assert loss == pytest.approx(single.loss(x, y))
+
+
 def test_the_large_network_has_100_000_parameters():
     assert sum(parameter.numel() for parameter in tasks.make_large_network().parameters()) >= 100_000
 
 
 def test_the_page_has_the_rows_of_each_table():
     def list_titles(table):
-        return [line.split(" | ")[0] for line in table.splitlines()]
+        titles = [line.split(" | ")[0] for line in table.splitlines()]
+        return [
+            re.sub(r"^\| (`[^`]+`|all \d+ attacks)$", "", title) if "worst run" in table else title for title in titles
+        ]
 
     written = {name: list_titles(table) for name, table in tables(PAGE.read_text(encoding="utf-8")).items()}
     assert written == {name: list_titles(table.format({})) for name, table in TABLES.items()}
