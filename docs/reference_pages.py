@@ -46,6 +46,7 @@ EXTRAS = {
     "adaptive_backdoor": f"own=torch.randn({F}, 1000)",
     "opt_alie": 'against="krum"',
     "opt_ipm": 'against="krum"',
+    "opt_mixture": 'against="krum"',
     "sparse_alie": 'against="cs_plus"',
     "sparse_ipm": 'against="cs_plus"',
     "spectral": f"fiedler=torch.randn({N - F})",

@@ -44,11 +44,11 @@ def check_sizes(sizes: Mapping[Any, float], operator: Operator, f: int) -> None:
         if not isinstance(size, Real) or isinstance(size, bool) or not 0 < size < math.inf:
             raise SpecError(f"the declared size of site {_format_site(site)} must be a finite number > 0, got {size!r}")
     for stage in operator.parts:
-        keeps_scale = stage.shift_invariant or stage.name == "arc"
+        keeps_scale = stage.shift_invariant or stage.name in ("arc", "bounded_mean")
         last_gives_rows = stage is operator.parts[-1] and isinstance(stage, PreAggregator)
         if not keeps_scale or stage.vector_names or stage.starts_from_own or last_gives_rows:
             raise SpecError(f"declared sizes cannot be combined with {stage.name}: take 'arc | caf', or drop the sizes")
-        if not (f or operator.declared) and stage.name not in ("mean", "arc", "caf"):
+        if not (f or operator.declared) and stage.name not in ("mean", "arc", "caf", "bounded_mean"):
             raise SpecError(f"with declared sizes and f=0, {stage.name} protects nothing: give f >= 1, or take 'mean'")
 
 

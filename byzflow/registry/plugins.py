@@ -31,9 +31,10 @@ T = TypeVar("T")
 DISABLE_ENV_VAR = "BYZFLOW_DISABLE_PLUGINS"
 KINDS = ("aggregator", "pre-aggregator", "attack")
 LATER_NAMES = frozenset({
-    "accidents", "adaptive_backdoor", "backdoor", "balance", "bridge", "direction_filter", "dissensus", "hide_in_noise",
-    "ios", "isolation", "iterative_outlier_scissor", "loss_selection", "mozi", "neurotoxin", "remove_then_clip", "rtc",
-    "sign_flipping", "sketchguard", "sparse_alie", "sparse_ipm", "spectral", "tr_mean", "ubar",
+    "accidents", "adaptive_backdoor", "backdoor", "balance", "bounded_mean", "bridge", "direction_filter", "dissensus",
+    "hide_in_noise", "ios", "isolation", "iterative_outlier_scissor", "loss_selection", "mozi", "neurotoxin",
+    "opt_mixture", "remove_then_clip", "rtc", "sign_flipping", "sketchguard", "sparse_alie", "sparse_ipm", "spectral",
+    "tr_mean", "ubar",
 })  # fmt: skip
 """The names and aliases that byzflow's own operators got after its first release."""
 

@@ -5,6 +5,7 @@ from byzflow.operators import Operator
 from byzflow_aggregators.accidents import Accidents
 from byzflow_aggregators.aksel import Aksel
 from byzflow_aggregators.auto_gm import AutoGM
+from byzflow_aggregators.bounded_mean import BoundedMean
 from byzflow_aggregators.bulyan import Bulyan
 from byzflow_aggregators.caf import CAF
 from byzflow_aggregators.centered_clipping import CenteredClipping
@@ -77,5 +78,6 @@ def byzflow_aggregators() -> list[type[Operator]]:
         Layerwise,
         FedRDF,
         Accidents,
+        BoundedMean,
         LossSelection,
     ]

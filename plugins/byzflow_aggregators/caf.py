@@ -13,7 +13,7 @@ from byzflow.bounds import Bounds
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, faults
 from byzflow.passes import filter_by_variance
-from byzflow_aggregators.claims import check_heaviest_weights
+from byzflow_aggregators.claims import cap_at_twice_median, check_heaviest_weights
 
 TIE_TOLERANCE = 1e-9  # relative to all weight; without it, rounding and the order of the rows would decide ties
 
@@ -53,6 +53,5 @@ class CAF(Mixing):
         best = filter_by_variance(gram, c, total - 2 * self.f + TIE_TOLERANCE * total)
         if sample_weights is None:
             return torch.from_numpy(best)
-        median_weight = float(sample_weights[sample_weights > 0].median())
-        weighted = torch.from_numpy(best) * sample_weights.clamp(max=2 * median_weight)  # limits an attacker's gain
+        weighted = torch.from_numpy(best) * cap_at_twice_median(sample_weights)
         return weighted / weighted.sum()

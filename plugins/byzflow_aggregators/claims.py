@@ -1,4 +1,4 @@
-"""A limit for sample weights, which clients only claim."""
+"""Limits for sample weights, which clients only claim."""
 
 from __future__ import annotations
 
@@ -19,3 +19,8 @@ def check_heaviest_weights(operator: Operator, f: int, weights: Tensor) -> float
         share = f"the {f} largest sample_weights are {top_weight / total:.0%} of all"
         raise ExtraError(f"{operator}: {share}, so {f} Byzantine rows could decide alone: cap them below 50%")
     return top_weight
+
+
+def cap_at_twice_median(weights: Tensor) -> Tensor:
+    """Return the weights, cut at twice the median of the positive ones. That limits an attacker's gain."""
+    return weights.clamp(max=2 * float(weights[weights > 0].median()))

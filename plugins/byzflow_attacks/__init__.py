@@ -16,6 +16,7 @@ from byzflow_attacks.mimic import Mimic, MimicAdaptive
 from byzflow_attacks.min_max import MinMax, MinSum
 from byzflow_attacks.model_replacement import ModelReplacement
 from byzflow_attacks.neurotoxin import Neurotoxin
+from byzflow_attacks.opt_mixture import OptMixture
 from byzflow_attacks.optimal import OptALIE, OptIPM
 from byzflow_attacks.partial import BitFlip, PartialDrop
 from byzflow_attacks.reverse import Reverse, ZeroSum
@@ -32,7 +33,7 @@ def byzflow_attacks() -> list[type[Attack]]:
     constants = [Inf, NaN, Zero, Huge]
     fixed = [SignFlip, Reverse, ZeroSum, IPM, ALIE, MinMax, MinSum, Mimic, MimicAdaptive, ROP, AntiCGE]
     broken = [Gaussian, PartialDrop, BitFlip]
-    tailored = [OptALIE, OptIPM, FangKrum, FangTrimmedMean, DynOpt, HiddenVulnerability, HideInNoise]
+    tailored = [OptALIE, OptIPM, OptMixture, FangKrum, FangTrimmedMean, DynOpt, HiddenVulnerability, HideInNoise]
     gossip = [Dissensus, Isolation, Spectral, SparseALIE, SparseIPM]
     backdoors = [ModelReplacement, Backdoor, Neurotoxin, AdaptiveBackdoor]
     return [*constants, *fixed, *broken, *tailored, *gossip, *backdoors, Mixture, Switching, Sampled]

@@ -96,6 +96,9 @@ class SearchingAttack(Attack, RowsOperator):
 class Candidates:
     """Candidates for f equal malicious rows beside h honest ones, and their effect on an aggregator."""
 
+    target = 1.0
+    """The damage is the result's distance to this multiple of the honest mean."""
+
     def __init__(
         self,
         rows: AnyRows,
@@ -183,7 +186,7 @@ class Candidates:
         return None if walk.mixing is None else torch.from_numpy(walk.mixing)
 
     def measure_damage(self, weights: Tensor) -> float:
-        """Return the distance from the aggregator's result to the honest mean.
+        """Return the distance from the aggregator's result to the target.
 
         If the last stage is coordinate-wise, the distance is measured on the sample.
         """
@@ -200,7 +203,7 @@ class Candidates:
             )
         assert mixing is not None
         mean = torch.zeros_like(mixing[0])
-        mean[: self.rows.n] = 1 / self.rows.n
+        mean[: self.rows.n] = self.target / self.rows.n
         return compute_combination_norm(gram, mixing[0] - mean)
 
     def is_selected(self, weights: Tensor) -> bool | None:
@@ -235,10 +238,10 @@ class Candidates:
         return {name: value for name, value in self._extras.items() if name in names}
 
     def _measure_sample_distances(self, weights: Tensor) -> list[float]:
-        """Return each result's distance to the honest mean. `weights` give the ranked rows, (problems, m, points)."""
+        """Return each result's distance to the target. `weights` give the ranked rows, (problems, m, points)."""
         x = weights.transpose(0, 1).flatten(0, 1) @ self._sample_points  # the problems side by side
         result = self._apply_last_stage(x.view(weights.shape[1], -1)).view(len(weights), -1)
-        distances: list[float] = torch.linalg.vector_norm(result - self._sample_mean, dim=1).tolist()
+        distances: list[float] = torch.linalg.vector_norm(result - self.target * self._sample_mean, dim=1).tolist()
         return distances
 
     def _apply_last_stage(self, x: Tensor) -> Tensor:
@@ -278,11 +281,11 @@ class Candidates:
         honest = torch.eye(self.rows.n, self.num_points, dtype=torch.float64)
         poisoned = Mixed([self.rows, *self.vectors], torch.cat([honest, weights.expand(self.f, -1)]))
         guess = {"server_loss": self._compute_distance_to_mean} if self.aggregator.needs_server_loss else {}
-        return self._compute_distance_to_mean(self.aggregator(poisoned, **{**guess, **self.state}))
+        return self._compute_distance_to_mean(self.aggregator(poisoned, **{**guess, **self.state}), self.target)
 
-    def _compute_distance_to_mean(self, result: Any) -> float:
+    def _compute_distance_to_mean(self, result: Any, multiple: float = 1.0) -> float:
         inner, _ = passes.compute_inner_products(self.rows.vector("result", result), [self._whole_mean])
-        difference = torch.tensor([1.0, -1.0], dtype=torch.float64)
+        difference = torch.tensor([1.0, -multiple], dtype=torch.float64)
         return compute_combination_norm(Gram(inner, 1, {"mean": 1}), difference)
 
     @cached_property
@@ -309,7 +312,7 @@ class Candidates:
         honest, rest = self._sample_parts[0], self._sample_parts[1 + len(self.vectors) :]
         row = weights @ self._sample_points
         poisoned = torch.cat([honest, row.expand(self.f, -1), *rest])
-        return float(torch.linalg.vector_norm(aggregate(poisoned, rest) - self._sample_mean))
+        return float(torch.linalg.vector_norm(aggregate(poisoned, rest) - self.target * self._sample_mean))
 
 
 def _measure_damages(proposals: Sequence[tuple[Candidates, Tensor]]) -> list[list[float]]:
@@ -342,7 +345,7 @@ def _measure_damages(proposals: Sequence[tuple[Candidates, Tensor]]) -> list[lis
         return [problem._measure_sample_distances(part) for (problem, _), part in zip(proposals, parts, strict=True)]
     assert walk.mixing is not None
     deviation = torch.from_numpy(walk.mixing[:, 0].copy())
-    deviation[:, :h] -= 1 / h
+    deviation[:, :h] -= first.target / h
     points = torch.cat([deviation, -deviation.sum(1, keepdim=True)], 1)
     squares = (points.unsqueeze(1) @ gram.inner @ points.unsqueeze(2)).flatten()
     return [part.tolist() for part in torch.split(squares.clamp(min=0).sqrt(), sizes)]

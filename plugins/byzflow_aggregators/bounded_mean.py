@@ -1,0 +1,131 @@
+"""The mean, with a bound on how hard any f updates can pull."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from byzflow.bounds import Bounds
+from byzflow.errors import SpecError
+from byzflow.gram import Floats, Gram, mask_smallest, matmul
+from byzflow.operators import Mixing, faults, param
+from byzflow_aggregators.claims import cap_at_twice_median, check_heaviest_weights
+
+MAX_NORM_RATIO = 2.0  # to the (f + 1)-th largest norm
+MIN_SQUARE = 1e-12  # in squared usual norms: a shorter sum has no direction
+TINY = 1e-300
+ROW_PRODUCTS = "...ij,...ij->...i"
+
+
+@dataclass(frozen=True)
+class BoundedMean(Mixing):
+    """Take the plain mean, unless f updates pull too hard or against the others. Needs n >= 2f + 1.
+
+    It is made for updates or gradients, not for models: its unit is their norm. It limits attackers, and removes only
+    those that send far too long updates. The rule is byzflow's own.
+
+    Let q be the (f + 1)-th largest norm. The usual norm s is the root mean square of the norms, each cut at q. The
+    group of an update is the update with the f - 1 others whose deviations from the mean have the largest inner product
+    with its own. Each update is multiplied by three factors in turn, which are 1 below these limits:
+
+    1. An update that is longer than 2q gets (2q / norm)^2.
+    2. The deviations of its group may sum to a norm of `max_pull` s sqrt(f). It gets the limit over that norm.
+    3. Its group's sum may point against the sum of all other updates by `max_opposition` s sqrt(f). It gets the limit
+       over that length.
+
+    The product of the last two factors is divided by the (2f + 1)-th lowest such product, and cut at 1. So they change
+    at most 2f updates. The sum of the updates is divided by the sum of their factors, but at least by n - f.
+
+    Let B be the longest honest norm. The result is at most 5 f B / (n - f) from the honest mean. Proof: at most 3f
+    honest updates have a factor below 1, and no weight is above 1 / (n - f). So the honest weights lack at most
+    3f / (n - f) together. The f other updates are at most 2B long after their factors. There is no kappa: attackers
+    also move the result if all honest updates are equal.
+
+    The factors are multiplied by `sample_weights`, cut at twice their median. The bound holds without them.
+    """
+
+    name: ClassVar[str] = "bounded_mean"
+    stackable: ClassVar[bool] = True
+    f: int = faults()
+    max_pull: float = param("longest sum of f deviations from the mean, in usual norms times sqrt(f)", 1.4, gt=0)
+    max_opposition: float = param("longest part of a sum of f updates against the others, in the same unit", 0.8, gt=0)
+
+    def bounds(self, n: int, f: int, d: int | None) -> Bounds:
+        note = "no kappa; the distance to the honest mean is at most 5f/(n - f) times the longest honest norm"
+        return Bounds(breakdown=0.5, note=note)
+
+    def starting_from(self, row: int) -> Self:
+        """Raise SpecError: the norm of a model would allow attackers far too much."""
+        raise SpecError(f"{self} needs updates, and peers mix whole models: use a server, or 'ios'")
+
+    def weights(self, gram: Gram, *, sample_weights: Tensor | None = None) -> Tensor:
+        """Return the weights, (..., n). Their sum is 1, or less if more than f updates' worth was removed."""
+        weights = self._compute_factors(gram)
+        min_total = float(gram.n - self.f)
+        if sample_weights is not None:
+            check_heaviest_weights(self, self.f, sample_weights)
+            claims = cap_at_twice_median(sample_weights).numpy() if self.f else sample_weights.numpy()
+            weights, min_total = weights * claims, float(np.sort(claims)[: gram.n - self.f].sum())
+        return torch.from_numpy(weights / np.maximum(weights.sum(-1, keepdims=True), min_total))
+
+    def _compute_factors(self, gram: Gram) -> Floats:
+        """Return the factor of each row, (..., n), from 0 to 1."""
+        products = _compute_products(gram)
+        squares = np.maximum(products.diagonal(0, -2, -1), TINY)
+        if gram.infinite is not None:
+            squares[gram.infinite.numpy()] = np.inf
+        if not self.f:
+            return np.isfinite(squares).astype(np.float64)
+        edge = np.sort(squares)[..., -1 - self.f, None]
+        norm_factors: Floats = np.minimum(MAX_NORM_RATIO**2 * edge, squares) / squares
+        usual_norm = np.sqrt(np.minimum(squares, edge).sum(-1, keepdims=True) / gram.n)
+        _scale_rows(products, norm_factors / usual_norm)
+        groups, pulls = _find_groups(products, self.f)
+        factors = _compute_limit_factors(pulls, self.max_pull * math.sqrt(self.f))
+        _scale_rows(products, factors)
+        oppositions = _measure_oppositions(products, groups)
+        factors *= _compute_limit_factors(oppositions, self.max_opposition * math.sqrt(self.f))
+        return norm_factors * np.minimum(factors / np.sort(factors)[..., 2 * self.f, None], 1.0)
+
+
+def _compute_products(gram: Gram) -> Floats:
+    """Return the inner products of the rows as a new array, (..., n, n). Rows with NaN or Inf do not raise."""
+    inner = gram.inner.numpy()
+    half = inner[..., : gram.n, -1:] - inner[..., -1:, -1:] / 2
+    return inner[..., : gram.n, : gram.n] - (half + half.swapaxes(-1, -2))
+
+
+def _scale_rows(products: Floats, factors: Floats) -> None:
+    """Change inner products in place to those of the rows times their factors."""
+    products *= factors[..., :, None]
+    products *= factors[..., None, :]
+
+
+def _compute_limit_factors(lengths: Floats, limit: float) -> Floats:
+    return limit / np.maximum(lengths, limit)
+
+
+def _find_groups(products: Floats, size: int) -> tuple[Floats, Floats]:
+    """Return the group of each row as 0 and 1, (..., n, n), and the norm of its summed deviations, (..., n)."""
+    n = products.shape[-1]
+    half = products.sum(-1, keepdims=True) / n
+    half -= half.sum(-2, keepdims=True) / (2 * n)
+    centered = products - (half + half.swapaxes(-1, -2))
+    costs = -centered
+    costs.reshape(*costs.shape[:-2], -1)[..., :: n + 1] = -np.inf  # each row is in its own group
+    groups = mask_smallest(costs, size).astype(np.float64)
+    return groups, np.sqrt(np.abs(np.einsum(ROW_PRODUCTS, matmul(groups, centered), groups)))
+
+
+def _measure_oppositions(products: Floats, groups: Floats) -> Floats:
+    """Return how far the sum of each group points against the sum of the other rows, (..., n)."""
+    others = 1.0 - groups
+    with_others = matmul(others, products)
+    norms = np.sqrt(np.maximum(np.einsum(ROW_PRODUCTS, with_others, others), MIN_SQUARE))
+    oppositions: Floats = -np.einsum(ROW_PRODUCTS, with_others, groups) / norms
+    return oppositions
