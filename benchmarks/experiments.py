@@ -2,8 +2,7 @@
 
 python -m benchmarks.experiments
 
-Runs that are done are not trained again: their databases are in the folder `build/experiments`. The texts need
-transformers, see `examples/docstrings.py`.
+Runs that are done are not trained again: their databases are in the folder `build/experiments`.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-NAMES = ("choose.md", "experiments.md", "aggregators_compared.md", "heterogeneity.md")
+NAMES = ("choose.md", "experiments.md", "heterogeneity.md")
 PAGES = [Path(__file__).parents[1] / "docs" / name for name in NAMES]
 FOLDER = Path(__file__).parents[1] / "build" / "experiments"
 BEGIN, END = "<!-- {} -->\n", "<!-- end -->"

@@ -14,6 +14,7 @@ from byzflow import installed
 DEFAULT, FILTER, SELECTION = "arc | caf", "arc | direction_filter | caf", "loss_selection"
 PROGRESS = "loss_selection(progress=true)"
 BOTH = "direction_filter | loss_selection"
+BOUNDED, BOUNDED_FILTER = "bounded_mean", "direction_filter | bounded_mean"
 MEDIAN_LENGTH = "backdoor(length=median)"
 UNAWARE = (MEDIAN_LENGTH, "backdoor(length=median, pieces=2)", "neurotoxin(length=median)")
 ADAPTIVE = "adaptive_backdoor"
@@ -242,6 +243,12 @@ PROGRESS_ROWS = [
     )
     for name, rule in (("default", DEFAULT), ("with `progress`", PROGRESS))
 ]
+BOUNDED_ROWS = (
+    Row("trigger: `bounded_mean`", BOUNDED, SUCCESS, UNAWARE),
+    Row("trigger: with the filter", BOUNDED_FILTER, SUCCESS, UNAWARE),
+    Row("trigger: with the filter, attacker knows it", BOUNDED_FILTER, SUCCESS, (*UNAWARE, ADAPTIVE)),
+    Row("no attack: change with the filter", BOUNDED_FILTER, "accuracy", baseline=BOUNDED, decimals=1),
+)
 HARD_CASES = {
     f"1 or 2 of 10 send `{PLATEAU_ATTACK}`": Row("", "", "accuracy", (PLATEAU_ATTACK,)),
     "4 of 10 send `ipm(tau=3)`": Row("", "", "accuracy", ("ipm(tau=3)",), THIRD | {"attackers": 4}),
@@ -251,6 +258,7 @@ TABLES: dict[str, Table | AttackTable] = {
     "attacks": AttackTable("stacked", HARD_CASES),
     "progress": Table("accuracy, %", [*STACKED, *HELD_OUT], PROGRESS_ROWS),
     "trigger": Table("success of the trigger, %", [*MAIN], TRIGGER_ROWS),
+    "bounded": Table("%", ["cnn", "digits", "mnist1d"], BOUNDED_ROWS),
     "accuracy": Table("accuracy, %", [*MAIN], (*THIRD_ROWS, *RARE_ROWS)),
     "peace": Table("no attack, %", [*MAIN], PEACE_ROWS),
     "held-out": Table("%", [*HELD_OUT], (*TRIGGER_ROWS, *THIRD_ROWS, *RARE_ROWS, *PEACE_ROWS)),

@@ -184,11 +184,8 @@ class ReductionMonitor:
                 raise SpecError(f"exclude_ranks must name {limit}, got {sorted(self._excluded)}")
         self.excluded_rows = frozenset(row for row, rank in enumerate(ranks) if rank in self._excluded)
         self._fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
-        self._device, self._statistics, self._memory_steps = (
-            get_compute_device(model),
-            {},
-            count_memory_steps(aggregator),
-        )
+        self._device, self._statistics = get_compute_device(model), {}
+        self._memory_steps = count_memory_steps(aggregator)
         self._cuts = dict[tuple[int, ...], CutHistory]()  # by the ranks of a group, until its warning
         width = choose_sketch_width(len(ranks) if hybrid_mesh is None else hybrid_mesh.size())
         if self._should_audit:

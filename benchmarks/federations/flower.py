@@ -1,0 +1,95 @@
+"""Train a federation again through `Robust`: `python -m benchmarks.federations.flower fashion-5`.
+
+The clients are ordinary ClientApps with a torch module and `torch.optim.SGD`. They get the benchmark's batches, so this
+also checks its stacked training. Rounding differs, and a search can turn that into another attack.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import warnings
+from collections.abc import Sequence
+
+import torch
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import FedAvg, Strategy
+from torch import nn
+
+from benchmarks.federations.models import Dense
+from benchmarks.federations.results import PEACE, Results
+from benchmarks.federations.tables import COMPARED, format_federations
+from benchmarks.federations.tasks import ATTACKS, FEDAVG, ROUNDS, SEEDS, TASKS, Task
+from benchmarks.federations.training import NO_SAMPLE, TESTED_ROUNDS, Accuracy, Run, plan_round, summarize_sites
+from byzflow_flower import AttackedGrid, LocalGrid, Robust
+
+
+def make_module(run: Run) -> nn.Sequential:
+    """Return the linear model or MLP of a run, with its current parameters."""
+    parameters, layers = run.split_models(run.model[None]), []
+    for weight, bias in zip(parameters[::2], parameters[1::2], strict=True):
+        layer = nn.Linear(*weight.shape[1:])
+        layer.load_state_dict({"weight": weight[0].T, "bias": bias[0, 0]})
+        layers += [layer, nn.ReLU()]
+    return nn.Sequential(*layers[:-1])
+
+
+def make_client(run: Run, site: int) -> ClientApp:
+    app, module = ClientApp(), make_module(run)
+
+    @app.train()
+    def train(message: Message, context: Context) -> Message:
+        module.load_state_dict(message.content.array_records["arrays"].to_torch_state_dict())
+        optimizer = torch.optim.SGD(module.parameters(), lr=run.task.lr)
+        round = message.content.config_records["config"]["server-round"]
+        assert isinstance(round, int)
+        for padded in plan_round(run.task, run.seed, round - 1).batches[site]:
+            batch = padded[padded != NO_SAMPLE]
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(module(run.sites.x[batch]), run.sites.y[batch]).backward()
+            optimizer.step()
+        metrics = MetricRecord({"num-examples": len(run.sites.indices[site])})
+        return Message(RecordDict({"arrays": ArrayRecord(module.state_dict()), "metrics": metrics}), reply_to=message)
+
+    return app
+
+
+def train_in_flower(task: Task, rule: str, attack: str, seed: int) -> Accuracy:
+    run, tests = Run(task, seed, bool(attack)), []
+    strategy: Strategy = FedAvg(fraction_evaluate=0)
+    if rule != FEDAVG:
+        strategy = Robust(strategy, rule, f=0 if rule == "mean" else task.f)
+    grid: Grid = LocalGrid({site + 1: make_client(run, site) for site in range(task.n)})
+    if attack:
+        assert isinstance(strategy, Robust)
+        grid = AttackedGrid(grid, attack, nodes=[site + 1 for site in run.attackers], against=strategy)
+
+    def test(round: int, arrays: ArrayRecord) -> None:
+        if round - 1 in TESTED_ROUNDS:
+            run.model = torch.cat([array.t().flatten() for array in arrays.to_torch_state_dict().values()])
+            tests.append(run.measure_accuracy())
+
+    strategy.start(grid, ArrayRecord(make_module(run).state_dict()), num_rounds=ROUNDS, evaluate_fn=test)
+    return summarize_sites(run, torch.stack(tests).mean(0))
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    names = [name for name, task in TASKS.items() if type(task.model) is Dense and not task.sampled]
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.federations.flower", description=__doc__)
+    parser.add_argument("federation", choices=names)
+    name = parser.parse_args(arguments).federation
+    torch.set_num_threads(1)
+    logging.disable(logging.WARNING)
+    warnings.simplefilter("ignore")
+    results: Results = {}
+    for rule in (FEDAVG, *COMPARED):
+        attacks = (PEACE,) if rule in (FEDAVG, "mean") else (PEACE, *ATTACKS)
+        runs = {attack: [train_in_flower(TASKS[name], rule, attack, seed) for seed in SEEDS] for attack in attacks}
+        results[rule] = {name: runs}
+    print(format_federations(results, [name]))
+
+
+if __name__ == "__main__":
+    main()
