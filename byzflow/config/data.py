@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +20,12 @@ from byzflow.errors import ByzflowError, DataError, SpecError, format_error
 from byzflow.learning import data_files, datasets
 from byzflow.learning.description.claims import merge_claims
 from byzflow.learning.description.inference import add_code_values, describe_site, merge_user_edits
-from byzflow.learning.description.schema import Array, Description, Label
+from byzflow.learning.description.schema import Array, Description, Label, fold_name, join_words
 from byzflow.learning.partitions import COLUMN, OWN
 from byzflow.learning.samples import Kind, ReadOptions
 from byzflow.operators import seeded
 
+log = logging.getLogger("byzflow.data")
 Pair = tuple[Tensor, Tensor]
 VALIDATION, SERVER = "validation", "server"
 FILE_KEYS = ("label", "header", "exclude", "missing", "decimal", "description")
@@ -169,11 +172,11 @@ def describe_split(config: Config, split: datasets.Split) -> Description | None:
     )
 
 
-def _make_read_options(config: Config) -> ReadOptions:
+def _make_read_options(config: Config, left_out: Sequence[str] = ()) -> ReadOptions:
     data = config.data
     group = data.partition.removeprefix(COLUMN) if data.partition.startswith(COLUMN) else ""
     label, excluded = "" if data.label is None else str(data.label), tuple(map(str, data.exclude or ()))
-    kinds: list[tuple[str, Kind]] = [(name, "unused") for name in excluded]
+    kinds: list[tuple[str, Kind]] = [(name, "unused") for name in (*excluded, *left_out)]
     if label and data.task == "regression":
         kinds.append((label, "number"))
     missing = tuple(map(str, data.missing or ()))
@@ -186,15 +189,23 @@ def _load_data_file(config: Config, description: Description | None, options: di
         raise SpecError(f"data.{unused}: has no effect on {data.name}: leave it out")
     if description is not None and not is_data_path(data.name):
         return data_files.make_empty_split(description)
+    load = partial(data_files.load_file, data.name, seed=config.federation.seed, task=data.task, **options)
+    is_agreed = data.partition == OWN and data.description is None
     with prefix_errors("data.name"):
-        return data_files.load_file(
-            data.name,
-            seed=config.federation.seed,
-            options=_make_read_options(config),
-            task=data.task,
-            description=description,
-            **options,
-        )
+        try:
+            return load(options=_make_read_options(config), description=description)
+        except DataError:
+            if description is None or not is_agreed or not (names := _list_outvoted_columns(config, description)):
+                raise
+        log.warning("%s: the columns %s have another kind at most sites: not used here", data.name, join_words(names))
+        return load(options=_make_read_options(config, names), description=description)
+
+
+def _list_outvoted_columns(config: Config, description: Description) -> list[str]:
+    """Return the columns that this site cannot read as the agreed kind. A false claim may have chosen that kind."""
+    kinds = {fold_name(column.name): column.kind for column in description.columns if column.width}
+    columns = (column for column in make_claim(config, config.data.name).columns if column.kind != "number")
+    return [column.name for column in columns if kinds.get(fold_name(column.name), column.kind) != column.kind]
 
 
 def _load_legacy_file(config: Config, options: dict[str, Any]) -> datasets.Split:

@@ -17,14 +17,14 @@ from typing import Any
 import msgspec
 
 from byzflow.actors.mailbox import Message
-from byzflow.errors import CutShort, DataError, FederationError, QuorumLost
+from byzflow.errors import CutShort, DataError, FederationError, QuorumLost, sanitize_line
 from byzflow.federation.network.description_frames import MAX_BYTES, check_bytes, pack_bytes, unpack_bytes
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.network.protocol import Check
 from byzflow.federation.network.tcp import Handler
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import NodeProcess, Outcome, format_dial_hints
-from byzflow.learning.description.claims import merge_claims
+from byzflow.learning.description.claims import list_disputes, merge_claims
 from byzflow.learning.description.schema import Description, fold_name, fold_word, join_words
 from byzflow.topology.topology import Topology
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, MAX_BACKOFF_S
@@ -123,15 +123,30 @@ class Agreement(NodeProcess):
             except DataError as error:
                 self.warn(f"the claim of {node} is rejected: {error}")
         missing = ", ".join(str(node) for node in nodes if node not in claims)
-        if len(claims) < (needed := self.common.compute_quorum(nodes)):
+        rejected = min(len(self._claims) - len(claims), self.common.f)  # these count like other false claims
+        if len(claims) + rejected < (needed := self.common.compute_quorum(nodes)):
             raise QuorumLost(f"{len(claims)} of {needed} needed nodes described their data; missing: {missing}")
+        description = self._decide_description([*claims.values()], [*trusted_classes])
         if missing:
             self.warn(f"the description is made without the data of {missing}")
-        description = merge_claims([*claims.values()], self.common.f, [*trusted_classes])
         for node in (node for node in nodes if node in claims):
             for difference in _list_differences(claims[node], description):
                 self.warn(f"node {node} {difference}")
         return description
+
+    def _decide_description(self, claims: list[Description], trusted_classes: list[str]) -> Description:
+        """Return the description of these claims. Raises QuorumLost if it needs those of the late nodes."""
+        f, late = self.common.f, [str(node) for node in self._contributors if node not in self._claims]
+        try:
+            description = merge_claims(claims, f, trusted_classes, late=len(late))
+            if late and len(self._claims) <= 2 * f and (parts := list_disputes(description, claims, f)):
+                raise DataError(f"more than f={f} nodes must agree on {join_words(parts)}")
+            return description
+        except DataError as error:
+            if not late:
+                raise
+            step = f"missing: {', '.join(late)}; start the missing nodes, or set data.description"
+            raise QuorumLost(f"too few nodes described their data ({sanitize_line(str(error))}); {step}") from None
 
 
 class ServerAgreement(Agreement):

@@ -10,7 +10,7 @@ The result depends on the set of claims alone, so nodes with the same claims fin
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from statistics import median, median_low
 
@@ -19,41 +19,70 @@ from byzflow.learning.description.inference import NO_VALUES_REASON, round_momen
 from byzflow.learning.description.schema import Array, Description, Input, Label, fold_name, fold_word, sort_words
 from byzflow.learning.samples import MAX_WORDS
 
+MAX_RATIO = 2  # between the scale or size in a description, and that in a claim which confirms it
 
-def merge_claims(claims: Sequence[Description], f: int, trusted_classes: Sequence[str] = ()) -> Description:
+
+def merge_claims(
+    claims: Sequence[Description], f: int, trusted_classes: Sequence[str] = (), *, late: int = 0
+) -> Description:
     """Return the description on which the sites agree. `trusted_classes` are those of the server's own samples.
 
-    Raises DataError if no model can learn from such data.
+    `late` is the number of sites whose claims have not arrived. Raises DataError if no model can learn from such data.
     """
     claims = [claim for claim in claims if claim.label.classes or claim.label.centre is not None]  # have samples
     if len(claims) <= f:
         raise DataError(f"{len(claims)} sites described their data, and more than f={f} are needed")
-    label = _merge_labels([claim.label for claim in claims], f, trusted_classes)
+    label = _merge_labels([claim.label for claim in claims], f, late, trusted_classes)
     arrays = [claim.array for claim in claims if claim.array is not None]
     if 2 * len(arrays) > len(claims):
         description = Description(label=label, array=_merge_arrays(arrays, f))
     else:
-        description = Description(label=label, columns=_merge_tables(claims, f))
+        description = Description(label=label, columns=_merge_tables(claims, f, late))
     description.check()
     return description
 
 
-def _merge_labels(labels: Sequence[Label], f: int, trusted_classes: Sequence[str]) -> Label:
+def list_disputes(description: Description, claims: Sequence[Description], f: int) -> list[str]:
+    """Return the parts in which the claims differ; none if the description fits more than f, and so an honest site."""
+    agreed = defaultdict(float, _list_facts(description))
+    misfits = [{key[0] for key, size in own.items() if _is_far(size, agreed[key])} for own in map(_list_facts, claims)]
+    return [] if misfits.count(set()) > f else sorted(set().union(*misfits))
+
+
+def _list_facts(description: Description) -> dict[tuple[str, ...], float]:
+    """Return each scale and size, and 1 for each word and class. A key begins with the name of its part."""
+    label, array = description.label, description.array
+    facts: dict[tuple[str, ...], float] = {("the label", "class", _fold_class(name)): 1 for name in label.classes}
+    facts |= {("the label", "name", fold_name(label.name)): 1, ("the label", "scale"): label.scale or 0}
+    for name, column in _index_by_folded_name(description.columns).items():
+        words = (*column.words, *column.missing) if column.words or column.scale else ()
+        facts |= {(name,): column.scale or 0} | {(name, fold_word(word)): 1 for word in words}
+    if array is not None:
+        facts["the samples", "images" if array.images else str(array.shape)] = array.high - array.low
+        facts |= {("the samples", "axis", str(axis)): size for axis, size in enumerate(array.shape[1:])}
+    return facts
+
+
+def _is_far(a: float, b: float) -> bool:
+    return max(a, b) > MAX_RATIO * min(a, b)
+
+
+def _merge_labels(labels: Sequence[Label], f: int, late: int, trusted_classes: Sequence[str]) -> Label:
     name = _pick_most_common(label.name for label in labels)
     moments = [(label.centre, label.scale) for label in labels if label.centre is not None and label.scale is not None]
     if 2 * len(moments) > len(labels):
-        centre, scale = _merge_moments(moments, f)
+        centre, scale = _merge_moments(moments, f, late)
         return Label(name=name, centre=centre, scale=scale)
     classes = _merge_words([label.classes for label in labels], f, _fold_class, trusted_classes)
     return Label(name=name, classes=sort_words(classes))
 
 
-def _merge_tables(claims: Sequence[Description], f: int) -> tuple[Input, ...]:
+def _merge_tables(claims: Sequence[Description], f: int, late: int) -> tuple[Input, ...]:
     by_name: dict[str, list[Input]] = {}
     for claim in claims:
         for name, column in _index_by_folded_name(claim.columns).items():
             by_name.setdefault(name, []).append(column)
-    return tuple(_merge_column(columns, f) for _, columns in sorted(by_name.items()) if len(columns) > f)
+    return tuple(_merge_column(columns, f, late) for _, columns in sorted(by_name.items()) if len(columns) > f)
 
 
 def _index_by_folded_name(columns: Sequence[Input]) -> dict[str, Input]:
@@ -62,7 +91,7 @@ def _index_by_folded_name(columns: Sequence[Input]) -> dict[str, Input]:
     return {column.name if counts[fold_name(column.name)] > 1 else fold_name(column.name): column for column in columns}
 
 
-def _merge_column(columns: Sequence[Input], f: int) -> Input:
+def _merge_column(columns: Sequence[Input], f: int, late: int) -> Input:
     name = _pick_most_common(column.name for column in columns)
     moments = [
         (column.centre, column.scale)
@@ -74,7 +103,7 @@ def _merge_column(columns: Sequence[Input], f: int) -> Input:
     votes = Counter(word for column in columns for word in set(column.missing))
     missing = tuple(sorted(word for word, count in votes.items() if count > f))
     if len(moments) > max(len(words), len(reasons)):
-        centre, scale = _merge_moments(moments, f)
+        centre, scale = _merge_moments(moments, f, late)
         if scale:
             return Input(name=name, kind="number", centre=centre, scale=scale, missing=missing)
         reason = "it has the same value everywhere"
@@ -89,17 +118,18 @@ def _merge_column(columns: Sequence[Input], f: int) -> Input:
     return Input(name=name, kind="unused", reason=reason)
 
 
-def _merge_moments(moments: Sequence[tuple[float, float]], f: int) -> tuple[float, float]:
+def _merge_moments(moments: Sequence[tuple[float, float]], f: int, late: int) -> tuple[float, float]:
     """Return centre and scale from the mean and deviation of each site. The scale includes how the means differ.
 
     Where too few sites have values, or a spread, to leave f out, the largest spread counts. A false claim can then
-    make this input small, but never large.
+    make this input small, but never large. Where late sites may be the reason, the (f + 1)-th smallest counts.
     """
     can_trim = len(moments) > 2 * f
     means = [mean for mean, _ in moments]
     centre = _trimmed_mean(means, f) if can_trim else median(means)
     squares = [deviation**2 + (mean - centre) ** 2 for mean, deviation in moments]
-    variance = (_trimmed_mean(squares, f) if can_trim else 0.0) or max(squares)
+    rank = f if len(moments) > max(f, 2 * f - late) else -1
+    variance = (_trimmed_mean(squares, f) if can_trim else sorted(squares)[rank]) or max(squares)
     return round_moments(centre, math.sqrt(variance))
 
 
