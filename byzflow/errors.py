@@ -269,8 +269,10 @@ def sanitize_line(text: str, max_chars: int = MAX_MESSAGE_CHARS) -> str:
 
 
 def format_error(error: BaseException) -> str:
-    """Return the type and message of an error on one line."""
-    return " ".join(f"{type(error).__name__}: {error}".split())
+    """Return the type and message of an error on one line. A private error of byzflow gives only its message."""
+    name = type(error).__name__
+    prefix = "" if isinstance(error, ByzflowError) and name.startswith("_") else f"{name}: "
+    return " ".join(f"{prefix}{error}".split())
 
 
 # The names that earlier releases documented

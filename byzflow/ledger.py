@@ -14,8 +14,9 @@ import math
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from io import BytesIO
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Self
@@ -28,10 +29,11 @@ from byzflow.aggregation.participation import Neutral, aggregate_round
 from byzflow.api import aggregate
 from byzflow.common import formats
 from byzflow.common.devices import list_gpus
+from byzflow.common.output_files import append_bytes, check_kind, replace_file
 from byzflow.engine.cuda import find_obstacle
 from byzflow.engine.host_copies import move_tensors, needs_host_copy
 from byzflow.engine.kernels import KERNELS_ENV_VAR, SUM_ORDER, get_kernel_family, use_sum_order
-from byzflow.errors import ByzflowError, NewerFormat, format_error
+from byzflow.errors import ByzflowError, format_error
 from byzflow.layout import CPU, create_on_cpu
 from byzflow.operators import Operator
 from byzflow.registry.spec import format_stored_spec, parse, parse_aggregator, parse_stored
@@ -103,6 +105,10 @@ def hash_array(value: Any) -> str:
     return hashlib.sha256(array_to_bytes(value)).hexdigest()
 
 
+class _WriteError(ByzflowError, OSError):
+    """Raised for a ledger that cannot be written."""
+
+
 class Ledger:
     """The record of one node. `record` returns once the entry is on the disk. New rounds are appended.
 
@@ -113,22 +119,21 @@ class Ledger:
     def __init__(self, file: str | Path, node: str, keep_inputs: str | Path | None = None) -> None:
         """`keep_inputs` is a folder for the arrays. Several nodes may share it; equal arrays are kept once.
 
-        Raises ByzflowError if the file cannot be written.
+        Raises ByzflowError if the file cannot be written, or holds something else than a ledger.
         """
         self.file, self.node = Path(file), node
         self.folder = None if keep_inputs is None else Path(keep_inputs)
-        try:
+        with self._translate_errors():
             for folder in (self.file.parent, self.folder):
                 if folder is not None:
                     folder.mkdir(parents=True, exist_ok=True)
-            self._out = self.file.open("ab+")
-        except OSError as error:
-            raise ByzflowError(f"the ledger {file} cannot be written: {error.strerror}") from None
+            self._out = self.file.open("ab+", buffering=0)  # a buffer would keep what a full disk does not take
         self._out.seek(0)
         text = self._out.read()
         try:
             formats.check_line_version(file, text[: text.find(b"\n") + 1], formats.LEDGER)
-        except NewerFormat:
+            check_kind(file, "a ledger")
+        except ByzflowError:
             self._out.close()
             raise
         self._out.truncate(text.rfind(b"\n") + 1)  # drop a line that a crash cut off
@@ -149,6 +154,7 @@ class Ledger:
         """Record that `operator` computed `output` from the rows of `inputs`, in the order of their senders' ids.
 
         `missing`, `neutral`, `f` and `sizes` are the arguments of `aggregate_round`, if that computed the output.
+        Raises ByzflowError, which is also an OSError, if the disk is full. The ledger then lacks the whole entry.
         """
         entry = Entry(
             self.node,
@@ -168,16 +174,15 @@ class Ledger:
             SUM_ORDER,
             msgspec.UNSET if sizes is None else [float(size) for size in sizes],
         )
-        self._out.write(msgspec.json.encode(entry) + b"\n")
-        self._out.flush()
-        os.fsync(self._out.fileno())
+        with self._translate_errors():
+            append_bytes(self._out, msgspec.json.encode(entry) + b"\n")
         return entry
 
     def rewind(self, round: int) -> None:
         """Drop the entries of this round and of all later ones, because they will run again."""
         self._out.seek(0)
         valid_bytes = 0
-        for line in self._out:
+        for line in BytesIO(self._out.read()):
             with suppress(msgspec.MsgspecError):  # an unreadable line stays, so that `check_version` finds it
                 if msgspec.json.decode(line, type=Entry).round >= round:
                     break
@@ -199,13 +204,19 @@ class Ledger:
         data = array_to_bytes(value)
         sha256 = hashlib.sha256(data).hexdigest()
         if self.folder is not None and not (self.folder / sha256).exists():
-            temporary = self.folder / f".{self.node.encode().hex()[:64]}.new"  # replaces the file of a killed process
-            with temporary.open("wb") as handle:
-                handle.write(data)
-                handle.flush()
-                os.fsync(handle.fileno())
-            temporary.replace(self.folder / sha256)
+            with self._translate_errors():  # other nodes may write the same array
+                replace_file(self.folder / sha256, data, f".{self.node.encode().hex()[:64]}.new")
         return sha256
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            step = "make room, or take another folder"
+            failure = _WriteError(f"the ledger {self.file} cannot be written: {error.strerror}; {step}")
+            failure.errno = error.errno
+            raise failure from None
 
 
 def read_entries(file: str | Path) -> Iterator[Entry | Fault]:

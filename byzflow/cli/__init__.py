@@ -9,7 +9,7 @@ import os
 import sys
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from importlib.metadata import EntryPoint, entry_points
 from io import TextIOWrapper
 from typing import IO, Any
@@ -18,6 +18,7 @@ import click
 
 from byzflow import __version__
 from byzflow.cli.deprecated import refuse_removed_command
+from byzflow.common.terminal import CleanStream
 from byzflow.errors import BrokenPlugin, ByzflowError, format_error, sanitize_line, suggest_names
 
 EXIT_RETRY = 75
@@ -51,6 +52,10 @@ def _shorten_errors() -> Iterator[None]:
         path = error.ctx.command_path if error.ctx else "byzflow"
         message = error.format_message().replace("a valid integer range", "an integer").replace("float range", "number")
         raise _OneLineError(f"{path}: {message}{'' if message[-1] in '.?' else '.'} Try `{path} --help`.") from error
+
+
+def _clean_stream(stream: Any) -> Any:
+    return None if stream is None else CleanStream(stream)  # a closed descriptor has no stream
 
 
 HELP_SECTIONS = {
@@ -115,9 +120,16 @@ class Commands(click.Group):
         return command if isinstance(command, click.Command) else None
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
-        """Find the command as click does, and suggest a name for an unknown one."""
+        """Find the command as click does, and suggest a name for an unknown one.
+
+        All that byzflow's own commands print is cleaned here. A command of another package keeps its colours.
+        """
         refuse_removed_command(args)
-        if args and not args[0].startswith("-") and args[0] not in self.find_entry_points():
+        point = self.find_entry_points().get(args[0]) if args else None
+        if point is not None and point.dist is not None and point.dist.name == "byzflow":
+            ctx.with_resource(redirect_stdout(_clean_stream(sys.stdout)))
+            ctx.with_resource(redirect_stderr(_clean_stream(sys.stderr)))
+        if args and not args[0].startswith("-") and point is None:
             ctx.fail(f"no such command {args[0]!r}; {suggest_names(args[0], self.find_entry_points())}")
         return super().resolve_command(ctx, args)
 
@@ -141,12 +153,12 @@ def main() -> None:
     faults: list[str] = []
 
     def show_warning(message: Warning | str, *_: Any, **__: Any) -> None:
-        click.echo(f"byzflow: warning: {message}", err=True)
+        click.echo(sanitize_line(f"byzflow: warning: {message}"), err=True)
         if isinstance(message, BrokenPlugin):
             faults.append(str(message))
 
     warnings.showwarning = show_warning
-    logging.basicConfig(format="byzflow: %(levelname)s: %(message)s", level=logging.WARNING)
+    logging.basicConfig(stream=_clean_stream(sys.stderr), format="byzflow: %(levelname)s: %(message)s", level="WARNING")
     logging.addLevelName(logging.WARNING, "warning")
     logging.addLevelName(logging.INFO, "data")
     logging.getLogger("byzflow.data").setLevel(logging.INFO)
@@ -175,3 +187,5 @@ def main() -> None:
         click.echo(f"byzflow: not all was written: {error.strerror}; make room, and try again", err=True)
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # otherwise Python tries again at its end
         sys.exit(1)
+    finally:
+        sys.stderr = _clean_stream(sys.stderr)  # for a traceback

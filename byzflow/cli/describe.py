@@ -6,6 +6,8 @@ from pathlib import Path
 
 import click
 
+from byzflow.common.output_files import replace_file
+
 
 @click.command(name="describe", short_help="Write the description of the data, as a file to edit.")
 @click.argument("file", type=click.Path())
@@ -42,7 +44,7 @@ def command(
         description = describe_data(settings, data or (settings.data.name,), edited)
     if output is not None:
         try:
-            output.write_text(format_description(description), encoding="utf-8")
+            replace_file(output, format_description(description))
         except OSError as error:
             raise click.UsageError(f"{output} cannot be written: {error.strerror}") from None
         click.echo(f'byzflow: wrote {output}; to use it, set description = "{output.name}" in [data]', err=True)

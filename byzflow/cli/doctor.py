@@ -48,8 +48,9 @@ def command(as_json: bool, connect: str | None, keys: str | None, device: str | 
 
     The exit code is 1 if something is broken.
     """
-    from rich.console import Console
     from rich.markup import escape
+
+    from byzflow.common.console import Console
 
     if keys is not None and connect is None:
         raise ActorError("--keys is for --connect: give the URL of an actor server too, such as tcp://host:7000")
@@ -63,7 +64,8 @@ def command(as_json: bool, connect: str | None, keys: str | None, device: str | 
 
         checks, width = check_device(device), 18
     marks = {"ok": "[green]ok[/]     ", "absent": "[yellow]absent[/] ", "broken": "[red]broken[/] "}
-    console, results = Console(stderr=as_json, quiet=as_json and device is None), []  # beside JSON, lines are progress
+    console = Console(stderr=as_json, markup=True, quiet=as_json and device is None)  # beside JSON, lines are progress
+    results = []
     for check in checks:
         results.append(check)
         line = f"{marks[check.state]} {check.name:<{width}} {escape(check.detail)}"

@@ -52,9 +52,10 @@ def print_faults(path: Path, as_json: bool) -> None:
             json_text({"faults": [s._asdict() for s in summaries], "reports": reports, "cut_lines": cut_lines}, 2)
         )
         return
-    from rich.console import Console
     from rich.table import Table
     from rich.text import Text
+
+    from byzflow.common.console import Console
 
     console = Console(highlight=False)
     table = Table(box=None, header_style="bold", padding=(0, 2, 0, 0))

@@ -21,9 +21,9 @@ def command(kind: str | None, as_json: bool) -> None:
     if kind == "keys":
         _print_keys(as_json)
         return
-    from rich.console import Console
     from rich.table import Table
 
+    from byzflow.common.console import Console
     from byzflow.registry.catalogue import describe_operator
     from byzflow.registry.plugins import KINDS, installed
 
@@ -37,7 +37,7 @@ def command(kind: str | None, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps(operators, indent=2))
         return
-    console = Console()
+    console = Console(markup=True)
     for section in KINDS:
         members = [operator for operator in operators if operator["kind"] == section]
         if kind is None:
@@ -59,10 +59,10 @@ def command(kind: str | None, as_json: bool) -> None:
 
 
 def _print_keys(as_json: bool) -> None:
-    from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
+    from byzflow.common.console import Console
     from byzflow.config.key_table import describe_keys
 
     columns = ("key", "type and range", "default", "meaning")
@@ -74,4 +74,4 @@ def _print_keys(as_json: bool) -> None:
     keys.add_column("type and meaning")
     for key, kind, _, meaning in describe_keys():
         keys.add_row(key, Text.assemble((kind, "dim"), "\n", meaning))
-    Console(highlight=False).print(keys)
+    Console(markup=True, highlight=False).print(keys)

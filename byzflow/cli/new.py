@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import keyword
 import re
+import shutil
 import sys
 from collections.abc import Mapping
 from importlib.resources.abc import Traversable
@@ -44,12 +45,16 @@ def derive_module_name(name: str, project_kind: str) -> str:
 
 def copy_template(template: Traversable, folder: Path, replacements: Mapping[str, str]) -> list[Path]:
     """Copy a template into a new folder, with other names in its files and paths, and return the files."""
+    made = False
     try:
         folder.mkdir()
+        made = True
         return _copy_files(template, folder, replacements)
     except FileExistsError:
         raise ByzflowError(f"{folder} exists already; choose another name, or move it away") from None
     except OSError as error:
+        if made:
+            shutil.rmtree(folder, ignore_errors=True)
         raise ByzflowError(f"cannot write {folder}: {error.strerror}") from None
 
 

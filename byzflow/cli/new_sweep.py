@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import click
 
+from byzflow.common.output_files import replace_file
 from byzflow.errors import ByzflowError
 
 
@@ -19,11 +21,10 @@ def command(file: Path, preset: str) -> None:
     text = plan.read_preset(preset)
     if file.suffix != ".toml":
         raise ByzflowError(f"{file}: the name must end in .toml, such as mine.toml")
+    if os.path.lexists(file):
+        raise ByzflowError(f"{file} exists already; choose another name, or move it away")
     try:
-        with file.open("x", encoding="utf-8") as stream:
-            stream.write(text)
-    except FileExistsError:
-        raise ByzflowError(f"{file} exists already; choose another name, or move it away") from None
+        replace_file(file, text)
     except OSError as error:
         raise ByzflowError(f"cannot write {file}: {error.strerror}") from None
     click.echo(f"wrote {file}; start it by: byzflow sweep {file}")

@@ -16,6 +16,7 @@ import click
 from byzflow.cli import EXIT_INTERRUPTED, EXIT_RETRY
 from byzflow.cli.deprecated import find_old_node_command
 from byzflow.cli.node_log import RoundLogFilter, open_node_log
+from byzflow.cli.outputs import check_outputs
 from byzflow.common.json_text import json_text
 from byzflow.common.metric_names import drop_recalls
 from byzflow.errors import CheckpointError, CutShort
@@ -121,6 +122,7 @@ def run_node(
         node = int(id) if id.isdecimal() else id
         callbacks: dict[str, Any] = {"say": log.info, "warn": log.warning, "sinks": [log_round], "on_open": open_sinks}
         process = make_process(deployment, node, keys=keys, plain=plain, **callbacks)
+        check_outputs(run_config, process.resolve_own_path)
         try:
             if isinstance(process, Agreement):
                 process = asyncio.run(_run_until_sigterm(process, process.make_successor()))

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from byzflow.cli.outputs import print_data
 from byzflow.common.json_text import json_text
+from byzflow.common.output_files import check_kind, replace_file
 from byzflow.errors import ModelError, format_error, sanitize_line
 
 if TYPE_CHECKING:
@@ -51,6 +53,8 @@ def command(
     """
     if output is not None and output.exists() and any(output.samefile(path) for path in (data, model_file)):
         raise click.UsageError(f"--output would overwrite {output}: take another name")
+    if output is not None:
+        check_kind(output, "predictions")
 
     from byzflow.federation.result_text import format_metrics, format_recalls
     from byzflow.learning.data_files import prefix_errors_with_path
@@ -70,10 +74,10 @@ def command(
     else:
         text = _format_csv(columns)
     if output is None:
-        click.echo(text, nl=False)
+        print_data(text)
     else:
         try:
-            output.write_text(text, encoding="utf-8")
+            replace_file(output, text)
         except OSError as error:
             raise click.UsageError(f"{output} cannot be written: {error.strerror}") from None
     for line in _list_row_notes(model, samples):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from byzflow.cli.outputs import print_data
 from byzflow.errors import ByzflowError
 
 
@@ -105,7 +106,8 @@ def command(
         )
         return
     if kind in ("pdf", "svg"):
-        click.echo(render_figure(tables, kind, curves=curves), nl=False)
+        figure = render_figure(tables, kind, curves=curves)
+        click.echo(figure if kind == "pdf" else figure.decode(), nl=False)
     else:
         formatters = {
             "md": lambda: report.format_markdown(plan, tables, best=best),
@@ -113,7 +115,7 @@ def command(
             "csv": lambda: report.format_csv(plan, tables),
             "json": lambda: report.format_json(plan, tables),
         }
-        click.echo(formatters[kind]())
+        print_data(formatters[kind]() + "\n")
     if len(done) < len(plan.runs):
         click.echo(f"byzflow: {len(done)} of {len(plan.runs)} runs are done", err=True)
     if len(versions) > 1:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from byzflow.cli import EXIT_INTERRUPTED, EXIT_RETRY
+from byzflow.cli.outputs import check_outputs
 from byzflow.common.json_text import json_text
 from byzflow.errors import CutShort, InvalidRun, NotWritten, sanitize_line
 
@@ -42,6 +43,7 @@ def command(file: str, overrides: tuple[str, ...], as_json: bool, each_round: bo
         overrides = (*overrides, "federation.resume=true")
     settings = config.load(file, overrides, note=lambda text: click.echo(f"byzflow: {text}", err=True))
     with prefix_errors(file):
+        check_outputs(settings)
         schema = schemas.find_schema(settings)
         built = schema(settings) if schema.make in schemas.BUILT_IN or not check else None
         if settings.metrics.file is not None:
@@ -62,8 +64,7 @@ def command(file: str, overrides: tuple[str, ...], as_json: bool, each_round: bo
 
 def _run_federation(federation: Federation, config: Config, as_json: bool, each_round: bool) -> Any:
 
-    from rich.console import Console
-
+    from byzflow.common.console import Console
     from byzflow.config.device import describe_choice, place_on_backend
 
     placed, reserved = place_on_backend(config)

@@ -20,10 +20,10 @@ KINDS = {
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(name: str, as_json: bool) -> None:
     """Describe operator NAME, its parameters and its package."""
-    from rich.console import Console
     from rich.markup import escape
     from rich.table import Table
 
+    from byzflow.common.console import Console
     from byzflow.registry.catalogue import describe_operator
     from byzflow.registry.plugins import installed
 
@@ -31,7 +31,7 @@ def command(name: str, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps(info, indent=2))
         return
-    console = Console()
+    console = Console(markup=True)
     aliases = f"  (also {', '.join(info['aliases'])})" if info["aliases"] else ""
     console.print(f"[bold cyan]{info['name']}[/]  {info['kind']}, {KINDS.get(info['class'], info['class'])}{aliases}\n")
     for paragraph in info["text"].split("\n\n"):  # wrapped for the terminal, not as in the source

@@ -192,7 +192,8 @@ def _parse_amount(text: str, units: Mapping[str, int]) -> float:
 def _show_progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[[], None]]:
     """Show a bar on stderr, or lines if that is not a terminal. Yield the function that counts one run."""
     from rich import progress
-    from rich.console import Console
+
+    from byzflow.common.console import Console
 
     console = Console(stderr=True)
     if not console.is_interactive:

@@ -43,10 +43,10 @@ def command(
         return
     if byzantine is not None or sample is not None:
         raise click.UsageError("give --f, or --byzantine and --sample, not both")
-    from rich.console import Console
     from rich.table import Table
 
     from byzflow.aggregation.theory import theory
+    from byzflow.common.console import Console
     from byzflow.registry.catalogue import list_simple_aggregators
 
     aggregators = aggregators or tuple(list_simple_aggregators())
@@ -68,7 +68,7 @@ def command(
     for aggregator, (alone, mixed) in zip(aggregators, bounds, strict=True):
         numbers = (alone.breakdown, alone.kappa_upper, mixed.kappa_upper, alone.lambda_upper)
         table.add_row(aggregator, "yes" if alone.valid else "[red]no[/]", *map(_format_number, numbers))
-    console = Console()
+    console = Console(markup=True)
     console.print(table)
     console.print()
     notes: dict[str, list[str]] = {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Annotated
 import msgspec
 
 from byzflow.common import formats, text_files
+from byzflow.common.output_files import append_bytes, check_kind
 from byzflow.errors import SpecError
 
 MAX_FILE_BYTES = 1 << 28
@@ -43,15 +45,17 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, tag_field="record", tag="
 
 
 def append_fault(path: Path, fault: Fault) -> None:
-    """Add a line to the file, and wait until it is on the disk. Raises OSError."""
+    """Add a line to the file, and wait until it is on the disk. Raises OSError, also for a file of another kind."""
+    try:
+        check_kind(path, "faults of ranks")
+    except SpecError:
+        raise FileExistsError(errno.EEXIST, "it holds something else than faults of ranks") from None
     path.parent.mkdir(parents=True, exist_ok=True)
-    with path.open("ab+") as file:
+    with path.open("ab+", buffering=0) as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - 1))
         separator = b"" if file.read(1) in (b"", b"\n") else b"\n"  # after a line that a crash has cut
         line = json.dumps(msgspec.to_builtins(fault), separators=(",", ":"))  # ASCII, so no cut splits a character
-        file.write(separator + line.encode() + b"\n")
-        file.flush()
-        os.fsync(file.fileno())
+        append_bytes(file, separator + line.encode() + b"\n")
 
 
 def is_fault_file(path: Path) -> bool:

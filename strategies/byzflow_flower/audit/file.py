@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from byzflow.common import formats, text_files
+from byzflow.common.output_files import append_bytes, check_kind
 from byzflow.errors import ByzflowError
 from byzflow_flower.audit.round_audit import RoundAudit
 
@@ -20,8 +21,9 @@ MAX_FILE_BYTES = 2**31
 
 
 def prepare_audit_file(file: str | Path) -> Path:
-    """Return the absolute path of a writable file. Raises ByzflowError otherwise, before the run starts."""
+    """Return the absolute path of a writable audit. Raises ByzflowError otherwise, before the run starts."""
     path = Path(file).absolute()
+    check_kind(path, "an audit")
     try:
         with path.open("ab+") as stream:
             _end_last_line(stream)
@@ -52,8 +54,9 @@ def _is_complete_line(line: str | bytes) -> bool:
 
 
 def append_audit(path: Path, audit: RoundAudit) -> None:
-    with path.open("a", encoding="utf-8") as file:
-        file.write(json.dumps({"format": formats.AUDIT, **audit.as_dict()}, allow_nan=False) + "\n")
+    line = json.dumps({"format": formats.AUDIT, **audit.as_dict()}, allow_nan=False)
+    with path.open("ab", buffering=0) as file:
+        append_bytes(file, f"{line}\n".encode())
 
 
 def read_audits(path: str | Path) -> list[RoundAudit]:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from byzflow.common.output_files import replace_file
 from byzflow.errors import ByzflowError
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.audit.table import NodeAudit, compute_relative_distances, compute_relative_weights
@@ -59,7 +61,8 @@ def save_audit_plot(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit], pa
         bar.spines[:].set_visible(False)
     _draw_title_and_legend(figure, rounds, len(shown), len(nodes), width, height)
     try:
-        figure.savefig(path)
+        figure.savefig(picture := BytesIO(), format=path.suffix[1:] or None)
+        replace_file(path, picture.getvalue())
     except (OSError, ValueError) as error:
         raise ByzflowError(f"cannot save the picture {path}: {error}") from None
 

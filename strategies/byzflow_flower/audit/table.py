@@ -91,9 +91,10 @@ def summarize_run(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit]) -> d
 
 def print_audit(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit], runs: int, picture: Path | None) -> None:
     """Print the table, the reasons of rejections, and the rounds that kept the model."""
-    from rich.console import Console
     from rich.table import Table
     from rich.text import Text
+
+    from byzflow.common.console import Console
 
     console = Console()
     title = f"{len(rounds)} rounds, {len(nodes)} nodes, {rounds[-1].operator}"

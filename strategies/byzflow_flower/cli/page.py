@@ -8,10 +8,14 @@ from pathlib import Path
 
 import click
 
+from byzflow.common.output_files import replace_file
+from byzflow.errors import ByzflowError
 from byzflow.experiments.page import render_repeat_section, render_sweep_page
 from byzflow.experiments.report import Cell, Mean, Table
 from byzflow_flower.cli.runs import Outcome
 from byzflow_flower.cli.verdict import describe_default, describe_limits
+
+PAGE_NAME = "demo.html"
 
 
 def save_page(outcome: Outcome, folder: Path, context: click.Context | None = None) -> Path:
@@ -23,12 +27,15 @@ def save_page(outcome: Outcome, folder: Path, context: click.Context | None = No
         cells[cell.aggregator, cell.attack] = Cell(Mean(cell.final, None), {}, {}, 1, 1, curve)
     text = f"{plan.clients} clients, {plan.f} of them Byzantine, after round {plan.rounds}."
     text = " ".join([text, *describe_default(outcome), *outcome.notes])
-    path = folder / "demo.html"
+    path = folder / PAGE_NAME
     table = Table("", plan.aggregators, plan.attacks, ("aggregator", "attack"), cells)
     axis = None if plan.is_accuracy else _choose_axis_limits(outcome)
     sections = _render_limits(outcome) + _render_weights(outcome)
     sections += render_repeat_section(_rebuild_command(context)) if context else ""
-    path.write_text(render_sweep_page(plan.title, text, [table], axis=axis, more=sections), encoding="utf-8")
+    try:
+        replace_file(path, render_sweep_page(plan.title, text, [table], axis=axis, more=sections))
+    except OSError as error:
+        raise ByzflowError(f"{path} cannot be written: {error.strerror}; make room, or take another --out") from None
     return path
 
 

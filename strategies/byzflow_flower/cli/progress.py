@@ -5,10 +5,11 @@ from __future__ import annotations
 import time
 from typing import Self
 
-from rich.console import Console, Group
+from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
+from byzflow.common.console import Console
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.table import build_result_table, format_result
 

@@ -1,0 +1,52 @@
+"""The files of a run and the data of a command."""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from byzflow.common.output_files import check_kind
+from byzflow.common.terminal import CleanStream, escape_controls
+from byzflow.errors import SpecError
+
+if TYPE_CHECKING:
+    from byzflow.config.config import Config
+
+
+def check_outputs(config: Config, resolve_own_path: Callable[[str], Path | None] = Path) -> None:
+    """Raise SpecError if `metrics.file` or `model.file` names a file of the user, or the file of another key."""
+    from byzflow.config.typed_file import prefix_errors
+    from byzflow.federation.runtime.checkpoint import FILE_NAME
+
+    ledger, checkpoint = config.federation.ledger, config.federation.checkpoint
+    used = [("data.name", config.data.name), ("federation.checkpoint", checkpoint), ("federation.ledger", ledger)]
+    if checkpoint is not None:
+        used += [("federation.checkpoint", f"{checkpoint}/{FILE_NAME}")]
+    if ledger is not None:
+        used += [("federation.ledger", f"{ledger}/{node}.jsonl") for node in ("server", *range(config.nodes.count))]
+    for key, name, kind in (
+        ("metrics.file", config.metrics.file, "the rounds of a run"),
+        ("model.file", config.model.file, "a trained model of byzflow"),
+    ):
+        if name is not None and (path := resolve_own_path(name)) is not None:
+            with prefix_errors(key):
+                for other_key, other in used:
+                    if other is not None and os.path.realpath(other) == os.path.realpath(path):
+                        raise SpecError(f"{path} belongs to {other_key}: take another name")
+                check_kind(path, kind)
+
+
+def print_data(text: str) -> None:
+    """Print CSV or JSON. A file gets each cell as it is; a pipe may end in a terminal, so it gets controls escaped."""
+    is_file = False
+    with suppress(OSError):  # a stream without a descriptor
+        is_file = stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode)
+    stream = CleanStream(sys.stdout).unfiltered
+    click.echo(text if is_file else escape_controls(text), stream, nl=False, color=True)  # else click drops colours

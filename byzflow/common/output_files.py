@@ -1,0 +1,66 @@
+"""Files that byzflow writes. It replaces only its own output, and a full disk leaves no half file and no half line."""
+
+import errno
+import os
+import re
+from contextlib import suppress
+from io import FileIO
+from pathlib import Path
+from shutil import copymode
+
+from byzflow.errors import SpecError
+
+MAX_START_BYTES = 1 << 24
+EMPTY = rb'\A\s*(\{"?\w*"?:? ?\d*,?)?\Z'  # or cut by a crash within its first key
+PATTERN_BY_KIND = {
+    "the rounds of a run": rb'\A(round,seconds,|\{("format": ?\d+, ?)?"round": ?\d+, ?"seconds")',
+    "a trained model of byzflow": rb'(?s)\A.{8}\{[^\0]*?"rounds":"\d+"',
+    "predictions": rb'\A((row|file),(.*,)?prediction\b|\{"classes":)',
+    "a ledger": rb'(?m)^\{"node":',
+    "an audit": rb'\A\{"format": \d+, |"step": ?"',
+    "faults of ranks": rb'"record": ?"fault|\A\{"record":"?\w*\Z',
+    "a page of byzflow": rb'\A<!doctype html><html lang="en"><meta charset="utf-8"><(meta name|title)',
+}
+"""Each pattern is found near the start of the files of its kind, of all releases."""
+
+
+def check_kind(path: str | Path, kind: str) -> None:
+    """Raise SpecError if the path is a file that holds something else than this kind of byzflow's output."""
+    with suppress(OSError):  # the writer reports a file that cannot be opened
+        if Path(path).is_file():  # a pipe can be read only once
+            with Path(path).open("rb") as file:
+                start = file.read(MAX_START_BYTES)
+            if not re.match(EMPTY, start) and not re.search(PATTERN_BY_KIND[kind], start):
+                raise SpecError(f"{path} holds something else than {kind}: take another name, or remove the file")
+
+
+def replace_file(path: Path, content: str | bytes, temporary_name: str = "") -> None:
+    """Write a whole file, or raise OSError and keep the old one. Links, permissions, pipes and devices stay."""
+    data = content.replace("\n", os.linesep).encode() if isinstance(content, str) else content
+    if path.exists() and not (path.is_file() and os.access(path, os.W_OK)):
+        path.write_bytes(data)  # raises for a file that is read-only
+        return
+    path = path.resolve()
+    temporary = path.with_name(temporary_name or f".{path.name}.new")  # it replaces the file of a killed process
+    try:
+        with temporary.open("wb", buffering=0) as file:
+            if path.exists():
+                copymode(path, temporary)
+            append_bytes(file, data)
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def append_bytes(file: FileIO, data: bytes) -> None:
+    """Add all bytes to a file without a buffer, and wait until they are on the disk. Or raise OSError, and add none."""
+    end, remaining = os.fstat(file.fileno()).st_size, memoryview(data)
+    try:
+        while remaining:
+            remaining = remaining[file.write(remaining) :]
+        os.fsync(file.fileno())
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # a device has no disk to wait for
+            with suppress(OSError):
+                file.truncate(end)
+            raise

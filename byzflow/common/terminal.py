@@ -1,0 +1,26 @@
+"""The standard streams of the commands: text from files and peers cannot control the terminal."""
+
+import re
+from typing import Any
+
+CONTROLS = re.compile(r"[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]|\r(?!\n)")
+STYLES = re.compile(r"\x1b\[[0-9;?]*[a-zA-Z]")  # colours and moves of the cursor, as in the logs of Ray and Flower
+
+
+def escape_controls(text: str) -> str:
+    r"""Return the text with control characters as `\u001b`, which has the same meaning in JSON and TOML."""
+    return CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+
+
+class CleanStream:
+    """A text stream that drops colours and escapes other control characters. `unfiltered` is the stream behind it."""
+
+    def __init__(self, stream: Any) -> None:
+        self.unfiltered = getattr(stream, "unfiltered", stream)
+
+    def write(self, text: str) -> int:
+        self.unfiltered.write(escape_controls(STYLES.sub("", text)))
+        return len(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.unfiltered, name)
