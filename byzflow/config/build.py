@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-import msgspec
-
-from byzflow.common import formats
 from byzflow.common.deprecation import keep_old_names
 from byzflow.config.config import Config, NodesSection
-from byzflow.config.data import describe_legacy_data, describe_split, has_data_files, load_configured_description
+from byzflow.config.data import describe_split
 from byzflow.config.device import place_on_backend
 from byzflow.config.learners import Learners, build_model
 from byzflow.config.own_code import import_attribute
-from byzflow.config.resolved import Resolved, compute_lr
+from byzflow.config.resolved import Resolved, make_lr_schedule
+from byzflow.config.resume import (
+    adapt_simulation_to_checkpoint,
+    adapt_to_checkpoint,
+    check_checkpoint_without_description,
+)
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import InvalidRun, SpecError
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import LearnerNode
 from byzflow.federation.round_report import Reports, RoundReport, Sink, check_recordable
 from byzflow.federation.rounds.adversary import Adversary
-from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.rounds.schedule import SIMULATED, Rounds
 from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.federation.runtime.lifecycle import Program
@@ -34,9 +34,7 @@ from byzflow.learning.model_vector import ModelVector
 from byzflow.learning.partitions import OWN
 from byzflow.learning.sample_loss import SampleLoss
 from byzflow.learning.together import STACKABLE_MODELS, LearnerGroup
-from byzflow.learning.trained_model import DESCRIPTION, make_metadata
-
-log = logging.getLogger("byzflow")
+from byzflow.learning.trained_model import make_metadata
 
 
 @dataclass(frozen=True)
@@ -55,12 +53,8 @@ def resolve_config(config: Config, graph: str, description: Description | None =
 
     Raises SpecError, with the key, for settings that cannot work together.
     """
-    section, resolved = config.federation, Resolved(config, graph, description or _load_stored_description(config))
+    section, resolved = config.federation, adapt_to_checkpoint(config, graph, description)
     resolved.check_aggregator()
-    has_new_default = not section.exchange and resolved.exchange == "updates" and not resolved.needs_updates
-    if has_new_default and make_checkpoint(config).exchange() == "gradients":
-        section = msgspec.structs.replace(section, exchange="gradients")
-        resolved = replace(resolved, config=msgspec.structs.replace(config, federation=section))
     bounds = {"quorum": resolved.min_input_count - (not resolved.star), "min_nodes": len(resolved.trainers)}
     for key, bound in bounds.items():
         if (value := getattr(section, key)) is not None and value > bound:
@@ -77,25 +71,6 @@ def resolve_config(config: Config, graph: str, description: Description | None =
         raise SpecError("model.keep: has no effect without a file: set model.file")
     resolved.exchange  # noqa: B018 (it checks the settings of the steps)
     return resolved
-
-
-def _load_stored_description(config: Config) -> Description | None:
-    """Return the description of the run that resumes, if its data are files."""
-    if not has_data_files(config) or (metadata := make_checkpoint(config).stored_metadata()) is None:
-        return None
-    if DESCRIPTION not in metadata:  # if each node has its own file, only the server's file gives the description
-        return None if config.data.partition == OWN and not config.data.description else describe_legacy_data(config)
-    source = f"the description in {config.federation.checkpoint}"
-    formats.check_line_version(source, metadata[DESCRIPTION], formats.DESCRIPTION)
-    with prefix_errors("federation.checkpoint"):
-        stored = Description.from_json(metadata[DESCRIPTION])
-        stored.check()
-    if (written := load_configured_description(config)) is not None and written.digest() != stored.digest():
-        raise SpecError(
-            f"data.description: the checkpoint was made with another description than {config.data.description}: "
-            "restore that file, leave the key out to take the stored one, or do not resume"
-        )
-    return stored
 
 
 def make_plan(config: Config, graph: str, description: Description | None = None) -> Plan:
@@ -118,34 +93,18 @@ def make_plan(config: Config, graph: str, description: Description | None = None
     if storage.folder is not None or storage.model is not None:
         encoding = describe_split(config, learners.split)
         metadata = {} if encoding is None else make_metadata(build_model(config, learners.split), encoding)
-        if learners.split.description is not None and storage.stored_metadata() == {}:
-            _check_legacy_checkpoint(config, storage, len(ModelVector(build_model(config, learners.split))))
+        if learners.split.description is not None:
+            check_checkpoint_without_description(config, lambda: len(ModelVector(build_model(config, learners.split))))
         best = learners.task.score_name if config.model.keep == "best" else None
         storage = replace(storage, best=best, metadata=metadata)
     return Plan(resolved, learners, rounds, program, storage)
-
-
-def _check_legacy_checkpoint(config: Config, storage: Checkpoint, model_size: int) -> None:
-    """Warn that a checkpoint without a description cannot prove how its file was read, or refuse one that differs."""
-    if (stored := storage.stored_length()) not in (None, model_size):
-        raise SpecError(
-            f"federation.checkpoint: its model has {stored} numbers, and that of {config.data.name} now {model_size}, "
-            'so the file or its reading has changed: set data.reader = "legacy" at all nodes, or do not resume'
-        )
-    log.warning(
-        "the checkpoint has no description of %s: if byzflow 0.1.0 misread cells such as 22,161 or images of 16 bits, "
-        'the run goes on with their correct values, unless all nodes set data.reader = "legacy"',
-        config.data.name,
-    )
 
 
 def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
     """Return the federation of a configuration, with all nodes in this process or on its workers."""
     if config.data.partition == OWN:
         raise SpecError("data.partition: own is for `byzflow node`, in which each process loads its own data: take iid")
-    if has_data_files(config) and make_checkpoint(config).stored_metadata() == {}:
-        log.warning("the checkpoint is from byzflow 0.1: %s is read as that version did", config.data.name)
-        config = msgspec.structs.replace(config, data=msgspec.structs.replace(config.data, reader="legacy"))
+    config = adapt_simulation_to_checkpoint(config)
     if config.nodes.backend.startswith("tcp:"):
         raise SpecError(
             f"nodes.backend: code never travels to {config.nodes.backend}: run `byzflow node` there, one process a node"
@@ -168,7 +127,7 @@ def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> 
     if make_server is not None and worker_options:  # the server stays in this process, which may have no GPU
         make_server = partial(make_server, device=None)
     server = None if make_server is None else make_server()
-    return Federation(
+    federation = Federation(
         nodes,
         resolved.clusters or graph,
         operator,
@@ -199,6 +158,8 @@ def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> 
         ),
         server_loss=SampleLoss(server.learner) if server is not None and operator.needs_server_loss else None,
     )
+    federation.state.run.lr = make_lr_schedule(config.training)
+    return federation
 
 
 async def run_rounds(federation: Federation, config: Config) -> AsyncIterator[RoundReport]:
@@ -206,15 +167,12 @@ async def run_rounds(federation: Federation, config: Config) -> AsyncIterator[Ro
 
     Raises InvalidRun after a round that proves nothing; see `RoundReport.fault`.
     """
+    run = federation.state.run
+    run.lr = make_lr_schedule(config.training) or run.lr  # a user's schema makes its federation without the schedule
     attackers = [member.id for member in federation.members.values() if member.byzantine]
     for number in range(len(federation.history), config.federation.rounds):
         if number == config.federation.rounds - 1:
             federation.observer.every = 1
-        if config.training.milestones:
-            nodes = [member.node for member in federation.members.values() if member.is_present]
-            for node in (*nodes, federation.state.server):
-                if has_method(node, "set_lr"):
-                    await call_node(node, "set_lr", compute_lr(config.training, number))
         report = await federation.round()
         yield report
         if fault := report.fault(attackers):

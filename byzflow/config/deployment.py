@@ -11,20 +11,23 @@ from typing import Any
 
 from byzflow.config.build import Plan, make_checkpoint, make_plan, resolve_config
 from byzflow.config.config import AddressSection, Config, is_data_path
-from byzflow.config.data import describe_legacy_data, has_data_files, load_configured_description, make_claim
+from byzflow.config.data import has_data_files, load_configured_description, make_claim
 from byzflow.config.device import choose_configured_device
 from byzflow.config.learners import build_model
-from byzflow.config.resolved import Resolved
+from byzflow.config.resolved import Resolved, make_lr_schedule
+from byzflow.config.resume import make_description_recovery
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.federation import build_graph
 from byzflow.federation.network.description_frames import TERM, make_pending_contract
 from byzflow.federation.network.messages import SERVER, NodeId
-from byzflow.federation.network.protocol import Contract, Term
+from byzflow.federation.network.protocol import ORDER_TERM, Contract, Term
 from byzflow.federation.processes.deployment import Address, Deployment, Pending
 from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S
 from byzflow.federation.processes.server_model import ServerModel
 from byzflow.federation.rounds.schedule import SIMULATED, Rounds, Run
 from byzflow.federation.runtime.members import INLINE
+from byzflow.federation.runtime.model_writer import VALIDATION
+from byzflow.federation.setup import make_star
 from byzflow.federation.site_metrics import SAMPLES
 from byzflow.learning.datasets import Split
 from byzflow.learning.description.schema import Description
@@ -82,9 +85,18 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
         config.metrics.every,
         run_plan.checkpoint,
         config.metrics.audit,
-        (SAMPLES, *list_metric_names(run_plan.learners.task)) if resolved.star and run_plan.learners.site_names else (),
+        _list_site_metrics(run_plan),
         split.description,
     )
+
+
+def _list_site_metrics(run_plan: Plan) -> tuple[str, ...]:
+    """Return the names of the metrics that workers report. A site with its own data has its own validation data."""
+    data = run_plan.resolved.config.data
+    if not (run_plan.resolved.star and run_plan.learners.site_names):
+        return ()
+    names = (SAMPLES, *list_metric_names(run_plan.learners.task))
+    return (*names, VALIDATION) if data.partition == OWN and data.validation is not None else names
 
 
 def _deploy_pending(resolved: Resolved) -> Deployment:
@@ -102,9 +114,9 @@ def _deploy_pending(resolved: Resolved) -> Deployment:
         return site_claim
 
     def refuse_node(id: NodeId) -> Any:
-        raise FederationError(f"node {id} must first agree on the description of the data: start it by process_of")
+        raise FederationError(f"node {id} must first agree on the description of the data: start it by make_process")
 
-    recover = None if make_checkpoint(config).stored_metadata() is None else partial(describe_legacy_data, config)
+    recover = make_description_recovery(config)
     return Deployment(
         _make_run(resolved, links, Rounds(quorum=section.quorum, patience=section.patience)),
         resolved.aggregator,
@@ -120,7 +132,7 @@ def _deploy_pending(resolved: Resolved) -> Deployment:
 def _make_graph(resolved: Resolved) -> Topology | Varying:
     ids = tuple(range(resolved.config.nodes.count))
     if resolved.star:
-        return Topology((SERVER, *ids), tuple((SERVER, id) for id in ids))
+        return make_star(ids)
     return build_graph(resolved.graph, ids, resolved.config.federation.seed)
 
 
@@ -136,6 +148,7 @@ def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> 
         str(operator),
         exchange=resolved.exchange,
         bits=section.bits,
+        lr=make_lr_schedule(resolved.config.training),
     )
 
 
@@ -146,7 +159,8 @@ def _make_server(run_plan: Plan, server_trains: bool) -> ServerModel:
     uses_data = server_trains or needs_loss
     if uses_data and not len(split.train_y):
         raise SpecError(f"data.name: {data.name} gives the server no samples, and {resolved.aggregator} needs some")
-    if run_plan.checkpoint.best is not None and not len(split.test_y) and not learners.site_names:
+    can_score = len(split.test_y) or learners.site_names or (data.validation and len(split.train_y))
+    if run_plan.checkpoint.best is not None and not can_score:
         raise SpecError("model.keep: the best round needs test samples at the server, or metrics.sites = true")
     if data.partition == OWN and has_data_files(config):
         if not is_data_path(data.name):
@@ -159,7 +173,14 @@ def _make_server(run_plan: Plan, server_trains: bool) -> ServerModel:
     module = move_module(build_model(config, split), config.training.device)
     server_loss = SampleLoss(learner.learner) if needs_loss and learner is not None else None
     return ServerModel(
-        module, resolved.server_step, split, learner, learners.aim, learners.task, server_loss=server_loss
+        module,
+        resolved.server_step,
+        split,
+        learner,
+        learners.aim,
+        learners.task,
+        server_loss=server_loss,
+        validation=learners.validation,
     )
 
 
@@ -181,8 +202,6 @@ def _check_deployable(config: Config, graph: str) -> None:
         ("nodes.backend", config.nodes.backend != INLINE, "leave it out, each node is a process"),
         ("attack.knowledge", bool(config.nodes.byzantine) and config.attack.knowledge != "own", "set it to own"),
         ("attack.misconduct", bool(config.attack.misconduct), "leave it out"),
-        ("data.validation", config.data.validation is not None, "leave it out"),
-        ("training.milestones", bool(config.training.milestones), "leave it out"),
         (
             "data.server_share",
             is_own and config.data.server_share is not None,
@@ -214,6 +233,10 @@ def _collect_terms(resolved: Resolved) -> dict[str, Term]:
         terms["training.class_weights"] = str(sorted(config.training.class_weights.items()))
     if is_own:
         terms["data.partition"] = OWN
+        if config.data.validation is not None:
+            terms["data.validation"] = config.data.validation
+    if resolved.aggregator.mixes_first and not resolved.star and config.federation.program is None:
+        terms[ORDER_TERM] = "mix, then step"
     terms |= {"federation.seed": config.federation.seed, "nodes.count": config.nodes.count}
     if config.federation.bits is not None:
         terms["federation.bits"] = config.federation.bits

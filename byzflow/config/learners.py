@@ -61,6 +61,7 @@ class Learners:
     task: Task = CLASSIFICATION
     site_names: Mapping[NodeId, str] = field(default_factory=dict)
     """The names of the nodes, if they report metrics on test data of their own."""
+    validation: Pair | None = field(default=None, kw_only=True)
 
     @classmethod
     @create_on_cpu
@@ -143,7 +144,7 @@ class Learners:
             server = partial(_make_honest_node, **make_settings(server_data, shared_test, config.nodes.count))
         samples = {node: sizes.get(node, round(median(sizes.values()))) for node in nodes}
         names = make_site_names(config, split, {node: part for node, (part, _) in parts.items()}) if by_site else {}
-        return cls(split, makers, samples, server, aim, task, names)
+        return cls(split, makers, samples, server, aim, task, names, validation=holdouts.get(VALIDATION))
 
     def compute_sample_weights(self, resolved: Resolved) -> dict[NodeId, float]:
         """Return the weight of each node by its samples, at most twice the median; nothing if all count alike."""

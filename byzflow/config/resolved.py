@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
-from functools import cached_property
+from functools import cached_property, partial
 
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.config.config import ClustersSection, Config, TrainingSection
@@ -26,8 +26,8 @@ from byzflow.topology.varying import Varying
 class Resolved:
     """A configuration over its graph, with its defaults filled in. Each property is computed once.
 
-    The graph is "star", "cluster" or any other topology; `schemas.graph` finds it. A property raises SpecError, with
-    the key, for settings that cannot work together.
+    The graph is "star", "cluster" or any other topology; `schemas.resolve_topology` finds it. A property raises
+    SpecError, with the key, for settings that cannot work together.
     """
 
     config: Config
@@ -221,6 +221,11 @@ class Resolved:
         if self.exchange == "updates":
             return OptimizerStep(training.server_lr, training.server_momentum)
         return self.make_local_step()
+
+
+def make_lr_schedule(training: TrainingSection) -> Callable[[int], float] | None:
+    """Return the step size as a function of the round; None if it never changes."""
+    return partial(compute_lr, training) if training.milestones else None
 
 
 def compute_lr(training: TrainingSection, round_index: int) -> float:

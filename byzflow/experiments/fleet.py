@@ -201,7 +201,7 @@ class _Fleet:
         return self.layers.compute_gradients(models.flatten(0, 1), x, y, weights)[0]
 
     def run_gradient_round(self, step: OptimizerStep) -> None:
-        self.honest_vectors.lerp_(self.compute_gradients(self.models), 1 - self.worker_momentum)  # `running_mean`
+        self.honest_vectors.lerp_(self.compute_gradients(self.models), 1 - self.worker_momentum)  # worker momentum
         self.models, self.velocity = step(self.models, self.aggregate_vectors(), self.velocity)
 
     def run_update_round(self, step: OptimizerStep) -> None:

@@ -10,19 +10,24 @@ from typing import Any, Literal, Self
 
 from torch import Tensor
 
-from byzflow.aggregation.participation import Neutral, resolve_aggregator
-from byzflow.aggregation.state import as_checkpoint_error, load_state, save_state
+from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.aggregation.state import as_checkpoint_error, save_state
 from byzflow.errors import FederationError, NotWritten, Stopped, format_error
-from byzflow.federation import deprecated, programs
-from byzflow.federation.clusters import GROUPS_SETTING, HEAD_STAGE, Clusters, Grouping, cluster
+from byzflow.federation import deprecated
+from byzflow.federation.clusters import GROUPS_SETTING, HEAD_STAGE, Clusters, Grouping
 from byzflow.federation.network.local import MAX_ROUNDS_AHEAD, LocalNetwork
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.round_report import History, Ledgers, Reports, RoundReport, check_recordable
 from byzflow.federation.rounds.adversary import Adversary, check_misconduct
-from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import STEPS, NodeContext, Participant, has_method
 from byzflow.federation.rounds.schedule import Rounds, Run
-from byzflow.federation.runtime.checkpoint import Checkpoint, collect_checkpoint, restore_checkpoint
+from byzflow.federation.runtime.checkpoint import (
+    OUTDATED_MODEL,
+    Checkpoint,
+    collect_checkpoint,
+    keep_earlier_checkpoint,
+    restore_checkpoint,
+)
 from byzflow.federation.runtime.layers import find_layers
 from byzflow.federation.runtime.lifecycle import STOP_GRACE_S, Lifecycle, Program, RunState
 from byzflow.federation.runtime.lockstep import Lockstep, check_lockstep
@@ -31,17 +36,12 @@ from byzflow.federation.runtime.members import Member, VirtualNode, Workers, ind
 from byzflow.federation.runtime.membership import Membership, align_initial_models
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.observer import Observer
+from byzflow.federation.runtime.saved_run import load_checkpoint
 from byzflow.federation.runtime.step_loss import make_step_loss
+from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.federation.runtime.supervision import Supervision
-from byzflow.federation.runtime.validation import (
-    cap_sample_claims,
-    check_declared_sizes,
-    check_enough_senders,
-    check_names,
-    check_nodes,
-    check_ranges,
-    check_server,
-)
+from byzflow.federation.runtime.validation import cap_sample_claims, check_names, check_nodes, check_server
+from byzflow.federation.setup import check_run, make_aggregator, make_star, select_program
 from byzflow.operators import Operator
 from byzflow.topology.topology import Source, Topology, topology
 from byzflow.topology.varying import Varying
@@ -149,7 +149,7 @@ class Federation(deprecated.Federation):
         trainers = [member.id for member in members.values() if member.is_trainer()]
         self.grouping = Grouping(plan, ids, trainers, f) if isinstance(plan, Clusters) else None
         graph = (
-            Topology((SERVER, *ids), tuple((SERVER, id) for id in ids))
+            make_star(ids)
             if self.centre
             else build_graph(self.grouping.groups.graph(ids) if self.grouping else topology, ids, seed)
         )
@@ -159,14 +159,11 @@ class Federation(deprecated.Federation):
         run.aggregator, run.settings, run.exchange = str(operator), settings, self.exchange
         takes_server = self.centre is not None and SERVER in operator.vector_names
         run.server_trains = takes_server and has_method(server, STEPS[self.exchange][0])
-        check_ranges(run)
         check_server(operator, server, run)
         self._step_loss = make_step_loss(operator, server_loss, server, members, run)
-        if protection := check_declared_sizes(operator, run, reports.sites):
-            log.warning("%s", protection)
         check_misconduct(adversary.misconduct, run)
-        if self.grouping is None:
-            check_enough_senders(operator, run, [member.id for member in honest])
+        for warning in check_run(operator, run, [member.id for member in honest], reports.sites):
+            log.warning("%s", warning)
         self.ledgers = None if reports.ledger is None else Ledgers(reports.ledger, [SERVER] if self.centre else ids)
         if self.ledgers is not None:
             check_recordable(operator)
@@ -187,7 +184,10 @@ class Federation(deprecated.Federation):
             raise FederationError(f"Reports(sites=...) names nodes that are not there: {', '.join(unknown)}")
         self.observer.site_names = dict(reports.sites)
         self._checkpoint, self._save_failed = checkpoint, False
-        self._writer = None if checkpoint.model is None else ModelWriter(checkpoint.model, checkpoint, f)
+        self._stored_history = None if checkpoint.file is None else StoredHistory(checkpoint.file)
+        self._writer = None
+        if checkpoint.model is not None:
+            self._writer = ModelWriter(checkpoint.model, checkpoint, f, self._fetch_trained_model, log.warning)
         lifecycle_class = Lockstep if rounds.lockstep else Lifecycle
         self._lifecycle = lifecycle_class(self.state, self._make_context, self._select_program)
         self._membership = Membership(self.state, self._lifecycle, self.observer)
@@ -247,10 +247,7 @@ class Federation(deprecated.Federation):
             await self.state.supervisor.build_nodes(self.members.values())
             if self._lifecycle.ended:  # while the nodes were built
                 raise Stopped("the run was stopped before it began")
-            if (saved := self._checkpoint.found()) is not None:
-                with as_checkpoint_error(saved):
-                    content = await asyncio.to_thread(load_state, saved)
-                    self._lifecycle.set_aggregator_states(await restore_checkpoint(self.state, content))
+            await self._resume_from_checkpoint()
             if self._checkpoint.resume and self.ledgers is not None:
                 self.ledgers.rewind(len(self.history))  # rounds after the checkpoint run again
             self.state.run.server_loss = self._step_loss
@@ -258,10 +255,9 @@ class Federation(deprecated.Federation):
             if not self.history and self._begin != "own":
                 await align_initial_models(self.state, self._begin)
             if self._writer is not None:
-                if self.history:
-                    self._writer.resume()
                 await self._fetch_trained_model()  # a model that cannot be saved ends the run before its first round
             await self._collect_sample_counts(self.members.values())
+            keep_earlier_checkpoint(self._checkpoint, log.warning)
         except BaseException:
             await self.stop()
             raise
@@ -271,6 +267,15 @@ class Federation(deprecated.Federation):
                 self._lifecycle.start_program(member)
         if self.centre:
             self._lifecycle.start_program(Member(SERVER, self.state.server))
+
+    async def _resume_from_checkpoint(self) -> None:
+        if (file := self._checkpoint.found()) is None or self._stored_history is None:
+            return
+        saved = await asyncio.to_thread(load_checkpoint, file, "federation")
+        with as_checkpoint_error(file):
+            self._lifecycle.set_aggregator_states(await restore_checkpoint(self.state, saved, self._stored_history))
+        if self._writer is not None and self.history:
+            self._writer.resume(bool(saved.get(OUTDATED_MODEL)))
 
     async def _collect_sample_counts(self, members: Iterable[Member]) -> None:
         """Set weights from the members' own claims, if `sample_cap` allows it. Weights from the user stay."""
@@ -286,11 +291,10 @@ class Federation(deprecated.Federation):
         aggregates = member.id == SERVER or not self.centre
         aggregator = ledger = None
         if aggregates:
-            neutral: Neutral = "zero" if self.centre else "own"
-            aggregator = NodeAggregator(state.operator, state.run.f, neutral)
-            aggregator.members, aggregator.sample_weights = state.members, self._weights
-            aggregator.recorded, aggregator.sizes = self.ledgers is not None, rounds.sizes
-            aggregator.server_loss = self._step_loss
+            aggregator = make_aggregator(state.operator, state.run)
+            aggregator.members = state.members
+            aggregator.sample_weights = self._weights  # with the nodes' own claims
+            aggregator.recorded = self.ledgers is not None
             ledger = None if self.ledgers is None else self.ledgers.open_ledger(member.id)
         train, take = STEPS[self.exchange]
         receives = member.node is not None and (self._adversary.receives or not member.byzantine)
@@ -319,13 +323,7 @@ class Federation(deprecated.Federation):
         )
 
     def _select_program(self, id: NodeId) -> Program:
-        if self._program is not None:
-            return self._program
-        if self.centre:
-            return programs.server if id == SERVER else programs.worker
-        if self.grouping is not None:
-            return cluster
-        return programs.mix_then_step if self.state.operator.mixes_first else programs.peer
+        return self._program or select_program(self.state.operator, self.state.run, id)
 
     async def round(self) -> RoundReport:
         """Run one round, and return its report. Raises the error that ended the run, if there is one."""
@@ -348,7 +346,8 @@ class Federation(deprecated.Federation):
             self.observer.raise_if_all_failed(report)
             self.observer.warn_of_missing_nodes(report)
             self._update_clusters(number)
-            await self._save_model_if_best(report)
+            if self._writer is not None:
+                await self._writer.add_round(report)
             if self._checkpoint.due(number + 1) is not None:
                 await self._save_or_warn()
         for sink in self.sinks:
@@ -401,14 +400,6 @@ class Federation(deprecated.Federation):
             await self.save_model()
         return self.history
 
-    async def _save_model_if_best(self, report: RoundReport) -> None:
-        if self._writer is not None and self._writer.is_best(report):
-            try:
-                _, arrays = await self._fetch_trained_model()
-                await asyncio.to_thread(self._writer.write, arrays, len(self.history), report)
-            except NotWritten as error:
-                log.warning("%s; the training goes on", error)
-
     async def _save_or_warn(self) -> None:
         """Save the run. If the checkpoint cannot be written, warn once, and go on with the training."""
         try:
@@ -425,12 +416,14 @@ class Federation(deprecated.Federation):
 
         Raises NotWritten if a file cannot be written.
         """
-        if self._checkpoint.file is not None:
+        if self._checkpoint.file is not None and self._stored_history is not None:
             content = await collect_checkpoint(self.state, self._lifecycle.get_aggregator_states())
-            await asyncio.to_thread(
-                save_state, self._checkpoint.file, content | {"metadata": self._checkpoint.metadata}
-            )
-        await self.save_model()
+            content |= await asyncio.to_thread(self._stored_history.store_reports, self.history)
+            content["metadata"] = self._checkpoint.metadata
+            content[OUTDATED_MODEL] = self._writer is not None and self._writer.is_outdated
+            await asyncio.to_thread(save_state, self._checkpoint.file, content)
+        if self._writer is not None:
+            await self._writer.save(len(self.history))
 
     async def save_model(self) -> str:
         """Write the model to the file of the checkpoint's `model`, as `run` does at its end.
@@ -439,18 +432,17 @@ class Federation(deprecated.Federation):
         """
         if self._writer is None:
             return ""
-        node, arrays = await self._fetch_trained_model()
-        if not self._writer.has_best:
-            await asyncio.to_thread(self._writer.write, arrays, len(self.history))
-        return self._writer.summarize(None if self.centre else node)
+        await self._writer.save(len(self.history), is_end=True)
+        return self._writer.summarize(None if self.centre else self._model_owner)
 
-    async def _fetch_trained_model(self) -> tuple[NodeId, dict[str, Tensor]]:
-        """Return the first honest node and its model's arrays. Raises FederationError if no node gives them."""
+    async def _fetch_trained_model(self) -> Mapping[str, Tensor]:
+        """Return the arrays of the first honest node's model. Raises FederationError if no node gives them."""
         members, supervisor = self.members.values(), self.state.supervisor
         honest = [m for m in members if m.is_present and not m.byzantine and has_method(m.node, "trained")]
         for member in honest:
             if (arrays := await supervisor.call_method(member, "trained", len(self.history) - 1)) is not None:
-                return member.id, arrays
+                self._model_owner = member.id
+                return dict(arrays)
         reason = next((supervisor.events[m.id] for m in honest if m.id in supervisor.events), "")
         raise FederationError(
             f"no honest node gives its model: {reason or 'it needs a method trained(), as LearnerNode'}"

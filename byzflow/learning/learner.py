@@ -276,7 +276,7 @@ class Learner:
         self.model.set(vector, finite=True)
 
     def evaluate(self, data: Any, *, brief: bool = False) -> dict[str, float]:
-        """Return the metrics on (x, y), a `Split`'s test set, or a loader of pairs; see `metrics.measure`."""
+        """Return the metrics on (x, y), a `Split`'s test set, or a loader of pairs; see `metrics.evaluate`."""
         with self._seed_global_rngs("evaluate"):
             return evaluate(self.module, data, self.criterion, self.task, brief=brief)
 

@@ -19,6 +19,8 @@ MESSAGE, REGISTER, REGISTERED, BUSY = "message", "register", "registered", "busy
 MAX_ROUND = 1 << 40
 INFERRED_TERMS = ("data.classes",)
 """Terms that a node with its own data infers from them, unless they are set."""
+ORDER_TERM = "aggregation.order"
+"""The term of peers that mix before they step. They send their model, and other peers their half step."""
 HEX_DIGITS = frozenset("0123456789abcdef")
 Term = str | int | float | None
 Check = Callable[["Contract", Any], str | None]
@@ -78,6 +80,8 @@ class Contract:
                     fix = "set it in the file of all nodes"
                 if name == "data.description":
                     fix = "all nodes need this version of byzflow and the same description: start them again together"
+                if name == ORDER_TERM:
+                    fix = "if one node uses bridge, all need it, and byzflow 0.3 or later"
                 if name == "federation.exchange" and "gradients" in (ours, theirs):  # its default has changed
                     fix = 'set federation.exchange = "gradients" in the file of all nodes, or "updates"'
                 raise ActorError(f"{name!s:.60} is {theirs!r:.40} there, {ours!r:.40} here: {fix}")

@@ -15,9 +15,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from torch import Tensor
+
 from byzflow.actors.ref import ActorRef
-from byzflow.aggregation.participation import LogBackoff, Neutral
-from byzflow.errors import FederationError, NotWritten, QuorumLost, Stopped
+from byzflow.aggregation.participation import LogBackoff
+from byzflow.errors import FederationError, QuorumLost, Stopped
 from byzflow.federation.network import protocol
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.network.protocol import Check
@@ -27,7 +29,9 @@ from byzflow.federation.round_report import TRAFFIC, History, RoundReport, Sink
 from byzflow.federation.rounds.aggregation import NodeAggregator, adapt_to_no_own_row
 from byzflow.federation.rounds.node_context import STEPS, NodeContext, NodeEvent, Participant, call_node, has_method
 from byzflow.federation.rounds.schedule import RoundBarrier
+from byzflow.federation.runtime.lifecycle import Program
 from byzflow.federation.runtime.model_writer import ModelWriter
+from byzflow.federation.setup import check_run, select_program
 from byzflow.federation.site_metrics import median_over_sites
 from byzflow.transport.address import is_loopback
 
@@ -115,8 +119,9 @@ class NodeProcess:
             linger=(self.common.rounds.deadline or DEFAULT_DEADLINE_S) if gossips else LINGER_S,
         )
         self.network.description = None if deployment.description is None else deployment.description.to_json()
-        file = self.resolve_own_path(deployment.checkpoint.model)
-        self._writer = None if file is None else ModelWriter(file, deployment.checkpoint, self.common.f)
+        self._writer = None
+        if (file := self.resolve_own_path(deployment.checkpoint.model)) is not None:
+            self._writer = ModelWriter(file, deployment.checkpoint, self.common.f, self._fetch_trained_model, self.warn)
 
     async def run(self) -> Outcome:
         """Take part in the run until it ends. Raises QuorumLost if too few nodes connect or send."""
@@ -135,11 +140,13 @@ class NodeProcess:
         """Return the message type that the role's program receives; "*" for a program of the user's own."""
         return type if self.deployment.program is None else "*"
 
-    def _make_aggregator(self, neutral: Neutral) -> NodeAggregator:
-        aggregator = NodeAggregator(self.deployment.operator, self.common.f, neutral)
-        aggregator.sample_weights = self.common.rounds.weights
-        aggregator.sizes = self.common.rounds.sizes
-        return aggregator
+    def _select_program(self) -> Program:
+        return self.deployment.program or select_program(self.deployment.operator, self.common, self.id)
+
+    def _check_run(self, names: Mapping[NodeId, str]) -> None:
+        honest = [node for node in self.common.at(0).nodes if node not in self.deployment.byzantine]
+        for warning in check_run(self.deployment.operator, self.common, honest, names, strict=False):
+            self.warn(warning)
 
     @property
     def writes_metrics(self) -> bool:
@@ -156,23 +163,14 @@ class NodeProcess:
         path = Path(path)
         return path if self.id == self.common.centre else path.with_name(f"{path.stem}-{self.id}{path.suffix}")
 
-    async def _save_model(self, holder: Any, rounds: int) -> None:
-        """Write the holder's model to this node's file, if both exist. Raises CheckpointError if that fails."""
-        if self._writer is not None and has_method(holder, "trained"):  # a malicious node has no model to keep
-            if not self._writer.has_best:
-                await asyncio.to_thread(self._writer.write, await call_node(holder, "trained"), rounds)
-            if rounds == self.deployment.total:
-                self.say(self._writer.summarize(None if self.common.centre else self.id))
+    async def _fetch_trained_model(self) -> Mapping[str, Tensor]:
+        raise NotImplementedError
 
-    async def _save_model_if_best(self, holder: Any) -> None:
-        """Write the holder's model, if the round of the last report is the best one so far."""
-        report = self.history[-1]
-        if self._writer is not None and self._writer.is_best(report) and has_method(holder, "trained"):
-            try:
-                arrays = await call_node(holder, "trained")
-                await asyncio.to_thread(self._writer.write, arrays, report.round + 1, report)
-            except NotWritten as error:
-                self.warn(str(error))
+    async def _save_final_model(self) -> None:
+        """Write the model to this node's file after the last round. Raises NotWritten if that fails."""
+        if self._writer is not None:
+            await self._writer.save(self.deployment.total, is_end=True)
+            self.say(self._writer.summarize(None if self.common.centre else self.id))
 
     def _choose_listen_url(self, keys: Path | None, plain: bool) -> str:
         """Return the URL at which this node listens. Without keys, only nodes on this machine can connect."""
@@ -290,6 +288,8 @@ class _CatchUpContext(NodeContext):
     """The round to which the node jumped. It sends nothing there, because its model is old."""
     finished: Callable[[int, float], Awaitable[None]]
     """Awaited after each round, with the round's number and its duration in seconds."""
+    before_send: Callable[[int], None] | None = None
+    """Called with the round's number before each message."""
     _began: float | None = None
 
     async def turn(self) -> int | None:
@@ -309,13 +309,18 @@ class _CatchUpContext(NodeContext):
         return None if t == self.jumped or self._is_late(t) else await super().train(t)
 
     async def send(self, to: Sequence[NodeId], type: str, value: Any, t: int) -> None:
-        if not self._is_late(t):
-            await super().send(to, type, value, t)
+        if self._is_late(t):
+            return
+        if self.before_send is not None:
+            self.before_send(t)
+        is_old_model = t == self.jumped and type == "half"
+        await super().send(to, type, None if is_old_model else value, t)
 
     async def aggregate(self, t: int, heard: Heard, own: Any = None, stage: str = "") -> Any:
         usual = self.aggregator
         if t == self.jumped and usual is not None:
             self.aggregator = NodeAggregator(adapt_to_no_own_row(usual.operator, usual.f), usual.f, "none")
+            own = None
         try:
             return await super().aggregate(t, heard, own, stage)
         finally:
@@ -376,7 +381,11 @@ class Follower(NodeProcess):
 
     async def _on_round_end(self, number: int, seconds: float) -> None:
         await self._publish_report(number, seconds)
-        await self._save_model_if_best(self.node)
+        if self._writer is not None and has_method(self.node, "trained"):  # a malicious node has no model to keep
+            await self._writer.add_round(self.history[-1])
+
+    async def _fetch_trained_model(self) -> Mapping[str, Tensor]:
+        return dict(await call_node(self.node, "trained"))
 
     async def _cancel_tasks(self, *tasks: asyncio.Task[Any] | None) -> None:
         for task in (*tasks, self._session):

@@ -10,7 +10,6 @@ from typing import Any
 
 from byzflow.actors.mailbox import Message
 from byzflow.actors.ref import spawn
-from byzflow.federation import programs
 from byzflow.federation.network import protocol
 from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
 from byzflow.federation.network.messages import NodeId
@@ -18,7 +17,9 @@ from byzflow.federation.network.protocol import Check
 from byzflow.federation.network.tcp import MAX_RESENT_MESSAGES, Handler
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S, NEVER_CONNECTED, Follower, Outcome
+from byzflow.federation.rounds.node_context import has_method
 from byzflow.federation.rounds.schedule import RoundBarrier
+from byzflow.federation.setup import make_aggregator
 
 
 class Peer(Follower):
@@ -30,6 +31,7 @@ class Peer(Follower):
 
     def __init__(self, deployment: Deployment, id: NodeId, **options: Any) -> None:
         super().__init__(deployment, id, **options)
+        self._check_run({})
         self._done: set[NodeId] = set()
         self._early: dict[NodeId, deque[Message]] = {}
         """The last vectors that came too early, because this node was behind. It needs them where it jumps to."""
@@ -52,7 +54,8 @@ class Peer(Follower):
                     self._run_program_from(0)
                 await self._over
                 await self._wait_for_neighbours_to_finish(total)
-                await self._save_model(self.node, total)
+                if has_method(self.node, "trained"):
+                    await self._save_final_model()
             finally:
                 await self._cancel_tasks()
             return await self._make_outcome(total)
@@ -73,9 +76,9 @@ class Peer(Follower):
     def _run_program_from(self, round: int, jumped: bool = False) -> None:
 
         async def session(barrier: RoundBarrier) -> None:
-            context = self._make_context(barrier, self._make_aggregator("own"))
+            context = self._make_context(barrier, make_aggregator(self.deployment.operator, self.common))
             context.jumped = round if jumped else None
-            await (self.deployment.program or programs.peer)(context)
+            await self._select_program()(context)
             if not self._over.done():
                 self._over.set_result(None)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +19,12 @@ from byzflow.actors.mailbox import Message
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.errors import CheckpointError, CutShort, FederationError
-from byzflow.federation import programs
 from byzflow.federation.network import protocol
 from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.network.protocol import Check
 from byzflow.federation.network.tcp import Handler
+from byzflow.federation.processes.buffers import BUFFERS, Claims, SharedBuffers
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.description_agreement import PeerAgreement, ServerAgreement, WorkerAgreement
 from byzflow.federation.processes.node_process import (
@@ -35,13 +35,14 @@ from byzflow.federation.processes.node_process import (
 )
 from byzflow.federation.processes.peer_process import Peer
 from byzflow.federation.processes.server_model import ServerModel
+from byzflow.federation.processes.site_waits import WaitBudget
 from byzflow.federation.processes.worker_process import LAST_STEPS_TIMEOUT_S, Worker
 from byzflow.federation.result_text import format_metrics, format_recalls, get_site_results, list_regression_hints
 from byzflow.federation.rounds.node_context import NodeContext, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime import checkpoint
-from byzflow.federation.runtime.checkpoint_v1 import upgrade_checkpoint
-from byzflow.federation.runtime.validation import check_declared_sizes
+from byzflow.federation.runtime.saved_run import describe_checkpoint, load_checkpoint
+from byzflow.federation.setup import make_aggregator
 from byzflow.federation.site_metrics import IGNORED_HINT, SAMPLES, SiteInbox, WeightTracker
 
 DIGEST_TIMEOUT_S = 1.0  # for the digests of the workers' models
@@ -54,6 +55,8 @@ def make_process(deployment: Deployment, id: NodeId, **options: Any) -> NodeProc
     if id not in (nodes := deployment.run.at(0).nodes):
         raise FederationError(f"unknown node {id!r} in this run; there are {', '.join(map(str, nodes))}")
     centre = deployment.run.centre
+    if id == centre and deployment.checkpoint.resume and (saved := describe_checkpoint(deployment.checkpoint.file)):
+        saved.check_kind("server")
     if deployment.pending is not None:
         agreement = PeerAgreement if centre is None else ServerAgreement if id == centre else WorkerAgreement
         return agreement(deployment, id, make_process, **options)
@@ -73,11 +76,8 @@ class Server(NodeProcess):
         deployment.checkpoint.check()
         self.model: ServerModel = deployment.node(SERVER)
         if deployment.checkpoint.model is not None:
-            names = self.model.trained()  # a model that cannot be saved is an error before the first round
-            if any(name.endswith("running_mean") for name in names):
-                advice = "after loading the model, find them with torch.optim.swa_utils.update_bn"
-                self.warn(f"the server has no data for BatchNorm's statistics: {advice}")
-        self.aggregator = self._make_aggregator("zero")
+            self.model.trained()  # a model that cannot be saved is an error before the first round
+        self.aggregator = make_aggregator(deployment.operator, self.common)
         if self.aggregator.needs_layers:
             self.aggregator.layers = self.model.describe_layers()
         check_server_loss(deployment.operator, server_loss := getattr(self.model, "server_loss", None))
@@ -96,15 +96,21 @@ class Server(NodeProcess):
         self._over = False
         shares = self.common.rounds.sizes or self.common.rounds.weights
         self._sites, self._weights = SiteInbox(deployment.site_metrics), WeightTracker(shares)
+        slowest = len(self.common.contributors) - self.common.compute_quorum(self.common.contributors)
+        self._waits = WaitBudget(slowest, self.common.rounds.deadline or DEFAULT_DEADLINE_S)
         self._names = {node: name for name, node in deployment.map_key_names_to_ids().items() if node != SERVER}
-        if protection := check_declared_sizes(deployment.operator, self.common, self._names):
-            self.warn(protection)
+        self._check_run(self._names)
+        self._buffers = SharedBuffers(self.model.model.module, deployment.contract)
+        self._buffer_claims: Claims = {}
+        self._lacked_buffers = False
+        self._warn_of_untrained_buffers()
         self._saved, self._memory = self.next, self.aggregator.state
         """The round of the newest checkpoint, and the aggregator's memory at the next round."""
 
     def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
         return {
             self._resolve_message_type("update"): check_vector,
+            BUFFERS: (lambda contract, value: self._buffers.check(contract, value), self._handle_buffers),
             "digest": (protocol.check_digest, self._handle_digest),
             "sync": (protocol.check_no_value, self._handle_sync),
             "metrics": (lambda _, values: self._sites.check(values), self._handle_metrics),
@@ -118,13 +124,14 @@ class Server(NodeProcess):
         self.network.mailbox(SERVER).restart_at_round(self.next)
         await self.barrier.jump_to_round(SERVER, self.next)
         async with self.network:
+            checkpoint.keep_earlier_checkpoint(self.deployment.checkpoint, self.warn)
             self.on_open()
             self._own_digests[self.next] = self.model.digest()
             program: asyncio.Task[None] | None = None
             try:
                 if self.next < self.deployment.total:
                     await self._wait_for_quorum()
-                    program = asyncio.create_task((self.deployment.program or programs.server)(self._make_context()))
+                    program = asyncio.create_task(self._select_program()(self._make_context()))
                     for number in range(self.next, self.deployment.total):
                         await self._run_round(number, program)
                         if self.leaving and self.next < self.deployment.total:
@@ -134,7 +141,7 @@ class Server(NodeProcess):
                     await self._wait_until(lambda: len(self.network.lines) == num_workers, LATE_JOIN_TIMEOUT_S)
             finally:
                 await self._finish_run(program)
-            await self._save_model(self.model, self.next)
+            await self._save_final_model()
             await self._notify_cut_off_workers()
         for site, results in get_site_results(self.history).items():
             summary = f": {format_metrics(results)}" if SAMPLES in results else " no metrics"
@@ -158,6 +165,7 @@ class Server(NodeProcess):
             self.aggregator,
             tell=self._record_event,
             patience=self.common.rounds.patience,
+            audits=lambda _: self.deployment.audit,
         )
 
     async def _run_round(self, number: int, program: asyncio.Task[None]) -> None:
@@ -178,14 +186,12 @@ class Server(NodeProcess):
         digests: dict[str, tuple[NodeId, ...]] = {own: (SERVER,)}
         for node, digest in worker_digests.items():
             digests[digest] = (*digests.get(digest, ()), node)
-        if self.next < self.deployment.total and self.deployment.checkpoint.due(self.next) is not None:
-            try:
-                await self._save_model(self.model, self.next)
-            except CheckpointError as error:
-                self.warn(str(error))
         sites = await self._collect_site_metrics()
         await self._publish_report(number, time.perf_counter() - began, digests=digests, sites=sites, names=self._names)
-        await self._save_model_if_best(self.model)
+        if self._writer is not None:
+            await self._writer.add_round(self.history[-1], self.deployment.should_evaluate(self.next))
+            if self.next < self.deployment.total and self.deployment.checkpoint.due(self.next) is not None:
+                await self._writer.save_or_warn(self.next)
         for node in self._weights.add(self.history[-1].weights):
             evidence = self._weights.ignored[node]
             self.warn(f"the model hardly learns from {self._names[node]}: {evidence}; {IGNORED_HINT}")
@@ -205,7 +211,8 @@ class Server(NodeProcess):
                     await self._save_checkpoint(
                         self.deployment.checkpoint.file, self.next, self.model.state(), self._memory
                     )
-                    await self._save_model(self.model, self.next)
+                    if self._writer is not None:
+                        await self._writer.save(self.next)
                 except CheckpointError as error:
                     self.warn(str(error))
             return
@@ -233,6 +240,9 @@ class Server(NodeProcess):
     async def _evaluate(self) -> dict[str, float]:
         return await asyncio.to_thread(self.model.evaluate)
 
+    async def _fetch_trained_model(self) -> Mapping[str, Tensor]:
+        return await asyncio.to_thread(self.model.trained)
+
     def _has_test_data(self) -> bool:
         return self.model.has_test_data
 
@@ -241,8 +251,24 @@ class Server(NodeProcess):
         if not self._sites.names or not self.deployment.should_evaluate(self.next):
             return {}
         deadline = self.common.rounds.deadline or DEFAULT_DEADLINE_S
-        await self._wait_until(lambda: not self._sites.find_pending_sites(self.next, self.network.linked), deadline)
+        await self._wait_for_sites(lambda: self._sites.find_pending_sites(self.next, self.network.linked), deadline)
         return self._sites.take(self.next, self.network.linked)
+
+    async def _wait_for_sites(self, find_pending: Callable[[], set[NodeId]], seconds: float) -> bool:
+        """Wait until no site is pending, and return False if the seconds are over before that.
+
+        Sites that are late again and again are not waited for, except after the last round.
+        """
+        end = time.monotonic() + seconds
+        while pending := find_pending():
+            if (began := time.monotonic()) >= end:
+                return False
+            allowed = seconds if self.next == self.deployment.total else self._waits.compute_wait(pending, began)
+            if allowed <= 0:
+                break
+            await self._wait_until(lambda: find_pending() != pending, min(allowed, end - began))
+            self._waits.add_wait(pending, began, time.monotonic())
+        return True
 
     def _handle_metrics(self, message: Message) -> None:
         if message.round is not None and abs(message.round - self.next) <= MAX_ROUNDS_AHEAD:
@@ -264,9 +290,39 @@ class Server(NodeProcess):
             super()._on_disconnect(node, reason)
 
     def _send_model(self, node: NodeId) -> None:
-        """Send a worker the model, its momentum and the round."""
+        """Send a worker the buffers, the model, its momentum and the round."""
+        if buffers := self._buffers.pack():
+            self.network.post([node], BUFFERS, buffers, self.next)
         state = self.model.state()
         self.network.post([node], "init", [self.deployment.total, state["vector"], state.get("velocity")], self.next)
+
+    def _handle_buffers(self, message: Message) -> None:
+        round = message.round
+        if round is not None and 0 <= round - self.next <= MAX_ROUNDS_AHEAD:
+            self._buffer_claims = {key: value for key, value in self._buffer_claims.items() if key[0] >= self.next}
+            self._buffer_claims.setdefault((round, message.sender), message.value)
+
+    def _compute_next_buffers(self) -> dict[str, Tensor]:
+        """Return the medians of the buffers that have come with the updates of this round."""
+        keys = ((self._round, node) for node in self.common.senders(SERVER, self._round))
+        claims = [self._buffer_claims[key] for key in keys if key in self._buffer_claims]
+        medians = self._buffers.compute_medians(claims, self.common.f)
+        if medians and len(claims) <= self.common.f and not self._lacked_buffers:
+            self._lacked_buffers = True
+            self.warn(
+                f"round {self._round + 1}: buffers such as BatchNorm's statistics need {self.common.f + 1} workers, "
+                f"and {len(claims)} sent theirs: upgrade the workers that run byzflow 0.2"
+            )
+        return medians
+
+    def _warn_of_untrained_buffers(self) -> None:
+        if names := ", ".join(self._buffers.too_large[:3]):
+            self.warn(f"buffers of more than twice the parameters' size do not travel: the server never trains {names}")
+        buffers = self.model.model.module.named_buffers()
+        counters = [buffer for name, buffer in buffers if name.endswith("num_batches_tracked")]
+        if self.done >= self.deployment.total and counters and not any(counters):
+            advice = "after loading the model, find them with torch.optim.swa_utils.update_bn"
+            self.warn(f"the checkpoint has no statistics of BatchNorm: {advice}")
 
     def _handle_digest(self, message: Message) -> None:
         round = message.round
@@ -301,8 +357,12 @@ class Server(NodeProcess):
         def find_missing() -> set[NodeId]:
             return (heard & self.network.lines.keys()) - digests.keys() - self._without_digest
 
-        if not await self._wait_until(lambda: not find_missing(), DIGEST_TIMEOUT_S):
+        if not await self._wait_for_sites(find_missing, DIGEST_TIMEOUT_S):
             self._without_digest |= find_missing()
+
+    def set_lr(self, lr: float) -> None:
+        """Set the step size of the nodes in this round."""
+        self.model.set_lr(lr, self.deployment.exchange == "updates")
 
     async def compute_own_vector(self) -> Tensor:
         """Return the vector of the server's own data in the next round, for an aggregator such as `fltrust`."""
@@ -314,6 +374,7 @@ class Server(NodeProcess):
         If a checkpoint cannot be written, the round's report holds the error, and the run goes on.
         """
         state = self.model.compute_state_after_step(-vector if self.deployment.exchange == "updates" else vector)
+        state |= self._compute_next_buffers()
         rounds_done = self._round + 1
         file = self.deployment.checkpoint.due(rounds_done)
         if rounds_done == self.deployment.total:
@@ -329,9 +390,13 @@ class Server(NodeProcess):
     async def _save_checkpoint(
         self, file: Path, rounds_done: int, state: Mapping[str, Any], aggregator_state: Mapping[str, Any]
     ) -> None:
-        settings = checkpoint.describe_run(self.common, self.deployment.operator, rounds_done)
-        content = settings | {"schema": self.deployment.contract.schema, "server": state, "memory": aggregator_state}
-        await asyncio.to_thread(memory.save_state, file, content | {"metadata": self.deployment.checkpoint.metadata})
+        operator, schema = self.deployment.operator, self.deployment.contract.schema
+        content = checkpoint.collect_server_checkpoint(
+            self.common, operator, rounds_done, schema, state, aggregator_state
+        )
+        content["metadata"] = self.deployment.checkpoint.metadata
+        content[checkpoint.OUTDATED_MODEL] = self._writer is not None and self._writer.is_outdated
+        await asyncio.to_thread(memory.save_state, file, content)
         self._saved = rounds_done
 
     def leave(self) -> float:
@@ -344,9 +409,8 @@ class Server(NodeProcess):
         """Load the checkpoint, and return its next round, or 0. Raises FederationError if it is of another run."""
         if (file := self.deployment.checkpoint.found()) is None:
             return 0
-        content = memory.load_state(file)
+        saved = load_checkpoint(file, "server")
         with memory.as_checkpoint_error(file):
-            saved = upgrade_checkpoint(content)
             checkpoint.check_same_run(self.common, self.deployment.operator, saved)
             if saved.get("schema", self.deployment.contract.schema) != self.deployment.contract.schema:
                 raise FederationError(f"{file} holds another model: use another folder, or do not resume")
@@ -354,6 +418,6 @@ class Server(NodeProcess):
             self.aggregator.state = dict(saved["memory"])
             rounds_done = int(saved["rounds"])
         if self._writer is not None:
-            self._writer.resume()
+            self._writer.resume(bool(saved.get(checkpoint.OUTDATED_MODEL)))
         self.say(f"resumed from {file}: {rounds_done} rounds are done")
         return rounds_done

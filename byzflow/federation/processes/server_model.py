@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
 from byzflow.errors import FederationError, ModelError, NonFiniteRows
+from byzflow.federation.processes.buffers import PREFIX, get_saved_buffers
 from byzflow.learning.datasets import Split
 from byzflow.learning.metrics import evaluate
 from byzflow.learning.model_file import copy_state_dict
@@ -25,7 +27,8 @@ class ServerModel:
 
     `step` is the optimizer step of the nodes: their own for gradients, their server step for updates. `test` is the
     data for `evaluate`, and `aim` as in a `LearnerNode`. `learner` has the server's own training data, for aggregators
-    that need them. `task` sets the metrics. `server_loss` is as in a `Federation`.
+    that need them. `task` sets the metrics. `server_loss` is as in a `Federation`, and `validation` as in a
+    `LearnerNode`.
     """
 
     def __init__(
@@ -38,9 +41,11 @@ class ServerModel:
         task: Task = CLASSIFICATION,
         *,
         server_loss: Callable[[Tensor], Any] | None = None,
+        validation: Any = None,
     ) -> None:
         self.model, self.test, self.aim, self._learner = ModelVector(module), test, aim, learner
         self.task, self.server_loss = task, server_loss
+        self._validation = validation
         self.velocity: Tensor | None = None
         self._step, self._frozen = step, ~self.model.trainable
 
@@ -49,6 +54,13 @@ class ServerModel:
         """Whether `evaluate` has samples. A loader counts as having some."""
         test = self.test.test_y if isinstance(self.test, Split) else self.test
         return test is not None and not (isinstance(test, Tensor) and not len(test))
+
+    def set_lr(self, lr: float, updates: bool) -> None:
+        """Set the step size of the nodes. The step with an aggregated update keeps its own."""
+        if not updates:
+            self._step = replace(self._step, lr=lr)
+        if self._learner is not None:
+            self._learner.set_lr(lr)
 
     def compute_own_vector(self, round: int, updates: bool) -> Tensor:
         """Return the update or the gradient (d,) that the server's own data give in this round."""
@@ -97,21 +109,32 @@ class ServerModel:
         return copy_state_dict(self.model.module)
 
     def evaluate(self) -> dict[str, float]:
-        """Return the metrics on the test data, and how often an attack gets the labels that it wants."""
+        """Return the metrics on the test data, the score on the validation data, and an attack's success."""
         metrics = {} if self.test is None else evaluate(self.model.module, self.test, task=self.task)
+        if self._validation is not None:
+            scores = evaluate(self.model.module, self._validation, task=self.task, brief=True)
+            metrics["validation"] = scores.get(self.task.score_name, math.nan)
         if self.aim is not None:
             metrics["attack_success"] = evaluate(self.model.module, self.aim, brief=True)["accuracy"]
         return metrics
 
     def state(self) -> dict[str, Tensor]:
-        """Return a copy of the model, "vector", and of its momentum, "velocity", if there is one."""
-        state = {"vector": self.model.get().clone()}
+        """Return a copy of the model, "vector", of each "buffer/NAME", and of the momentum, "velocity", if any."""
+        arrays = {"vector": self.model.get(), **get_saved_buffers(self.model.module)}
+        state = {name: array.clone() for name, array in arrays.items()}
         return state if self.velocity is None else state | {"velocity": self.velocity.clone()}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        """Continue from a state that `state` returned. Raises ModelError if it is of another model."""
-        for name, vector in state.items():
-            if vector.shape != self.model.get().shape:
-                raise ModelError(f"the {name} has {len(vector)} numbers, the model {len(self.model)}")
+        """Continue from a state that `state` returned. Buffers that it lacks stay.
+
+        Raises ModelError if it is of another model.
+        """
+        buffers = get_saved_buffers(self.model.module) if any(name.startswith(PREFIX) for name in state) else {}
+        for name, array in state.items():
+            expected = buffers.get(name, self.model.get())
+            if array.shape != expected.shape:
+                raise ModelError(f"the {name} has {array.numel()} numbers, the model {expected.numel()}")
         self.model.set(state["vector"], finite=True)
+        for name in buffers.keys() & state.keys():
+            buffers[name].copy_(state[name])
         self.velocity = None if (velocity := state.get("velocity")) is None else velocity.to(self.model.get().device)

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any
 
 from byzflow.actors.mailbox import Message
 from byzflow.actors.ref import spawn
 from byzflow.errors import CutShort
-from byzflow.federation import programs
 from byzflow.federation.network import protocol
 from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.network.protocol import Check
 from byzflow.federation.network.tcp import Handler
+from byzflow.federation.nodes import LearnerNode
+from byzflow.federation.processes.buffers import BUFFERS, SharedBuffers
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import (
     NEVER_CONNECTED,
@@ -21,8 +23,10 @@ from byzflow.federation.processes.node_process import (
     Outcome,
     format_dial_hints,
 )
+from byzflow.federation.processes.site_waits import compute_test_pause
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.federation.rounds.schedule import RoundBarrier
+from byzflow.federation.runtime.model_writer import VALIDATION
 from byzflow.federation.site_metrics import encode_metrics
 
 LAST_STEPS_TIMEOUT_S = 60.0  # for a worker to take the last steps
@@ -43,10 +47,14 @@ class Worker(Follower):
         self._stopping: asyncio.Task[None] | None = None
         self._patience: asyncio.TimerHandle | None = None
         self._has_asked_for_model, self._rounds, self._total = False, 0, 0
+        self._next_test_at = 0.0
+        self._buffers: SharedBuffers | None = None
+        self._server_buffers: Any = None  # None until the server asks for buffers on this connection
 
     def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
         return {
             self._resolve_message_type("step"): (check_vector, self._handle_step),
+            BUFFERS: (self._check_buffers, self._handle_buffers),
             "init": (protocol.check_state, self._handle_init),
             "stop": (protocol.check_no_value, self._handle_stop),
         }
@@ -58,10 +66,26 @@ class Worker(Follower):
         of the run. A worker waits for hours if the server was there before.
         """
         self._over = asyncio.get_running_loop().create_future()
-        async with await spawn(lambda: self.deployment.node(self.id)) as self.node:
+        async with await spawn(self._make_node) as self.node:
             async with self.network:
                 await self._follow_server()
             return await self._make_outcome(self._rounds)
+
+    def _make_node(self) -> Any:
+        node = self.deployment.node(self.id)
+        if isinstance(node, LearnerNode):
+            self._buffers = SharedBuffers(node.learner.module, self.deployment.contract)
+        return node
+
+    def _check_buffers(self, contract: protocol.Contract, value: Any) -> str | None:
+        return None if self._buffers is None else self._buffers.check(contract, value)
+
+    def _handle_buffers(self, message: Message) -> None:
+        self._server_buffers = message.value
+
+    def _send_buffers(self, round: int) -> None:
+        if self._buffers is not None and self._server_buffers is not None and (value := self._buffers.pack()):
+            self.network.post([SERVER], BUFFERS, value, round)
 
     async def _follow_server(self) -> None:
         self._start_link_timer()
@@ -77,6 +101,7 @@ class Worker(Follower):
 
     def _on_connect(self, node: NodeId) -> None:
         super()._on_connect(node)
+        self._server_buffers = None
         if self._patience is not None:
             self._patience.cancel()
 
@@ -114,14 +139,19 @@ class Worker(Follower):
         round, (rounds, model, velocity) = message.round, message.value
         self._has_asked_for_model, self._total = False, rounds
         self.network.mailbox(self.id).restart_at_round(round)
+        has_old_buffers = self._session is None or round > self._rounds + 1
 
         async def session(barrier: RoundBarrier) -> None:
             await self.node.rejoin(round, model, velocity, self.deployment.exchange == "updates")
+            if has_old_buffers and self._buffers is not None and self._server_buffers is not None:
+                self._buffers.load(self._server_buffers)
             self.say(f"has the server's model, goes on with round {round + 1} of {rounds}")
             await self._send_digest(round)
             if not self.deployment.site_metrics and SERVER in self.network.lines:
                 self.network.post([SERVER], "metrics", None, round)  # so that the server does not wait for any
-            await (self.deployment.program or programs.worker)(self._make_context(barrier))
+            context = self._make_context(barrier)
+            context.before_send = self._send_buffers
+            await self._select_program()(context)
 
         self._start_session(round, session, rounds)
         if self._stopping is not None:  # the worker had asked for the model just before the end of the run
@@ -154,9 +184,20 @@ class Worker(Follower):
     async def _on_round_end(self, number: int, seconds: float) -> None:
         await self._send_digest(number + 1)
         if self.deployment.site_metrics and self.deployment.should_evaluate(number + 1):
-            values = encode_metrics(await self.node.evaluate_site(), self.deployment.site_metrics)
+            values = encode_metrics(await self._test_model(number + 1), self.deployment.site_metrics)
             if SERVER in self.network.lines:
                 self.network.post([SERVER], "metrics", values, number + 1)
+
+    async def _test_model(self, rounds_done: int) -> dict[str, Any]:
+        """Return this site's metrics. A site whose test makes it miss rounds tests seldom, so that it still trains."""
+        if (began := time.monotonic()) < self._next_test_at and rounds_done < self._total:
+            return {}
+        metrics: dict[str, Any] = await self.node.evaluate_site()
+        if VALIDATION in self.deployment.site_metrics:
+            metrics[VALIDATION] = (await self.node.evaluate()).get(VALIDATION)
+        if self.network.mailbox(self.id).has_message("step", rounds_done):
+            self._next_test_at = time.monotonic() + compute_test_pause(time.monotonic() - began)
+        return metrics
 
     async def _send_digest(self, round: int) -> None:
         self._rounds, digest = round, await self.node.digest()

@@ -90,6 +90,13 @@ async def call_node(node: Any, method: str, *arguments: Any, limit: float | None
     raise WorkerDied(f"no answer to {method} within {limit:g} s")
 
 
+async def set_scheduled_lr(context: NodeContext) -> None:
+    """Give a node the step size of its round, if the run has a schedule."""
+    schedule, node = context.run.lr, context.participant.node
+    if schedule is not None and has_method(node, "set_lr"):
+        await call_node(node, "set_lr", schedule(context.round), limit=context.limit)
+
+
 @dataclass(slots=True)
 class NodeContext:
     """The methods that a node's program may use.
@@ -175,6 +182,7 @@ class NodeContext:
             self.round = turn
             self.network.mailbox(self.id).begin_round(turn)
             if self.id not in self.run.find_away_nodes(turn):
+                await set_scheduled_lr(self)
                 return turn
 
     async def train(self, t: int) -> Any:
@@ -312,7 +320,7 @@ class NodeContext:
         timeout: float | None = None,
         fits: Callable[[Message], bool] = lambda message: True,
     ) -> Message:
-        """Take the oldest message outside of rounds for which `is_valid_vector` is true, of this type if one is given.
+        """Take the oldest message outside of rounds for which `fits` is true, of this type if one is given.
 
         Each message is taken once. Raises MessageTimeout after `timeout` seconds, and Stopped at the end of the run.
         """

@@ -155,6 +155,8 @@ class Run:
     """The shapes in the vectors by name, if an aggregator needs them: for attackers, and receivers without a model."""
     server_loss: Callable[[Any], Any] | None = None
     """The server's loss after a step (d,), if the aggregator needs it. Attackers in this process know it, too."""
+    lr: Callable[[int], float] | None = field(default=None, kw_only=True)
+    """The step size of all nodes in a round, from 0. With None each node keeps its own."""
     _mixing: tuple[Topology | Varying, int, Weights] | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:

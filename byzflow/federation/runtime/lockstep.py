@@ -17,7 +17,7 @@ from byzflow.engine.walk import has_state
 from byzflow.errors import FederationError, QuorumLost, format_error
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.round_report import Ledgers
-from byzflow.federation.rounds.node_context import NodeContext, NodeEvent
+from byzflow.federation.rounds.node_context import NodeContext, NodeEvent, set_scheduled_lr
 from byzflow.federation.runtime.lifecycle import Lifecycle
 from byzflow.federation.runtime.lockstep_batches import aggregate_in_batches, choose_batch_size, compute_attacks
 from byzflow.federation.runtime.lockstep_context import TURN, Exchange, SteppedContext
@@ -121,6 +121,9 @@ class Lockstep(Lifecycle):
                 outcomes = [None] * len(contexts)
             if step[0] == "turn":
                 contexts, outcomes = self._begin_round(contexts, number)
+                if self._state.run.lr is not None:
+                    for context in contexts:
+                        await set_scheduled_lr(context)
             elif step[0] == "aggregate":
                 outcomes = await self._aggregate_all(contexts, *step[1:])
             elif step[0] == "attack":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from logging import getLogger
 from typing import Any
 
 from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
@@ -18,7 +17,6 @@ from byzflow.operators import Operator
 from byzflow.registry.spec import parse_attack
 from byzflow.topology.mixing_weights import compute_max_byzantine_weight, mixing
 
-log = getLogger("byzflow")
 ROLES = ("train", "eval", "test", "aggregate")
 
 
@@ -103,11 +101,11 @@ def check_declared_sizes(operator: Operator, run: Run, names: Mapping[NodeId, st
     return describe_protection(named, run.f, len(run.sampled(0)))
 
 
-def check_enough_senders(operator: Operator, run: Run, nodes: Iterable[NodeId]) -> None:
+def check_enough_senders(operator: Operator, run: Run, nodes: Iterable[NodeId]) -> list[str]:
     """Check that each of these nodes, or the server, receives enough vectors for the aggregator in the first round.
 
-    `nodes` are the honest ones. Warns if one of them has more than f malicious neighbours, or if f neighbours can weigh
-    too much for the aggregator. Warns also of aggregators that remember updates, because nodes send models here.
+    `nodes` are the honest ones. Returns a warning if one of them has more than f malicious neighbours. Others tell that
+    f neighbours can weigh too much, or that the aggregator remembers updates although nodes send models.
 
     Raises
     ------
@@ -123,7 +121,7 @@ def check_enough_senders(operator: Operator, run: Run, nodes: Iterable[NodeId]) 
             advice = f": with {n} nodes, at most {next(valid, 0)} may be malicious"
             raise NotEnoughSenders(str(operator), operator.min_senders, n, advice)
         operator.check(n)
-        return
+        return []
     graph = run.at(0)
     weights = mixing(graph)
     senders = {node: run.contributors & set(graph.in_neighbours(node)) for node in nodes}
@@ -131,15 +129,18 @@ def check_enough_senders(operator: Operator, run: Run, nodes: Iterable[NodeId]) 
     if not counts:
         raise FederationError("there is no honest node: nothing can be learned")
     check_on_graph(operator, min(counts), run.f)
+    warnings = []
     if warning := operator.bounds(min(counts), run.f, None).too_heavy(compute_max_byzantine_weight(weights, run.f)):
-        log.warning("%s: %s", operator, warning)
+        warnings.append(f"{operator}: {warning}")
     if operator.memories:
-        log.warning("%s remembers updates, and in gossip nodes send models: remove its momentum or history", operator)
+        advice = "remove its momentum or history"
+        warnings.append(f"{operator} remembers updates, and in gossip nodes send models: {advice}")
     honest = frozenset(senders)
     malicious = {node: len(neighbours - honest) for node, neighbours in senders.items()}
     node = max(malicious, key=malicious.__getitem__)
     if malicious[node] > run.f:
-        log.warning("node %s has %d malicious among its neighbours, more than f=%d", node, malicious[node], run.f)
+        warnings.append(f"node {node} has {malicious[node]} malicious among its neighbours, more than f={run.f}")
+    return warnings
 
 
 def check_on_graph(operator: Operator, rows: int, f: int) -> None:

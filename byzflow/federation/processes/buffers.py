@@ -1,0 +1,99 @@
+"""The buffers of a model in a star of processes, such as BatchNorm's statistics. The server has no data for them.
+
+The server sends its buffers before its model, and so asks for those of the worker. A server of version 0.2 never asks.
+A worker sends its buffers just before its update, so the server never waits for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from byzflow.federation.network.description_frames import check_bytes
+from byzflow.federation.network.messages import NodeId
+from byzflow.federation.network.protocol import Contract
+
+BUFFERS = "buffers"
+"""The type of the messages. Their value is a list with one array of bytes, which `bits` does not round."""
+PREFIX = "buffer/"
+"""Before the name of a buffer in a state."""
+FRAME_RESERVE_BYTES = 512
+Arrays = Mapping[str, Tensor]
+
+
+def get_saved_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """Return the buffers that a model's file holds, by their names in a state. They are no copies."""
+    saved = module.state_dict().keys()
+    return {PREFIX + name: buffer.data for name, buffer in module.named_buffers() if name in saved and buffer.numel()}
+
+
+class SharedBuffers:
+    """The buffers of a module that travel: the smallest ones that fit into a frame together."""
+
+    def __init__(self, module: nn.Module, contract: Contract) -> None:
+        self._module = module
+        self._sizes: dict[str, int] = {}
+        self.too_large: list[str] = []
+        room = contract.limits.body - FRAME_RESERVE_BYTES
+        for name, buffer in sorted(get_saved_buffers(module).items(), key=lambda item: item[1].nbytes):
+            room -= buffer.nbytes
+            if room >= 0:
+                self._sizes[name] = buffer.nbytes
+            else:
+                self.too_large.append(name.removeprefix(PREFIX))
+
+    def _get_arrays(self) -> dict[str, Tensor]:
+        buffers = get_saved_buffers(self._module) if self._sizes else {}
+        return {name: buffers[name] for name in self._sizes if name in buffers}
+
+    def pack(self) -> list[Tensor] | None:
+        """Return the value of a message. None without buffers, and if training has changed the size of one."""
+        arrays = self._get_arrays()
+        if not arrays or {name: array.nbytes for name, array in arrays.items()} != self._sizes:
+            return None
+        return [torch.cat([array.cpu().contiguous().view(-1).view(torch.uint8) for array in arrays.values()])]
+
+    def check(self, contract: Contract, value: Any) -> str | None:
+        """Return the fault of a message's value; None if it is valid."""
+        match value:
+            case [data] if not check_bytes(contract, data) and len(data) == sum(self._sizes.values()):
+                return None
+        return "not the buffers of this model"
+
+    def _unpack(self, value: Sequence[Tensor]) -> dict[str, Tensor]:
+        parts, arrays = value[0].split([*self._sizes.values()]), {}
+        for (name, buffer), part in zip(self._get_arrays().items(), parts, strict=True):
+            numbers = part != 0 if buffer.dtype is torch.bool else part.clone().view(buffer.dtype)
+            arrays[name] = numbers.view(buffer.shape)
+        return arrays
+
+    def load(self, value: Sequence[Tensor]) -> None:
+        """Give the module the buffers of a valid message."""
+        if self.pack() is not None:
+            for buffer, array in zip(self._get_arrays().values(), self._unpack(value).values(), strict=True):
+                buffer.copy_(array)
+
+    def compute_medians(self, values: Collection[Sequence[Tensor]], f: int) -> dict[str, Tensor]:
+        """Return the median of each buffer over valid messages. The module does not change."""
+        claims = [self._unpack(value) for value in values]
+        arrays = self._get_arrays().items()
+        return {name: _compute_median(last.cpu(), [claim[name] for claim in claims], f) for name, last in arrays}
+
+
+def _compute_median(last: Tensor, claims: Sequence[Tensor], f: int) -> Tensor:
+    """Return the median, element by element; the lower one for integers. A claim with new NaN or Inf does not count.
+
+    The last value fills the places up to 2f + 1, so f workers cannot choose the result, however many others are late.
+    """
+    rows = [claim for claim in claims if (claim.isfinite() | (claim == last)).all()]
+    rows += [last] * (2 * f + 1 - len(rows))
+    ordered = torch.stack(rows).sort(0).values
+    low, high = ordered[(len(rows) - 1) // 2], ordered[len(rows) // 2]
+    return torch.where(low == high, low, low / 2 + high / 2) if last.is_floating_point() else low.clone()
+
+
+Claims = dict[tuple[int, NodeId], Sequence[Tensor]]
+"""The values of the workers' messages, by round and sender."""

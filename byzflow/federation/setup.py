@@ -1,0 +1,58 @@
+"""The rules with which a run begins. `Federation` and the nodes in processes call the same ones."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from byzflow.errors import ByzflowError
+from byzflow.federation import programs
+from byzflow.federation.clusters import GROUPS_SETTING, cluster
+from byzflow.federation.network.messages import SERVER, NodeId
+from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.federation.rounds.schedule import Run
+from byzflow.federation.runtime.lifecycle import Program
+from byzflow.federation.runtime.validation import check_declared_sizes, check_enough_senders, check_ranges
+from byzflow.operators import Operator
+from byzflow.topology.topology import Topology
+
+
+def make_star(ids: Sequence[NodeId]) -> Topology:
+    return Topology((SERVER, *ids), tuple((SERVER, id) for id in ids))
+
+
+def select_program(operator: Operator, run: Run, id: NodeId) -> Program:
+    """Return the program of a node in a run without a program of the user's own."""
+    if run.centre is not None:
+        return programs.server if id == run.centre else programs.worker
+    if GROUPS_SETTING in run.settings:
+        return cluster
+    return programs.mix_then_step if operator.mixes_first else programs.peer
+
+
+def make_aggregator(operator: Operator, run: Run) -> NodeAggregator:
+    """Return the aggregator of the server, or of one peer."""
+    aggregator = NodeAggregator(operator, run.f, "own" if run.centre is None else "zero")
+    aggregator.sample_weights = run.rounds.weights
+    aggregator.sizes = run.rounds.sizes
+    aggregator.server_loss = run.server_loss
+    return aggregator
+
+
+def check_run(
+    operator: Operator, run: Run, honest: Iterable[NodeId], names: Mapping[NodeId, str], *, strict: bool = True
+) -> list[str]:
+    """Return the warnings at the start of a run. Raises a ByzflowError for settings that cannot work.
+
+    Without `strict`, only invalid sizes raise, and other faults are warnings: nodes of version 0.2 start with them.
+    """
+    protection = check_declared_sizes(operator, run, names)
+    warnings = [protection] if protection else []
+    try:
+        check_ranges(run)
+        if GROUPS_SETTING not in run.settings:
+            warnings += check_enough_senders(operator, run, honest)
+    except ByzflowError as error:
+        if strict:
+            raise
+        warnings.append(str(error))
+    return warnings
