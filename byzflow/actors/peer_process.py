@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 
 from byzflow.actors.child_process import start_child
+from byzflow.actors.data_folders import set_data_folders
 from byzflow.actors.offers import Allowlist
 from byzflow.actors.remote import LinkWorker
 from byzflow.actors.rpc import Rpc
@@ -52,6 +53,7 @@ class PeerLimits(msgspec.Struct, frozen=True):
     keep: float  # seconds that a worker without a link waits for its peer
     each: int  # workers that may wait
     beat: float  # seconds between heartbeats, the same at both ends
+    data_folders: tuple[str, ...] | None = None  # from which runs may read; None for all
 
     def limit_memory(self) -> None:
         """Limit the memory of the calling process."""
@@ -59,6 +61,7 @@ class PeerLimits(msgspec.Struct, frozen=True):
 
     def make_worker(self, name: str) -> LinkWorker:
         """Return a worker that runs allowed names only, and ends this process if a call takes too long."""
+        set_data_folders(self.data_folders)
         return LinkWorker(name, Allowlist(self.allow), CallWatchdog(self.seconds))
 
 
@@ -213,6 +216,7 @@ def main(control: socket.socket, limits_json: str) -> None:
     peer_limits = msgspec.json.decode(limits_json, type=PeerLimits)
     socket_link.HEARTBEAT_INTERVAL_S = peer_limits.beat
     peer_limits.limit_memory()
+    set_data_folders(peer_limits.data_folders)
     asyncio.run(_accept_links(control, peer_limits))
 
 

@@ -8,11 +8,13 @@ and both sides check the other's certificate.
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
+from byzflow.actors.data_folders import resolve_data_folders
 from byzflow.actors.host import Route
 from byzflow.actors.offers import get_import_name, get_remote_methods, import_by_name
 from byzflow.actors.peer_process import PeerLimits, PeerProcess
@@ -27,6 +29,7 @@ from byzflow.transport.link import Link
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
 
+log = logging.getLogger("byzflow")
 LEAVE_TIMEOUT_S = 1.0  # for the answer to the request that ends a session
 UCX_PURPOSE = "actors:ucx"  # the purpose of the control link for workers of the plugin byzflow_ucx
 
@@ -190,6 +193,8 @@ class ActorServer(Hub):
     call_seconds : the limit for one call of a plain function. After that the process of the peer is killed.
     ucx : also serve `ucx://`, with a separate process for each worker.
     trusted_fabric : required for `ucx`. It confirms that only these hosts use the network of UCX_NET_DEVICES.
+    data_folders : the only folders from which the runs of peers may read; `[]` for none. By default they may read all
+        that this user may read, and the server logs a warning.
     """
 
     def __init__(
@@ -207,6 +212,7 @@ class ActorServer(Hub):
         call_seconds: float = 3600.0,
         ucx: bool = False,
         trusted_fabric: bool = False,
+        data_folders: Iterable[str | Path] | None = None,
     ) -> None:
         system.require_unix("an actor server")
         super().__init__(
@@ -225,11 +231,18 @@ class ActorServer(Hub):
             raise ActorError(f"a peer needs memory > 0 and call_seconds > 0, got {memory} and {call_seconds:g}")
         names = tuple(map(_get_importable_name, allow))
         beat = socket_link.HEARTBEAT_INTERVAL_S
-        self._peer_limits = PeerLimits(names, self.limits, self.budget, memory, call_seconds, keep, each, beat)
+        folders = None if data_folders is None else resolve_data_folders(data_folders)
+        self._peer_limits = PeerLimits(names, self.limits, self.budget, memory, call_seconds, keep, each, beat, folders)
         self._processes: dict[str, PeerProcess] = {}
         self.ucx: Any = (
             _load_ucx_server_class()(is_loopback(self.host), trusted_fabric, self._peer_limits) if ucx else None
         )
+
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        if self._peer_limits.data_folders is None:
+            log.warning("clients may read any data file of this user: limit them by --data-folder, or data_folders=")
+        return self
 
     async def __aexit__(self, *exc_info: object) -> None:
         exit_tasks = [process.kill() for process in self._processes.values()]

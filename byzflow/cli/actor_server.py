@@ -32,6 +32,13 @@ FREE_PORT = "tcp://127.0.0.1:0, which takes a free port"
 )
 @click.option("--ucx", is_flag=True, help="Also serve ucx:// on the network of UCX_NET_DEVICES.")
 @click.option("--trusted-fabric", is_flag=True, help="Needed for --ucx: confirm that all hosts there are trusted.")
+@click.option(
+    "--data-folder",
+    "data_folders",
+    type=click.Path(exists=True, file_okay=False),
+    multiple=True,
+    help="A folder from which clients may read data and graphs. Repeatable. [default: all, with a warning]",
+)
 def command(
     listen: str,
     keys: Path | None,
@@ -42,6 +49,7 @@ def command(
     call_seconds: float,
     ucx: bool,
     trusted_fabric: bool,
+    data_folders: tuple[str, ...] = (),
 ) -> None:
     """Serve workers until interrupted. Each connection gets one worker, which ends with it, or --keep seconds later.
 
@@ -64,6 +72,7 @@ def command(
             call_seconds=call_seconds,
             ucx=ucx,
             trusted_fabric=trusted_fabric,
+            data_folders=data_folders or None,
         )
         stop = asyncio.Event()
         for number in (signal.SIGINT, signal.SIGTERM):

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 import warnings
 from collections.abc import Callable, Coroutine, Hashable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from math import ceil
+from pathlib import Path
 from threading import Lock
 from typing import Any, TypeVar
 
@@ -16,13 +18,14 @@ import torch
 
 from byzflow.actors.backend import make_task_pool
 from byzflow.actors.calls import task_group
+from byzflow.actors.data_folders import get_data_folders, is_inside, require_readable
 from byzflow.actors.pool import ActorPool, ActorPoolConfig
 from byzflow.actors.schemes import resolve
 from byzflow.actors.subtask import Pool, SubTask, Tasks
 from byzflow.common.devices import AUTO, CPU
 from byzflow.common.system import count_processors
 from byzflow.config import schemas
-from byzflow.config.config import Config, Note
+from byzflow.config.config import DATA_SETS, Config, Note, is_data_path
 from byzflow.config.device import KEY, choose_configured_device, describe_choice, get_device_kind, use_reserved_gpu
 from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import ActorError, SpecError, WorkerDied, format_error
@@ -39,6 +42,7 @@ PlainResult = tuple[list[MetricValue], float, str]
 """A `Result` as plain data."""
 MAX_JOBS_ON_GPU = 4  # by default: each process takes some hundred MB of the GPU's memory
 CANCEL_GRACE_S = 0.5  # seconds in which results that are on their way still arrive when a sweep is stopped
+GRAPH_WITH_ARGUMENTS = re.compile(r"[\w\s-]+(:[^/]*[\d.]|\([^/]*\))\s*")  # such as erdos_renyi:0.5, which has a suffix
 
 
 async def run_sweep(
@@ -193,7 +197,7 @@ _SUPPRESS_WARNINGS = _WarningSuppressor()
 def train_for_peer(configs: Sequence[Mapping[str, Any]], alone: bool = False) -> list[PlainResult | None]:
     """Call `train` for another machine, which may name no code of this one, and no place to write to.
 
-    Raises SpecError if a run names code. It may name files of data and of graphs, which are read here.
+    Raises SpecError if a run names code, or a file outside the data folders of the server.
     """
     parsed = [convert_to_struct(config, Config, "run") for config in configs]
     for config in parsed:
@@ -203,7 +207,23 @@ def train_for_peer(configs: Sequence[Mapping[str, Any]], alone: bool = False) ->
     settings = [extract_settings(config) for config in parsed]
     for table, config in zip(settings, parsed, strict=True):
         table["training"]["device"] = config.training.device
+        if (folders := get_data_folders()) is not None:
+            _confine_paths(table, folders)
     return train(settings, alone)
+
+
+def _confine_paths(settings: dict[str, Any], folders: tuple[str, ...]) -> None:
+    """Replace each path of `extract_settings` by a checked one. Raises SpecError for one outside the folders."""
+    data, graph = settings["data"], settings["federation"]["topology"]
+    name, data_set = data["name"], data["name"].replace("-", "").lower()
+    is_path = data_set not in DATA_SETS or (is_inside(name, folders) and is_data_path(name))
+    data["name"] = require_readable("data.name", name, folders) if is_path else data_set  # no folder has this spelling
+    if data["name"] in ("mnist", "fashion_mnist", "cifar10"):
+        data["root"] = require_readable("data.root", Config().data.root, folders)
+    if data["description"] is not None:
+        data["description"] = require_readable("data.description", data["description"], folders)
+    if Path(graph).suffix and (not GRAPH_WITH_ARGUMENTS.fullmatch(graph) or Path(graph).is_file()):
+        settings["federation"]["topology"] = require_readable("federation.topology", graph, folders)
 
 
 def _train_alone(config: Config) -> PlainResult:

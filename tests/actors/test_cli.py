@@ -58,7 +58,10 @@ def test_client_and_server_authenticate_by_keys(tmp_path: Path) -> None:
         assert "may not trust this side's key" in " ".join(result.output.split())
     assert run("keys", "trust", "desk", f"{here}/own.crt", "--dir", there).exit_code == 0
     assert json.loads(run("keys", "list", "--dir", there, "--json").stdout).keys() == {"desk"}
-    with server("--keys", there) as (url, process):
+    for folder in ("open", "private"):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "table.csv").write_text("x,label\n" + "".join(f"{k % 7}.5,{k % 2}\n" for k in range(80)))
+    with server("--keys", there, "--data-folder", str(tmp_path / "open"), "--data-folder", here) as (url, process):
         result = run("doctor", "--connect", url, "--keys", here, "--json")
         assert result.exit_code == 0, result.output
         assert "answers in" in json.loads(result.stdout)["checks"][0]["detail"]
@@ -78,6 +81,12 @@ def test_client_and_server_authenticate_by_keys(tmp_path: Path) -> None:
         swept = run("sweep", str(tmp_path / "sweep.toml"), "--on", url, "--keys", here, "--jobs", "1", "--json")
         assert swept.exit_code == 0, swept.output
         assert json.loads(swept.stdout)["accuracy"] > 0
+        for folder in ("open", "private"):
+            settings = [line for line in SWEEP.splitlines() if not line.startswith("data")]
+            (tmp_path / folder / "sweep.toml").write_text("\n".join(['data.name = "table.csv"', *settings]))
+            swept = run("sweep", str(tmp_path / folder / "sweep.toml"), "--on", url, "--keys", here, "--jobs", "1")
+            assert ("does not let clients read" in swept.output) == (folder == "private"), swept.output
+            assert (swept.exit_code == 0) == (folder == "open"), swept.output
         process.send_signal(signal.SIGINT)
         assert process.wait(300) == 0
 

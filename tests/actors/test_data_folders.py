@@ -1,0 +1,121 @@
+"""The runs of a peer read only the data folders of an actor server."""
+
+import asyncio
+import logging
+from pathlib import Path
+
+import pytest
+
+from byzflow.actors import data_folders
+from byzflow.actors.peer_process import PeerLimits
+from byzflow.actors.tcp import ActorServer
+from byzflow.config.config import PATH_KEYS, Config, flatten_keys
+from byzflow.errors import ActorError, SpecError
+from byzflow.experiments.identity import extract_settings
+from byzflow.experiments.trainer import train_for_peer
+from byzflow.transport.wire import Limits
+
+TABLE = "x,label\n" + "".join(f"{row % 7}.5,{row % 2}\n" for row in range(40))
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    """A working folder with open/ and private/. A worker of this process may read only open/."""
+    for folder in ("open", "open-not", "private"):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "table.csv").write_text(TABLE)
+    (tmp_path / "open/edges.txt").write_text("0 1\n1 2\n2 0\n")
+    (tmp_path / "open/nested/deep").mkdir(parents=True)
+    links = {"inner.csv": "table.csv", "outer.csv": "../private/table.csv", "out": "../private"}
+    links |= {"nested/deep/table.csv": "../../../private/table.csv", "nested/loop": "."}
+    for name, target in links.items():
+        (tmp_path / "open" / name).symlink_to(target)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(data_folders, "_folders", None)
+    folders = data_folders.resolve_data_folders(["open"])
+    PeerLimits((), Limits(), 1 << 20, 1 << 30, 3600.0, 0.0, 1, 5.0, folders).make_worker("worker")
+    return tmp_path
+
+
+def train(settings):
+    """Return the error of a small run with these dotted keys."""
+    config = {"federation": {"rounds": 1}, "nodes": {"count": 3}, "model": {"name": "softmax"}}
+    for key, value in settings.items():
+        section, name = key.split(".")
+        config.setdefault(section, {})[name] = value
+    ((_, _, error),) = train_for_peer([config], alone=True)
+    return error
+
+
+@pytest.mark.parametrize("key", ["data.name", "data.description", "federation.topology"])
+@pytest.mark.parametrize(
+    "path",
+    [
+        "{host}/private/table.csv",
+        "private/table.csv",
+        "open/../private/table.csv",
+        "open-not/table.csv",
+        "open/outer.csv",
+        "open/out/table.csv",
+        "open/nested/deep/table.csv",
+    ],
+)
+def test_a_file_outside_is_refused_alike_whether_it_exists_or_not(host, key, path):
+    with pytest.raises(SpecError, match=f"{key}: the server does not let clients read") as existing:
+        train({key: path.format(host=host)})
+    for folder in ("private", "open-not"):
+        (host / folder / "table.csv").unlink()
+        (host / folder).rmdir()
+    with pytest.raises(SpecError) as missing:
+        train({key: path.format(host=host)})
+    assert str(existing.value) == str(missing.value)
+
+
+@pytest.mark.parametrize("name", ["private", "missing", "", ".", "open/nested", "*/table.csv", "mnist", "CIFAR-10"])
+def test_a_folder_outside_or_with_a_link_that_leads_out_is_refused(host, name):
+    with pytest.raises(SpecError, match="does not let clients read"):
+        train({"data.name": name})
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"data.name": "open/table.csv", "federation.topology": "open/edges.txt"},
+        {"data.name": "open/inner.csv", "federation.topology": "erdos_renyi:0.99"},
+        {"data.name": "private/../open/table.csv"},
+        {"data.name": "missing/../open/table.csv"},
+    ],
+)
+def test_a_file_inside_is_read(host, settings):
+    assert train(settings) == ""
+
+
+def test_a_folder_with_the_name_of_a_data_set_is_read_only_if_it_is_allowed(host):
+    (host / "Synthetic").mkdir()
+    (host / "Synthetic/table.csv").write_text("not a table")
+    assert train({"data.name": "Synthetic"}) == ""
+    data_folders.set_data_folders(data_folders.resolve_data_folders("Synthetic"))
+    assert "Synthetic" in train({"data.name": "Synthetic"})
+
+
+def test_each_key_with_a_path_is_checked_or_dropped():
+    kept = dict(flatten_keys(extract_settings(Config())))
+    others = ("data.root", "metrics.file", "metrics.monitors", "nodes.backend")
+    assert [key for key in (*PATH_KEYS, *others) if key in kept] == ["data.description"]
+
+
+@pytest.mark.parametrize(("folders", "warnings"), [(None, 1), ([], 0), ([Path()], 0)])
+def test_a_server_without_data_folders_warns(caplog, folders, warnings):
+    async def start():
+        async with ActorServer("tcp://127.0.0.1:0", data_folders=folders):
+            pass
+
+    with caplog.at_level(logging.WARNING, "byzflow"):
+        asyncio.run(start())
+    assert caplog.text.count("--data-folder") == warnings
+
+
+@pytest.mark.parametrize("folders", [["missing"], [""], "/missing"])
+def test_a_data_folder_must_exist(folders):
+    with pytest.raises(ActorError, match="is not a folder"):
+        ActorServer("tcp://127.0.0.1:0", data_folders=folders)
