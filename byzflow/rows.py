@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.common.flat_arrays import FLOAT_DTYPES as FLOAT_DTYPES
-from byzflow.common.flat_arrays import read_plain_rows
+from byzflow.common.flat_arrays import FlatArrays, check_storage, read_plain_rows
 from byzflow.common.flat_arrays import view_as_tensor as view_as_tensor
 from byzflow.errors import RowsError
 from byzflow.layout import CPU, Layout, Leaf, Span, send_to_device
@@ -58,7 +58,10 @@ class _Arranged:
 
 @dataclass(frozen=True)
 class Rows(_Arranged):
-    """n rows in memory. `sources[i][k]` is leaf k of row i, a flat tensor that shares the caller's memory."""
+    """n rows in memory. `sources[i][k]` is leaf k of row i, a flat tensor that shares the caller's memory.
+
+    The rows hold that memory, also if the caller's tensor gets other `.data`. A storage that shrinks raises RowsError.
+    """
 
     sources: tuple[Sequence[Tensor], ...]
     layout: Layout
@@ -92,8 +95,8 @@ class Rows(_Arranged):
         form = (first.shape, first.dtype, first.device, first.layout)
         layout = _make_vector_layout(*form[:3])  # the most frequent case, without the checks of _flatten_row
         sources = [
-            (row,)
-            if type(row) is Tensor and (row.shape, row.dtype, row.device, row.layout) == form and not row.requires_grad
+            (row.data,)  # an alias, which is made faster than by detach()
+            if type(row) is Tensor and (row.shape, row.dtype, row.device, row.layout) == form
             else _flatten_row(i, row, layout)
             for i, row in enumerate(rows)
         ]
@@ -128,16 +131,19 @@ class Rows(_Arranged):
         if not self.sources:
             return torch.empty((0, b - a), dtype=self.layout.dtype, device=self.layout.device)
         is_whole = b - a == self.layout.leaves[k].numel
-        tile = torch.stack([source[k] if is_whole else source[k][a:b] for source in self.sources])
+        check_storage(leaves := [source[k] for source in self.sources])
+        tile = torch.stack(leaves if is_whole else [leaf[a:b] for leaf in leaves])
         return tile if tile.dtype == self.layout.dtype else tile.to(self.layout.dtype)
 
     def pick(self, coordinates: Tensor) -> Tensor:
         """Return some coordinates of every row, numbered through the leaves: (n, k) in the layout's dtype."""
         if len(self.layout.leaves) == 1:
+            check_storage(source[0] for source in self.sources)
             positions = send_to_device(coordinates, self.layout.device)
             return torch.stack([source[0].index_select(0, positions) for source in self.sources]).to(self.layout.dtype)
         out = torch.empty((self.n, coordinates.numel()), dtype=self.layout.dtype, device=self.layout.device)
         for k, indices, positions in self.layout.places(coordinates):
+            check_storage(source[k] for source in self.sources)
             out[:, indices] = torch.stack([source[k].index_select(0, positions) for source in self.sources]).to(
                 out.dtype
             )
@@ -147,6 +153,15 @@ class Rows(_Arranged):
         """Return rows that hold only these coordinates. They share memory."""
         k, a, b = span
         return Rows(tuple((source[k][a:b],) for source in self.sources), self.layout.only(span))
+
+    @cached_property
+    def _first_leaves(self) -> FlatArrays:
+        return FlatArrays([source[0] for source in self.sources], ())
+
+
+def check_first_leaves(rows: Rows) -> None:
+    """Do `check_storage` for the first leaf of each row. Later calls only compare the sizes of the storages."""
+    rows._first_leaves.check_storages()
 
 
 class Mixed(_Arranged):
@@ -389,6 +404,7 @@ def _to_tensor(index: int, name: str | None, value: Any) -> Tensor:
         if value.is_floating_point():
             raise RowsError(f"{label} is {value.dtype}: rows need 16 bits or more, call .bfloat16()")
         raise RowsError(f"{label} is {value.dtype}: only floating-point rows can be aggregated{hint}")
+    check_storage([value])
     return value.detach()
 
 

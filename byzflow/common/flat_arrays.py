@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from operator import attrgetter
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, UntypedStorage
 
+from byzflow.errors import RowsError
 from byzflow.layout import CPU, Layout, Leaf
 
 FLOAT_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
@@ -21,6 +22,18 @@ _GET_FORM: dict[type, Callable[[Any], Any]] = {
     np.ndarray: attrgetter("shape", "dtype"),
 }
 _IS_CONTIGUOUS_ARRAY = attrgetter("flags.c_contiguous")
+_MAKE_ALIAS: dict[type, Callable[[Any], Any]] = {Tensor: attrgetter("data"), np.ndarray: np.ndarray.view}
+
+
+def check_storage(tensors: Iterable[Tensor]) -> None:
+    """Raise RowsError if a storage is too short for its tensor. No alias prevents that, and torch would read on."""
+    for tensor in tensors:
+        if not (tensor.is_cpu or tensor.is_cuda):  # other devices may have no storage
+            continue
+        count = tensor.numel() if tensor.is_contiguous() else 1 + np.subtract(tensor.shape, 1) @ tensor.stride()
+        needed, size = (tensor.storage_offset() + count) * tensor.itemsize, tensor.untyped_storage().nbytes()
+        if needed > size and count:
+            raise RowsError(f"a row needs {needed} bytes, its storage was resized to {size}: clone the tensor before")
 
 
 class FlatArrays(Sequence[Tensor]):
@@ -30,8 +43,12 @@ class FlatArrays(Sequence[Tensor]):
     only need the addresses. The arrays are all tensors, or all numpy arrays in native byte order.
     """
 
-    def __init__(self, arrays: Sequence[Any], dtypes: Sequence[torch.dtype]) -> None:
-        self._arrays, self.dtypes = arrays, dtypes
+    _is_borrowed = False
+    _storages: Sequence[UntypedStorage] = ()
+    _checked_sizes: list[int] | None = None  # of the storages
+
+    def __init__(self, arrays: Sequence[Any], dtypes: Sequence[torch.dtype], borrow: bool = False) -> None:
+        self._arrays, self.dtypes, self._is_borrowed = arrays, dtypes, borrow
         self._latest: tuple[int, Tensor] | None = None  # a large array is read in many pieces
 
     def __len__(self) -> int:
@@ -50,8 +67,18 @@ class FlatArrays(Sequence[Tensor]):
     def list_addresses(self) -> list[int]:
         """Return the address of each array."""
         if self._arrays and isinstance(self._arrays[0], Tensor):
-            return [*map(Tensor.data_ptr, self._arrays)]
+            addresses = [*map(Tensor.data_ptr, self._arrays)]
+            if not self._is_borrowed or 0 in addresses:  # a freed storage has the address 0
+                self.check_storages()
+            return addresses
         return [array.ctypes.data for array in self._arrays]
+
+    def check_storages(self) -> None:
+        """Do `check_storage` for tensors, unless their storages have the sizes that passed it before."""
+        self._storages = self._storages or [*map(Tensor.untyped_storage, self._arrays)]
+        if (sizes := [*map(UntypedStorage.nbytes, self._storages)]) != self._checked_sizes:
+            check_storage(self._arrays)
+            self._checked_sizes = sizes
 
 
 class _WritableView:
@@ -75,10 +102,11 @@ def view_as_tensor(values: np.ndarray[Any, Any]) -> Tensor:
     return torch.from_numpy(values if values.flags.writeable else np.asarray(_WritableView(values)))
 
 
-def read_plain_rows(rows: Sequence[Any]) -> tuple[tuple[FlatArrays, ...], Layout] | None:
+def read_plain_rows(rows: Sequence[Any], borrow: bool = False) -> tuple[tuple[FlatArrays, ...], Layout] | None:
     """Return dicts or lists of contiguous arrays on the CPU that agree in keys, order, shapes and dtypes; else None.
 
     Models have hundreds of arrays, so no check here loops over them in Python. `Rows.of` checks other rows one by one.
+    The result holds aliases, which keep their shape and memory. `borrow` saves that time for rows that nobody keeps.
     """
     first, expected, arrays_of_rows = rows[0], None, []
     for row in rows:
@@ -96,11 +124,11 @@ def read_plain_rows(rows: Sequence[Any]) -> tuple[tuple[FlatArrays, ...], Layout
         expected = expected or form
         if form != expected or not is_contiguous:
             return None
-        arrays_of_rows.append(arrays)
+        arrays_of_rows.append(arrays if borrow else [*map(_MAKE_ALIAS[type(arrays[0])], arrays)])
     if expected is None or (layout := _make_plain_layout(*expected)) is None:
         return None
     dtypes = [leaf.dtype for leaf in layout.leaves]
-    return tuple([FlatArrays(arrays, dtypes) for arrays in arrays_of_rows]), layout
+    return tuple([FlatArrays(arrays, dtypes, borrow) for arrays in arrays_of_rows]), layout
 
 
 @lru_cache(maxsize=16)

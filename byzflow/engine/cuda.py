@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 from torch.torch_version import TorchVersion
 
+from byzflow.common.flat_arrays import check_storage
 from byzflow.engine.device_tiles import group_leaves
 from byzflow.engine.kernels import KERNELS_ENV_VAR
 from byzflow.errors import KernelFallback, format_error, warn_caller
@@ -122,6 +123,7 @@ def _collect_leaves(parts: Sequence[AnyRows], numbers: Sequence[int]) -> Leaves:
         return []
     sources, dtype = [source for part in stored for source in part.sources], layout.leaves[numbers[0]].dtype
     leaves = [[source[k] for source in sources] for k in numbers if layout.leaves[k].numel]
+    check_storage(row for leaf in leaves for row in leaf)
     is_readable = all(row.dtype == dtype and row.is_contiguous() for leaf in leaves for row in leaf)
     return leaves if sources and is_readable else []
 

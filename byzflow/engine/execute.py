@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from byzflow.common.flat_arrays import read_plain_rows
 from byzflow.engine.extras import check_stage_extras, convert_state_to_per_row, expand_state, select_extras
 from byzflow.engine.host_copies import copy_rows_to_host, move_tensors, needs_host_copy
 from byzflow.engine.passes import (
@@ -111,7 +112,9 @@ def execute_operator(
         raise ExtraError(f"nonfinite must be {expected}, got {nonfinite!r}")
     are_tensors = type(rows[0] if type(rows) is list and rows else rows) is Tensor
     if not are_tensors and not isinstance(rows, AnyRows):
-        rows = Rows.of(rows)
+        must_hold = operator.needs_server_loss or (audit is not None and operator.vector_names)  # a callback, or state
+        plain = read_plain_rows(rows, borrow=True) if type(rows) is list and rows and not must_hold else None
+        rows = Rows.of(rows) if plain is None else Rows(*plain)
     if (are_tensors or isinstance(rows, Rows)) and (result := run_small_call(operator, rows, extras, audit)):
         return result
     return _run_on_rows(operator, Rows.of(rows) if are_tensors else rows, nonfinite, extras, audit)

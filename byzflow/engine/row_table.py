@@ -10,7 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from byzflow.common.flat_arrays import FlatArrays
+from byzflow.common.flat_arrays import FlatArrays, check_storage
 from byzflow.layout import Layout, Span
 from byzflow.rows import TILE_ELEMENTS, AnyRows, Rows
 
@@ -50,6 +50,7 @@ def pack_addresses(addresses: Sequence[int]) -> bytes:
 
 def make_vector_table(vectors: Sequence[Tensor]) -> RowTable:
     """Return the table of flat, contiguous tensors of one length and dtype."""
+    check_storage(vectors)
     d, dtype = vectors[0].numel(), vectors[0].dtype
     addresses, kinds = pack_addresses([*map(Tensor.data_ptr, vectors)]), bytes([KINDS[dtype]]) * len(vectors)
     return RowTable([Span(0, 0, d)], addresses, pack("n", d), kinds, d, get_kernel_dtype(dtype), vectors)
@@ -110,6 +111,7 @@ def _locate_leaves(source: Sequence[Tensor]) -> tuple[Sequence[int], Dtypes]:
         return source.list_addresses(), source.dtypes
     if not isinstance(source, (tuple, list)):  # it may make copies, which would not stay in memory
         return [0] * len(source), [None] * len(source)
+    check_storage(source)
     return [*map(Tensor.data_ptr, source)], [leaf.dtype if leaf.is_contiguous() else None for leaf in source]
 
 

@@ -27,7 +27,7 @@ from byzflow.errors import ByzflowError
 from byzflow.gram import Floats, Gram
 from byzflow.layout import Layout, create_on_cpu
 from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, PreAggregator
-from byzflow.rows import Rows
+from byzflow.rows import Rows, check_first_leaves
 
 MAX_ELEMENTS = 16 * kernels.MIN_SPLIT_COORDINATES - 1  # coordinates of all rows together; more would get threads
 MAX_RECIPES = 256
@@ -101,6 +101,8 @@ def run_small_call(
         layout = rows.layout
         if len(layout.leaves) != 1 or layout.total or not 0 < rows.n * layout.d <= MAX_ELEMENTS:
             return None
+        if not layout.arrays:  # torch cannot resize the memory of numpy
+            check_first_leaves(rows)
         tensors = [source[0] for source in rows.sources]
     is_list = type(tensors) is list
     try:
@@ -168,12 +170,12 @@ def _pack_listed_rows(rows: list[Any]) -> bytes | None:
         for row in rows
         if type(row) is Tensor and row.dtype is dtype and row.shape == shape and row.is_cpu and row.is_contiguous()
     ]
-    return pack(f"{n}P", *addresses) if len(addresses) == n else None
+    return pack(f"{n}P", *addresses) if len(addresses) == n and all(addresses) else None  # 0 if it was freed
 
 
 def _pack_stacked_rows(rows: Tensor) -> bytes | None:
     """Return the same as `_pack_listed_rows`, for one tensor (n, ...)."""
-    is_small = rows.ndim >= 2 and 0 < rows.numel() <= MAX_ELEMENTS and rows.is_cpu
+    is_small = rows.ndim >= 2 and 0 < rows.numel() <= MAX_ELEMENTS and rows.is_cpu and rows.data_ptr()
     return _pack_row_addresses(rows) if is_small and (rows.is_contiguous() or rows[0].is_contiguous()) else None
 
 

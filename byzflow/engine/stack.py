@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from byzflow.common.flat_arrays import check_storage
 from byzflow.engine import kernels
 from byzflow.engine.extras import get_per_row_extras
 from byzflow.engine.host_copies import move_tensors, needs_host_copy
@@ -23,7 +24,7 @@ from byzflow.engine.passes import compute_columns
 from byzflow.engine.row_table import KINDS, make_vector_table, pack_addresses
 from byzflow.engine.tile_math import find_nonfinite_rows
 from byzflow.engine.walk import ChainMixer, compute_stage_weights, has_state, needs_norms_at_most
-from byzflow.errors import ByzflowError, SpecError
+from byzflow.errors import ByzflowError, RowsError, SpecError
 from byzflow.gram import Gram
 from byzflow.layout import CPU, create_on_cpu, send_to_device
 from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, PreAggregator, RowsOperator
@@ -66,7 +67,10 @@ class Vectors(list[Tensor]):
     @cached_property
     def addresses(self) -> Tensor:
         """The addresses in memory, (m,) int."""
-        return torch.tensor([vector.data_ptr() for vector in self], device=CPU)
+        addresses = [*map(Tensor.data_ptr, self)]
+        if 0 in addresses:  # of a freed storage
+            check_storage(self)
+        return torch.tensor(addresses, device=CPU)
 
 
 @create_on_cpu
@@ -96,6 +100,8 @@ def run_stack(
     indices = indices.cpu()
     if not isinstance(rows, Vectors):
         rows = Vectors(rows.contiguous().unbind() if isinstance(rows, Tensor) else rows)
+    elif len({*map(Tensor.numel, rows)}) > 1 or rows.addresses.tolist() != [*map(Tensor.data_ptr, rows)]:
+        raise RowsError("a vector has another length or other memory than before: make the Vectors again")
     last = operator.parts[-1]
     if isinstance(last, PreAggregator) or (isinstance(last, RowsOperator) and last.many):
         raise SpecError(f"{operator} gives several rows: end the chain with an aggregator")
