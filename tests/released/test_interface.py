@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
 from fnmatch import fnmatchcase
 from importlib import import_module
+from pathlib import Path
 from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
@@ -15,7 +17,8 @@ from click.testing import CliRunner
 
 from byzflow.cli import group
 from byzflow.common.renamed import MODULES, NAMES
-from tests.released.releases import FOLDER, RELEASES, program
+from tests.released.members import list_members
+from tests.released.releases import FOLDER, RELEASES, ROOT, program
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
@@ -112,6 +115,46 @@ def test_a_release_is_not_broken(release: str, interface: ModuleType, rest: dict
     accepted = ACCEPTED.get(release, {})
     assert [each for each in found if not any(fnmatchcase(each, line) for line in accepted)] == []
     assert [line for line in accepted if not any(fnmatchcase(each, line) for each in found)] == []  # all are needed
+
+
+def find_unlisted_members(interface: ModuleType, reference: str) -> list[str]:
+    """Return the members of public classes that 0.2.0 lacks, and that the reference does not list as `Class.member`."""
+    lines = Path(__file__).with_name("members_0.2.0.txt").read_text(encoding="utf-8").splitlines()
+    released = {name: members for name, *members in map(str.split, lines)}
+    known: dict[type, set[str]] = {}
+    for name in sorted({*released, *re.findall(r"^   (byzflow[\w.]+)$", reference, re.MULTILINE)}):
+        if inspect.isclass(cls := interface.thing(name)):
+            written = re.findall(rf"`(?:{re.escape(name)}|{cls.__name__})\.(\w+)[`(]", reference)
+            known.setdefault(cls, set()).update(released.get(name, ()), written)
+    return sorted(
+        f"{cls.__module__}.{cls.__name__}.{member}"
+        for cls in known
+        for member in list_members(cls).difference(*(known.get(base, ()) for base in cls.__mro__))
+    )
+
+
+@pytest.fixture(scope="module")
+def reference() -> str:
+    return "".join(page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").glob("api*.md")))
+
+
+def test_the_reference_lists_each_new_member(interface: ModuleType, reference: str) -> None:
+    unlisted = find_unlisted_members(interface, reference)
+    assert unlisted == [], "a release freezes these: make each private, or write `Class.member` into docs/api*.md"
+
+
+@pytest.mark.parametrize("member", [listed, property(listed), 3], ids=["method", "property", "attribute"])
+def test_a_new_member_is_found(
+    member: Any, interface: ModuleType, reference: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("byzflow.ledger.Ledger.planted", member, raising=False)
+    assert "byzflow.ledger.Ledger.planted" in find_unlisted_members(interface, reference)
+    assert "byzflow.ledger.Ledger.planted" not in find_unlisted_members(interface, f"{reference} `Ledger.planted`")
+
+
+def test_an_attribute_of_the_instances_is_a_member() -> None:
+    backend = resolve_name("byzflow.actors.tcp.TcpBackend")
+    assert "hub" in list_members(backend) - set(dir(backend))
 
 
 def test_old_names_have_successors() -> None:
