@@ -19,7 +19,7 @@ ORDERS = {
     "byzflow_lightning": "deprecated internals reducer packages batches",
 }
 CORE_FRAMEWORKS = {"flwr", "lightning", "pytorch_lightning"}
-MAX_LINES = 500
+MAX_STATEMENTS = 360
 
 
 @cache
@@ -130,6 +130,18 @@ def test_the_reference_lists_each_loose_module_of_the_core():
     assert {module for module in modules if not re.search(rf"\bbyzflow\.{module}\b", reference)} == set()
 
 
+def count_statements(code):
+    """Return the number of statements. `a, b = 1, 2` counts as two, so that packing them gains nothing."""
+    statements = [node for node in ast.walk(ast.parse(code)) if isinstance(node, ast.stmt)]
+    values = [node.value for node in statements if isinstance(node, ast.Assign) and type(node.targets[0]) is ast.Tuple]
+    return len(statements) + sum(len(value.elts) - 1 for value in values if isinstance(value, ast.Tuple))
+
+
+@pytest.mark.parametrize("code", ["a = 1\nb = 2", "a = 1; b = 2", "a, b = 1, 2", "if a: b = (\n2\n)"])
+def test_packed_statements_count_alike(code):
+    assert count_statements(code) == 2
+
+
 def test_files_are_short():
-    lengths = {module: code.count("\n") for module, code in read_sources().items()}
-    assert {module: length for module, length in lengths.items() if length > MAX_LINES} == {}
+    lengths = {module: count_statements(code) for module, code in read_sources().items()}
+    assert {module: length for module, length in lengths.items() if length > MAX_STATEMENTS} == {}
