@@ -1,4 +1,4 @@
-"""What went wrong in ByzPy's actors, by its number in the list of federation failures: none of it may come back."""
+"""Rules for actors that ByzPy does not keep."""
 
 from __future__ import annotations
 
@@ -87,8 +87,8 @@ async def told_nothing(server: ActorServer, data: bytes) -> None:
     writer.close()
 
 
-def test_b10_an_untrusted_peer_runs_and_allocates_nothing(tmp_path: Path) -> None:
-    """An anonymous client ran code by a pickle, and a length header of 4 GiB was accepted."""
+def test_an_untrusted_peer_runs_and_allocates_nothing(tmp_path: Path) -> None:
+    """A stranger's pickle runs no code, and a length header of 4 GiB reserves no memory."""
 
     async def main() -> None:
         async with ActorServer("tcp://127.0.0.1:0", allow=ALLOW) as server:
@@ -115,8 +115,7 @@ def holdings_of_memory() -> int:
 
 
 @pytest.mark.slow
-def test_b10_nobody_reads_anothers_mailbox_or_sends_in_anothers_name() -> None:
-    """Anyone read any mailbox, and forged the sender."""
+def test_nobody_reads_anothers_mailbox_or_sends_in_anothers_name() -> None:
 
     async def main() -> None:
         async with ActorServer("tcp://127.0.0.1:0", allow=ALLOW) as server:
@@ -142,8 +141,7 @@ def test_b10_nobody_reads_anothers_mailbox_or_sends_in_anothers_name() -> None:
     asyncio.run(main())
 
 
-def test_b10_modules_that_read_peer_bytes_reach_no_unpickler() -> None:
-    """The whole wire was pickled."""
+def test_modules_that_read_peer_bytes_reach_no_unpickler() -> None:
     reached: set[str] = set()
     api = ast.parse((ROOT / "byzflow/actors/backend_api.py").read_text())
     homes = {  # a name that `backend_api` hands on counts for the module that defines it
@@ -184,8 +182,8 @@ def alive() -> int:
 
 
 @pytest.mark.slow
-def test_b11_an_error_of_a_call_costs_neither_the_connection_nor_its_objects() -> None:
-    """After one exception the connection died and its state was lost; it was not made again, and actors leaked."""
+def test_an_error_of_a_call_costs_neither_the_connection_nor_its_objects() -> None:
+    """A lost connection is made again, and the objects of a closed one are freed."""
 
     async def main() -> None:
         async with ActorServer("tcp://127.0.0.1:0", allow=[*ALLOW, Counted, alive]) as server:
@@ -219,8 +217,7 @@ def test_b11_an_error_of_a_call_costs_neither_the_connection_nor_its_objects() -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_b12_two_consumers_of_a_workers_channel_lose_no_message(kind: str) -> None:
-    """Two consumers of one queue delivered 0 to 200 of 200 messages."""
+def test_two_consumers_of_a_workers_channel_lose_no_message(kind: str) -> None:
 
     async def main() -> None:
         async with worker_of(kind) as worker:
@@ -238,8 +235,8 @@ def test_b12_two_consumers_of_a_workers_channel_lose_no_message(kind: str) -> No
 
 
 @pytest.mark.slow
-def test_b13_a_body_that_takes_long_does_not_lose_what_follows(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Framing slipped when a body took more than 5 s; the messages after it vanished."""
+def test_a_body_that_takes_long_does_not_lose_what_follows(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A slow body is no silence, and the messages after it arrive."""
     monkeypatch.setattr(socket_link, "HEARTBEAT_INTERVAL_S", 0.1)
     monkeypatch.setattr(socket_link, "SILENCE_TIMEOUT_S", 0.4)
 
@@ -262,8 +259,8 @@ def test_b13_a_body_that_takes_long_does_not_lose_what_follows(monkeypatch: pyte
 WORKERS = {"byzflow-thread-0_0", "byzflow-thread-1_0"}
 
 
-def test_b18_workers_start_once_however_many_ask_at_once() -> None:
-    """Eight calls at once on a pool of two that had not started began sixteen workers."""
+def test_workers_start_once_however_many_ask_at_once() -> None:
+    """Eight calls at once on a new pool of two start two workers."""
 
     async def main() -> None:
         before = threading.active_count()
@@ -283,16 +280,15 @@ def test_b18_workers_start_once_however_many_ask_at_once() -> None:
         time.sleep(0.01)
 
 
-def test_b18_configurations_without_a_name_do_not_collide() -> None:
-    """Two unnamed configurations gave their workers the same names."""
+def test_configurations_without_a_name_do_not_collide() -> None:
     configs = [ActorPoolConfig("thread:", 2), ActorPoolConfig("thread:", 1), ActorPoolConfig("thread:", name="a")]
     assert list(ActorPool(configs).workers) == ["thread-0", "thread-1", "thread-2", "a-0"]
 
 
 @pytest.mark.slow
 @linux
-def test_b19_a_dead_worker_does_not_return_to_the_queue() -> None:
-    """A dead worker was handed out again: 5 of 10 later tasks failed."""
+def test_a_dead_worker_does_not_return_to_the_queue() -> None:
+    """Later tasks succeed, whether the worker dies at work or idle."""
 
     async def main() -> None:
         async with ActorPool([ActorPoolConfig("process:", 2)]) as pool:
@@ -325,8 +321,8 @@ def kill(pool: ActorPool, name: str) -> asyncio.Future[Any]:
 
 
 @pytest.mark.slow
-def test_b19_calls_that_wait_for_a_lost_worker_raise() -> None:
-    """A dead worker was handed out again; a replacement that fails must not be waited for instead."""
+def test_calls_that_wait_for_a_lost_worker_raise() -> None:
+    """No call waits for a replacement that fails."""
 
     class Once(ProcessBackend):
         made = 0
@@ -352,8 +348,7 @@ def test_b19_calls_that_wait_for_a_lost_worker_raise() -> None:
     asyncio.run(asyncio.wait_for(main(), 3 * PATIENCE))
 
 
-def test_b20_a_call_goes_to_the_first_worker_that_is_free() -> None:
-    """Calls were dealt out in turn: three of 0.4 s on two workers took 1.2 s."""
+def test_a_call_goes_to_the_first_worker_that_is_free() -> None:
     third = threading.Event()
     both = threading.Barrier(2, timeout=PATIENCE)
 
@@ -370,8 +365,8 @@ def test_b20_a_call_goes_to_the_first_worker_that_is_free() -> None:
     asyncio.run(main())
 
 
-def test_b22_the_first_failure_cancels_the_rest() -> None:
-    """Subtasks that had not ended were neither cancelled nor awaited."""
+def test_the_first_failure_cancels_the_rest() -> None:
+    """Unfinished subtasks are cancelled and awaited."""
     ran: list[int] = []
 
     def note(k: int) -> None:
@@ -403,8 +398,8 @@ def fails_with(x: torch.Tensor) -> None:
 
 @pytest.mark.slow
 @linux
-def test_b22_no_memory_or_descriptor_is_left_after_an_error_or_a_death() -> None:
-    """Shared memory leaked when a call raised, or when its receiver died."""
+def test_no_memory_or_descriptor_is_left_after_an_error_or_a_death() -> None:
+    """Shared memory is freed when a call raises, or when its receiver dies."""
     before = holdings()
 
     async def main() -> None:
@@ -472,8 +467,8 @@ def same(one: Any, other: Any) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_b23_every_type_comes_back_as_it_was(kind: str) -> None:
-    """Arrays became tensors; bf16, 0-d and empty ones failed; gradient flags, devices and named tuples were lost."""
+def test_every_type_comes_back_as_it_was(kind: str) -> None:
+    """Arrays stay arrays. Dtypes, 0-d and empty shapes, gradient flags, devices and named tuples are kept."""
 
     async def main() -> dict[str, Any]:
         async with worker_of(kind) as worker:
@@ -490,8 +485,7 @@ def test_b23_every_type_comes_back_as_it_was(kind: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS[1:])  # on a thread nothing travels
-def test_b23_an_unpicklable_value_raises_and_the_worker_survives(kind: str) -> None:
-    """An array of objects killed the worker."""
+def test_an_unpicklable_value_raises_and_the_worker_survives(kind: str) -> None:
     values: list[Any] = [threading.Lock(), (each for each in ()), np.array([threading.Lock()], dtype=object)]
     if kind == "tcp":
         values += [np.array([None]), np.array(["a"]), torch.ones(2).to_sparse(), 1j, {1}]
@@ -509,8 +503,8 @@ def test_b23_an_unpicklable_value_raises_and_the_worker_survives(kind: str) -> N
 
 
 @pytest.mark.filterwarnings("ignore:.*no GPU:UserWarning")
-def test_b24_calls_on_one_object_of_a_gpu_worker_are_serial() -> None:
-    """A GPU worker ran calls on one object at the same time; without a GPU this is a worker of the CPU."""
+def test_calls_on_one_object_of_a_gpu_worker_are_serial() -> None:
+    """Without a GPU, this is a worker of the CPU."""
 
     async def main() -> None:
         worker = resolve("cuda:0")
@@ -527,8 +521,7 @@ def test_b24_calls_on_one_object_of_a_gpu_worker_are_serial() -> None:
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
 @pytest.mark.parametrize("name", [entry.operator.name for entry in installed().of_kind("aggregator")])
-def test_b24_rows_on_a_device_give_a_result_there(name: str) -> None:
-    """Seven operators returned a tensor of the CPU for rows of the GPU."""
+def test_rows_on_a_device_give_a_result_there(name: str) -> None:
     from tests.graph.test_byzpy_defects import NEEDED
 
     rows = torch.randn(12, 30, device="cuda")
@@ -555,8 +548,8 @@ class Waiting:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_b25_coroutines_are_awaited_and_waiting_blocks_nobody(kind: str) -> None:
-    """Async methods returned a coroutine or failed, and `recv` without a timeout blocked the worker."""
+def test_coroutines_are_awaited_and_waiting_blocks_nobody(kind: str) -> None:
+    """An async method returns its result, and `receive` without a timeout does not block the worker."""
 
     async def main() -> None:
         async with worker_of(kind, later=later, Waiting=Waiting) as worker:
@@ -577,8 +570,7 @@ def test_b25_coroutines_are_awaited_and_waiting_blocks_nobody(kind: str) -> None
     asyncio.run(asyncio.wait_for(main(), 3 * PATIENCE))
 
 
-def test_b27_a_broadcast_returns_the_errors_of_unreached_workers() -> None:
-    """A broadcast swallowed the errors of its sends."""
+def test_a_broadcast_returns_the_errors_of_unreached_workers() -> None:
 
     async def main() -> None:
         async with threads(4) as pool:
@@ -597,8 +589,7 @@ def test_b27_a_broadcast_returns_the_errors_of_unreached_workers() -> None:
     asyncio.run(main())
 
 
-def test_b27_two_pools_in_one_process_share_no_messages() -> None:
-    """Registries of the whole process made two runs overwrite each other."""
+def test_two_pools_in_one_process_share_no_messages() -> None:
 
     async def speak(pool: ActorPool, word: str) -> list[Any]:
         channel = await pool.open_channel("news")

@@ -196,7 +196,7 @@ class Model:
 
 @pytest.mark.slow
 def test_later_calls_do_not_change_a_result() -> None:
-    """The next call on the object began before the result was on its way."""
+    """The next call on the object waits until the result is on its way."""
 
     async def main() -> None:
         async with await spawn(Model, backend="process:") as model:
@@ -308,7 +308,7 @@ def test_parameters_and_models_keep_their_type() -> None:
 @pytest.mark.slow
 @linux
 def test_results_that_are_held_cost_no_descriptors() -> None:
-    """Each held one kept two descriptors at either end: 1024, a common limit, were used up by 300 results."""
+    """Else 300 results use up 1024 descriptors, a common limit."""
 
     class Keeper:
         def __init__(self) -> None:

@@ -120,7 +120,7 @@ def test_without_tokens_no_cluster_is_started() -> None:
 
 @pytest.mark.skipif(not TOKENS, reason="this Ray has no tokens")
 def test_a_cluster_that_byzflow_starts_is_for_this_program_alone(tmp_path: Path) -> None:
-    """Scheduler and workers listened on all interfaces, and ran the code of a second program."""
+    """Scheduler and workers listen on this host only, and run no code of a second program."""
     import ray
 
     psutil = pytest.importorskip("psutil")

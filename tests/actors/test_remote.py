@@ -93,7 +93,7 @@ def test_a_flood_of_requests_is_refused_not_kept() -> None:
 
 
 def test_a_request_that_is_cancelled_at_once_is_answered() -> None:
-    """Before its task had made a step, or before it had gone out: who had asked waited for ever."""
+    """It may be cancelled before its task makes a step, or before it goes out."""
 
     async def main() -> None:
         here, there = MemoryLink.pair(limit=2)
@@ -119,7 +119,7 @@ def test_a_request_that_is_cancelled_at_once_is_answered() -> None:
 
 
 def test_a_request_that_is_cancelled_while_its_answer_is_sent_is_answered() -> None:
-    """The cancellation hit the sending. A call that failed beside another one then never returned."""
+    """Else a call that fails beside another one never returns."""
 
     async def main() -> None:
         here, there = MemoryLink.pair(limit=1)

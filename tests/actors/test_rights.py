@@ -82,7 +82,7 @@ async def worker_of(server: ActorServer, **options: Any) -> AsyncIterator[Any]:
 
 @pytest.mark.slow
 def test_rights_come_from_the_class_that_was_named_and_not_from_an_object(tmp_path: Path) -> None:
-    """A peer wrote files by `tofile` of the array that an allowed function returned."""
+    """A peer must not reach `tofile` of an array that an allowed function returns."""
     target = str(tmp_path / "written")
 
     async def main() -> None:
@@ -118,7 +118,7 @@ def test_a_class_must_declare_remote_methods() -> None:
 
 
 def test_the_budget_of_a_call_is_released_when_it_ends() -> None:
-    """It was given back when the call began: a peer held 1,360 MB against a budget of 32 MB."""
+    """Running calls count too, so a peer cannot hold more than its budget."""
 
     async def main() -> None:
         working, may_end = 0, asyncio.Event()
@@ -169,7 +169,7 @@ def test_a_call_that_takes_too_much_memory_fails_alone() -> None:
 
 @pytest.mark.slow
 def test_a_small_message_cannot_ask_for_endless_rows() -> None:
-    """`sign_flip(f=100000000)` took 5.4 GB."""
+    """`sign_flip(f=100000000)` would take gigabytes."""
 
     async def main() -> None:
         async with ActorServer(HERE) as server, worker_of(server) as worker:
@@ -215,7 +215,6 @@ def test_numbers_of_a_spec_that_cost_something_have_an_upper_bound() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("endless", [spin, time.sleep], ids=["busy", "asleep"])
 def test_an_endless_call_ends_with_its_process_and_others_go_on(endless: Any, tmp_path: Path) -> None:
-    """Endless calls outlived their peer, and held the interpreter of all."""
     keys = {name: Keys.new(name, tmp_path / name) for name in ("server", "honest", "endless")}
     for name in ("honest", "endless"):
         keys["server"].trust(name, keys[name].certificate)

@@ -187,7 +187,7 @@ def test_waiting_workers_of_one_peer_are_limited() -> None:
 
 
 def test_a_link_that_rejoins_many_workers_or_its_own_keeps_none_for_ever() -> None:
-    """One that rejoined its own was closed by that, and its worker ended twice."""
+    """A link that rejoins its own worker stays open, and the worker ends once."""
 
     async def main() -> None:
         workers, sessions = await inside(4, keep=0.3, each=32)

@@ -38,7 +38,6 @@ def application(pool: Any = None, kind: type[NodeApplication] = NodeApplication)
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", [None, POOL, [ActorPoolConfig("process:")]])
 def test_fifty_pipelines_run_concurrently(pool: Any) -> None:
-    """Concurrent runs of the original corrupted each other."""
 
     async def main() -> None:
         app = application(pool)

@@ -55,7 +55,6 @@ def told(node: DecentralizedNode, name: str, value: Any) -> Any:
 @pytest.mark.slow
 @pytest.mark.parametrize("where", WHERE)
 def test_every_message_arrives_once_and_in_order(where: Any) -> None:
-    """The original lost up to all 200, and gave others to several waiters."""
 
     async def main() -> None:
         cluster = await cluster_of(3, "full", where)
@@ -103,7 +102,6 @@ def test_a_message_is_either_handled_or_waited_for_and_only_once() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("where", WHERE)
 def test_a_handler_that_raises_is_reported_and_the_node_goes_on(where: Any) -> None:
-    """One exception ended the original's loop, while the node still said that it ran."""
 
     async def main() -> None:
         cluster = await cluster_of(2, "full", where)
@@ -204,7 +202,6 @@ def test_a_graph_runs_when_its_messages_have_come(where: Any) -> None:
 
 
 def test_fifty_pipelines_at_once_each_with_its_own_messages() -> None:
-    """Runs of the original overwrote each other's graph."""
 
     async def main() -> None:
         cluster = await cluster_of(2)

@@ -49,7 +49,6 @@ async def one_round(rule: str, pool: ActorPool | None, dtype: torch.dtype) -> Te
 @pytest.mark.parametrize("workers", [0, 1, 2])
 @pytest.mark.parametrize("kind", ["thread:", "process:"])
 def test_every_rule_gives_a_tensor_on_every_pool(kind: str, workers: int) -> None:
-    """For 8 of 12 rules a round of the original raised TypeError, and two gave arrays."""
 
     async def main() -> None:
         pool = ActorPool(ActorPoolConfig(kind, workers)) if workers else None
@@ -104,7 +103,7 @@ class First(Aggregator):
 
 @pytest.mark.parametrize("order", [[0, 1, 2, 3], [3, 1, 0, 2], [2, 3, 1, 0]])
 def test_rows_are_ordered_by_node_whoever_is_first(order: list[int]) -> None:
-    """In the original a rule that trusts the first row trusted the fastest node."""
+    """Else a rule that trusts the first row trusts the fastest node."""
 
     async def main() -> None:
         nodes = [Fixed([float(k)], delay=0.02 * order[k]) for k in range(4)]
@@ -179,7 +178,7 @@ class Asleep(Fixed):
 
 
 def test_a_silent_worker_is_left_out_round_after_round() -> None:
-    """One silent worker made every round of the original's remote server wait 60 s, and skip its step."""
+    """No round skips its step because of it."""
     Asleep.end.clear()
 
     async def main() -> None:
@@ -312,7 +311,7 @@ def test_weights_count_in_rules_that_take_them() -> None:
 
 
 def test_two_servers_side_by_side() -> None:
-    """Global registries let two runs of the original overwrite each other."""
+    """Two runs in one process share no state."""
 
     async def main() -> None:
         servers = [ParameterServer([Fixed([value]), Fixed([value])], [Shouting()], "median") for value in (1.0, 5.0)]

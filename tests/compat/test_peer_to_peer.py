@@ -31,13 +31,11 @@ async def mixed(rounds: int, nodes: list[Any], *arguments: Any, **settings: Any)
 
 @pytest.mark.parametrize("graph", ["ring", "full"])
 def test_values_reach_the_mean_under_the_mean(graph: str) -> None:
-    """After ten rounds the original had left 0, 10, 20, 30 as they were."""
     values = asyncio.run(mixed(30, [Valued(v) for v in START], (), graph, "mean"))
     assert values == pytest.approx([15.0] * 4, abs=1e-3)
 
 
 def test_the_chosen_rule_is_called() -> None:
-    """The original took the median, whatever was asked."""
 
     class Largest(Aggregator):
         def aggregate(self, rows: Sequence[Any]) -> Any:

@@ -336,7 +336,7 @@ BOMB = "a: &a [1, 2, 3, 4, 5, 6, 7, 8, 9]\n" + "".join(
     ids=["aliases", "lists", "mappings", "blocks"],
 )
 def test_a_hostile_yaml_file_is_refused_in_one_line(text: str, words: str, tmp_path: Path) -> None:
-    """Aliases made a small file endless, and deep ones ended in a traceback."""
+    """Aliases can make a small file endless, and deep nesting can exhaust the stack."""
     with pytest.raises(SpecError, match=words):
         read_config_file(written(tmp_path, text, "run.yaml"))
 

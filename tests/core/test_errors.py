@@ -1,4 +1,4 @@
-"""Every error that byzflow raises for its user is a ByzflowError, and the built-in type that it was before."""
+"""Every error that byzflow raises for its user is a ByzflowError, and also the fitting built-in type."""
 
 import ast
 from pathlib import Path

@@ -143,5 +143,5 @@ def test_round_trip(f: int, c: float, strict: bool, neighbors: str) -> None:
     ],
 )
 def test_names_may_be_written_as_classes(theirs: str, ours: str) -> None:
-    """A suggestion for ByzFL's TrMean was the mean, which protects nobody."""
+    """ByzFL's TrMean must not lead to the mean, which protects nobody."""
     assert byzflow.parse(theirs, f=1).name == ours

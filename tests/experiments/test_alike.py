@@ -88,7 +88,7 @@ def test_a_baseline_without_attackers_is_found_again(file: Path) -> None:
 
 
 def test_threads_that_train_leave_the_log_as_it_was() -> None:
-    """The last one restored the level that the first one had set, and the process heard no warning again."""
+    """The last thread to end restores the level from before the first one."""
     level, filters = trainer.log.level, list(warnings.filters)
     first, second = ExitStack(), ExitStack()
     for each in (first, second):

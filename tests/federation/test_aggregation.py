@@ -143,7 +143,7 @@ def test_a_vector_with_another_layout_rejects_only_its_sender(odd: torch.Tensor)
 
 
 def test_a_memory_forgets_nodes_that_left_long_ago() -> None:
-    """After 50 rounds of ten new nodes each it held 500 vectors."""
+    """Its size stays bounded when each round has new nodes."""
     aggregator = made("momentum | mean")
     for round in range(50):
         nodes = range(10 * round, 10 * round + 10)

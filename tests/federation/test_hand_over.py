@@ -64,7 +64,7 @@ def test_a_node_leaves_after_its_last_message_has_arrived(tmp_path: Path, tls: b
                 watching = asyncio.create_task(dialler.run())
                 await eventually(lambda: dialler.lines)
                 dialler.post([0], "bytes", torch.ones(LARGE, dtype=torch.uint8))
-                watching.cancel()  # this closed the links that the node had dialled
+                watching.cancel()  # the links that the node has dialled must stay open
             await eventually(lambda: not listener.lines)
         assert [len(message.value) for message in received] == [LARGE]
         assert not listener.refused

@@ -271,7 +271,6 @@ HONEST = {"a": 0.9, "b": 0.95, "c": 1.0, "d": 1.0}
 @pytest.mark.parametrize("f", [1, 2])
 @pytest.mark.parametrize("late", [1.5, 9.0, math.inf])
 def test_late_senders_make_rounds_ten_percent_longer_at_most(f: int, late: float) -> None:
-    """They held each round up to its deadline."""
     turns = [{f"liar {k}": late if round % f == k else 0.5 for k in range(f)} for round in range(f)]
     seconds, missing = waited(1000, f, lambda round: HONEST | turns[round % f])
     assert 1000 < seconds < 1.1 * 1000 + 10 * f

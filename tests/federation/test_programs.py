@@ -217,7 +217,7 @@ async def with_an_opinion(node: NodeContext) -> None:
 
 
 def test_an_attacker_does_not_wait_for_vectors_that_honest_nodes_never_send() -> None:
-    """Each round took the whole patience: the attacker waited for them, and the honest nodes for the attacker."""
+    """Else the attacker waits for them, and the honest nodes for the attacker, until the patience ends."""
 
     async def main() -> None:
         nodes = [*map(Valued, range(4)), AttackNode("sign_flip")]

@@ -38,7 +38,7 @@ from tests.federation.remote_runs import (
 
 
 def test_server_and_workers_end_each_round_with_the_same_model_and_it_learns() -> None:
-    """B8: the configured lr and momentum count at the server, too."""
+    """The configured lr and momentum count at the server, too."""
     plain = nodes(free_port(), honest=3, byzantine=1, federation={"rounds": 10, "quorum": 4})
     server, outcomes = asyncio.run(star(plain))
     assert [report.round for report in server.history] == list(range(10))
@@ -233,7 +233,6 @@ def with_stranger(act: Any, **federation: Any) -> Server:
 
 
 def test_a_silent_worker_costs_one_deadline_a_round_and_is_named() -> None:
-    """B7."""
 
     async def silent(server: Server) -> None:
         stranger = await Stranger.register(server, 3)
@@ -265,7 +264,7 @@ def test_a_silent_worker_costs_one_deadline_a_round_and_is_named() -> None:
     ],
 )
 def test_invalid_messages_are_refused_and_attributed(said: dict[str, Any], reason: str) -> None:
-    """B9. The honest go on, and nobody waits for a vector that came and was refused."""
+    """The honest go on, and nobody waits for a vector that is refused."""
     said = dict(said)
     if said["value"] == "float64":
         said["value"] = torch.zeros(330, dtype=torch.float64)
@@ -284,7 +283,6 @@ def test_invalid_messages_are_refused_and_attributed(said: dict[str, Any], reaso
 
 
 def test_a_late_vector_does_not_count_in_the_next_round() -> None:
-    """B9."""
 
     async def late(server: Server) -> None:
         stranger = await Stranger.register(server, 3)
@@ -313,7 +311,7 @@ def test_a_vector_of_nan_is_rejected_and_one_sent_twice_counts_once() -> None:
 
 
 def test_a_second_registration_is_refused_and_blocks_nobody_and_a_dead_one_is_replaced() -> None:
-    """B9: registering the id of another, from another connection."""
+    """A node cannot register the id of another, from another connection."""
 
     async def act(server: Server) -> None:
         while 0 not in server.network.lines:
@@ -478,7 +476,7 @@ def test_a_secret_for_all_is_refused_where_there_are_no_keys(monkeypatch: pytest
 
 
 def test_a_hundred_thousand_messages_are_encoded_and_decoded_and_none_is_refused() -> None:
-    """B6: 0.42 % of the original's valid messages were refused; 5,000 more go over a live TLS link below."""
+    """5,000 more go over a live TLS link below."""
     limits = Limits()
     rng = np.random.default_rng(0)
     values = rng.integers(0, 256, (1000, 8), dtype=np.uint8)
@@ -497,7 +495,7 @@ def test_a_hundred_thousand_messages_are_encoded_and_decoded_and_none_is_refused
 
 
 def test_no_message_on_an_authenticated_link_is_refused_and_a_replayed_one_ends_it(tmp_path: Path) -> None:
-    """B6, over TLS with a key for each side."""
+    """The link has TLS, with a key for each side."""
     folders, count = keyring(tmp_path, "server", "worker-0"), 5_000
     got: list[Any] = []
 

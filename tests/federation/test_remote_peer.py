@@ -107,7 +107,7 @@ def test_a_node_that_hears_that_others_are_done_jumps_to_the_last_round_at_most(
 
 
 def test_a_node_that_jumps_has_the_vectors_that_came_before_it_knew_the_round() -> None:
-    """A neighbour sends its last vectors once, when it connects. Two nodes that restarted together waited for them."""
+    """A neighbour sends its last vectors once, when it connects. Two nodes that restart together need them."""
     made = setup(network(honest=5))
 
     async def main() -> Any:
@@ -279,7 +279,6 @@ def test_a_process_that_delays_its_messages_makes_the_rounds_of_seven_others_a_t
 
 @pytest.mark.slow
 def test_a_delaying_peer_does_not_hold_up_seven_others() -> None:
-    """Each round took 90 % of the deadline."""
     given = {"rounds": 12, "deadline": DEADLINE, "program": f"{__name__}:one_delays"}
     peers = peers_of(network(honest=8, federation=given, metrics={"every": 100}))
 

@@ -207,7 +207,7 @@ def test_a_slow_disk_stalls_no_link_and_the_file_is_the_round_s_state(
 
 
 def test_a_server_that_finds_all_rounds_done_tells_its_workers(tmp_path: Path) -> None:
-    """It was killed after its last step, before it said stop."""
+    """The server is killed after its last step, before it says stop."""
     plain = nodes(free_port(), federation={"rounds": 2, "checkpoint": str(tmp_path), "resume": True})
     first, _ = asyncio.run(star(plain))
     second, outcomes = asyncio.run(star(plain))

@@ -105,7 +105,7 @@ def test_invalid_node_numbers_are_reported(name: str, text: str, told: str, tmp_
 
 
 def test_an_empty_cell_in_a_matrix_is_reported(tmp_path: Path) -> None:
-    """Its first row became names, and two nodes were left."""
+    """The first row must not count as names, which would leave two nodes."""
     (tmp_path / "matrix.csv").write_text(",1,0,1\n1,0,1,0\n0,1,0,1\n1,0,1,0\n")
     with pytest.raises(ByzflowError, match="line 1"):
         topology(str(tmp_path / "matrix.csv"))

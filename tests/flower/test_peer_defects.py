@@ -18,7 +18,7 @@ def norm(arrays: dict[str, np.ndarray]) -> float:
     return float(np.sqrt(sum(np.square(v.astype(float)).sum() for v in arrays.values())))
 
 
-def test_d26_label_flipping_attacks_under_plain_fedavg() -> None:
+def test_label_flipping_attacks_under_plain_fedavg() -> None:
     """What was asked for arrives, and harms, although the strategy knows nothing of attacks."""
 
     def app(*given: object) -> ClientApp:
@@ -43,7 +43,7 @@ def test_d26_label_flipping_attacks_under_plain_fedavg() -> None:
 
 
 @pytest.mark.parametrize("spec", ["clipping(c=2) | mean", "clipping(c=2) | median", "arc(f=1) | mean", "cge(f=1)"])
-def test_d27_rules_of_norms_act_on_updates_and_not_on_the_model(spec: str) -> None:
+def test_rules_of_norms_act_on_updates_and_not_on_the_model(spec: str) -> None:
     """ByzFL and FLPoison clip whole models: a bound of 2 shrinks one of norm 160 to nearly nothing."""
     start = numpy(initial()) | FAR
     result = train(Robust(FedAvg(), spec), grid(), 1, record(start))
@@ -54,7 +54,7 @@ def test_d27_rules_of_norms_act_on_updates_and_not_on_the_model(spec: str) -> No
     assert norm(moved) > 1
 
 
-def test_d27_the_update_is_really_the_difference() -> None:
+def test_the_update_is_really_the_difference() -> None:
     """A client that trains not at all has an update of norm 0, wherever the model is: cge keeps it, krum alone too."""
     start = record(numpy(initial()) | FAR)
     idle = client(lambda message, arrays, metrics: reply(message, message.content["arrays"], metrics))

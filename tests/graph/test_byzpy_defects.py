@@ -1,4 +1,4 @@
-"""What went wrong in ByzPy's graphs, by its number in the list of federation failures: none of it may come back."""
+"""Rules for graphs that ByzPy does not keep."""
 
 from __future__ import annotations
 
@@ -37,8 +37,7 @@ def run(graph: ComputationGraph, inputs: dict[str, Any] | None = None) -> dict[s
     return asyncio.run(asyncio.wait_for(NodeScheduler(graph).run(inputs), PATIENCE))
 
 
-def test_b12_two_consumers_of_one_queue_lose_no_message() -> None:
-    """Two consumers of one queue delivered 0 to 200 of 200 messages."""
+def test_two_consumers_of_one_queue_lose_no_message() -> None:
 
     async def main() -> None:
         mailbox = Mailbox(limit=500)
@@ -62,8 +61,8 @@ def test_b12_two_consumers_of_one_queue_lose_no_message() -> None:
         asyncio.run(main())
 
 
-def test_b14_a_message_is_delivered_exactly_once() -> None:
-    """A delivered message went to all waiters and was also kept, so that the trigger fired again."""
+def test_a_message_is_delivered_exactly_once() -> None:
+    """A message goes to one waiter and is not kept, so a trigger fires once."""
     graph = ComputationGraph([GraphNode("news", MessageTriggerOp("news", timeout=0.05))])
 
     async def main() -> None:
@@ -85,8 +84,7 @@ def test_b14_a_message_is_delivered_exactly_once() -> None:
     asyncio.run(main())
 
 
-def test_b16_fifty_runs_at_once_do_not_mix() -> None:
-    """Concurrent runs of one pipeline corrupted each other."""
+def test_fifty_runs_at_once_do_not_mix() -> None:
     graph = ComputationGraph([GraphNode("b", add, {"a": GraphInput("x")}), GraphNode("c", add, {"a": "b"})])
 
     async def main() -> list[dict[str, Any]]:
@@ -96,8 +94,8 @@ def test_b16_fifty_runs_at_once_do_not_mix() -> None:
     assert asyncio.run(main()) == [{"c": k + 2} for k in range(50)]
 
 
-def test_b17_results_are_kept_by_graph_and_content() -> None:
-    """The cache went by the node's name: another graph, or other inputs, got the first value."""
+def test_results_are_kept_by_graph_and_content() -> None:
+    """Another graph, or other inputs, do not get the cached value of a node with the same name."""
     calls: list[int] = []
 
     def plus(term: int) -> ComputationGraph:
@@ -118,8 +116,8 @@ def test_b17_results_are_kept_by_graph_and_content() -> None:
         assert session.submit(one, {"x": changing}).result(PATIENCE)["out"].tolist() == [3, 3, 3]
 
 
-def test_b20_a_node_waits_for_its_own_inputs_only() -> None:
-    """Nodes ran level by level: a critical path of 0.55 s took 1.0 s."""
+def test_a_node_waits_for_its_own_inputs_only() -> None:
+    """Nodes do not run level by level."""
     begun = asyncio.Event()
 
     async def slow() -> None:  # of the first level, and ends only after one of the second has begun
@@ -143,15 +141,14 @@ def test_b20_a_node_waits_for_its_own_inputs_only() -> None:
     assert run(ComputationGraph(nodes)) == {"end": "done"}
 
 
-def test_b20_plain_functions_overlap_and_do_not_hold_up_the_loop() -> None:
-    """Operators that are plain functions ran one after the other."""
+def test_plain_functions_overlap_and_do_not_hold_up_the_loop() -> None:
     barrier = threading.Barrier(2, timeout=PATIENCE)
     graph = ComputationGraph([GraphNode("a", barrier.wait), GraphNode("b", barrier.wait)], outputs=["a", "b"])
     assert sorted(run(graph).values()) == [0, 1]  # each waits for the other
 
 
-def test_b21_three_mistakes_have_three_errors() -> None:
-    """An unknown dependency was called a cycle, a node overwrote the input of its name, one node replaced another."""
+def test_three_mistakes_have_three_errors() -> None:
+    """The mistakes: an unknown dependency, a node with the name of an input, and two nodes with one name."""
     x = GraphInput("x")
     with pytest.raises(GraphError, match=r"node 'b' needs the unknown node 'nod_a'; did you mean node_a"):
         ComputationGraph([GraphNode("node_a", add, {"a": x}), GraphNode("b", add, {"a": "nod_a"})])
@@ -163,8 +160,8 @@ def test_b21_three_mistakes_have_three_errors() -> None:
         ComputationGraph([GraphNode("a", add, {"a": x}), GraphNode("a", add, {"a": x})])
 
 
-def test_b22_a_failure_names_its_node_and_leaves_nothing_running() -> None:
-    """What had not ended when a node failed was neither cancelled nor awaited."""
+def test_a_failure_names_its_node_and_leaves_nothing_running() -> None:
+    """Unfinished nodes are cancelled and awaited."""
     ended: list[str] = []
 
     async def slow() -> None:
@@ -205,8 +202,7 @@ NEEDED = {  # what some rules cannot do without
 
 
 @pytest.mark.parametrize("name", [entry.operator.name for entry in installed().of_kind("aggregator")])
-def test_b26_numpy_rows_are_taken_by_the_one_implementation(name: str) -> None:
-    """A NumPy backend was documented and did not exist; the operators had two implementations that differed."""
+def test_numpy_rows_are_taken_by_the_one_implementation(name: str) -> None:
     rows = torch.randn(12, 30, generator=torch.Generator().manual_seed(0))
     operator = byzflow.parse(f"{name}({NEEDED[name]})" if name in NEEDED else name, f=1)
     extras = {"server": rows.mean(0)} if "server" in operator.accepts else {}
@@ -248,8 +244,8 @@ PAUSES = {
 
 
 @pytest.mark.parametrize("folder", ["graph", "actors", "transport"])
-def test_b27_nothing_waits_by_sleeping(folder: str) -> None:
-    """Sleeps stood in the place of synchronisation."""
+def test_nothing_waits_by_sleeping(folder: str) -> None:
+    """Code waits for events. Only the functions listed above may sleep."""
     for file in sorted((PACKAGE / folder).glob("*.py")):
         found = set(sleeps(file.read_text()))
         assert found <= PAUSES.get(f"{folder}/{file.name}", set()), f"{file.name} sleeps in {found}"

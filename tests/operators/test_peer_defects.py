@@ -60,13 +60,10 @@ def picked(spec: str, rows: Tensor) -> set[int]:
     return set(operator.weights(gram(rows)).argmax(1).tolist())
 
 
-# D1
-
-
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])
 @pytest.mark.parametrize("outlier", [30, 100, 300, 1e3, 1e6, 1e10, 1e18])
 @pytest.mark.parametrize(("n", "f", "d"), [(7, 1, 50), (11, 2, 50)])
-def test_d01_caf_ends_near_the_honest_rows(
+def test_caf_ends_near_the_honest_rows(
     n: int, f: int, d: int, outlier: float, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     turns = []
@@ -83,10 +80,7 @@ def test_d01_caf_ends_near_the_honest_rows(
         assert float((value - honest.mean(0)).norm()) < 0.1 * math.sqrt(d)
 
 
-# D2
-
-
-def test_d02_caf_without_faults_and_caf_and_smea_on_equal_rows() -> None:
+def test_caf_without_faults_and_caf_and_smea_on_equal_rows() -> None:
     rows = normal(7, 5)
     torch.testing.assert_close(byzflow.aggregate("caf", rows, f=0), rows.mean(0))
     equal = rows[:1].expand(7, 5)
@@ -96,7 +90,7 @@ def test_d02_caf_without_faults_and_caf_and_smea_on_equal_rows() -> None:
 
 
 @pytest.mark.parametrize("spec", ["caf", "smea"])
-def test_d02_nan_rows_leave_it_finite_and_equal_input_gives_equal_output(spec: str) -> None:
+def test_nan_rows_leave_it_finite_and_equal_input_gives_equal_output(spec: str) -> None:
     rows = normal(9, 20)
     rows[4, 7] = torch.nan
     first = byzflow.aggregate(spec, rows, f=2)
@@ -106,13 +100,10 @@ def test_d02_nan_rows_leave_it_finite_and_equal_input_gives_equal_output(spec: s
     assert torch.equal(byzflow.aggregate(spec, rows.clone(), f=2), first)
 
 
-# D3
-
-
 @places
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf])
 @pytest.mark.parametrize("spec", ["krum", "multi_krum", "krum(neighbors=n-f-1)", "bulyan"])
-def test_d03_a_row_that_is_not_finite_never_wins(
+def test_a_row_that_is_not_finite_never_wins(
     spec: str, value: float, where: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rows = normal(9, 300)
@@ -132,8 +123,6 @@ def test_d03_a_row_that_is_not_finite_never_wins(
             for call in calls:
                 torch.testing.assert_close(call.result(), serial)
 
-
-# D4
 
 HOSTILE = {
     "nan": torch.nan,
@@ -155,7 +144,7 @@ def spoil(rows: Tensor, where: int, value: float, everywhere: bool = True) -> Te
 @pytest.mark.parametrize("kind", [*HOSTILE, "one nan entry"])
 @pytest.mark.parametrize("spec", [*AGGREGATORS, "nnm | median", "arc | nnm | krum", "bucketing | geometric_median"],
                          ids=lambda s: s if isinstance(s, str) else s.operator.name)  # fmt: skip
-def test_d04_every_rule_survives_one_hostile_row(spec: str | Entry, kind: str, where: int) -> None:
+def test_every_rule_survives_one_hostile_row(spec: str | Entry, kind: str, where: int) -> None:
     operator = byzflow.parse(spec, f=1) if isinstance(spec, str) else instance(spec, 1)
     clean = 0.1 * normal(12, 20, dtype=torch.float32)
     honest = clean[1:] if where == 0 else clean[:-1]
@@ -170,12 +159,9 @@ def test_d04_every_rule_survives_one_hostile_row(spec: str | Entry, kind: str, w
         assert float((value - honest.mean(0)).norm()) < 2 * float(honest.norm(dim=1).max())
 
 
-# D5
-
-
 @places
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
-def test_d05_nnm_with_a_row_that_is_not_finite_leaves_the_others_finite(value: float, where: int) -> None:
+def test_nnm_with_a_row_that_is_not_finite_leaves_the_others_finite(value: float, where: int) -> None:
     for everywhere in (True, False):
         clean = normal(7, 5)
         rows = spoil(clean, where, value, everywhere)
@@ -187,12 +173,9 @@ def test_d05_nnm_with_a_row_that_is_not_finite_leaves_the_others_finite(value: f
         assert torch.isfinite(kept[1:] if where == 0 else kept[:-1]).all()
 
 
-# D6
-
-
 @pytest.mark.parametrize("huge", [1e20, 1e30])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_d06_mda_does_not_care_where_a_huge_row_stands(huge: float, dtype: torch.dtype) -> None:
+def test_mda_does_not_care_where_a_huge_row_stands(huge: float, dtype: torch.dtype) -> None:
     honest = normal(8, 30, dtype=dtype)
     outlier = torch.full((1, 30), huge, dtype=dtype)
     first = byzflow.aggregate("mda", torch.cat([outlier, honest]), f=1)
@@ -203,16 +186,13 @@ def test_d06_mda_does_not_care_where_a_huge_row_stands(huge: float, dtype: torch
 
 @places
 @pytest.mark.parametrize("value", [torch.nan, 1e30, -1e30, 1e18])
-def test_d06_smea_raises_no_linear_algebra_error(value: float, where: int) -> None:
+def test_smea_raises_no_linear_algebra_error(value: float, where: int) -> None:
     clean = normal(9, 30, dtype=torch.float32)
     found = byzflow.aggregate("smea", spoil(clean, where, value), f=2)
     assert float((found - clean.mean(0)).norm()) < float(clean.norm(dim=1).max())
 
 
-# D7
-
-
-def test_d07_the_error_of_centered_clipping_does_not_grow_with_the_outlier() -> None:
+def test_the_error_of_centered_clipping_does_not_grow_with_the_outlier() -> None:
     honest = normal(9, 20, dtype=torch.float32)
     for spec in ("centered_clipping(tau=1)", "centered_clipping(tau=1, iterations=10)"):
         errors = []
@@ -223,22 +203,16 @@ def test_d07_the_error_of_centered_clipping_does_not_grow_with_the_outlier() -> 
         assert max(errors) - min(errors) < 1e-3
 
 
-# D8
-
-
 @pytest.mark.parametrize("scale", [1e-3, 1e3])
-def test_d08_the_geometric_median_scales_with_its_rows(scale: float) -> None:
+def test_the_geometric_median_scales_with_its_rows(scale: float) -> None:
     rows = torch.cat([normal(9, 20), 30 + normal(2, 20, seed=1)])
     one = byzflow.aggregate("geometric_median", rows)
     assert float((one - rows.mean(0)).norm()) > 10
     torch.testing.assert_close(byzflow.aggregate("geometric_median", scale * rows), scale * one, rtol=1e-6, atol=0)
 
 
-# D9
-
-
 @pytest.mark.parametrize(("k", "cost", "stalled"), [(4, 38.5, 40), (50, 496, 500)])
-def test_d09_the_geometric_median_leaves_a_row_that_it_starts_on(k: int, cost: float, stalled: float) -> None:
+def test_the_geometric_median_leaves_a_row_that_it_starts_on(k: int, cost: float, stalled: float) -> None:
     rows = torch.cat([torch.zeros(1, k), 10 * torch.eye(k)]).double()
     assert float(rows.norm(dim=1).sum()) == stalled
 
@@ -252,11 +226,8 @@ def test_d09_the_geometric_median_leaves_a_row_that_it_starts_on(k: int, cost: f
     assert total(byzflow.aggregate("geometric_median", rows)) == pytest.approx(best, rel=1e-5)
 
 
-# D10
-
-
 @pytest.mark.parametrize("c", [100.0, 1000.0])
-def test_d10_a_common_offset_does_not_make_bad_rows_win(c: float) -> None:
+def test_a_common_offset_does_not_make_bad_rows_win(c: float) -> None:
     for seed in range(60):
         honest = c + 0.01 * normal(7, 1000, seed=seed, dtype=torch.float32)
         bad = c + 0.05 * normal(3, 1000, seed=1000 + seed, dtype=torch.float32)
@@ -266,11 +237,8 @@ def test_d10_a_common_offset_does_not_make_bad_rows_win(c: float) -> None:
         assert weights("nnm", rows, f=3)[3:, :3].sum() == 0, "honest rows mix with honest rows only"
 
 
-# D11
-
-
 @pytest.mark.parametrize(("n", "lower"), [(2, -0.57), (4, -0.30), (6, -0.20), (10, -0.12)])
-def test_d11_the_median_of_an_even_number_is_the_midpoint_on_every_path(
+def test_the_median_of_an_even_number_is_the_midpoint_on_every_path(
     n: int, lower: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rows = normal(n, 100_000, seed=n)
@@ -290,17 +258,14 @@ def test_d11_the_median_of_an_even_number_is_the_midpoint_on_every_path(
     torch.testing.assert_close(byzflow.aggregate("median", rows[:, :1000]), wanted[:1000])
 
 
-def test_d11_rules_that_stand_on_a_median_take_the_midpoint_too() -> None:
+def test_rules_that_stand_on_a_median_take_the_midpoint_too() -> None:
     column = torch.tensor([[0.0], [1.0], [1.8], [10.0]])
     assert byzflow.aggregate("meamed", column, f=1).item() == pytest.approx(2.8 / 3)  # of 0, 1 and 1.8, about 1.4
     column = torch.tensor([[0.0], [4.0], [5.0], [8.0]])  # about 4.5 the nearest are 4, 5 and 8; about 4 they include 0
     assert byzflow.aggregate("meamed", column, f=1).item() == pytest.approx(17 / 3)
 
 
-# D12
-
-
-def test_d12_beta_of_k_over_n_trims_exactly_k_per_side() -> None:
+def test_beta_of_k_over_n_trims_exactly_k_per_side() -> None:
     every = [(n, k) for n in range(1, 101) for k in range((n + 1) // 2)]
     short = [(n, k) for n, k in every if int(k / n * n) < k]
     assert len(short) == 63, "what int(beta n) would trim one too few of"
@@ -315,12 +280,9 @@ def test_d12_beta_of_k_over_n_trims_exactly_k_per_side() -> None:
 
 
 @pytest.mark.parametrize("beta", [0.5, 0.7, -0.1, "nan"])
-def test_d12_trimming_half_of_the_rows_is_refused(beta: float | str) -> None:
+def test_trimming_half_of_the_rows_is_refused(beta: float | str) -> None:
     with pytest.raises(SpecError, match="beta must be"):
         byzflow.parse(f"trimmed_mean(beta={beta})")
-
-
-# D13
 
 
 def by_hand(rows: Tensor, f: int) -> set[int]:
@@ -337,7 +299,7 @@ def by_hand(rows: Tensor, f: int) -> set[int]:
     return chosen
 
 
-def test_d13_bulyan_scores_again_after_each_pick() -> None:
+def test_bulyan_scores_again_after_each_pick() -> None:
     others = 0
     for seed in range(12):
         rows = normal(15, 10, seed=seed)
@@ -351,7 +313,7 @@ def test_d13_bulyan_scores_again_after_each_pick() -> None:
     assert others >= 7
 
 
-def test_d13_picking_at_once_keeps_more_colluders_near_the_edge() -> None:
+def test_picking_at_once_keeps_more_colluders_near_the_edge() -> None:
     kept = {"iterated": 0, "oneshot": 0}
     for seed in range(20):
         honest = normal(18, 10, seed=seed)
@@ -363,10 +325,7 @@ def test_d13_picking_at_once_keeps_more_colluders_near_the_edge() -> None:
     assert kept["iterated"] / 20 < 4.6
 
 
-# D14
-
-
-def test_d14_the_second_stage_of_bulyan_trims() -> None:
+def test_the_second_stage_of_bulyan_trims() -> None:
     rows = normal(15, 1, seed=4)
     f = 3
     chosen = rows[sorted(picked("bulyan(f=3)", rows)), 0]
@@ -378,22 +337,20 @@ def test_d14_the_second_stage_of_bulyan_trims() -> None:
     assert int((weights("bulyan", rows, f=f) > 0).sum()) == 3
 
 
-# D15
-
 WEIGHED = [e for e in AGGREGATORS if "sample_weights" in get_extra_names(e.operator)]
 weighed = pytest.mark.parametrize("entry", WEIGHED, ids=lambda e: e.operator.name)
 
 
 @weighed
 @pytest.mark.parametrize("claim", [-1.0, -1e9, float("nan"), float("inf")])
-def test_d15_impossible_claims_are_refused(entry: Entry, claim: float) -> None:
+def test_impossible_claims_are_refused(entry: Entry, claim: float) -> None:
     with pytest.raises(ExtraError, match="sample_weights must be finite and >= 0"):
         instance(entry, 1)(normal(7, 3), sample_weights=[claim, *[1.0] * 6])
 
 
 @over_entries(entry for entry in WEIGHED if instance(entry, 1).declared)  # the mean is no defence
 @pytest.mark.parametrize("claim", [8.5, 1e3, 1e9, 1e300])
-def test_d15_no_claim_takes_over(entry: Entry, claim: float) -> None:
+def test_no_claim_takes_over(entry: Entry, claim: float) -> None:
     """It is capped or refused where f rows could claim as much as all others: the weighted form of 2f < n."""
     rows = normal(9, 30)
     operator = instance(entry, 1)
@@ -409,22 +366,19 @@ def test_d15_no_claim_takes_over(entry: Entry, claim: float) -> None:
 
 
 @weighed
-def test_d15_a_row_that_claims_nothing_weighs_nothing(entry: Entry) -> None:
+def test_a_row_that_claims_nothing_weighs_nothing(entry: Entry) -> None:
     found = weights(instance(entry, 1), normal(7, 3000), sample_weights=[0.0, 2.5, *[1.0] * 5])
     assert found[0] == 0
     assert found[1] > found[2]
 
 
 @pytest.mark.parametrize("name", ["krum", "multi_krum", "bulyan", "mda", "nnm"])
-def test_d15_rules_that_select_take_no_claims(name: str) -> None:
+def test_rules_that_select_take_no_claims(name: str) -> None:
     with pytest.raises(ExtraError, match="does not take 'sample_weights'"):
         byzflow.aggregate(name, normal(9, 3), f=1, sample_weights=[1e9, *[1.0] * 8])
 
 
-# D16
-
-
-def test_d16_the_power_of_krum_matters_and_is_2() -> None:
+def test_the_power_of_krum_matters_and_is_2() -> None:
     rows = normal(9, 3, seed=93)
     chosen = {power: int(weights(f"krum(f=2, power={power})", rows).argmax()) for power in (1, 2, 4)}
     assert len(set(chosen.values())) == 3
@@ -435,13 +389,10 @@ def test_d16_the_power_of_krum_matters_and_is_2() -> None:
     assert int(weights("krum(f=2)", rows).argmax()) == chosen[2]
 
 
-# D17
-
-
 @pytest.mark.parametrize(
     "name", ["clipping", "arc", "normalize", "momentum", "sign_guard", "nnm", "clipped_clustering"]
 )
-def test_d17_the_rows_are_not_written_to(name: str) -> None:
+def test_the_rows_are_not_written_to(name: str) -> None:
     entry = byzflow.installed().find(name)
     rows = 10 * normal(9, 4)
     arrays = rows.numpy().copy()
@@ -456,7 +407,7 @@ def test_d17_the_rows_are_not_written_to(name: str) -> None:
     assert all(np.array_equal(mapping["w"].numpy(), row) for mapping, row in zip(mappings, arrays, strict=True))
 
 
-def test_d17_mimic_returns_copies() -> None:
+def test_mimic_returns_copies() -> None:
     honest = normal(5, 4)
     before = honest.clone()
     sent = byzflow.attack("mimic", list(honest), f=2)
@@ -466,12 +417,9 @@ def test_d17_mimic_returns_copies() -> None:
     assert torch.equal(sent[1], honest[0])
 
 
-# D18
-
-
 @every
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_d18_dtype_and_device_of_the_result_are_those_of_the_rows(entry: Entry, dtype: torch.dtype) -> None:
+def test_dtype_and_device_of_the_result_are_those_of_the_rows(entry: Entry, dtype: torch.dtype) -> None:
     operator = instance(entry, 1)
     rows = shape_rows(operator, 300 + 20 * normal(operator.min_senders + 3, 2000)).to(dtype)
     value = operator(rows, **make_sample_extras(operator, rows))
@@ -483,7 +431,7 @@ def test_d18_dtype_and_device_of_the_result_are_those_of_the_rows(entry: Entry, 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_d18_on_a_gpu_it_is_as_on_the_cpu(dtype: torch.dtype) -> None:
+def test_on_a_gpu_it_is_as_on_the_cpu(dtype: torch.dtype) -> None:
     for operator in (instance(entry, 1) for entry in ENTRIES):
         rows = shape_rows(operator, 1 + normal(operator.min_senders + 3, 500) / 4).to(dtype)
         extras = make_sample_extras(operator, rows)
@@ -493,7 +441,7 @@ def test_d18_on_a_gpu_it_is_as_on_the_cpu(dtype: torch.dtype) -> None:
 
 
 @every
-def test_d18_rows_of_integers_or_of_several_dtypes_or_devices_are_refused(entry: Entry) -> None:
+def test_rows_of_integers_or_of_several_dtypes_or_devices_are_refused(entry: Entry) -> None:
     operator = instance(entry, 1)
     rows = list(normal(operator.min_senders + 1, 4))
     extras = make_sample_extras(operator, torch.stack(rows))
@@ -507,9 +455,6 @@ def test_d18_rows_of_integers_or_of_several_dtypes_or_devices_are_refused(entry:
             operator([rows[0], wrong, *rows[2:]], **extras)
 
 
-# D19
-
-
 WRONG_F = [
     pytest.param(entry, f, id=f"{entry.operator.name}-{f}")
     for entry in ENTRIES
@@ -520,7 +465,7 @@ WRONG_F = [
 
 
 @pytest.mark.parametrize(("entry", "f"), WRONG_F)
-def test_d19_a_wrong_f_is_refused_at_once(entry: Entry, f: Any) -> None:
+def test_a_wrong_f_is_refused_at_once(entry: Entry, f: Any) -> None:
     names = [parameter.name for parameter in list_parameters(entry.operator)]
     others = {name: getattr(instance(entry, 1), name) for name in names if name != "f"}
     with pytest.raises(SpecError, match="f must be an int >= 0"):
@@ -538,7 +483,7 @@ def test_d19_a_wrong_f_is_refused_at_once(entry: Entry, f: Any) -> None:
     ],
 )
 @pytest.mark.parametrize("value", ["nan", "inf", "-inf"])
-def test_d19_a_threshold_that_is_not_finite_is_refused_at_once(spec: str, value: str) -> None:
+def test_a_threshold_that_is_not_finite_is_refused_at_once(spec: str, value: str) -> None:
     with pytest.raises(SpecError, match="must be a finite number"):
         byzflow.parse(spec.format(value))
 
@@ -548,7 +493,7 @@ def test_d19_a_threshold_that_is_not_finite_is_refused_at_once(spec: str, value:
     for entry in ENTRIES
     if entry.kind != "attack" and instance(entry, 3).declared and not entry.operator.needs_server_update
 )
-def test_d19_half_of_the_rows_byzantine_is_refused(entry: Entry) -> None:
+def test_half_of_the_rows_byzantine_is_refused(entry: Entry) -> None:
     operator = instance(entry, 3)
     rows = normal(6, 4)
     with pytest.raises(NotEnoughSenders, match=rf"needs at least {operator.min_senders} senders, got 6"):
@@ -556,17 +501,14 @@ def test_d19_half_of_the_rows_byzantine_is_refused(entry: Entry) -> None:
 
 
 @pytest.mark.parametrize("row", [1, 4])
-def test_d19_errors_about_shapes_name_the_row(row: int) -> None:
+def test_errors_about_shapes_name_the_row(row: int) -> None:
     rows = list(normal(5, 4))
     rows[row] = rows[row][:3]
     with pytest.raises(RowsError, match=rf"row {row} has shape \(3,\), row 0 has \(4,\)"):
         byzflow.aggregate("median", rows)
 
 
-# D20
-
-
-def test_d20_one_object_in_two_threads() -> None:
+def test_one_object_in_two_threads() -> None:
     rule = byzflow.parse("nnm | geometric_median", f=2)
     clip = byzflow.parse("centered_clipping(tau=1)")
     several = [normal(7 + k % 5, 50 + k, seed=k) for k in range(40)]
@@ -576,7 +518,7 @@ def test_d20_one_object_in_two_threads() -> None:
             assert all(map(torch.equal, pool.map(operator, several), alone))
 
 
-def test_d20_one_object_twice_in_one_chain() -> None:
+def test_one_object_twice_in_one_chain() -> None:
     mix = byzflow.parse("nnm", f=2)
     rows = normal(9, 20)
     twice = Chain((mix, mix, byzflow.parse("median")))
@@ -584,7 +526,7 @@ def test_d20_one_object_twice_in_one_chain() -> None:
 
 
 @every
-def test_d20_nothing_stays_behind_after_an_exception(entry: Entry) -> None:
+def test_nothing_stays_behind_after_an_exception(entry: Entry) -> None:
     operator = instance(entry, 1)
     before = dict(vars(operator))
     rows = shape_rows(operator, normal(operator.min_senders + 2, 10))
@@ -598,10 +540,7 @@ def test_d20_nothing_stays_behind_after_an_exception(entry: Entry) -> None:
     torch.testing.assert_close(operator(rows, **extras), wanted, rtol=0, atol=0, equal_nan=True)
 
 
-# D21
-
-
-def test_d21_mda_does_not_list_subsets() -> None:
+def test_mda_does_not_list_subsets() -> None:
     for n, f in ((30, 10), (40, 15)):
         for seed in range(3):
             rows = normal(n, 1000, seed=seed, dtype=torch.float32)
@@ -616,7 +555,7 @@ def test_d21_mda_does_not_list_subsets() -> None:
                 assert float(distances[other][:, other].max()) >= best - 1e-9
 
 
-def test_d21_mda_is_exact() -> None:
+def test_mda_is_exact() -> None:
     for seed in range(10):
         rows = normal(9, 3, seed=seed)
         distances = torch.cdist(rows, rows)
@@ -626,17 +565,14 @@ def test_d21_mda_is_exact() -> None:
 
 
 @pytest.mark.parametrize("spec", ["smea", "mva"])
-def test_d21_above_its_limit_it_raises_and_names_caf(spec: str) -> None:
+def test_above_its_limit_it_raises_and_names_caf(spec: str) -> None:
     with pytest.raises(LimitExceeded, match=r"subsets .* use caf"):
         byzflow.aggregate(spec, normal(40, 5), f=15)
     with pytest.raises(LimitExceeded, match="caf"):
         byzflow.aggregate("mda(limit=1)", normal(40, 5), f=15)
 
 
-# D22
-
-
-def test_d22_centered_clipping_takes_the_callers_state_and_keeps_none() -> None:
+def test_centered_clipping_takes_the_callers_state_and_keeps_none() -> None:
     rows = normal(9, 5)
     operator = byzflow.parse("centered_clipping(tau=0.5)")
     first = operator.explain(rows)
@@ -650,7 +586,7 @@ def test_d22_centered_clipping_takes_the_callers_state_and_keeps_none() -> None:
 
 
 @pytest.mark.parametrize("name", ["opt_ipm", "opt_alie"])
-def test_d22_an_optimised_attack_leaves_the_state_of_the_defence_alone(name: str) -> None:
+def test_an_optimised_attack_leaves_the_state_of_the_defence_alone(name: str) -> None:
     honest = normal(9, 20)
     state = byzflow.parse("centered_clipping(tau=1)").explain(honest).state
     center = state["center"].clone()
@@ -667,9 +603,6 @@ def test_d22_an_optimised_attack_leaves_the_state_of_the_defence_alone(name: str
     assert not torch.equal(*sides), "the state plays its part"
 
 
-# D23
-
-
 def damage(defence: str, honest: Tensor, row: Tensor, f: int) -> float:
     rows = torch.cat([honest, row.expand(f, -1)])
     return float((byzflow.aggregate(defence, rows, f=f) - honest.mean(0)).norm())
@@ -677,7 +610,7 @@ def damage(defence: str, honest: Tensor, row: Tensor, f: int) -> float:
 
 @pytest.mark.parametrize("name", ["opt_ipm", "opt_alie"])
 @pytest.mark.parametrize("defence", ["nnm | geometric_median", "trimmed_mean", "krum"])
-def test_d23_the_search_finds_nearly_the_best_factor(name: str, defence: str) -> None:
+def test_the_search_finds_nearly_the_best_factor(name: str, defence: str) -> None:
     for seed in range(2):
         honest = 1 + normal(9, 20, seed=seed)
         mean, std = honest.mean(0), honest.std(0)
@@ -689,16 +622,11 @@ def test_d23_the_search_finds_nearly_the_best_factor(name: str, defence: str) ->
         assert damage(defence, honest, sent[0], 3) >= 0.95 * best
 
 
-# D24
-
-
 @pytest.mark.parametrize(
     ("n", "f", "quantile", "paper"),
     [(50, 24, 1.43, 1.75), (50, 12, 0.336, 0.583), (20, 4, 0.157, 0.385), (10, 1, -0.14, None)],
 )
-def test_d24_alie_shifts_by_a_quantile_of_standard_deviations(
-    n: int, f: int, quantile: float, paper: float | None
-) -> None:
+def test_alie_shifts_by_a_quantile_of_standard_deviations(n: int, f: int, quantile: float, paper: float | None) -> None:
     honest = 0.01 * normal(n - f, 6)
     mean, std = honest.mean(0), honest.std(0)
     assert float((std - std.sqrt()).abs().min()) > 0.05, "a root of the deviation would show"
@@ -711,7 +639,7 @@ def test_d24_alie_shifts_by_a_quantile_of_standard_deviations(
         assert ((mean - sent[0]) / std).tolist() == pytest.approx([wanted] * 6, abs=0.005)
 
 
-def test_d24_alie_takes_any_sequence() -> None:
+def test_alie_takes_any_sequence() -> None:
     honest = normal(8, 5)
     wanted = byzflow.attack("alie(z=1)", honest, f=2)
     for rows in (list(honest), tuple(honest), honest.numpy(), list(honest.numpy()), [{"w": row} for row in honest]):
@@ -721,10 +649,7 @@ def test_d24_alie_takes_any_sequence() -> None:
         torch.testing.assert_close(torch.as_tensor(last), wanted[1])
 
 
-# D25
-
-
-def test_d25_noise_with_a_seed_differs_between_rounds_and_repeats_between_runs() -> None:
+def test_noise_with_a_seed_differs_between_rounds_and_repeats_between_runs() -> None:
     honest = normal(5, 30)
     runs = []
     for _ in range(2):
@@ -741,10 +666,7 @@ def test_d25_noise_with_a_seed_differs_between_rounds_and_repeats_between_runs()
     assert not torch.equal(byzflow.attack("gaussian(seed=5)", honest, f=2), runs[0][0])
 
 
-# D26
-
-
-def test_d26_gradients_on_flipped_labels_leave_the_model_alone_and_point_elsewhere() -> None:
+def test_gradients_on_flipped_labels_leave_the_model_alone_and_point_elsewhere() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.BatchNorm1d(3), torch.nn.Dropout(0.5)).eval()
     loss, x, y = torch.nn.CrossEntropyLoss(), normal(8, 4).float(), torch.arange(8) % 3
     loss(model(x), y).backward()
@@ -760,12 +682,9 @@ def test_d26_gradients_on_flipped_labels_leave_the_model_alone_and_point_elsewhe
     assert y.tolist() == [0, 1, 2, 0, 1, 2, 0, 1]
 
 
-# D28
-
-
 @pytest.mark.parametrize("direction", ["std", "unit", "sign"])
 @pytest.mark.parametrize("name", ["min_max"])
-def test_d28_min_max_keeps_to_its_constraint_and_touches_it(name: str, direction: str) -> None:
+def test_min_max_keeps_to_its_constraint_and_touches_it(name: str, direction: str) -> None:
     for seed in range(8):
         honest = 0.5 + normal(9, 20, seed=seed)
         sent = byzflow.attack(f"{name}(direction={direction})", honest, f=2)[0]
@@ -775,7 +694,7 @@ def test_d28_min_max_keeps_to_its_constraint_and_touches_it(name: str, direction
 
 @pytest.mark.parametrize("bound", ["min", "max"])
 @pytest.mark.parametrize("name", ["min_sum"])
-def test_d28_min_sum_keeps_to_its_constraint_and_touches_it(name: str, bound: str) -> None:
+def test_min_sum_keeps_to_its_constraint_and_touches_it(name: str, bound: str) -> None:
     for seed in range(8):
         honest = 0.5 + normal(9, 20, seed=seed)
         sent = byzflow.attack(f"{name}(bound={bound})", honest, f=2)[0]
@@ -785,7 +704,7 @@ def test_d28_min_sum_keeps_to_its_constraint_and_touches_it(name: str, bound: st
 
 
 @pytest.mark.parametrize("name", ["dnc"])
-def test_d28_dnc_raises_when_no_row_survives_every_round(name: str) -> None:
+def test_dnc_raises_when_no_row_survives_every_round(name: str) -> None:
     """Each iteration looks at one coordinate and drops 2 of 5 rows; over many of them none is left."""
     rows = 10 * torch.eye(5, dtype=torch.float64)
     with pytest.raises(RowsError, match="dropped every row"):
@@ -793,7 +712,7 @@ def test_d28_dnc_raises_when_no_row_survives_every_round(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["sign_guard"])
-def test_d28_the_upper_norm_test_of_sign_guard_drops_a_long_row(name: str) -> None:
+def test_the_upper_norm_test_of_sign_guard_drops_a_long_row(name: str) -> None:
     honest = 1 + 0.1 * normal(9, 200)
     long = 50 * honest[:1]  # of the same signs, so that only its norm tells
     found = weights(name, torch.cat([honest, long]), f=1)
@@ -802,17 +721,14 @@ def test_d28_the_upper_norm_test_of_sign_guard_drops_a_long_row(name: str) -> No
 
 
 @pytest.mark.parametrize("name", ["partial_drop"])
-def test_d28_partial_drop_changes_its_row(name: str) -> None:
+def test_partial_drop_changes_its_row(name: str) -> None:
     honest = 1 + normal(5, 100)
     sent = byzflow.attack(name, honest, f=1)
     assert 0 < int((sent == 0).sum()) < 100
 
 
-# D29
-
-
 @pytest.mark.parametrize("spec", ["krum", "multi_krum", "nnm", "medoid"])
-def test_d29_self_is_left_out_by_index_even_where_others_seem_nearer(spec: str) -> None:
+def test_self_is_left_out_by_index_even_where_others_seem_nearer(spec: str) -> None:
     """A Gram whose diagonal is noise: duplicates come out at a distance below that of a row to itself."""
     operator = byzflow.parse(spec, f=1)
     assert isinstance(operator, Mixing)
@@ -829,7 +745,7 @@ def test_d29_self_is_left_out_by_index_even_where_others_seem_nearer(spec: str) 
             assert (found.diagonal() > 0).all()
 
 
-def test_d29_a_row_is_no_neighbour_of_its_own() -> None:
+def test_a_row_is_no_neighbour_of_its_own() -> None:
     """Two equal rows, far from the others, are each other's nearest, and cost nothing; alone they would win."""
     rows = torch.tensor([[100.0], [100.0], [0.0], [1.0], [2.0], [3.0], [4.0]])
     assert weights("krum(f=2)", rows)[:2].sum() == 0
@@ -838,16 +754,13 @@ def test_d29_a_row_is_no_neighbour_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("spec", ["median", "meamed"])
-def test_d29_more_elements_than_a_quantile_takes(spec: str) -> None:
+def test_more_elements_than_a_quantile_takes(spec: str) -> None:
     d = 2**24 // 3 + 5
     base = torch.arange(d, dtype=torch.float32) % 1000
     rows = torch.stack([base, base + 1, base + 5])
     assert rows.numel() > 2**24
     value = byzflow.aggregate(spec, rows, f=1)
     assert float((value - base - (1 if spec == "median" else 0.5)).abs().max()) == 0
-
-
-# D30
 
 
 @pytest.mark.parametrize(
@@ -861,7 +774,7 @@ def test_d29_more_elements_than_a_quantile_takes(spec: str) -> None:
         ("trimmed_mean(f=1, beta=2)", SpecError, "beta must be"),
     ],
 )
-def test_d30_what_is_unknown_or_wrong_raises(spec: str, error: type[Exception], words: str) -> None:
+def test_what_is_unknown_or_wrong_raises(spec: str, error: type[Exception], words: str) -> None:
     with pytest.raises(error, match=words):
         byzflow.aggregate(spec, normal(9, 3))
 
@@ -869,7 +782,7 @@ def test_d30_what_is_unknown_or_wrong_raises(spec: str, error: type[Exception], 
 @pytest.mark.parametrize(
     "entry", [e for e in AGGREGATORS if "server" in e.operator.vectors], ids=lambda e: e.operator.name
 )
-def test_d30_a_missing_server_gradient_raises(entry: Entry) -> None:
+def test_a_missing_server_gradient_raises(entry: Entry) -> None:
     operator = instance(entry, 1)
     rows = normal(7, 3)
     operator(rows, **make_sample_extras(operator, rows))
@@ -877,7 +790,7 @@ def test_d30_a_missing_server_gradient_raises(entry: Entry) -> None:
         operator(rows)
 
 
-def test_d30_attacks_send_as_many_rows_as_are_asked_for() -> None:
+def test_attacks_send_as_many_rows_as_are_asked_for() -> None:
     for entry in byzflow.installed().of_kind("attack"):
         for f in (0, 1, 3):
             attack = instance(entry, f)

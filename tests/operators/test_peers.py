@@ -290,7 +290,7 @@ def selected(x: Tensor, f: int, count: int) -> Tensor:
     return torch.stack([torch.from_numpy(each["arrays"].to_numpy_ndarrays()[0]) for each in found])
 
 
-def test_d13_flowers_second_bulyan_is_the_one_that_picks_at_once() -> None:
+def test_flowers_second_bulyan_is_the_one_that_picks_at_once() -> None:
     others = 0
     for n, f, seed in ((15, 3, 0), (16, 3, 1), (19, 4, 2), (21, 4, 3)):
         x = rows(n, 20, seed)
@@ -339,7 +339,7 @@ def turns(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 @pytest.mark.parametrize(("n", "f"), [(7, 1), (11, 2)])
 @pytest.mark.parametrize(("library", "outlier"), [("byzpy", 1e3), ("byzpy", 1e6), ("byzfl", 1e6)])
-def test_d01_caf_of_both_does_not_end(library: str, outlier: float, n: int, f: int, turns: list[int]) -> None:
+def test_caf_of_both_does_not_end(library: str, outlier: float, n: int, f: int, turns: list[int]) -> None:
     honest = 1 + 0.1 * normal(n - f, 50)
     x = torch.cat([torch.full((f, 50), outlier), honest])
     with pytest.raises(EndlessError):
@@ -349,7 +349,7 @@ def test_d01_caf_of_both_does_not_end(library: str, outlier: float, n: int, f: i
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("library", ["byzfl", "byzpy"])
-def test_d01_caf_of_both_returns_the_outlier(library: str, turns: list[int]) -> None:
+def test_caf_of_both_returns_the_outlier(library: str, turns: list[int]) -> None:
     honest = 1 + 0.1 * normal(6, 50)
     x = torch.cat([torch.full((1, 50), 1e18), honest])
     value = byzfl("CAF", 1)(x) if library == "byzfl" else byzpy("CAF", f=1)(x)
@@ -358,7 +358,7 @@ def test_d01_caf_of_both_returns_the_outlier(library: str, turns: list[int]) -> 
 
 
 @beside
-def test_d02_caf_and_smea_of_byzfl_give_nothing_or_chance() -> None:
+def test_caf_and_smea_of_byzfl_give_nothing_or_chance() -> None:
     x = normal(7, 5)
     assert byzfl("CAF", 0)(x) is None
     assert byzfl("CAF", 2)(torch.cat([x, x[:1] * torch.nan])) is None
@@ -394,7 +394,7 @@ def test_one_power_step_is_not_smea() -> None:
 
 @beside
 @pytest.mark.parametrize("where", [0, -1])
-def test_d03_a_nan_row_wins_byzfls_krum(where: int) -> None:
+def test_a_nan_row_wins_byzfls_krum(where: int) -> None:
     x = spoilt(torch.nan, where)
     assert byzfl("Krum", 1)(x).isnan().all()
     assert torch.isfinite(byzflow.aggregate("krum", x, f=1, preset="byzfl")).all()
@@ -403,7 +403,7 @@ def test_d03_a_nan_row_wins_byzfls_krum(where: int) -> None:
 @beside
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
-def test_d04_one_row_that_is_not_finite_spoils_the_others_results(value: float) -> None:
+def test_one_row_that_is_not_finite_spoils_the_others_results(value: float) -> None:
     x = spoilt(value)
     spoiled = {
         "ByzFL's centred clipping": byzfl("CenteredClipping")(x),
@@ -424,7 +424,7 @@ def test_d04_one_row_that_is_not_finite_spoils_the_others_results(value: float) 
 
 
 @beside
-def test_d05_nnm_of_byzpy_loses_every_row_to_one() -> None:
+def test_nnm_of_byzpy_loses_every_row_to_one() -> None:
     x = spoilt(torch.nan)
     assert not torch.isfinite(byzpy("NearestNeighborMixing", f=2)(x)).any()
     assert byzflow.aggregate("nnm", x, f=2).shape == (6, 5)
@@ -433,7 +433,7 @@ def test_d05_nnm_of_byzpy_loses_every_row_to_one() -> None:
 @beside
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("huge", [1e20, 1e30])
-def test_d06_mda_and_smea_of_byzpy_and_a_huge_row(huge: float) -> None:
+def test_mda_and_smea_of_byzpy_and_a_huge_row(huge: float) -> None:
     honest, outlier = normal(8, 30), torch.full((1, 30), huge)
     first, last = torch.cat([outlier, honest]), torch.cat([honest, outlier])
     theirs = byzpy("MinimumDiameterAveraging", f=1)
@@ -445,7 +445,7 @@ def test_d06_mda_and_smea_of_byzpy_and_a_huge_row(huge: float) -> None:
 
 
 @beside
-def test_d07_centered_clipping_of_byzpy_follows_the_outlier() -> None:
+def test_centered_clipping_of_byzpy_follows_the_outlier() -> None:
     honest = normal(9, 20)
     for huge in (1e2, 1e4, 1e18):
         x = torch.cat([honest, torch.full((1, 20), huge)])
@@ -455,7 +455,7 @@ def test_d07_centered_clipping_of_byzpy_follows_the_outlier() -> None:
 
 
 @beside
-def test_d08_the_geometric_median_of_byzfl_is_the_mean_of_small_rows() -> None:
+def test_the_geometric_median_of_byzfl_is_the_mean_of_small_rows() -> None:
     x = torch.cat([normal(9, 20), 30 + normal(2, 20, seed=1)])
     small = 1e-3 * x
     theirs, ours = byzfl("GeometricMedian")(small), byzflow.aggregate("geometric_median", small)
@@ -465,14 +465,14 @@ def test_d08_the_geometric_median_of_byzfl_is_the_mean_of_small_rows() -> None:
 
 @beside
 @pytest.mark.parametrize(("k", "stalled", "cost"), [(4, 40, 38.6), (50, 500, 496.5)])
-def test_d09_the_geometric_median_of_byzpy_stays_on_a_row(k: int, stalled: float, cost: float) -> None:
+def test_the_geometric_median_of_byzpy_stays_on_a_row(k: int, stalled: float, cost: float) -> None:
     x = torch.cat([torch.zeros(1, k), 10 * torch.eye(k)])
     assert float((x - byzpy("GeometricMedian")(x)).norm(dim=1).sum()) == pytest.approx(stalled)
     assert float((x - byzflow.aggregate("geometric_median", x)).norm(dim=1).sum()) < cost
 
 
 @beside
-def test_d10_krum_mda_and_nnm_of_byzpy_prefer_bad_rows_far_from_the_origin() -> None:
+def test_krum_mda_and_nnm_of_byzpy_prefer_bad_rows_far_from_the_origin() -> None:
     wrong = dict.fromkeys(("krum", "mda", "nnm"), 0)
     for seed in range(20):
         honest = 1000 + 0.01 * normal(7, 1000, seed=seed)
@@ -489,20 +489,20 @@ def test_d10_krum_mda_and_nnm_of_byzpy_prefer_bad_rows_far_from_the_origin() -> 
 
 
 @beside
-def test_d11_the_median_of_byzpy_is_the_lower_one() -> None:
+def test_the_median_of_byzpy_is_the_lower_one() -> None:
     x = normal(4, 1000)
     assert float(byzpy("CoordinateWiseMedian")(x).mean()) < -0.25
     assert abs(float(byzflow.aggregate("median", x).mean())) < 0.05
 
 
-def test_d12_flower_trims_one_too_few() -> None:
+def test_flower_trims_one_too_few() -> None:
     x = torch.arange(47.0).square().unsqueeze(1)
     beta = 3 / 47
     assert float(trim_mean(x.numpy(), beta)[0]) == pytest.approx(float(x[2:45].mean()))
     assert float(byzflow.aggregate(f"trimmed_mean(beta={beta!r})", x)) == pytest.approx(float(x[3:44].mean()))
 
 
-def test_d15_a_claim_of_examples_owns_multi_krum_in_flower() -> None:
+def test_a_claim_of_examples_owns_multi_krum_in_flower() -> None:
     x = rows(9, 12, 0)
     inlier = int(byzflow.parse("krum", f=1).explain(x).weights.argmax())
     claims = [10**9 if i == inlier else 1 for i in range(9)]
@@ -513,7 +513,7 @@ def test_d15_a_claim_of_examples_owns_multi_krum_in_flower() -> None:
 
 
 @beside
-def test_d17_clipping_and_arc_of_byzfl_write_to_their_input_and_mimic_of_byzpy_returns_it() -> None:
+def test_clipping_and_arc_of_byzfl_write_to_their_input_and_mimic_of_byzpy_returns_it() -> None:
     x = 10 * normal(7, 5)
     for theirs, ours in ((byzfl("Clipping"), "clipping"), (byzfl("ARC", 2), "arc")):
         given, mine = x.clone(), x.clone()
@@ -528,7 +528,7 @@ def test_d17_clipping_and_arc_of_byzfl_write_to_their_input_and_mimic_of_byzpy_r
 
 @beside
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float16, torch.int64])
-def test_d18_byzfl_makes_every_dtype_float32(dtype: torch.dtype) -> None:
+def test_byzfl_makes_every_dtype_float32(dtype: torch.dtype) -> None:
     x = (10 * normal(7, 5)).to(dtype)
     assert byzfl("TrMean", 1)(x).dtype == torch.float32
     if dtype.is_floating_point:
@@ -540,14 +540,14 @@ def test_d18_byzfl_makes_every_dtype_float32(dtype: torch.dtype) -> None:
 
 @beside
 @pytest.mark.parametrize("f", [1.5, True])
-def test_d19_byzpy_takes_any_f(f: Any) -> None:
+def test_byzpy_takes_any_f(f: Any) -> None:
     byzpy("Krum", f=f)
     with pytest.raises(ByzflowError, match="f must be an int"):
         byzflow.parse(f"krum(f={str(f).lower()})")
 
 
 @beside
-def test_d22_optimised_attacks_of_byzfl_advance_the_state_of_the_defence() -> None:
+def test_optimised_attacks_of_byzfl_advance_the_state_of_the_defence() -> None:
     honest = normal(9, 20)
     defence = byzfl("CenteredClipping", tau=1.0)
     defence(honest)
@@ -558,7 +558,7 @@ def test_d22_optimised_attacks_of_byzfl_advance_the_state_of_the_defence() -> No
 
 @beside
 @pytest.mark.parametrize(("ours", "theirs"), [("opt_alie", "ALittleIsEnough"), ("opt_ipm", "InnerProductManipulation")])
-def test_d23_the_search_of_byzfl_finds_less(ours: str, theirs: str) -> None:
+def test_the_search_of_byzfl_finds_less(ours: str, theirs: str) -> None:
     shares = []
     for seed in range(6):
         honest = 0.5 + normal(9, 10, seed=seed)
@@ -577,7 +577,7 @@ def test_d23_the_search_of_byzfl_finds_less(ours: str, theirs: str) -> None:
 
 
 @beside
-def test_d25_noise_of_byzpy_with_a_seed_is_the_same_in_every_round() -> None:
+def test_noise_of_byzpy_with_a_seed_is_the_same_in_every_round() -> None:
     honest = list(normal(5, 30))
     theirs = peer("byzpy.attacks").GaussianAttack(seed=4)
     assert torch.equal(theirs.apply(honest_grads=honest), theirs.apply(honest_grads=honest))
@@ -587,7 +587,7 @@ def test_d25_noise_of_byzpy_with_a_seed_is_the_same_in_every_round() -> None:
 
 
 @beside
-def test_d26_flipping_labels_in_byzpy_changes_the_mode_and_the_statistics_of_the_model() -> None:
+def test_flipping_labels_in_byzpy_changes_the_mode_and_the_statistics_of_the_model() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.BatchNorm1d(3)).eval()
     statistics = model[1].running_mean.clone()
     attack = peer("byzpy.attacks").LabelFlipAttack(num_classes=3)

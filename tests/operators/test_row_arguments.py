@@ -38,7 +38,7 @@ class Without(Mixing):
 
 @dataclass(frozen=True)
 class Undeclared(Mixing):
-    """The same, written before there was a declaration."""
+    """The same, without a declaration."""
 
     name: ClassVar[str] = "undeclared"
     weights = Without.weights
@@ -180,7 +180,7 @@ def test_the_contract_finds_a_missing_or_wrong_declaration() -> None:
 
 
 def test_a_list_is_no_parameter() -> None:
-    """It named other rows as soon as one was rejected."""
+    """A list would name other rows as soon as one is rejected."""
 
     @dataclass(frozen=True)
     class Listed(Mixing):

@@ -402,7 +402,7 @@ asyncio.run(main())
 
 @pytest.mark.slow
 def test_unfinished_handshakes_keep_no_trusted_peer_out(folders: dict[str, Path], tmp_path: Path) -> None:
-    """At 128 descriptors 0 of 6 members came in, and the log grew by 9 MB of tracebacks."""
+    """Members come in even with few descriptors, and the log gets no tracebacks."""
 
     async def stranger(port: int) -> None:
         while True:
