@@ -249,14 +249,19 @@ def _decode_first_format(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
 def _link_backup(path: Path) -> Path | None:
     """Give the existing file a second name, so that it survives when it is replaced. Return None without a file."""
     name = path.with_name(f".{path.name}.before")
+    return name if link_or_copy(path, name) else None
+
+
+def link_or_copy(path: Path, name: Path) -> bool:
+    """Give a file a second name, in place of any file of that name. Return False if there is no file at `path`."""
     name.unlink(missing_ok=True)
     try:
         name.hardlink_to(path)
     except FileNotFoundError:
-        return None
+        return False
     except OSError:  # a file system without links
-        shutil.copyfile(path, name)
-    return name
+        shutil.copy(path, name)
+    return True
 
 
 def hash_tensors(arrays: Mapping[str, Tensor], text: str = "") -> str:

@@ -131,7 +131,8 @@ def run_node(
             log.info("stopped by the keyboard")
             sys.exit(EXIT_INTERRUPTED)
         except (CutShort, CheckpointError) as error:
-            log.error("%s; start this node again to go on", error)
+            has_checkpoint = node == deployment.run.centre and deployment.checkpoint.folder is not None
+            log.error("%s; start this node again%s to go on", error, " with --resume" if has_checkpoint else "")
             sys.exit(EXIT_RETRY)
     if as_json:
         result = {"end": True, "rounds": outcome.rounds, "digest": outcome.digest, "metrics": outcome.metrics}

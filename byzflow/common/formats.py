@@ -9,7 +9,7 @@ import msgspec
 
 from byzflow.errors import NewerFormat
 
-CHECKPOINT = 2
+CHECKPOINT = 3
 """The format of checkpoints of federations, and of states of aggregators."""
 AUDIT = 2
 LEDGER = 3

@@ -19,7 +19,8 @@ class CleanStream:
         self.unfiltered = getattr(stream, "unfiltered", stream)
 
     def write(self, text: str) -> int:
-        self.unfiltered.write(escape_controls(STYLES.sub("", text)))
+        start = "\r" if text.startswith("\r") else ""  # a progress bar draws its line again
+        self.unfiltered.write(start + escape_controls(STYLES.sub("", text.removeprefix(start))))
         return len(text)
 
     def __getattr__(self, name: str) -> Any:

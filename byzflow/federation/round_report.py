@@ -24,6 +24,7 @@ from byzflow.common import formats
 from byzflow.common.metric_names import add_site_prefix, drop_recalls
 from byzflow.common.name_lists import join_names
 from byzflow.common.old_pickles import make_setstate
+from byzflow.common.output_files import check_kind
 from byzflow.engine.walk import has_state
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.network.messages import NodeId
@@ -334,6 +335,7 @@ class RoundFile:
         extend: bool = False,
     ) -> None:
         self.check(path)
+        check_kind(path, "the rounds of a run")
         self._settings = dict(settings or {})
         table = Path(path).suffix.lower() == ".csv"
         self.path, self._write_failed = Path(path), False

@@ -32,7 +32,7 @@ def encode_metrics(metrics: Mapping[str, float], names: Collection[str]) -> list
 
 
 def _is_valid_metric(name: str, value: Any) -> bool:
-    low = -MAX_VALUE if name == "r2" else 0
+    low = -MAX_VALUE if name in ("r2", "validation") else 0
     high = 1 if name == "r2" or is_unit_interval_metric(name) else 1e12 if name == SAMPLES else MAX_VALUE
     return isinstance(value, int | float) and not isinstance(value, bool) and low <= value <= high
 
@@ -95,18 +95,16 @@ def median_over_sites(sites: SiteMetrics, f: int) -> dict[str, float]:
     return {name: median(claims) for name, claims in values.items() if name != SAMPLES and len(claims) > 2 * f}
 
 
-def is_improvement(sites: SiteMetrics, best: SiteMetrics, name: str, f: int) -> bool:
-    """Return whether a metric is better at the sites than in the best round so far, which is {} at first.
+def compute_robust_gain(sites: SiteMetrics, best: SiteMetrics, name: str, f: int) -> float | None:
+    """Return how much better a metric is at the sites than in the best round; None if at most 2f sites have both.
 
-    Each site is compared with itself. The f largest and f smallest gains are dropped, and the rest must have a positive
-    mean. So f sites can neither accept a round that helps no honest site, nor reject one that helps them all. Medians
+    Each site is compared with itself. The f largest and f smallest gains are dropped, and the result is the mean of the
+    rest. So f sites can neither accept a round that helps no honest site, nor reject one that helps them all. Medians
     of two rounds would allow both, as far as honest sites differ from each other.
     """
     now, before = _compute_merits(sites, name), _compute_merits(best, name)
-    if not before:
-        return len(now) > 2 * f
     gains = sorted(now[node] - before[node] for node in now.keys() & before.keys())
-    return len(gains) > 2 * f and fmean(gains[f : len(gains) - f]) > 0
+    return fmean(gains[f : len(gains) - f]) if len(gains) > 2 * f else None
 
 
 def _compute_merits(sites: SiteMetrics, name: str) -> dict[NodeId, float]:

@@ -17,10 +17,13 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from logging import getLogger
 from pathlib import Path
 
+from byzflow.common.output_files import replace_file
 from byzflow.errors import ActorError
 
+log = getLogger("byzflow")
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 VALIDITY_YEARS = 10
 EXPIRED = "has expired: make a new one (byzflow keys new, in a new folder), and have it trusted"
@@ -81,9 +84,14 @@ class Keys:
         key_pem = secret.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
         with _translate_write_errors(keys.folder):
             keys._make_folders()
-            with os.fdopen(os.open(keys.key, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-                file.write(key_pem)
-            _write_public_file(keys.certificate, certificate.public_bytes(pem))
+            descriptor = os.open(keys.key, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            try:
+                with os.fdopen(descriptor, "wb") as file:
+                    file.write(key_pem)
+                _write_public_file(keys.certificate, certificate.public_bytes(pem))
+            except OSError:
+                keys.key.unlink()  # half a key would block the next try
+                raise
         return keys
 
     @property
@@ -111,6 +119,8 @@ class Keys:
             texts[name], digest = _read_certificate(file)
             if names.setdefault(digest, name) != name:
                 raise ActorError(f"{file} is trusted already, as {names[digest]}")
+            if sum(other == name for other in names.values()) > 1:
+                log.warning("%s replaces the certificate of %s: the key before it is no longer trusted", file, name)
         with _translate_write_errors(self.folder):
             self._make_folders()
             for name, text in texts.items():
@@ -175,7 +185,7 @@ def _read_certificate(file: str | Path) -> tuple[str, str]:
 
 
 def _write_public_file(file: Path, data: bytes) -> None:
-    file.write_bytes(data)
+    replace_file(file, data)
     file.chmod(0o644)
 
 

@@ -21,7 +21,9 @@ from safetensors.torch import save_file
 from byzflow.cli import group
 from byzflow.common.fault_file import Fault, append_fault
 from byzflow.common.output_files import check_kind, replace_file
+from byzflow.common.terminal import CleanStream
 from byzflow.errors import ByzflowError, SpecError
+from byzflow.federation.round_report import RoundFile
 from byzflow.ledger import Ledger, check
 from byzflow_flower.audit.file import append_audit, prepare_audit_file, read_audits
 
@@ -236,3 +238,15 @@ def test_the_program_cleans_logs_warnings_and_tracebacks_and_a_file_gets_exact_c
     assert errors.count("[/odd]") >= 3
     assert not RAW.search(errors)
     assert f"probability_{ODD}x" in Path("out.csv").read_text(encoding="utf-8")
+
+
+def test_a_progress_bar_may_draw_its_line_again(capsys):
+    CleanStream(sys.stdout).write("\r50 %\rhidden")
+    assert capsys.readouterr().out == "\r50 %\\u000dhidden"
+
+
+def test_a_file_of_rounds_refuses_a_table_in_python_too(tmp_path):
+    (table := tmp_path / "patients.csv").write_text("age,disease\n63,no\n")
+    with pytest.raises(SpecError, match=r"patients\.csv"):
+        RoundFile(table)
+    assert table.read_text() == "age,disease\n63,no\n"

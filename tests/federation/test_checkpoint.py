@@ -88,7 +88,8 @@ def test_every_torn_file_falls_back_to_the_one_before(tmp_path):
             read_state_file(file)
         with pytest.warns(UserWarning, match="going on from the one before"):
             assert load_state(file)["round"] == 1
-    for place in range(len(whole)):
+    format_digit = whole.index(b"byzflow checkpoint ") + len("byzflow checkpoint ")  # an older format reads the same
+    for place in set(range(len(whole))) - {format_digit}:
         file.write_bytes(whole[:place] + bytes([whole[place] ^ 1]) + whole[place + 1 :])
         with pytest.raises(CheckpointError):
             read_state_file(file)
@@ -280,7 +281,6 @@ def forged(file: Path, tree: object) -> None:
     "tree", [{"model": {"$tensor": "7"}}, [1, 2], "{", "[" * 100_000, {"$array": "1"}], ids=range(5)
 )
 def test_a_forged_file_falls_back_to_the_one_before(tmp_path, tree):
-    """It ended in a KeyError."""
     file = tmp_path / "state"
     save_state(file, {"round": 1})
     save_state(file, {"round": 2})
@@ -301,7 +301,6 @@ memory.save_state(sys.argv[1], {"x": torch.zeros(1000)})
 
 @pytest.mark.slow
 def test_the_next_checkpoint_removes_files_of_a_killed_process(tmp_path):
-    """Each kill left a file of full size for ever."""
     file = tmp_path / "state"
     for _ in range(2):
         assert subprocess.run([sys.executable, "-c", KILLED, str(file)]).returncode == -9

@@ -19,7 +19,13 @@ from byzflow.experiments.run_page import render_run_page
 from byzflow.federation.network.messages import SERVER
 from byzflow.federation.processes.process_roles import Server, Worker
 from byzflow.federation.round_report import RoundFile, RoundReport
-from byzflow.federation.site_metrics import SiteInbox, WeightTracker, encode_metrics, is_improvement, median_over_sites
+from byzflow.federation.site_metrics import (
+    SiteInbox,
+    WeightTracker,
+    compute_robust_gain,
+    encode_metrics,
+    median_over_sites,
+)
 from tests.federation.remote_runs import free_port, nodes, setup
 
 NAMES = ("samples", "accuracy", "loss", "r2")
@@ -67,11 +73,10 @@ def test_f_sites_decide_neither_the_median_nor_the_best_round():
         for node in range(10, 10 + f):
             best[node], now[node] = {"auc": float(sign > 0)}, {"auc": float(sign < 0)}
         assert min(honest.values()) <= median_over_sites(best, f)["auc"] <= max(honest.values())
-        assert is_improvement(now, best, "auc", f) == (sign > 0)
+        assert sign * compute_robust_gain(now, best, "auc", f) > 0
     two = {0: {"loss": 1.0}, 1: {"loss": 0.0}}
-    assert (median_over_sites(two, 1), is_improvement(two, {}, "loss", 1)) == ({}, False)
-    assert is_improvement(two, {}, "loss", 0)
-    assert is_improvement({0: {"loss": 0.5}}, two, "loss", 0)
+    assert (median_over_sites(two, 1), compute_robust_gain(two, two, "loss", 1)) == ({}, None)
+    assert compute_robust_gain({0: {"loss": 0.5}}, two, "loss", 0) == 0.5
 
 
 def test_a_weight_near_0_is_reported_once_unless_it_is_declared():

@@ -64,7 +64,7 @@ class SharedBuffers:
         return "not the buffers of this model"
 
     def _unpack(self, value: Sequence[Tensor]) -> dict[str, Tensor]:
-        parts, arrays = value[0].split([*self._sizes.values()]), {}
+        parts, arrays = torch.split(value[0], [*self._sizes.values()]), {}
         for (name, buffer), part in zip(self._get_arrays().items(), parts, strict=True):
             numbers = part != 0 if buffer.dtype is torch.bool else part.clone().view(buffer.dtype)
             arrays[name] = numbers.view(buffer.shape)

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from logging import getLogger
 from pathlib import Path
 from typing import Any
 
-from byzflow.aggregation.state import ByNode, as_checkpoint_error, has_checkpoint, load_state
+from byzflow.aggregation.state import ByNode, get_previous_path, has_checkpoint, link_or_copy
 from byzflow.common.old_pickles import make_setstate
-from byzflow.errors import FederationError
+from byzflow.errors import CheckpointError, FederationError, NewerFormat
 from byzflow.federation.network.messages import NodeId
-from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.schedule import Run
-from byzflow.federation.runtime.checkpoint_v1 import upgrade_checkpoint
 from byzflow.federation.runtime.lifecycle import RunState
+from byzflow.federation.runtime.saved_run import describe_checkpoint
+from byzflow.federation.runtime.stored_history import StoredHistory, get_history_path
 from byzflow.learning.model_file import can_create_file, check_model_path, require_safetensors
 from byzflow.operators import Operator
 from byzflow.registry.spec import format_stored_spec
@@ -24,6 +24,8 @@ from byzflow.topology.topology import Topology
 
 log = getLogger("byzflow")
 FILE_NAME = "federation.safetensors"
+OUTDATED_MODEL = "outdated_model"
+"""The key of `ModelWriter.is_outdated` in a checkpoint."""
 
 
 @dataclass(frozen=True)
@@ -94,37 +96,47 @@ class Checkpoint:
         return self.file
 
     def exchange(self) -> str:
-        """Return the exchange of the run that resumes; "" without one.
-
-        A checkpoint that names none is from a release that took gradients where the aggregator has no f, also under
-        attack. Such a run goes on with them.
-        """
-        if not self.resume or self.file is None or not has_checkpoint(self.file):
-            return ""
-        with as_checkpoint_error(self.file):
-            return str(upgrade_checkpoint(load_state(self.file)).get("exchange", "gradients"))
+        """Return the exchange of the run that resumes; "" without one."""
+        saved = describe_checkpoint(self.file if self.resume else None)
+        return "" if saved is None else saved.exchange
 
     def stored_metadata(self) -> dict[str, str] | None:
         """Return the metadata of the run that resumes; None without one. Earlier releases stored none."""
-        if not self.resume or self.file is None or not has_checkpoint(self.file):
-            return None
-        with as_checkpoint_error(self.file):
-            return {name: str(text) for name, text in load_state(self.file).get("metadata", {}).items()}
+        saved = describe_checkpoint(self.file if self.resume else None)
+        return None if saved is None else dict(saved.metadata)
 
     def stored_length(self) -> int | None:
         """Return the length of the flat model of the run that resumes; None if its checkpoint has none."""
-        if self.file is None or not has_checkpoint(self.file):
-            return None
-        with as_checkpoint_error(self.file):
-            saved = upgrade_checkpoint(load_state(self.file))
-            states = (saved.get("server"), *saved.get("nodes", {}).values())
-            return next((len(state["vector"]) for state in states if state and "vector" in state), None)
+        saved = describe_checkpoint(self.file)
+        return None if saved is None else saved.length
 
     def due(self, done: int) -> Path | None:
         """Return the file to write after this many rounds; None if no checkpoint is due."""
         return None if done % self.every else self.file
 
     __setstate__ = make_setstate()
+
+
+def keep_earlier_checkpoint(checkpoint: Checkpoint, warn: Callable[[str], None]) -> None:
+    """Give the checkpoint of an earlier run a second name, if this run starts anew and so replaces it."""
+    if checkpoint.resume or (file := checkpoint.file) is None:
+        return
+    try:
+        saved = describe_checkpoint(file)
+    except (CheckpointError, NewerFormat):
+        saved = None
+    if not has_checkpoint(file):
+        return
+    kept = file.with_name(f"{file.name}.{'unreadable' if saved is None else f'after-{saved.rounds}-rounds'}")
+    try:
+        link_or_copy(file if file.exists() else get_previous_path(file), kept)
+        link_or_copy(get_history_path(file), get_history_path(kept))
+    except OSError as error:
+        raise FederationError(f"{file} holds an earlier run, which cannot be kept: {error}; move it away") from None
+    warn(
+        f"without --resume, this run starts at round 1 and replaces {file}. To go on with the earlier run, "
+        f"resume with federation.checkpoint = {str(kept)!r}"
+    )
 
 
 def describe_run(run: Run, operator: Operator, done: int) -> dict[str, Any]:
@@ -143,7 +155,7 @@ def check_same_run(run: Run, operator: Operator, saved: Mapping[str, Any]) -> No
 
 
 async def collect_checkpoint(state: RunState, memory: Mapping[NodeId, Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the state of a federation for a checkpoint: nodes, aggregators' memories, graph and history."""
+    """Return the state of a federation for a checkpoint: its nodes, their aggregators' memories, and the graph."""
     supervisor, done = state.supervisor, len(state.history)
     nodes = ByNode()
     for member in state.members.values():
@@ -161,26 +173,23 @@ async def collect_checkpoint(state: RunState, memory: Mapping[NodeId, Mapping[st
         "nodes": nodes,
         "server": None if state.server is None else await supervisor.fetch_state(state.server),
         "memory": ByNode(memory),
-        "history": _encode_history(state),
     }
 
 
-def _encode_history(state: RunState) -> str:
-    """Return the reports of all rounds as JSON. Each is written once, and names the connected nodes if they changed."""
-    for index in range(len(state.rows), len(state.history)):
-        now, before = state.history[index], state.history[index - 1] if index else None
-        nodes = None if before is not None and before.connected == now.connected else now.connected
-        row = [now.round, now.seconds, nodes, dict(now.metrics), [*now.events.items()], now.problem]
-        state.rows.append(json.dumps(row, separators=(",", ":")))
-    return f"[{','.join(state.rows)}]"
+def collect_server_checkpoint(
+    run: Run, operator: Operator, done: int, schema: str, model: Mapping[str, Any], memory: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the state of a server among processes for a checkpoint: its model, and its aggregator's memory."""
+    return describe_run(run, operator, done) | {"schema": schema, "server": model, "memory": memory}
 
 
-async def restore_checkpoint(state: RunState, saved: Mapping[str, Any]) -> dict[NodeId, dict[str, Any]]:
+async def restore_checkpoint(
+    state: RunState, saved: Mapping[str, Any], history: StoredHistory
+) -> dict[NodeId, dict[str, Any]]:
     """Restore a started federation from a checkpoint, and return the aggregators' memories.
 
     Raises FederationError if the checkpoint has another seed, aggregator or graph, or other nodes.
     """
-    saved = upgrade_checkpoint(saved)
     check_same_run(state.run, state.operator, saved)
     if differ := sorted(map(str, saved["lost"].keys() ^ state.members.keys())):
         raise FederationError(f"the checkpoint has other node ids than this run; they differ in: {', '.join(differ)}")
@@ -202,10 +211,5 @@ async def restore_checkpoint(state: RunState, saved: Mapping[str, Any]) -> dict[
             member.away = not member.lost
     if state.server is not None and saved["server"]:
         await state.supervisor.load_node_state(state.server, saved["server"])
-    state.history.clear()
-    state.rows.clear()
-    nodes: tuple[NodeId, ...] = ()
-    for round, seconds, connected, metrics, events, problem in json.loads(saved["history"]):
-        nodes = nodes if connected is None else tuple(connected)
-        state.history.append(RoundReport(round, seconds, nodes, metrics, events=dict(events), problem=problem))
+    state.history[:] = history.load_reports(saved)
     return dict(saved["memory"])

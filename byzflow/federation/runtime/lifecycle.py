@@ -34,8 +34,6 @@ class RunState:
     server: Any = None
     """The server's own model, if it has one."""
     history: History = field(default_factory=History)
-    rows: list[str] = field(default_factory=list)
-    """The JSON of the reports that a checkpoint already holds."""
     adversary_view: AdversaryView = field(default_factory=AdversaryView)
     barrier: RoundBarrier = field(init=False)
     supervisor: Supervisor = field(init=False)

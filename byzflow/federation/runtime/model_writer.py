@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 from torch import Tensor
 
+from byzflow.aggregation.state import link_or_copy
 from byzflow.common.metric_names import compute_sort_key
-from byzflow.errors import ModelError
+from byzflow.common.output_files import check_kind
+from byzflow.errors import ModelError, NotWritten, SpecError
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.runtime.checkpoint import Checkpoint
-from byzflow.federation.site_metrics import is_improvement
+from byzflow.federation.site_metrics import compute_robust_gain
 from byzflow.learning.model_file import format_load_hint, save_model
 from byzflow.learning.trained_model import DESCRIPTION, read_model_file
 
 BEST_KEY = "best"
 VALIDATION = "validation"
+FetchArrays = Callable[[], Awaitable[Mapping[str, Tensor]]]
 
 
 class _Best(msgspec.Struct, frozen=True):
@@ -32,49 +36,108 @@ class _Best(msgspec.Struct, frozen=True):
 
 
 class ModelWriter:
-    """Writes one node's model to a file. With `Checkpoint.best` the file keeps the round with the best such metric."""
+    """Writes one node's model to a file. With `Checkpoint.best` the file keeps the round with the best such metric.
 
-    def __init__(self, file: str | Path, checkpoint: Checkpoint, f: int) -> None:
+    A best round that cannot be written stays in memory until it can. If too few sites report at the end to compare the
+    last round with the best one, the file gets the last round, and the best one stays beside it.
+    """
+
+    def __init__(
+        self, file: str | Path, checkpoint: Checkpoint, f: int, fetch_arrays: FetchArrays, warn: Callable[[str], None]
+    ) -> None:
         self.file, self._metric, self._metadata, self._f = file, checkpoint.best, dict(checkpoint.metadata), f
+        self._fetch_arrays, self._warn = fetch_arrays, warn
         self._best: _Best | None = None
+        self._unwritten: Mapping[str, Tensor] | None = None  # the arrays of the best round
+        self._cannot_compare = self._has_failed = False
+        try:
+            check_kind(file, "a trained model of byzflow")
+        except SpecError:
+            warn(f"{file} holds something else than a trained model of byzflow, and this run will replace it")
 
     @property
-    def has_best(self) -> bool:
-        """Whether the file holds a best round, which only a better one may replace."""
-        return self._best is not None
+    def is_outdated(self) -> bool:
+        """Whether a later round is better than the file's, or may be."""
+        return self._unwritten is not None or self._cannot_compare
 
-    def resume(self) -> None:
-        """Remember the best round that an earlier process of this run has written."""
+    def resume(self, was_outdated: bool) -> None:
+        """Remember the best round that an earlier process of this run has written. Its checkpoint has the flag."""
         if self._metric is not None:
             with suppress(ModelError, KeyError, msgspec.MsgspecError):
                 _, metadata = read_model_file(Path(self.file))
                 best = msgspec.json.decode(metadata[BEST_KEY], type=_Best)
                 if best.metric in (self._metric, VALIDATION) and self._metadata.items() <= metadata.items():
-                    self._best = best
+                    self._best, self._cannot_compare = best, was_outdated
 
-    def is_best(self, report: RoundReport) -> bool:
-        """Return whether the file shall get the model of this round. Of equal rounds it keeps the first."""
-        if (candidate := self._score_round(report)) is None:
-            return False
-        best, name = self._best, candidate.metric
-        if best is None:
-            return True
-        if candidate.sites and best.sites:
-            return is_improvement(report.sites, {node: {name: value} for node, value in best.sites}, name, self._f)
-        return compute_sort_key(name, candidate.value) > compute_sort_key(name, best.value)
+    async def add_round(self, report: RoundReport, is_evaluated: bool = False) -> None:
+        """Write the model, if its round is the best so far. Of equal rounds the file keeps the first.
 
-    def write(self, arrays: Mapping[str, Tensor], rounds: int, best_report: RoundReport | None = None) -> None:
-        """Write the model after so many rounds. Raises NotWritten, and then keeps the file before it."""
-        best = None if best_report is None else self._score_round(best_report)
-        extra = {} if best is None else {BEST_KEY: msgspec.json.encode(best).decode()}
-        save_model(self.file, arrays, rounds, self._metadata | extra)
-        self._best = best
+        With `is_evaluated`, the sites were asked for their metrics in this round.
+        """
+        candidate, gain = self._score_round(report), None
+        if candidate is not None:
+            gain = math.inf if self._best is None else self._compare_with_best(candidate, self._best)
+        if gain is not None:
+            self._cannot_compare = False
+        elif is_evaluated and self._best is not None and self._best.sites:
+            self._cannot_compare = True
+        if gain is not None and gain > 0:
+            self._unwritten, self._best = await self._fetch_arrays(), candidate
+            await self.save_or_warn(report.round + 1)
+
+    async def save_or_warn(self, rounds: int) -> None:
+        """Save the model during the run. If the file cannot be written, warn once, and let the training go on."""
+        try:
+            await self.save(rounds)
+        except NotWritten as error:
+            if not self._has_failed:
+                self._warn(f"{error}; the training goes on")
+            self._has_failed = True
+
+    async def save(self, rounds: int, is_end: bool = False) -> None:
+        """Let the file hold the best round, or else the model after so many rounds. Raises NotWritten."""
+        if self._best is not None and self._unwritten is not None:
+            extra = {BEST_KEY: msgspec.json.encode(self._best).decode()}
+            await asyncio.to_thread(save_model, self.file, self._unwritten, self._best.rounds, self._metadata | extra)
+            self._unwritten = None
+        if self._best is None:
+            await asyncio.to_thread(save_model, self.file, await self._fetch_arrays(), rounds, self._metadata)
+        elif is_end and self._cannot_compare:
+            await self._replace_best_by_last(self._best, rounds)
+        self._has_failed = False
+
+    async def _replace_best_by_last(self, best: _Best, rounds: int) -> None:
+        arrays, file = await self._fetch_arrays(), Path(self.file)
+        if not all(bool(array.isfinite().all()) for array in arrays.values()):
+            return
+        kept = file.with_stem(f"{file.stem}-round-{best.rounds}")
+        kept = kept.with_stem(f"{kept.stem}-{file.stat().st_mtime_ns}") if kept.exists() else kept
+        try:
+            link_or_copy(file, kept)
+        except OSError as error:
+            raise NotWritten(f"no model was written to {kept}: {error}") from None
+        await asyncio.to_thread(save_model, file, arrays, rounds, self._metadata)
+        self._best = None
+        self._warn(
+            f"the last round cannot be compared with round {best.rounds}, the best one until then, because too few "
+            f"sites reported or a file was not written: {file} has the last round, and {kept} the other one"
+        )
 
     def summarize(self, node: NodeId | None) -> str:
         line = format_load_hint(self.file, node, described=DESCRIPTION in self._metadata)
         if (best := self._best) is not None:
             return f"round {best.rounds} is the best, with {best.metric} {best.value:.4f}; {line}"
-        return line if self._metric is None else f"no round measured {self._metric}, so the last one is kept; {line}"
+        if self._metric is None or self._cannot_compare:
+            return line
+        return f"no round measured {self._metric}, so the last one is kept; {line}"
+
+    def _compare_with_best(self, candidate: _Best, best: _Best) -> float | None:
+        """Return a number that is positive if the candidate is better; None if too few sites reported both."""
+        name = candidate.metric
+        if candidate.sites and best.sites:
+            now, before = ({node: {name: value} for node, value in round.sites} for round in (candidate, best))
+            return compute_robust_gain(now, before, name, self._f)
+        return compute_sort_key(name, candidate.value) - compute_sort_key(name, best.value)
 
     def _score_round(self, report: RoundReport) -> _Best | None:
         if self._metric is None:

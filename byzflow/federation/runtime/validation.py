@@ -104,7 +104,7 @@ def check_declared_sizes(operator: Operator, run: Run, names: Mapping[NodeId, st
 def check_enough_senders(operator: Operator, run: Run, nodes: Iterable[NodeId]) -> list[str]:
     """Check that each of these nodes, or the server, receives enough vectors for the aggregator in the first round.
 
-    `nodes` are the honest ones. Returns a warning if one of them has more than f malicious neighbours. Others tell that
+    `nodes` are the honest ones. Returns a warning if one of them has more than f malicious neighbours. Others say that
     f neighbours can weigh too much, or that the aggregator remembers updates although nodes send models.
 
     Raises

@@ -1,0 +1,74 @@
+"""The one reader of checkpoints, for a whole federation and for a server among processes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Literal
+
+from byzflow.aggregation.state import as_checkpoint_error, get_previous_path, has_checkpoint, load_state
+from byzflow.errors import FederationError
+from byzflow.federation.runtime.checkpoint_v1 import upgrade_checkpoint
+
+Kind = Literal["federation", "server"]
+WRITERS = {"federation": "`byzflow run` or a Federation", "server": "the server of `byzflow node`"}
+
+
+@dataclass(frozen=True)
+class SavedRun:
+    """The facts about a checkpoint that decide how its run is made again."""
+
+    file: Path
+    kind: Kind
+    rounds: int
+    exchange: str
+    """A checkpoint that names none is from a release that took gradients where the aggregator has no f."""
+    metadata: Mapping[str, str]
+    """Version 0.1 stored none."""
+    length: int | None
+    """The length of the flat model; None if the checkpoint has none."""
+
+    def check_kind(self, kind: Kind) -> None:
+        """Raise FederationError for the other command's checkpoint. A server must not go on from a simulation."""
+        if self.kind != kind:
+            raise FederationError(
+                f"{self.file} was written by {WRITERS[self.kind]}, and {WRITERS[kind]} cannot resume from it: "
+                "give each command a folder of its own, in federation.checkpoint"
+            )
+
+
+def describe_checkpoint(file: Path | None) -> SavedRun | None:
+    """Return the facts about a checkpoint; None without one. The file is read again only if it has changed."""
+    if file is None or not has_checkpoint(file):
+        return None
+    stats = [path.stat() for path in (file, get_previous_path(file)) if path.exists()]
+    return _read_facts(file, tuple((stat.st_dev, stat.st_ino, stat.st_size, stat.st_ctime_ns) for stat in stats))
+
+
+@lru_cache(maxsize=1)
+def _read_facts(file: Path, identity: object) -> SavedRun:
+    return _read_checkpoint(file)[0]
+
+
+def load_checkpoint(file: Path, kind: Kind) -> Mapping[str, Any]:
+    """Return the content of a checkpoint in the newest form. Raises CheckpointError, or FederationError."""
+    facts, content = _read_checkpoint(file)
+    facts.check_kind(kind)
+    return content
+
+
+def _read_checkpoint(file: Path) -> tuple[SavedRun, Mapping[str, Any]]:
+    with as_checkpoint_error(file):
+        saved = upgrade_checkpoint(load_state(file))
+        states = (saved.get("server"), *saved.get("nodes", {}).values())
+        facts = SavedRun(
+            file,
+            "federation" if "nodes" in saved else "server",
+            int(saved["rounds"]),
+            str(saved.get("exchange", "gradients")),
+            {name: str(text) for name, text in saved.get("metadata", {}).items()},
+            next((len(state["vector"]) for state in states if isinstance(state, Mapping) and "vector" in state), None),
+        )
+    return facts, saved

@@ -1,0 +1,96 @@
+"""The reports of a run in its checkpoints. The bytes that are written grow with the rounds, not with their square.
+
+A checkpoint holds the latest reports. Earlier ones are appended to a file beside it, whose length and digest it keeps.
+A checkpoint without that file still resumes: its earlier reports then have only their numbers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from collections.abc import Mapping, Sequence
+from logging import getLogger
+from pathlib import Path
+from typing import Any
+
+from byzflow.errors import CheckpointError, NotWritten
+from byzflow.federation.network.messages import NodeId
+from byzflow.federation.round_report import RoundReport
+
+log = getLogger("byzflow")
+EARLIER = "earlier_history"
+MAX_HELD_REPORTS = 50
+MAX_LOST_REPORTS = 1_000_000
+
+
+def get_history_path(checkpoint: Path) -> Path:
+    return checkpoint.with_name(f"{checkpoint.name}.history")
+
+
+class StoredHistory:
+    """Stores the reports of one run for the checkpoint at this path."""
+
+    def __init__(self, checkpoint: Path) -> None:
+        self._path = get_history_path(checkpoint)
+        self._rounds, self._bytes, self._digest = 0, 0, hashlib.sha256()
+
+    def store_reports(self, history: Sequence[RoundReport]) -> dict[str, Any]:
+        """Return the entries of a checkpoint for these reports. Raises NotWritten."""
+        latest = _encode_reports(history, self._rounds)
+        if len(latest) > MAX_HELD_REPORTS:
+            self._append_lines(latest)
+            latest = []
+        earlier = {"rounds": self._rounds, "bytes": self._bytes, "sha256": self._digest.hexdigest()}
+        return {"history": f"[{','.join(latest)}]"} | ({EARLIER: earlier} if self._rounds else {})
+
+    def _append_lines(self, lines: Sequence[str]) -> None:
+        data = "".join(f"{line}\n" for line in lines).encode()
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            if not self._bytes:
+                self._path.unlink(missing_ok=True)  # the checkpoint of an earlier run may have a link to it
+            with self._path.open("ab") as file:
+                file.truncate(self._bytes)
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
+        except OSError as error:
+            raise NotWritten(f"no checkpoint was written, because {self._path} cannot be: {error}") from None
+        self._rounds, self._bytes = self._rounds + len(lines), self._bytes + len(data)
+        self._digest.update(data)
+
+    def load_reports(self, saved: Mapping[str, Any]) -> list[RoundReport]:
+        """Return all reports of a checkpoint, and go on behind them."""
+        rows = [*(self._read_earlier_rows(saved[EARLIER]) if EARLIER in saved else ()), *json.loads(saved["history"])]
+        reports = []
+        nodes: tuple[NodeId, ...] = ()
+        for round, seconds, connected, metrics, events, problem in rows:
+            nodes = nodes if connected is None else tuple(connected)
+            reports.append(RoundReport(round, seconds, nodes, metrics, events=dict(events), problem=problem))
+        return reports
+
+    def _read_earlier_rows(self, earlier: Mapping[str, Any]) -> list[Any]:
+        try:
+            data = self._path.read_bytes()[: earlier["bytes"]]
+        except OSError:
+            data = b""
+        if (digest := hashlib.sha256(data)).hexdigest() == earlier["sha256"]:
+            self._rounds, self._bytes, self._digest = data.count(b"\n"), len(data), digest
+            return [json.loads(line) for line in data.splitlines()]
+        problem = f"{self._path} is missing or damaged"
+        if earlier["rounds"] > MAX_LOST_REPORTS:
+            raise CheckpointError(f"{problem}, and a run of over {MAX_LOST_REPORTS:,} rounds needs it: restore it")
+        log.warning("%s: the run goes on, but has no metrics of its first %d rounds", problem, earlier["rounds"])
+        return [[round, 0.0, None, {}, [], ""] for round in range(earlier["rounds"])]
+
+
+def _encode_reports(history: Sequence[RoundReport], start: int) -> list[str]:
+    """Return the reports from `start` on as JSON. Each names the connected nodes if they changed."""
+    lines = []
+    for index in range(start, len(history)):
+        now = history[index]
+        nodes = None if index > start and history[index - 1].connected == now.connected else now.connected
+        row = [now.round, now.seconds, nodes, dict(now.metrics), [*now.events.items()], now.problem]
+        lines.append(json.dumps(row, separators=(",", ":")))
+    return lines

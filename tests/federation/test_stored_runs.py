@@ -1,0 +1,178 @@
+"""Checkpoints grow with the rounds, are never replaced in silence, and a full disk loses no best round."""
+
+import asyncio
+
+import pytest
+import torch
+from safetensors import safe_open
+
+from byzflow import Federation, LearnerNode
+from byzflow.aggregation import state as memory
+from byzflow.config.build import build_federation
+from byzflow.config.config import parse_config
+from byzflow.errors import FederationError, NotWritten
+from byzflow.federation import Checkpoint, RoundReport
+from byzflow.federation.processes.process_roles import make_process
+from byzflow.federation.runtime import model_writer, saved_run, stored_history
+from byzflow.federation.runtime.checkpoint import FILE_NAME
+from byzflow.federation.runtime.model_writer import ModelWriter
+from byzflow.federation.runtime.stored_history import StoredHistory
+from tests.federation.remote_runs import free_port, nodes, setup, star
+
+X = torch.randn(40, 2, generator=torch.Generator().manual_seed(0))
+DATA = X, (X[:, 0] > 0).long()
+
+
+@pytest.fixture(autouse=True)
+def short_checkpoints(monkeypatch):
+    monkeypatch.setattr(stored_history, "MAX_HELD_REPORTS", 2)
+
+
+def train(rounds, folder, **options):
+    torch.manual_seed(0)
+    node = LearnerNode(torch.nn.Linear(2, 2), DATA, lr=0.1, test=DATA)
+    return Federation([node], "star", "mean", checkpoint=Checkpoint(folder, **options)).train(rounds)
+
+
+def test_the_bytes_of_all_checkpoints_grow_with_the_rounds(tmp_path):
+    def count_bytes(rounds):
+        stored, history = StoredHistory(tmp_path / str(rounds)), []
+        written = 0
+        for round in range(rounds):
+            history.append(RoundReport(round, 0.1, (0, 1), {"loss": 0.5}))
+            written += len(str(stored.store_reports(history)))
+        return written + (tmp_path / f"{rounds}.history").stat().st_size
+
+    assert count_bytes(90) < 3.3 * count_bytes(30)
+
+
+@pytest.mark.parametrize("damage", ["none", "newest checkpoint", "history", "no history"])
+def test_a_resumed_run_has_its_reports_or_says_that_it_lacks_them(tmp_path, caplog, recwarn, damage):
+    whole = train(13, None).metric("loss")
+    train(6, tmp_path)
+    if damage == "no history":
+        (tmp_path / f"{FILE_NAME}.history").unlink()
+    elif damage != "none":
+        (tmp_path / (f"{FILE_NAME}.history" if damage == "history" else FILE_NAME)).write_bytes(b"[]\n")
+    train(5 if damage == "newest checkpoint" else 4, tmp_path, resume=True)
+    later = train(3, tmp_path, resume=True)
+    assert [report.round for report in later] == list(range(13))
+    assert later.metric("loss") == whole[6 if "history" in damage else 0 :]
+    assert caplog.text.count("has no metrics of its first 6 rounds") == ("history" in damage)
+
+
+def test_a_run_that_starts_anew_keeps_the_earlier_checkpoint(tmp_path, caplog):
+    whole = train(9, None).metric("loss")
+    train(7, tmp_path)
+    assert not caplog.text
+    for _ in range(2):
+        train(4, tmp_path)
+    kept = tmp_path / f"{FILE_NAME}.after-7-rounds"
+    assert "without --resume" in caplog.text
+    assert kept.name in caplog.text
+    assert train(2, kept, resume=True).metric("loss") == whole
+
+
+@pytest.mark.slow
+def test_each_command_refuses_the_checkpoint_of_the_other(tmp_path):
+    def configure(folder, resume):
+        return nodes(free_port(), 3, federation={"rounds": 2, "checkpoint": str(tmp_path / folder), "resume": resume})
+
+    asyncio.run(star(configure("node", False)))
+    build_federation(parse_config(configure("run", False), "file"), "star").train(2)
+    with pytest.raises(FederationError, match=r"written by the server of `byzflow node`.*folder of its own"):
+        build_federation(parse_config(configure("node", True), "file"), "star")
+    with pytest.raises(FederationError, match=r"written by the server of `byzflow node`"):
+        train(1, tmp_path / "node", resume=True)
+    with pytest.raises(FederationError, match=r"written by `byzflow run`.*folder of its own"):
+        make_process(setup(configure("run", True)), "server")
+    asyncio.run(star(configure("node", False)))
+    assert memory.load_state(tmp_path / "node" / f"{FILE_NAME}.after-2-rounds")["rounds"] == 2
+
+
+def test_the_settings_of_a_resumed_run_read_its_checkpoint_once(tmp_path, monkeypatch):
+    (tmp_path / "rows.csv").write_text("a,label\n" + "".join(f"{row / 7},{row % 2}\n" for row in range(40)))
+    settings = {"nodes": {"count": 2}, "data": {"name": str(tmp_path / "rows.csv"), "label": "label"}}
+    config = parse_config(settings | {"federation": {"checkpoint": str(tmp_path), "resume": True}}, "file")
+    build_federation(config, "star").train(1)
+    loaded = []
+    monkeypatch.setattr(saved_run, "load_state", lambda file: loaded.append(file) or memory.load_state(file))
+    build_federation(config, "star")
+    assert len(loaded) == 1
+
+
+class Training:
+    """A writer whose model is the number of its round, on a disk that can be full."""
+
+    def __init__(self, file, monkeypatch):
+        self.file, self.warnings, self.is_full, self.model = file, [], False, 0.0
+        self.writer = self.make_writer()
+        save_model = model_writer.save_model
+
+        def save_unless_full(*arguments):
+            if self.is_full:
+                raise NotWritten("no space")
+            save_model(*arguments)
+
+        monkeypatch.setattr(model_writer, "save_model", save_unless_full)
+
+    def make_writer(self):
+        async def fetch_arrays():
+            return {"round": torch.tensor([self.model])}
+
+        return ModelWriter(
+            self.file, Checkpoint(model=self.file, best="accuracy"), 1, fetch_arrays, self.warnings.append
+        )
+
+    def add_rounds(self, *accuracies, sites=()):
+        for accuracy in accuracies:
+            metrics = {} if accuracy is None else {"accuracy": accuracy}
+            claims = dict.fromkeys(sites, metrics)
+            report = RoundReport(int(self.model), 0, (), metrics, sites=claims, from_sites=bool(sites))
+            self.model += 1
+            asyncio.run(self.writer.add_round(report, is_evaluated=True))
+
+    def finish(self):
+        asyncio.run(self.writer.save(9, is_end=True))
+        with safe_open(self.file, "pt") as file:
+            return int(file.get_tensor("round"))
+
+
+@pytest.fixture
+def training(tmp_path, monkeypatch):
+    return Training(tmp_path / "model.safetensors", monkeypatch)
+
+
+def test_a_best_round_that_the_disk_refused_is_written_later(training):
+    training.add_rounds(0.4)
+    training.is_full = True
+    training.add_rounds(0.8, 0.9, 0.7)
+    with pytest.raises(NotWritten):
+        training.finish()
+    training.is_full = False
+    assert (training.finish(), len(training.warnings)) == (3, 1)
+
+
+def test_a_restart_after_a_full_disk_does_not_hand_out_the_old_round(training):
+    training.add_rounds(0.4)
+    training.is_full = True
+    training.add_rounds(0.9)
+    was_outdated, training.writer, training.is_full = training.writer.is_outdated, training.make_writer(), False
+    training.writer.resume(was_outdated)
+    assert training.finish() == 2
+
+
+@pytest.mark.parametrize(
+    ("later", "sites", "kept"),
+    [([0.9], [0, 1, 2], 2), ([0.3], [0, 1, 2], 1), ([0.3], [1, 2, 3], 2), ([None], [], 2), ([None, 0.3], [0, 1, 2], 1)],
+)
+def test_a_round_that_cannot_be_compared_is_not_worse(training, later, sites, kept):
+    training.add_rounds(0.4, sites=[0, 1, 2])
+    training.add_rounds(*later, sites=sites)
+    assert training.finish() == kept
+
+
+def test_a_model_with_nan_never_replaces_the_best_one(training):
+    training.add_rounds(0.4, None, sites=[0, 1, 2])
+    training.model = torch.nan
+    assert training.finish() == 1
