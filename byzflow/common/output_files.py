@@ -13,7 +13,7 @@ from byzflow.errors import SpecError
 MAX_START_BYTES = 1 << 24
 EMPTY = rb'\A\s*(\{"?\w*"?:? ?\d*,?)?\Z'  # or cut by a crash within its first key
 PATTERN_BY_KIND = {
-    "the rounds of a run": rb'\A(round,seconds,|\{("format": ?\d+, ?)?"round": ?\d+, ?"seconds")',
+    "the rounds of a run": rb'\A(round,seconds,|\{("format": ?\d+, ?)?"round": ?\d+(, ?"seconds"|\}))',
     "a trained model of byzflow": rb'(?s)\A.{8}\{[^\0]*?"rounds":"\d+"',
     "predictions": rb'\A((row|file),(.*,)?prediction\b|\{"classes":)',
     "a ledger": rb'(?m)^\{"node":',
