@@ -8,7 +8,7 @@ The aggregator first runs without them, and its result is the centre. Each site'
 
 The radius is the largest distance that more than f sites reach, or sites with half of all data. So while the malicious
 sites are at most f and hold less than half, an honest site is at least that far. They then move the result from the
-centre by at most their share of that distance.
+centre by at most their share of that distance. Over many rounds, that can still ruin the model.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from byzflow.rows import AnyRows
 
 HALF = 0.5 - 1e-9  # rounding must not decide whether sites have half of the data
 MAX_NAMED_SITES = 5
+MAX_SHARE_RATIO = 1.1  # to the share that f sites have without declared sizes
 
 
 def check_sizes(sizes: Mapping[Any, float], operator: Operator, f: int) -> None:
@@ -88,9 +89,9 @@ def describe_protection(sizes: Mapping[Any, float], f: int, sampled: int | None 
     elif 0 < trusted < n:
         parts.append(f"any f={f} of the others have at most {_format_percent(share)}")
     elif not trusted:
-        parts.append(
-            f"any f={f} of the sites have at most {_format_percent(share)} of the weight: you trust no single site"
-        )
+        parts.append(f"any f={f} of the sites have at most {_format_percent(share)} of the weight")
+    if trusted < n and MAX_SHARE_RATIO * f / sample < share < HALF:
+        parts.append("that can ruin the model: if you distrust large sites, declare no size above the median")
     return when + "; ".join(parts)
 
 

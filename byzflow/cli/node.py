@@ -78,11 +78,13 @@ def run_node(
     from byzflow.config import config, schemas
     from byzflow.config.deployment import deploy
     from byzflow.config.device import describe_choice
+    from byzflow.config.linear_model import find_coefficients
     from byzflow.config.typed_file import prefix_errors
     from byzflow.federation import monitors
     from byzflow.federation.processes.description_agreement import Agreement
-    from byzflow.federation.processes.process_roles import make_process
+    from byzflow.federation.processes.process_roles import Server, make_process
     from byzflow.federation.round_report import RoundFile, has_failed_with_all_vectors
+    from byzflow.learning.coefficients import format_coefficients
 
     run_config = config.load(file, overrides, note=log.warning)
     with prefix_errors(str(file)):
@@ -134,10 +136,15 @@ def run_node(
             has_checkpoint = node == deployment.run.centre and deployment.checkpoint.folder is not None
             log.error("%s; start this node again%s to go on", error, " with --resume" if has_checkpoint else "")
             sys.exit(EXIT_RETRY)
+    coefficients = None
+    if isinstance(process, Server) and process.common.solver is not None:
+        coefficients = find_coefficients(run_config, process.deployment.description, process.model.trained())
     if as_json:
         result = {"end": True, "rounds": outcome.rounds, "digest": outcome.digest, "metrics": outcome.metrics}
-        click.echo(json_text(result))
+        click.echo(json_text(result | ({"coefficients": coefficients} if coefficients else {})))
     else:
+        for line in format_coefficients(coefficients, isinstance(process, Server) and process.model.task.regression):
+            log.info("%s", line)
         numbers = "".join(f", {name} {value:.4f}" for name, value in drop_recalls(outcome.metrics).items())
         log.info("done after %d rounds%s; model %s", outcome.rounds, numbers, outcome.digest[:12])
     if len(process.history) and all(map(has_failed_with_all_vectors, process.history)):

@@ -6,6 +6,7 @@ import asyncio
 import signal
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from byzflow.cli.run_summary import Summary
     from byzflow.config.config import Config
     from byzflow.federation.federation import Federation
+    from byzflow.learning.coefficients import Coefficients
 
 
 @click.command(name="run")
@@ -73,7 +75,7 @@ def _run_federation(federation: Federation, config: Config, as_json: bool, each_
     console = Console()
     as_lines = each_round or not console.is_terminal
     try:
-        asyncio.run(_train_and_show(federation, config, as_json, as_lines, each_round, console))
+        coefficients = asyncio.run(_train_and_show(federation, config, as_json, as_lines, each_round, console))
     except KeyboardInterrupt:
         click.echo(f"byzflow: stopped by the keyboard after {len(federation.history)} rounds", err=True)
         raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
@@ -85,27 +87,31 @@ def _run_federation(federation: Federation, config: Config, as_json: bool, each_
         click.echo(f"byzflow: {sanitize_line(str(error))}", err=True)
         _print_result(_summarize_federation(federation), as_json)
         raise click.exceptions.Exit(1) from None
-    return _summarize_federation(federation)
+    return replace(_summarize_federation(federation), coefficients=coefficients)
 
 
 def _summarize_federation(federation: Federation) -> Summary:
     from byzflow.cli.run_summary import summarize_run
+    from byzflow.federation.federation import has_converged
 
     byzantine = [member.id for member in federation.members.values() if member.byzantine]
     rounds = federation.state.run.rounds
-    return summarize_run(federation.history, byzantine, rounds.sizes or rounds.weights)
+    summary = summarize_run(federation.history, byzantine, rounds.sizes or rounds.weights)
+    return replace(summary, unfinished="") if has_converged(federation) else summary
 
 
 async def _train_and_show(
     federation: Federation, config: Config, as_json: bool, as_lines: bool, each_round: bool, console: Any
-) -> None:
-    """Run the rounds that are not done, and show each one."""
+) -> Coefficients | None:
+    """Run the rounds that are not done, and show each one. Return the coefficients of the model "linear"."""
 
     from rich.live import Live
 
     from byzflow.cli.run_view import render_live_view
     from byzflow.config.build import run_rounds
     from byzflow.config.config import collect_non_defaults, flatten_keys
+    from byzflow.config.linear_model import fetch_coefficients
+    from byzflow.federation.federation import has_converged
     from byzflow.federation.monitors import Monitors
     from byzflow.federation.round_report import RoundFile
 
@@ -140,6 +146,8 @@ async def _train_and_show(
                     click.echo(json_text(report.as_dict()))
                 elif not as_json:
                     click.echo(report.line())
+                if report.metrics and has_converged(federation):
+                    break
                 if stop.is_set() and len(federation.history) < config.federation.rounds:
                     message = f"stopped by SIGTERM after {len(federation.history)} rounds"
                     try:
@@ -149,6 +157,7 @@ async def _train_and_show(
                     raise CutShort(message)
             if message := await federation.save_model():
                 click.echo(f"byzflow: {message}", err=True)
+        return await fetch_coefficients(config, federation)
 
 
 def _print_result(result: Any, as_json: bool) -> None:

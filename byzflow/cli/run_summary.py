@@ -14,6 +14,7 @@ from byzflow.common.name_lists import join_names
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.result_text import (
     compute_mean_weights,
+    describe_unfinished_training,
     format_recalls,
     format_site_table,
     get_site_results,
@@ -21,6 +22,7 @@ from byzflow.federation.result_text import (
 )
 from byzflow.federation.round_report import MAX_NAMED_NODES, History, node_sort_key
 from byzflow.federation.site_metrics import WeightTracker
+from byzflow.learning.coefficients import Coefficients, format_coefficients
 
 
 @dataclass(frozen=True)
@@ -57,6 +59,10 @@ class Summary:
     """Whether the run simulates Byzantine nodes."""
     heaviest_name: str = ""
     """The name of the site with the largest mean weight, if it has one."""
+    unfinished: str = ""
+    """A hint, if the loss still fell at the end."""
+    coefficients: Coefficients | None = None
+    """Those of the model "linear", by column."""
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -64,8 +70,11 @@ class Summary:
     def lines(self) -> list[str]:
         final = ", ".join(f"{name} {value:.4g}" for name, value in drop_recalls(self.metrics).items())
         final = final or "no node evaluated"
-        lines = [f"{self.rounds} rounds, {self.seconds_per_round:.3g} s each: {final}", *format_recalls(self.metrics)]
-        lines += list_regression_hints(self.metrics)
+        lines = [f"{self.rounds} rounds, {self.seconds_per_round:.3g} s each: {final}"]
+        lines += format_recalls(self.metrics, is_finished=not self.unfinished)
+        lines += list_regression_hints(self.metrics, has_lr=self.coefficients is None)
+        if self.unfinished:
+            lines.append(self.unfinished)
         if self.heaviest is not None:
             node, weight = self.heaviest
             heaviest = f"{self.heaviest_name or f'node {node}'} with {weight:.3f}"
@@ -87,7 +96,7 @@ class Summary:
             lines.append("models equal after every round" if self.digests_equal else "models differed in some round")
         if self.idle_rounds:
             lines.append(f"{self.idle_rounds} rounds without a step: {self.problem}")
-        return lines + format_site_table(self.sites)
+        return lines + format_site_table(self.sites) + format_coefficients(self.coefficients, "r2" in self.metrics)
 
 
 def summarize_run(
@@ -123,4 +132,5 @@ def summarize_run(
         ignored=tuple(rounds[-1].site_name(node) for node in tracker.ignored if node not in byzantine),
         attacked=bool(byzantine),
         heaviest_name="" if heaviest is None else site_names.get(heaviest[0], ""),
+        unfinished=describe_unfinished_training(rounds),
     )

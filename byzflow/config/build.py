@@ -11,6 +11,7 @@ from byzflow.config.config import Config, NodesSection
 from byzflow.config.data import describe_split
 from byzflow.config.device import place_on_backend
 from byzflow.config.learners import Learners, build_model
+from byzflow.config.linear_model import check_linear_model
 from byzflow.config.own_code import import_attribute
 from byzflow.config.resolved import Resolved, make_lr_schedule
 from byzflow.config.resume import (
@@ -34,7 +35,7 @@ from byzflow.learning.model_vector import ModelVector
 from byzflow.learning.partitions import OWN
 from byzflow.learning.sample_loss import SampleLoss
 from byzflow.learning.together import STACKABLE_MODELS, LearnerGroup
-from byzflow.learning.trained_model import make_metadata
+from byzflow.learning.trained_model import FORM, detect_form, make_metadata
 
 
 @dataclass(frozen=True)
@@ -54,6 +55,8 @@ def resolve_config(config: Config, graph: str, description: Description | None =
     Raises SpecError, with the key, for settings that cannot work together.
     """
     section, resolved = config.federation, adapt_to_checkpoint(config, graph, description)
+    if resolved.solver is not None:
+        check_linear_model(resolved)
     resolved.check_aggregator()
     bounds = {"quorum": resolved.min_input_count - (not resolved.star), "min_nodes": len(resolved.trainers)}
     for key, bound in bounds.items():
@@ -92,12 +95,22 @@ def make_plan(config: Config, graph: str, description: Description | None = None
     storage = make_checkpoint(config)
     if storage.folder is not None or storage.model is not None:
         encoding = describe_split(config, learners.split)
-        metadata = {} if encoding is None else make_metadata(build_model(config, learners.split), encoding)
+        data, stored = config.data, storage.stored_metadata()  # a resumed run keeps its metadata, and its best round
+        form = stored.get(FORM) if stored else detect_form(encoding, data.name, data.decimal, data.header)
+        metadata = {} if encoding is None else make_metadata(build_model(config, learners.split), encoding, form)
         if learners.split.description is not None:
             check_checkpoint_without_description(config, lambda: len(ModelVector(build_model(config, learners.split))))
-        best = learners.task.score_name if config.model.keep == "best" else None
-        storage = replace(storage, best=best, metadata=metadata)
+        storage = replace(storage, best=_choose_best_metric(resolved, learners), metadata=metadata)
     return Plan(resolved, learners, rounds, program, storage)
+
+
+def _choose_best_metric(resolved: Resolved, learners: Learners) -> str | None:
+    """Return the metric by which the model's file keeps a round; None for the last round."""
+    model, solver = resolved.config.model, resolved.solver
+    if model.keep == "best":
+        return learners.task.score_name
+    can_score = model.file is not None and (len(learners.split.test_y) or learners.site_names)
+    return "loss" if model.keep is None and solver is not None and solver.is_robust and can_score else None
 
 
 def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
@@ -158,7 +171,10 @@ def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> 
         ),
         server_loss=SampleLoss(server.learner) if server is not None and operator.needs_server_loss else None,
     )
-    federation.state.run.lr = make_lr_schedule(config.training)
+    run = federation.state.run
+    run.lr = make_lr_schedule(config.training)
+    run.solver = resolved.solver
+    run.description = run_plan.learners.split.description
     return federation
 
 

@@ -21,6 +21,7 @@ from byzflow.errors import SpecError, suggest_names
 DATA_SETS = ("digits", "synthetic", "mnist1d", "mnist", "fashion_mnist", "cifar10")
 """The names of data sets, which no file or folder can have."""
 DEFAULT_LR, REGRESSION_LR = 0.1, 0.01  # the squared error has unbounded gradients, and often diverges with 0.1
+MAX_LINEAR_ROUNDS, ROBUST_LINEAR_ROUNDS = 500, 60  # with the mean, the model "linear" ends when it has converged
 
 
 class Section(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -45,7 +46,7 @@ class FederationSection(Section, frozen=True):
             "Default: that of the schema, or star."
         ),
     ] = ""
-    rounds: Annotated[int, Meta(ge=1, le=1_000_000, description="Number of rounds.")] = 50
+    rounds: Annotated[int, Meta(ge=1, le=1_000_000, description="Number of rounds. The model linear needs none.")] = 50
     seed: Annotated[int, Meta(ge=0, le=2**63 - 1, description="Seed of data, models, batches and sampling.")] = 0
     fraction: Annotated[float, Meta(gt=0, le=1, description="Share of the nodes that a round samples.")] = 1.0
     quorum: Annotated[int, Meta(ge=1, description="Vectors that a round needs. Default: all but f.")] | None = None
@@ -186,6 +187,9 @@ class DataSection(Section, frozen=True):
         | None
     ) = None
     spread: Annotated[float, Meta(gt=0, description="Spread of the classes of synthetic. Default: 0.55.")] | None = None
+    min_rows: (
+        Annotated[int, Meta(ge=1, description="Rows that a word or a mean needs to leave a site. Default: 5.")] | None
+    ) = None
 
     def __post_init__(self) -> None:
         _lowercase_choice(self, "partition", ("own",))
@@ -194,7 +198,9 @@ class DataSection(Section, frozen=True):
 
 
 class ModelSection(Section, frozen=True):
-    name: Annotated[str, Meta(description="One of softmax, mlp, cnn, or module:attr, called with no argument.")] = "mlp"
+    name: Annotated[
+        str, Meta(description="One of linear (for tables), softmax, mlp, cnn, or module:attr, called with no argument.")
+    ] = "mlp"
     file: Annotated[str, Meta(description="The trained model's .safetensors, relative to this file.")] | None = None
     keep: (
         Annotated[
@@ -205,7 +211,7 @@ class ModelSection(Section, frozen=True):
     ) = None
 
     def __post_init__(self) -> None:
-        _lowercase_choice(self, "name", ("softmax", "mlp", "cnn"))
+        _lowercase_choice(self, "name", ("linear", "softmax", "mlp", "cnn"))
 
 
 class TrainingSection(Section, frozen=True):
@@ -352,6 +358,11 @@ def parse_config(data: Mapping[str, Any], source: str) -> Config:
     if isinstance(nodes, Mapping) and {"count", "honest"} <= nodes.keys():
         raise SpecError(f"{source}: nodes.count: set nodes.count or nodes.honest, not both")
     config = convert_to_struct(data, Config, source)
+    if config.model.name == "linear" and "rounds" not in data.get("federation", {}):
+        rule = config.aggregation
+        is_robust = rule.f or config.nodes.byzantine or rule.aggregator not in (None, "mean")
+        rounds = ROBUST_LINEAR_ROUNDS if is_robust else MAX_LINEAR_ROUNDS
+        config = msgspec.structs.replace(config, federation=msgspec.structs.replace(config.federation, rounds=rounds))
     if config.data.task == "regression" and "lr" not in data.get("training", {}):
         return msgspec.structs.replace(config, training=msgspec.structs.replace(config.training, lr=REGRESSION_LR))
     return config

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -21,17 +22,19 @@ from byzflow.learning import data_files, datasets
 from byzflow.learning.description.claims import merge_claims
 from byzflow.learning.description.inference import add_code_values, describe_site, merge_user_edits
 from byzflow.learning.description.schema import Array, Description, Label, fold_name, join_words
+from byzflow.learning.linear_solver import LINEAR
 from byzflow.learning.partitions import COLUMN, OWN
-from byzflow.learning.samples import Kind, ReadOptions
+from byzflow.learning.readers.personal_columns import PERSONAL_KINDS
+from byzflow.learning.samples import MIN_ROWS, Kind, ReadOptions
 from byzflow.operators import seeded
 
 log = logging.getLogger("byzflow.data")
 Pair = tuple[Tensor, Tensor]
 VALIDATION, SERVER = "validation", "server"
-FILE_KEYS = ("label", "header", "exclude", "missing", "decimal", "description")
+FILE_KEYS = ("label", "header", "exclude", "missing", "decimal", "description", "min_rows")
 """The keys of `[data]` that only files have."""
 CLASS_PARTITIONS = ("gamma", "dirichlet", "label_skew")
-LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", "nearly each row has another word": "word"}
+LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", "nearly each row has another word": "word"} | PERSONAL_KINDS
 """Columns that version 0.1 took as inputs, by the reason for which they are unused now."""
 
 
@@ -114,13 +117,15 @@ def make_claim(config: Config, file: str, edited: Description | None = None, wit
         if edited is None:
             data_files.check_excluded(path, samples, options)
         with data_files.prefix_errors_with_path(path):
-            claim = describe_site(samples, test, config.data.task, edited, options.missing_everywhere)
-            return add_code_values(claim, samples) if with_codes else claim
+            claim = describe_site(samples, test, config.data.task, edited, options.missing_everywhere, options.min_rows)
+            return add_code_values(claim, samples, options.min_rows) if with_codes else claim
 
 
 def describe_data(config: Config, files: Sequence[str], edited: Description | None = None) -> Description:
     """Return the description of these files, as if each were that of an honest site. It keeps `edited` choices."""
     claims = [make_claim(config, name, edited, with_codes=True) for name in files]
+    if not any(claim.label.classes or claim.label.centre is not None for claim in claims):
+        raise DataError(f"{files[0]} has no rows: name a file with samples")
     return merge_user_edits(merge_claims(claims, 0), claims, edited)
 
 
@@ -136,7 +141,7 @@ def describe_legacy_data(config: Config) -> Description:
     with prefix_errors("data.name"):
         unused = data_files.read_raw(Path(data.name), options)[0].unused
         kinds = [(name, LEGACY_KINDS[reason]) for name, reason in unused.items() if reason in LEGACY_KINDS]
-        options = replace(options, kinds=(*options.kinds, *kinds))
+        options = replace(options, kinds=(*options.kinds, *kinds), min_rows=1)
         split = data_files.load_file(
             data.name, seed=config.federation.seed, options=options, task="classification", **share
         )
@@ -154,6 +159,16 @@ def do_readers_agree(config: Config) -> bool:
     except (ByzflowError, AssertionError):
         return False
     return old.classes == new.classes
+
+
+def withholds_cells(config: Config) -> bool:
+    """Return whether a run leaves out ids, text or rare values that version 0.2 used. Also so if its data fail."""
+    unlimited = msgspec.structs.replace(config, data=msgspec.structs.replace(config.data, min_rows=1))
+    try:
+        old, new = load_split(unlimited).description, load_split(config).description
+    except ByzflowError:
+        return True
+    return old != new or (new is not None and any(column.reason in PERSONAL_KINDS for column in new.columns))
 
 
 def describe_split(config: Config, split: datasets.Split) -> Description | None:
@@ -180,7 +195,10 @@ def _make_read_options(config: Config, left_out: Sequence[str] = ()) -> ReadOpti
     if label and data.task == "regression":
         kinds.append((label, "number"))
     missing = tuple(map(str, data.missing or ()))
-    return ReadOptions(label, group, data.header, tuple(kinds), missing_everywhere=missing, decimal=data.decimal or "")
+    options = ReadOptions(
+        label, group, data.header, tuple(kinds), missing_everywhere=missing, decimal=data.decimal or ""
+    )
+    return replace(options, min_rows=data.min_rows or MIN_ROWS)
 
 
 def _load_data_file(config: Config, description: Description | None, options: dict[str, Any]) -> datasets.Split:
@@ -189,6 +207,7 @@ def _load_data_file(config: Config, description: Description | None, options: di
         raise SpecError(f"data.{unused}: has no effect on {data.name}: leave it out")
     if description is not None and not is_data_path(data.name):
         return data_files.make_empty_split(description)
+    options = options | {"scales_words": config.model.name != LINEAR}
     load = partial(data_files.load_file, data.name, seed=config.federation.seed, task=data.task, **options)
     is_agreed = data.partition == OWN and data.description is None
     with prefix_errors("data.name"):

@@ -149,6 +149,7 @@ def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> 
         exchange=resolved.exchange,
         bits=section.bits,
         lr=make_lr_schedule(resolved.config.training),
+        solver=resolved.solver,
     )
 
 

@@ -22,6 +22,7 @@ from byzflow.config.resolved import Resolved
 from byzflow.config.tasks import has_site_metrics, make_site_names, make_task, select_site_test_data
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import DataError, SpecError, format_error
+from byzflow.federation.linear_node import LinearNode
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode, LearnerNode, PoisonedNode
 from byzflow.federation.poisoning_node import PoisoningNode
@@ -40,6 +41,7 @@ from byzflow.registry.spec import parse_attack
 log = logging.getLogger("byzflow.data")
 PASSED_KEYS = ("worker_momentum", "batch_size", "server_lr", "server_momentum", "device")
 """The keys of `[training]` that `LearnerNode` takes as they are, beside those of `OptimizerStep`."""
+MAX_SIZE_RATIO = 10
 LABEL_FLIP = "label_flip"
 """The attack of nodes that train on wrong labels."""
 TRAINING_ATTACKS = frozenset({LABEL_FLIP, "none"})
@@ -89,6 +91,8 @@ class Learners:
             min_samples = min(len(part) for part, _ in parts.values())
             if config.data.partition != OWN:
                 _log_once(f"the smallest of {len(parts)} nodes with data has {min_samples:,} samples")
+            if split.groups is not None:
+                _warn_of_small_sites(resolved, [len(part) for part, _ in parts.values()])
         with prefix_errors("model.name"):
             module = build_model(config, split)
         task, by_site = make_task(config, split), has_site_metrics(config, split)
@@ -106,6 +110,7 @@ class Learners:
                 "seed": config.federation.seed + seed_offset,
                 **asdict(resolved.make_local_step()),
                 **{name: getattr(config.training, name) for name in PASSED_KEYS},
+                **({} if resolved.solver is None else {"num_sites": len(resolved.trainers)}),
             }
 
         settings: dict[int, dict[str, Any]] = {}
@@ -186,9 +191,17 @@ def parse_poisoning_attack(attack: str) -> Attack | None:
 
 
 @cache
-def _log_once(text: str) -> None:
+def _log_once(text: str, level: int = logging.INFO) -> None:
     """Log how a file was understood: once, though a sweep reads it for many runs."""
-    log.info("%s", text)
+    log.log(level, "%s", text)
+
+
+def _warn_of_small_sites(resolved: Resolved, sizes: list[int]) -> None:
+    config = resolved.config
+    has_equal_weights = config.nodes.sizes is None and not config.aggregation.sample_weights
+    if config.model.name == "softmax" and has_equal_weights and MAX_SIZE_RATIO * min(sizes) < max(sizes):
+        problem = f"a site with {min(sizes):,} samples counts as much as one with {max(sizes):,}"
+        _log_once(f'{problem}: model.name = "linear" gives the model of the pooled table', logging.WARNING)
 
 
 def _assign_attacks(resolved: Resolved) -> dict[int, str]:
@@ -265,7 +278,7 @@ def _count_local_steps(config: Config, sample_count: int) -> int | None:
 
 def _make_honest_node(learner: nn.Module, **settings: Any) -> LearnerNode:
     """Return an honest node. All begin with the same model, each with a copy."""
-    return LearnerNode(deepcopy(learner), **settings)
+    return (LinearNode if "num_sites" in settings else LearnerNode)(deepcopy(learner), **settings)
 
 
 def _make_attacker(attack: str, settings: Mapping[str, Any] | None, max_input: float) -> AttackNode:

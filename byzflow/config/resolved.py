@@ -14,12 +14,15 @@ from byzflow.federation.clusters import Clusters
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.runtime.validation import check_names, check_on_graph
 from byzflow.learning.description.schema import Description
+from byzflow.learning.linear_solver import LINEAR, LinearSolver
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.partitions import OWN
 from byzflow.operators import Operator
 from byzflow.registry.spec import parse_aggregator
 from byzflow.topology.topology import Topology, topology
 from byzflow.topology.varying import Varying
+
+DEFAULT_FOR_LINEAR = "arc | bounded_mean"  # arc keeps a very large site from being removed as too long
 
 
 @dataclass(frozen=True, eq=False)
@@ -123,7 +126,15 @@ class Resolved:
                 if operator.made_for is None:  # such as the mean, which shows the effect of an attack without a defence
                     return resolve_aggregator(operator, own=has_own_vector)
                 f = operator.made_for
-            return resolve_aggregator(section.aggregator, f, own=has_own_vector)
+            default = DEFAULT_FOR_LINEAR if f and self.star and self.config.model.name == LINEAR else None
+            return resolve_aggregator(
+                default if section.aggregator is None else section.aggregator, f, own=has_own_vector
+            )
+
+    @property
+    def solver(self) -> LinearSolver | None:
+        """The server's steps for the model "linear"; None for another model."""
+        return LinearSolver(self.aggregator.name != "mean") if self.config.model.name == LINEAR else None
 
     @property
     def trains_server(self) -> bool:
@@ -174,6 +185,8 @@ class Resolved:
             if training.worker_momentum:
                 raise SpecError("training.worker_momentum: needs a server: set training.momentum for peers")
             return "models"
+        if self.solver is not None:
+            return "gradients"
         if exchange == "updates" and training.worker_momentum:
             raise SpecError('training.worker_momentum: needs federation.exchange = "gradients", got "updates"')
         exchange = exchange or ("gradients" if training.worker_momentum else "")
@@ -210,6 +223,8 @@ class Resolved:
 
     def make_local_step(self, round_index: int = 0) -> OptimizerStep:
         """Return the step of all nodes in a round, from 0. Each of its numbers is the key of the same name."""
+        if self.solver is not None:
+            return OptimizerStep(lr=1.0)  # the server sends whole steps
         training = self.config.training
         numbers = {field.name: getattr(training, field.name) for field in fields(OptimizerStep)}
         return OptimizerStep(**numbers | {"lr": compute_lr(training, round_index), "momentum": self.momentum})

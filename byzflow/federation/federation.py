@@ -19,6 +19,7 @@ from byzflow.federation.network.local import MAX_ROUNDS_AHEAD, LocalNetwork
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.round_report import History, Ledgers, Reports, RoundReport, check_recordable
 from byzflow.federation.rounds.adversary import Adversary, check_misconduct
+from byzflow.federation.rounds.aggregation import has_solver_converged
 from byzflow.federation.rounds.node_context import STEPS, NodeContext, Participant, has_method
 from byzflow.federation.rounds.schedule import Rounds, Run
 from byzflow.federation.runtime.checkpoint import (
@@ -475,6 +476,11 @@ class Federation(deprecated.Federation):
 
     async def __aexit__(self, *exc_info: object) -> None:
         await self.stop()
+
+
+def has_converged(federation: Federation) -> bool:
+    """Return whether the server of the model "linear" has found the optimum."""
+    return has_solver_converged(federation._lifecycle.get_aggregator_states().get(SERVER, {}))
 
 
 def build_graph(source: Source, ids: tuple[NodeId, ...], seed: int) -> Topology | Varying:

@@ -21,6 +21,7 @@ from byzflow.learning.learner import Learner
 from byzflow.learning.model_file import copy_state_dict
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.placement import move_batch
+from byzflow.learning.samples import MIN_ROWS
 from byzflow.learning.together import LearnerGroup
 from byzflow.operators import Attack
 from byzflow.poisoning import PoisoningAttack
@@ -315,7 +316,7 @@ class LearnerNode(HonestNode):
     learner : a `Learner`, or a module. With a module, `data` and `settings` are those of its `Learner`.
     test : test data for `evaluate`: (x, y), a `Split` or a loader. Nothing is evaluated without it.
     validation : data for `evaluate` to measure the task's score as "validation", by which settings are chosen.
-    site_test : the test data (x, y) of this site alone, for `evaluate_site`.
+    site_test, min_site_rows : the test data (x, y) of this site alone, and the samples that `evaluate_site` needs.
     aim : samples with the labels that an attack wants, for `evaluate` to measure "attack_success".
     worker_momentum : if > 0, the node sends a running mean of its gradients, in which less noise hides attacks.
     server_lr, server_momentum : step size and momentum of the step that all nodes take with aggregated updates.
@@ -333,13 +334,14 @@ class LearnerNode(HonestNode):
         worker_momentum: float = 0.0,
         server_lr: float = 1.0,
         server_momentum: float = 0.0,
+        min_site_rows: int = MIN_ROWS,
         **settings: Any,
     ) -> None:
         if isinstance(learner, Learner) and settings.get("device") is not None:
             raise SpecError("a Learner has its device already: pass device= to the Learner")
         self.learner = learner if isinstance(learner, Learner) else Learner(learner, data, **settings)
         self.test, self.validation, self.aim = test, validation, aim
-        self.site_test = site_test
+        self.site_test, self._min_site_rows = site_test, min_site_rows
         if not 0 <= worker_momentum < 1:
             raise SpecError(f"worker_momentum must be >= 0 and < 1, got {worker_momentum!r}")
         self._worker_momentum = worker_momentum
@@ -348,7 +350,9 @@ class LearnerNode(HonestNode):
         self._server_step = OptimizerStep(server_lr, server_momentum)
         self._server_velocity: Tensor | None = None
 
-    __setstate__ = make_setstate(validation=None, aim=None, site_test=None, together=None, _worker_momentum=0.0)
+    __setstate__ = make_setstate(
+        validation=None, aim=None, site_test=None, together=None, _worker_momentum=0.0, _min_site_rows=MIN_ROWS
+    )
 
     def samples(self) -> float:
         """Return the number of samples in its data; 1 if that is unknown."""
@@ -465,8 +469,8 @@ class LearnerNode(HonestNode):
         return self._compute_metrics(brief=True)
 
     def evaluate_site(self) -> dict[str, float]:
-        """Return the metrics on `site_test` and the number of its "samples"; nothing without such samples."""
-        if self.site_test is None or not (samples := len(self.site_test[1])):
+        """Return the metrics on `site_test` and the number of its "samples"; nothing for too few samples."""
+        if self.site_test is None or (samples := len(self.site_test[1])) < max(1, self._min_site_rows):
             return {}
         return {SAMPLES: samples, **self.learner.evaluate(self.site_test)}
 

@@ -10,6 +10,8 @@ from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.site_metrics import SAMPLES
 
+MIN_TREND_ROUNDS = 10
+MIN_LOSS_DECLINE, MIN_SHARE_OF_DECLINE = 0.005, 0.05  # of the loss, and of its decline in all rounds
 MAX_RECALLS = 10
 """A line shows at most this many classes: those with the lowest recall."""
 
@@ -47,26 +49,39 @@ def format_metrics(metrics: Mapping[str, float]) -> str:
     return ", ".join(f"{name} {format_metric(name, value)}" for name, value in shown.items())
 
 
-def format_recalls(metrics: Mapping[str, float]) -> list[str]:
-    """Return a line with the recall of each class, and a hint if the accuracy hides that rare classes are missed."""
+def format_recalls(metrics: Mapping[str, float], is_finished: bool = True) -> list[str]:
+    """Return a line with the recall of each class, and a hint if a finished training misses rare classes."""
     recalls = _select_lowest_recalls(metrics)
     if not recalls:
         return []
     classes = sum(name.startswith(RECALL) for name in metrics)
     title = "recall by class" if classes == len(recalls) else f"lowest recalls of {classes} classes"
     lines = [f"{title}: " + ", ".join(f'"{name[len(RECALL) :]}" {value:.4g}' for name, value in recalls.items())]
-    if hides_rare_classes(metrics):
+    if is_finished and hides_rare_classes(metrics):
         worst = min(recalls, key=recalls.__getitem__)
         finding = f'the model finds {recalls[worst]:.0%} of class "{worst[len(RECALL) :]}"'
-        lines.append(f"{finding}, which accuracy hides: give it more weight by training.class_weights")
+        lines.append(f"{finding}, which accuracy hides: if it is rare, give it more weight by training.class_weights")
     return lines
 
 
-def list_regression_hints(metrics: Mapping[str, float]) -> list[str]:
+def describe_unfinished_training(history: Sequence[RoundReport]) -> str:
+    """Return a hint if the test loss still fell in the last fifth of the rounds, or else ""."""
+    losses = [report.metrics["loss"] for report in history if "loss" in report.metrics]
+    if len(losses) < MIN_TREND_ROUNDS:
+        return ""
+    earlier = min(losses[: -len(losses) // 5])
+    if not earlier - losses[-1] > max(MIN_LOSS_DECLINE * earlier, MIN_SHARE_OF_DECLINE * (losses[0] - losses[-1])) > 0:
+        return ""
+    decline = f"the loss fell by {1 - losses[-1] / earlier:.1%} in the last fifth of the rounds"
+    return f"the training has not ended: {decline}; raise federation.rounds"
+
+
+def list_regression_hints(metrics: Mapping[str, float], has_lr: bool = True) -> list[str]:
     """Return a hint if a regression is worse than a constant, or diverged."""
     if "r2" not in metrics or metrics["r2"] >= 0:
         return []
-    return ["the model is worse than the mean of the targets (r2 < 0): try a smaller training.lr, such as a tenth"]
+    step = "try a smaller training.lr, such as a tenth" if has_lr else "check the columns, and the lines of the sites"
+    return [f"the model is worse than the mean of the targets (r2 < 0): {step}"]
 
 
 def format_site_table(sites: Mapping[str, Mapping[str, float]]) -> list[str]:

@@ -35,6 +35,7 @@ def make_aggregator(operator: Operator, run: Run) -> NodeAggregator:
     aggregator.sample_weights = run.rounds.weights
     aggregator.sizes = run.rounds.sizes
     aggregator.server_loss = run.server_loss
+    aggregator.solver = run.solver
     return aggregator
 
 

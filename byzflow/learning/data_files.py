@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache
@@ -12,20 +12,32 @@ from typing import Any
 
 import numpy as np
 import torch
+from msgspec import structs
 from numpy.typing import NDArray
 
 from byzflow.errors import DataError, SpecError, suggest_names
 from byzflow.layout import create_on_cpu
 from byzflow.learning.datasets import Split
-from byzflow.learning.description.encoding import Findings, encode_inputs, encode_labels
-from byzflow.learning.description.inference import Task, describe_file
+from byzflow.learning.description.encoding import (
+    Findings,
+    as_numbers,
+    as_words,
+    encode_inputs,
+    encode_labels,
+    match_columns,
+)
+from byzflow.learning.description.inference import Task, describe_file, list_common_words
+from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
 from byzflow.learning.description.schema import Description, fold_name, join_words
+from byzflow.learning.readers.columns import FILE_GROUP
 from byzflow.learning.readers.dispatch import read_samples
-from byzflow.learning.samples import Numbers, ReadOptions, Samples
+from byzflow.learning.readers.personal_columns import explain_if_personal
+from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words
 
 log = logging.getLogger("byzflow.data")
 MAX_SHOWN_COLUMNS = 40
 MAX_SHOWN_CLASSES = 20
+MAX_COMPARED_SITES = 100
 FAR_MAGNITUDE = 10.0  # of encoded numbers, in scales from the centre
 
 
@@ -40,19 +52,22 @@ def load_file(
     options: ReadOptions | None = None,
     task: Task | None = None,
     description: Description | None = None,
+    scales_words: bool = True,
 ) -> Split:
     """Return the data of a file or folder. A seeded share of the samples is held out, unless the file has a test set.
 
     `label` is the column of a table with the classes, and `column` the one by which the data are divided: `user` for
     LEAF, `folder` for images. The samples are encoded by `description`. Without one, it is inferred from the training
-    samples, for this `task`. `options` are further options of the reader.
+    samples, for this `task`. `options` are further options of the reader. Without `scales_words`, the inputs of words
+    in an inferred description are 0 and 1.
 
     Raises DataError, with the file and the next step, for data that cannot be learnt.
     """
     options = options or ReadOptions()
     path, options = Path(name), replace(options, label=label or options.label, group=column or options.group)
     stamp = path.stat()
-    return _read_cached(path, (stamp.st_mtime_ns, stamp.st_size), options, seed, test_share, task, description)
+    identity = stamp.st_mtime_ns, stamp.st_size
+    return _read_cached(path, identity, options, seed, test_share, task, description, scales_words)
 
 
 def read_raw(path: Path, options: ReadOptions) -> tuple[Samples, Samples | None]:
@@ -108,6 +123,7 @@ def _read_cached(
     test_share: float,
     task: Task | None,
     description: Description | None,
+    scales_words: bool,
 ) -> Split:
     """Return the data of a file. The cache serves the runs of a sweep, and `stamp` invalidates it."""
     samples, test = read_raw(path, options if description is None else description.adapt_read_options(options))
@@ -120,19 +136,28 @@ def _read_cached(
             rows, test_rows = np.arange(len(samples)), np.arange(len(test))
         if description is None:
             check_excluded(path, samples, options)
-            description = describe_file(samples, test, rows, task, options.missing_everywhere)
+            description = describe_file(samples, test, rows, task, options.missing_everywhere, options.min_rows)
+            if not scales_words:
+                columns = tuple(structs.replace(column, shares=()) for column in description.columns)
+                description = structs.replace(description, columns=columns)
             description.check()
-        x, y, rows, findings = _encode_rows(path, description, samples, rows)
+        x, y, rows, findings = _encode_rows(path, description, samples, rows, options.min_rows)
         test_samples = samples if test is None else test
-        test_x, test_y, test_rows, test_findings = _encode_rows(path, description, test_samples, test_rows)
-        _check_columns(path, description, samples, findings, test_findings)
+        test_x, test_y, test_rows, test_findings = _encode_rows(
+            path, description, test_samples, test_rows, options.min_rows
+        )
+        _check_columns(path, description, samples, findings, test_findings, options.min_rows)
     for name, count in test_findings.missing.items():
         findings.missing[name] += count
     labels = torch.cat([y, test_y])
     notes = (*samples.notes, *(() if test is None else test.notes))
     summary = _format_summary(path, description, len(labels), findings, notes)
     lines = [summary, *_format_column_lines(description, findings), _format_label_line(description, labels)]
-    groups = _encode_groups(samples, rows, test_samples, test_rows)
+    groups = _encode_groups(samples, rows, test_samples, test_rows, options)
+    if groups and samples.array is None and len(groups["group_names"]) <= MAX_COMPARED_SITES:
+        sites = Words(groups["groups"].numpy(), tuple(f"site {name}" for name in groups["group_names"]))
+        for line in _list_odd_sites(description, samples, rows, y.numpy(), sites, options.min_rows):
+            _warn_once(f"{path}: {line}")
     return _make_split(description, (x, y), (test_x, test_y), told="\n".join(lines), **groups)
 
 
@@ -150,13 +175,14 @@ def _split_train_test(count: int, seed: int, share: float) -> tuple[NDArray[np.i
 
 
 def _encode_rows(
-    path: Path, description: Description, samples: Samples, rows: NDArray[np.int64]
+    path: Path, description: Description, samples: Samples, rows: NDArray[np.int64], min_rows: int
 ) -> tuple[torch.Tensor, torch.Tensor, NDArray[np.int64], Findings]:
     """Return inputs and labels of the rows that have a usable label, the indices of these rows, and the findings."""
     assert samples.labels is not None
     labels, usable, unknown = encode_labels(description.label, samples.labels)
     if unknown:
-        problem = f"the classes {join_words(unknown)} are not among {join_words(description.label.classes)}"
+        shown = _join_common_words(unknown, "", samples.labels, min_rows)
+        problem = f"the classes {shown} are not among {join_words(description.label.classes)}"
         step = "write them alike at all sites, or list them in data.description"
         if 2 * usable.sum() < len(usable):
             raise DataError(f"{problem}: {step}")
@@ -166,12 +192,38 @@ def _encode_rows(
     return torch.from_numpy(inputs), torch.from_numpy(labels[rows]), rows, findings
 
 
+def _join_common_words(words: Sequence[str], name: str, column: Column, min_rows: int) -> str:
+    """Return words of a column for a message. Of rare words, ids and free text, it has only the number."""
+    common = () if explain_if_personal(name, column) else list_common_words(as_words(column), min_rows)
+    shown = [word for word in words if word in common]
+    return join_words([*shown, f"({len(words) - len(shown):,} not shown)"][: len(words)])
+
+
+def _list_odd_sites(
+    description: Description, samples: Samples, rows: NDArray[Any], y: NDArray[Any], sites: Words, min_rows: int
+) -> Iterator[str]:
+    """Yield a line for each odd site. `y` and `sites` have the label and the site of each of the `rows`."""
+    label, parts = description.label, {site: np.flatnonzero(sites.codes == i) for i, site in enumerate(sites.words)}
+    if label.classes:
+        yield from list_odd_classes({site: [label.classes[i] for i in np.unique(y[at])] for site, at in parts.items()})
+    columns = {**match_columns(description.columns, samples.columns), label.name: samples.labels}
+    for spec in (label, *description.columns):
+        if spec.scale and isinstance(column := columns.get(spec.name), Numbers):
+            values = as_numbers(spec.name, column, spec.missing)[rows]
+            cells = {site: values[at][~np.isnan(values[at])] for site, at in parts.items()}
+            yield from list_odd_units(
+                spec.name, {site: (v.mean(), v.std()) for site, v in cells.items() if len(v) >= min_rows}
+            )
+
+
 @lru_cache(maxsize=8)
 def _warn_once(message: str) -> None:
     log.warning("%s", message)
 
 
-def _check_columns(path: Path, description: Description, samples: Samples, train: Findings, test: Findings) -> None:
+def _check_columns(
+    path: Path, description: Description, samples: Samples, train: Findings, test: Findings, min_rows: int
+) -> None:
     """Warn where the samples differ from the description. Raises DataError if too many columns are missing."""
     used = [column.name for column in description.columns if column.kind != "unused"]
     if only_test := [name for name in test.absent if name not in train.absent]:
@@ -184,17 +236,25 @@ def _check_columns(path: Path, description: Description, samples: Samples, train
     if others := [name for name in samples.columns if fold_name(name) not in described]:
         log.warning("%s: the columns %s are not used, because the description lacks them", path, join_words(others))
     for name, words in (train.unknown | test.unknown).items():
-        log.warning("%s: column %s has unknown words, which count as missing: %s", path, name, join_words(words))
+        shown = _join_common_words(words, name, match_columns(description.columns, samples.columns)[name], min_rows)
+        _warn_once(f"{path}: column {name} has unknown words or rare ones, which count as missing: {shown}")
     if far := [name for name, magnitude in train.magnitude.items() if magnitude > FAR_MAGNITUDE]:
         log.warning("%s: the numbers in %s are far from the common scale: check their unit", path, join_words(far))
 
 
-def _encode_groups(samples: Samples, rows: NDArray[Any], test: Samples, test_rows: NDArray[Any]) -> dict[str, Any]:
+def _encode_groups(
+    samples: Samples, rows: NDArray[Any], test: Samples, test_rows: NDArray[Any], options: ReadOptions
+) -> dict[str, Any]:
     """Return the fields of a `Split` that say to which part of the data each sample belongs."""
     if samples.groups is None:
         return {}
     names, codes = np.unique(samples.groups[rows], return_inverse=True)
-    fields = {"groups": torch.from_numpy(codes), "group_names": tuple(map(str, names))}
+    shown = tuple(map(str, names))
+    if samples.array is None and options.group != FILE_GROUP:  # the names are cells
+        cells = Words.from_cells([*map(str, samples.groups.tolist())])
+        common = {*(() if explain_if_personal(options.group, cells) else list_common_words(cells, options.min_rows))}
+        shown = tuple(name if name in common else f"part-{index}" for index, name in enumerate(shown))
+    fields = {"groups": torch.from_numpy(codes), "group_names": shown}
     if test.groups is not None:
         indices = {name: index for index, name in enumerate(names.tolist())}
         fields["test_groups"] = torch.tensor([indices.get(name, -1) for name in test.groups[test_rows].tolist()])

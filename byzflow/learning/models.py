@@ -10,6 +10,7 @@ from torch import nn
 
 from byzflow.errors import ModelError, SpecError, suggest_names
 from byzflow.layout import create_on_cpu
+from byzflow.learning.linear_solver import LINEAR
 from byzflow.learning.randomness import seed_global_rngs
 
 
@@ -52,4 +53,9 @@ def cnn(shape: tuple[int, ...], classes: int) -> nn.Sequential:
     )  # fmt: skip
 
 
-MODELS: dict[str, Callable[[tuple[int, ...], int], nn.Sequential]] = {"softmax": softmax, "mlp": mlp, "cnn": cnn}
+MODELS: dict[str, Callable[[tuple[int, ...], int], nn.Sequential]] = {
+    "softmax": softmax,
+    "mlp": mlp,
+    "cnn": cnn,
+    LINEAR: softmax,  # a configuration trains it in another way
+}

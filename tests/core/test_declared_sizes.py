@@ -145,7 +145,8 @@ def test_a_round_that_does_not_fit_its_sizes_is_refused(options, message):
     [
         (SIZES, 1, None, "site A has 96 % of the weight: you trust it; any f=1 of the others have at most 2.9 %"),
         ([1, 2, 1], 1, None, "site B has 50 % of the weight: you trust it;"),
-        ([1e308, 1e308, 1e308], 1, None, "at most 33 % of the weight: you trust no single site"),
+        ([1e308, 1e308, 1e308], 1, None, "at most 33 % of the weight"),
+        ([300, 200, 200, 200], 1, None, "declare no size above the median"),
         ([1e6, 1, 1], 1, None, "site A has over 99 %"),
         ([30, 27, 20, 13, 10], 2, None, "sites A and B have 57 % of the weight: you trust that the malicious"),
         (SIZES, 1, 3, "worst sample of 3 sites, site A has over 99 % of the weight: you trust it, and also B; any"),

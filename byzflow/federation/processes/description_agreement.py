@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -24,8 +24,9 @@ from byzflow.federation.network.protocol import Check
 from byzflow.federation.network.tcp import Handler
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import NodeProcess, Outcome, format_dial_hints
-from byzflow.learning.description.claims import list_disputes, merge_claims
-from byzflow.learning.description.schema import Description, fold_name, fold_word, join_words
+from byzflow.learning.description.claims import format_claim, list_disputes, merge_claims
+from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
+from byzflow.learning.description.schema import RARE, Description, fold_name, fold_word, join_words
 from byzflow.topology.topology import Topology
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, MAX_BACKOFF_S
 
@@ -53,6 +54,8 @@ class Agreement(NodeProcess):
                 f"the description of this node's data has {size} bytes, at most {self._max_claim_bytes} are sent: "
                 "write one with `byzflow describe`, and set data.description"
             )
+        for line in format_claim(self._own) if self._own is not None and id in self._contributors else ():
+            self.say(f"will send: {line}")
         self._claims: dict[NodeId, bytes] = {}
         self._reported: dict[NodeId, bytes] = {}  # the descriptions with which other nodes have begun
         self.network.on_description = self._handle_description
@@ -132,6 +135,8 @@ class Agreement(NodeProcess):
         for node in (node for node in nodes if node in claims):
             for difference in _list_differences(claims[node], description):
                 self.warn(f"node {node} {difference}")
+        for line in _list_odd_sites({f"node {node}": claims[node] for node in nodes if node in claims}):
+            self.warn(line)
         return description
 
     def _decide_description(self, claims: list[Description], trusted_classes: list[str]) -> Description:
@@ -289,9 +294,19 @@ def _can_propagate_claims(graph: Topology, origins: Iterable[NodeId], needed: in
     return True
 
 
+def _list_odd_sites(claims: dict[str, Description]) -> Iterator[str]:
+    yield from list_odd_classes({site: claim.label.classes for site, claim in claims.items()})
+    moments: dict[str, dict[str, tuple[float, float]]] = {}
+    for site, claim in claims.items():
+        for part in (claim.label, *claim.columns):
+            moments.setdefault(fold_name(part.name), {})[site] = part.centre or 0, part.scale or 0
+    for name, by_site in moments.items():
+        yield from list_odd_units(name, by_site)
+
+
 def _list_differences(claim: Description, description: Description) -> list[str]:
     """Return how the data of a node differ from the description, where that costs it samples or columns."""
-    classes = {fold_word(name) for name in description.label.classes}
+    classes = {fold_word(name) for name in (*description.label.classes, RARE)}
     claimed = {fold_name(column.name) for column in claim.columns}
     described = {fold_name(column.name) for column in description.columns}
     names = {

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +38,14 @@ from byzflow.federation.processes.peer_process import Peer
 from byzflow.federation.processes.server_model import ServerModel
 from byzflow.federation.processes.site_waits import WaitBudget
 from byzflow.federation.processes.worker_process import LAST_STEPS_TIMEOUT_S, Worker
-from byzflow.federation.result_text import format_metrics, format_recalls, get_site_results, list_regression_hints
+from byzflow.federation.result_text import (
+    describe_unfinished_training,
+    format_metrics,
+    format_recalls,
+    get_site_results,
+    list_regression_hints,
+)
+from byzflow.federation.rounds.aggregation import has_solver_converged
 from byzflow.federation.rounds.node_context import NodeContext, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime import checkpoint
@@ -134,6 +142,9 @@ class Server(NodeProcess):
                     program = asyncio.create_task(self._select_program()(self._make_context()))
                     for number in range(self.next, self.deployment.total):
                         await self._run_round(number, program)
+                        if has_solver_converged(self.aggregator.state) and self.deployment.should_evaluate(self.next):
+                            self.deployment = replace(self.deployment, total=self.next)
+                            break
                         if self.leaving and self.next < self.deployment.total:
                             raise CutShort(f"stopped after {self.next} of {self.deployment.total} rounds")
                 else:  # an earlier process did all rounds; workers may not know it
@@ -149,7 +160,9 @@ class Server(NodeProcess):
         last = self.history[-1] if self.history else None
         site_medians = last.metrics if last is not None and last.from_sites else None
         metrics = select_finite_metrics(await self._evaluate()) if site_medians is None else dict(site_medians)
-        for line in (*format_recalls(metrics), *list_regression_hints(metrics)):
+        unfinished = "" if has_solver_converged(self.aggregator.state) else describe_unfinished_training(self.history)
+        hints = list_regression_hints(metrics, has_lr=self.common.solver is None)
+        for line in filter(None, (*format_recalls(metrics, not unfinished), *hints, unfinished)):
             self.say(line)
         if last is not None and last.sites and not metrics:
             needed = 2 * self.common.f + 1

@@ -31,6 +31,7 @@ from byzflow.engine.result import Aggregation
 from byzflow.errors import FederationError, NotEnoughSenders, RowsError, SpecError
 from byzflow.federation.network.messages import SERVER, Heard, NodeId
 from byzflow.federation.network.quantized import QuantizedValues
+from byzflow.learning.linear_solver import CONVERGED, LinearSolver
 from byzflow.operators import Operator, RowsOperator
 from byzflow.rows import Rows
 
@@ -38,6 +39,7 @@ log = getLogger("byzflow")
 OwnRow = tuple[NodeId, Any] | None
 PerNode = Mapping[NodeId, float] | None
 NOT_FINITE, NO_VECTOR = "NaN or Inf", "no vector of floating numbers"
+SOLVER_STATE = "solver state"  # no extra of an operator has a space
 DESCRIBE_LAYERS = "give the nodes a method describe_layers() that returns the shapes in their vectors by name"
 
 
@@ -102,6 +104,8 @@ class NodeAggregator:
         """The declared size of each node, see `byzflow.aggregation.declared_sizes`."""
         self.server_loss: Callable[[Tensor], Any] | None = None
         """The server's loss after a step (d,), for an aggregator such as `loss_selection`."""
+        self.solver: LinearSolver | None = None
+        """Turns each aggregate into the step of the model "linear"."""
 
     def aggregate(
         self, heard: Heard, own: OwnRow = None, weights: PerNode = None, losses: PerNode = None, server: Any = None
@@ -165,6 +169,7 @@ class NodeAggregator:
             own = None
         neutral: Neutral = self.neutral if own is not None or self.neutral != "own" else "none"
         extras = memory.state_to_extras(self.state, list(rows))
+        extras.pop(SOLVER_STATE, None)
         if weights is not None and "weights" in self.operator.accepts:
             shares = [weights.get(node, 0.0) for node in rows]
             extras["weights"] = torch.tensor(shares, dtype=torch.float64, device="cpu")
@@ -193,12 +198,16 @@ class NodeAggregator:
 
     def _finish_call(self, call: _Call, result: Aggregation) -> Outcome:
         record = self._make_ledger_record(call) | {"output": result.value} if self.recorded else None
+        solver_state = self.state.get(SOLVER_STATE, {})
         self.state = memory.index_state_by_node(result.state, call.senders, self.state, self.members)
         rejected = call.rejected | {call.senders[index]: NOT_FINITE for index in result.rejected}
         shares = {} if result.weights is None else dict(zip(call.senders, result.weights.tolist(), strict=True))
         self._last_result = value = join_layers(result.value)
         if self.neutral == "zero" and (text := self._disagreement.warning(result, self.f, float(compute_norm(value)))):
             log.warning(text)
+        if self.solver is not None:
+            senders = str(sorted(str(node) for node in call.senders if node not in rejected))
+            value, self.state[SOLVER_STATE] = self.solver.compute_step(value, senders, solver_state)
         return Outcome(value, result.operator, shares, rejected, call.missing, votes=result.votes, record=record)
 
     def _make_ledger_record(self, call: _Call) -> dict[str, Any]:
@@ -257,6 +266,11 @@ def _select_matching_vectors(
             rejected[node] = f"{len(value)} numbers, not {length} numbers"
     kept = {node: value for node, value in vectors.items() if node not in rejected}
     return {node: value.to(dtype).to(device) for node, value in kept.items()} if converts else kept, rejected
+
+
+def has_solver_converged(state: Mapping[str, Any]) -> bool:
+    """Return whether the solver in this state of a `NodeAggregator` has found the optimum."""
+    return CONVERGED in state.get(SOLVER_STATE, {})
 
 
 def adapt_to_no_own_row(operator: Operator, f: int) -> Operator:

@@ -14,6 +14,8 @@ from byzflow.errors import FederationError
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.network.quantized import quantize
 from byzflow.federation.rounds.virtual_time import Clocks
+from byzflow.learning.description.schema import Description
+from byzflow.learning.linear_solver import LinearSolver
 from byzflow.topology.mixing_weights import Weights, mixing
 from byzflow.topology.topology import Topology
 from byzflow.topology.varying import Varying
@@ -157,6 +159,10 @@ class Run:
     """The server's loss after a step (d,), if the aggregator needs it. Attackers in this process know it, too."""
     lr: Callable[[int], float] | None = field(default=None, kw_only=True)
     """The step size of all nodes in a round, from 0. With None each node keeps its own."""
+    solver: LinearSolver | None = field(default=None, kw_only=True)
+    """Turns the server's aggregates into steps, for the model "linear"."""
+    description: Description | None = field(default=None, kw_only=True, repr=False)
+    """The description of the data, in the run of a configuration."""
     _mixing: tuple[Topology | Varying, int, Weights] | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:

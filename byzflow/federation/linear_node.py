@@ -1,0 +1,24 @@
+"""A site that trains the model "linear"; see `byzflow.learning.linear_solver`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import Tensor, nn
+
+from byzflow.federation.nodes import LearnerNode
+
+
+class LinearNode(LearnerNode):
+    """Sends the gradient on its whole table. The ridge term is that of scikit-learn's defaults, shared by all sites."""
+
+    def __init__(self, module: nn.Module, data: tuple[Tensor, Tensor], *, num_sites: int, **settings: Any) -> None:
+        super().__init__(module, data, **settings)
+        self._table, self._outputs = data, len([*module.parameters()][-1])
+        self._ridge = (2 if self._outputs == 2 else 1) / num_sites  # each of two outputs holds half of a coefficient
+
+    def honest_gradient_for_next_batch(self) -> Tensor:
+        """Return the gradient (d,) of the loss summed over all rows, and of this site's share of the ridge term."""
+        penalty = self._ridge * self.learner.model.get()
+        penalty[-self._outputs :] = 0  # the intercepts
+        return len(self._table[1]) * self.learner.gradient(*self._table) + penalty

@@ -1,0 +1,172 @@
+"""The model "linear" is the pooled fit of scikit-learn, and with f = 1 it withstands a wrong site."""
+
+import asyncio
+import json
+
+import numpy as np
+import pytest
+import torch
+from click.testing import CliRunner
+from sklearn.linear_model import LogisticRegression, Ridge
+from sklearn.metrics import log_loss
+
+from benchmarks import site_tables
+from byzflow.cli import group
+from byzflow.config.build import build_federation, resolve_config
+from byzflow.config.config import parse_config
+from byzflow.config.data import load_split
+from byzflow.errors import SpecError
+from byzflow.federation.federation import has_converged
+from byzflow.learning import load_model
+from byzflow.learning.linear_solver import CONVERGED, LinearSolver
+from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
+
+SIZES = (300, 120, 60, 4)
+LABELS = {
+    "regression": lambda score, random: f"{100 + 20 * score + 5 * random.normal():.2f}",
+    "two classes": lambda score, random: "yes" if score + random.logistic() > 2 else "no",
+    "three classes": lambda score, random: "abc"[int(np.digitize(score + random.logistic(), [-1, 1]))],
+}
+
+
+def draw_sites(kind, seed=0):
+    """Return sites that differ in age, with two columns that are nearly equal. The smallest site is unusual."""
+    random, sites = np.random.default_rng(seed), []
+    for place, size in enumerate(SIZES):
+        rows = []
+        for age, dose in random.normal([place - 1, 0], 1, (size, 2)):
+            ward = random.choice(["east", "north", "west"])
+            score = age - dose + (ward == "west") + 6 * (size == 4)
+            cells = f"{50 + 10 * age:.1f}", f"{dose:.3f}", f"{dose + 0.02 * random.normal():.3f}", ward
+            rows.append(
+                dict(zip(("age", "dose", "again", "ward"), cells, strict=True)) | {"y": LABELS[kind](score, random)}
+            )
+        sites.append(rows)
+    return sites
+
+
+def write_run(folder, kind, **sections):
+    rows = [row | {"site": f"site {place}"} for place, site in enumerate(draw_sites(kind)) for row in site]
+    data = {"name": site_tables.write_rows(folder / "all.csv", rows), "label": "y", "partition": "column:site"}
+    data["task"] = "regression" if kind == "regression" else "classification"
+    model = {"name": "linear", "file": str(folder / "model.safetensors")}
+    settings = {"nodes": {"count": len(SIZES)}, "data": data, "model": model} | sections
+    (folder / "run.json").write_text(json.dumps(settings))
+    return settings
+
+
+def run_command(folder, *words):
+    done = CliRunner().invoke(group, ["run", str(folder / "run.json"), *words])
+    assert done.exit_code == 0, done.output
+    return done
+
+
+@pytest.mark.parametrize("kind", LABELS)
+def test_it_is_the_pooled_fit_and_its_coefficients_give_its_predictions(tmp_path, kind):
+    split = load_split(parse_config(write_run(tmp_path, kind), "file"))
+    result = json.loads(run_command(tmp_path, "--json").stdout)
+    model = load_model(tmp_path / "model.safetensors")
+    x, y, scores = split.train_x.double().numpy(), split.train_y.numpy(), model.module(split.test_x).detach()
+    assert set(np.unique(x[:, 3:])) == {0, 1}
+    assert result["rounds"] < 80
+    assert not result["unfinished"]
+    if kind == "regression":
+        np.testing.assert_allclose(scores[:, 0], Ridge().fit(x, y).predict(split.test_x.double()), atol=2e-3)
+    else:
+        pooled = LogisticRegression(tol=1e-10, max_iter=5000).fit(x, y).predict_proba(split.test_x.double())
+        np.testing.assert_allclose(scores.softmax(1), pooled, atol=2e-3)
+    row = {"age": 61.0, "dose": 0.5, "again": 0.4, "ward": "west"}
+    by_hand = []
+    for output in result["coefficients"].values():
+        ward = output["columns"].pop("ward")["west"]
+        by_hand.append(output["intercept"] + ward + sum(row[name] * value for name, value in output["columns"].items()))
+    if kind == "regression":
+        assert by_hand == pytest.approx(model.predict(row), rel=1e-4)
+    else:
+        logits = torch.tensor([0.0, *by_hand] if len(by_hand) == 1 else by_hand)
+        np.testing.assert_allclose(logits.softmax(0), model.predict_proba(row)[0], atol=1e-4)
+
+
+def test_the_run_prints_the_coefficients_by_name(tmp_path):
+    write_run(tmp_path, "two classes")
+    lines = run_command(tmp_path).stdout.splitlines()
+    names = ["(intercept)", "again", "age", "dose", "ward = east", "ward = north", "ward = west"]
+    assert sorted(line[:12].strip() for line in lines[-7:]) == names
+    assert lines[-8].split() == ["column", "yes", "odds", "ratio"]
+
+
+def test_softmax_says_that_a_tiny_site_counts_in_full_and_that_it_has_not_ended(tmp_path, caplog):
+    write_run(tmp_path, "two classes", model={"name": "softmax"}, training={"lr": 0.002}, federation={"rounds": 20})
+    printed = run_command(tmp_path).stdout
+    assert "the training has not ended" in printed
+    assert "class_weights" not in printed
+    assert 'model.name = "linear"' in caplog.text
+
+
+@pytest.mark.parametrize("f", [0, 1])
+def test_a_resumed_run_ends_with_the_same_model(tmp_path, f):
+    def train(rounds, **federation):
+        settings = write_run(tmp_path, "two classes", federation=federation, aggregation={"f": f})
+        made = build_federation(parse_config(settings, "file"), "star")
+        made.train(rounds)
+        return made[0].digest()
+
+    train(4, checkpoint=str(tmp_path / "saved"))
+    assert train(4, checkpoint=str(tmp_path / "saved"), resume=True) == train(8)
+
+
+@pytest.mark.parametrize("attack", ["sign_flip(scale=10)", "label_flip", "huge", "nan"])
+def test_a_wrong_site_leaves_a_model_better_than_a_constant(tmp_path, attack):
+    nodes, attack = {"count": 4, "byzantine": [0]}, {"name": attack, "knowledge": "own"}
+    write_run(tmp_path, "two classes", nodes=nodes, attack=attack, federation={"rounds": 25})
+    run_command(tmp_path)
+    rows = [row for site in draw_sites("two classes", seed=1)[:3] for row in site]
+    y = [row["y"] == "yes" for row in rows]
+    probabilities = load_model(tmp_path / "model.safetensors").predict_proba(rows)[:, 1]
+    assert log_loss(y, probabilities) < log_loss(y, [np.mean(y)] * len(y)) - 0.05
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("training.lr", 0.5), ("training.local_steps", 3), ("federation.bits", 16), ("federation.exchange", "updates"),
+        ("federation.fraction", 0.5), ("nodes.sizes", "samples"), ("aggregation.aggregator", "fltrust"),
+    ],
+)  # fmt: skip
+def test_a_key_that_it_would_ignore_is_refused(key, value):
+    section, name = key.split(".")
+    with pytest.raises(SpecError, match=f"{key}: the model linear"):
+        resolve_config(parse_config({"model": {"name": "linear"}, section: {name: value}}, "file"), "star")
+    with pytest.raises(SpecError, match="needs a server"):
+        resolve_config(parse_config({"model": {"name": "linear"}}, "file"), "ring")
+
+
+def test_the_solver_starts_anew_when_a_site_is_missing():
+    solver, model, state = LinearSolver(is_robust=False), torch.zeros(2, dtype=torch.float64), {}
+    for senders, optimum in (("a b", [3.0, -1.0]), ("a", [50.0, 2.0])):
+        for _ in range(40):
+            step, state = solver.compute_step((model - torch.tensor(optimum)) * torch.tensor([1, 500]), senders, state)
+            model -= step
+        assert CONVERGED in state
+        assert model.tolist() == pytest.approx(optimum, abs=1e-3)
+
+
+@pytest.mark.slow
+def test_nodes_end_with_the_model_of_run_when_it_has_converged():
+    config = make_config({"model.name": "linear", "federation.rounds": None, "training.batch_size": None})
+    outcomes = asyncio.run(run_processes(make_processes(make_deployment(config)).values()))
+    ((rounds, digest),) = {(outcome.rounds, outcome.digest) for outcome in outcomes.values()}
+    federation = build_federation(config, "star")
+    federation.train(rounds)
+    assert (has_converged(federation), federation[0].digest()) == (True, digest)
+    assert rounds < 100
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["regression", "two classes"])
+def test_sites_with_their_own_files_get_the_pooled_fit(tmp_path, kind):
+    table = site_tables.Table("", "", "", "y", kind == "regression")
+    sites, test = draw_sites(kind), [row for site in draw_sites(kind, seed=1) for row in site]
+    site_tables.train_by_nodes(table, sites, tmp_path, f=0)
+    pooled = site_tables.score_pooled(table, [row for site in sites for row in site], test)
+    assert site_tables.score_model(table, test, tmp_path) == pytest.approx(pooled, abs=0.003)
