@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -32,7 +33,7 @@ OUTPUT_PATH = click.Path(dir_okay=False, path_type=Path)
 )
 @click.option("--model", "maker", metavar="MODULE:FUNCTION", help="Makes the model, if it has code of its own.")
 @click.option("--header/--no-header", default=None, help="Whether the table's first row has names. Default: guessed.")
-@click.option("--decimal", type=click.Choice([".", ","]), help="The table's decimal mark. Default: guessed.")
+@click.option("--decimal", type=click.Choice([".", ","]), help="The table's decimal mark. Default: as in training.")
 @click.option("--device", metavar="NAME", help="Compute on cpu, a GPU such as cuda, or auto. Default: cpu.")
 @click.option("--json", "as_json", is_flag=True, help="Write a JSON object instead of CSV.")
 def command(
@@ -171,4 +172,4 @@ def _escape_formula(cell: Any) -> Any:
     """Return a cell that no spreadsheet runs as a formula. Classes such as "+" and "-1" stay as they are."""
     if not isinstance(cell, str) or not cell.startswith(("=", "+", "-", "@", "\t", "\r")):
         return cell
-    return cell if set(cell) <= set("+-.0123456789") else f"'{cell}"
+    return cell if re.fullmatch(r"[-+]+|[-+][0-9]*\.?[0-9]+", cell) else f"'{cell}"

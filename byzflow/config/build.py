@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 from byzflow.common.deprecation import keep_old_names
 from byzflow.config.config import Config, NodesSection
@@ -35,7 +36,7 @@ from byzflow.learning.model_vector import ModelVector
 from byzflow.learning.partitions import OWN
 from byzflow.learning.sample_loss import SampleLoss
 from byzflow.learning.together import STACKABLE_MODELS, LearnerGroup
-from byzflow.learning.trained_model import FORM, detect_form, make_metadata
+from byzflow.learning.trained_model import DECIMAL, detect_decimal, make_metadata
 
 
 @dataclass(frozen=True)
@@ -96,8 +97,8 @@ def make_plan(config: Config, graph: str, description: Description | None = None
     if storage.folder is not None or storage.model is not None:
         encoding = describe_split(config, learners.split)
         data, stored = config.data, storage.stored_metadata()  # a resumed run keeps its metadata, and its best round
-        form = stored.get(FORM) if stored else detect_form(encoding, data.name, data.decimal, data.header)
-        metadata = {} if encoding is None else make_metadata(build_model(config, learners.split), encoding, form)
+        mark = stored.get(DECIMAL) if stored else data.decimal or detect_decimal(encoding, Path(data.name), data.header)
+        metadata = {} if encoding is None else make_metadata(build_model(config, learners.split), encoding, mark)
         if learners.split.description is not None:
             check_checkpoint_without_description(config, lambda: len(ModelVector(build_model(config, learners.split))))
         storage = replace(storage, best=_choose_best_metric(resolved, learners), metadata=metadata)

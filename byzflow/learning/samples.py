@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -13,6 +14,7 @@ Kind = Literal["number", "word", "unused"]
 MAX_CLASSES = 1_000_000
 MAX_WORDS = 50
 """A column with more different words is not used, unless a description lists its words."""
+MIN_ROWS = 5  # the default of data.min_rows
 
 
 @dataclass(frozen=True, eq=False)
@@ -42,6 +44,10 @@ class Words:
 
     def __len__(self) -> int:
         return len(self.codes)
+
+    def count_rows(self) -> Counter[str]:
+        counts = np.bincount(self.codes[self.codes >= 0], minlength=len(self.words))
+        return Counter(dict(zip(self.words, counts.tolist(), strict=True)))
 
 
 Column = Numbers | Words
@@ -73,6 +79,8 @@ class Samples:
     """The cells of the columns that `ReadOptions.keep` names, as text."""
     empty_rows: int = 0
     """The number of empty rows of a table that were skipped above a sample."""
+    decimal: str = ""
+    """The decimal mark with which a table of text was read; "" if it shows none, or both."""
 
     def __len__(self) -> int:
         if self.array is not None:
@@ -107,3 +115,7 @@ class ReadOptions:
     """False for prediction: all rows stay in their order, and labels may be missing or absent."""
     keep: tuple[str, ...] = ()
     """For prediction: the columns of a table whose cells are also returned as text, in `Samples.kept`."""
+    min_rows: int = 1
+    """The number of rows that a word, a class or a mean needs to enter a description or a log."""
+    trained_decimal: str | None = None
+    """For prediction: the decimal mark of the training, or "" if it is unknown. Other rows then decide no value."""

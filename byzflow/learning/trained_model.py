@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -16,18 +18,19 @@ from torch import Tensor, nn
 
 from byzflow.common import formats
 from byzflow.errors import DataError, ModelError, format_error
-from byzflow.learning.data_files import as_table, prefix_errors_with_path, read_raw
+from byzflow.learning.data_files import FAR_MAGNITUDE, as_table, prefix_errors_with_path, read_raw
 from byzflow.learning.description.encoding import encode_inputs
-from byzflow.learning.description.schema import Description, format_number, join_words
+from byzflow.learning.description.schema import Description, Input, fold_word, format_number, join_words
 from byzflow.learning.layers import build_layers, describe_layers
 from byzflow.learning.model_file import check_model_format
 from byzflow.learning.placement import get_module_device, move_batch, move_module
-from byzflow.learning.readers.cells import MISSING
+from byzflow.learning.readers.cells import MISSING, normalize_cell, parse_number
 from byzflow.learning.readers.image_folders import decode_images
+from byzflow.learning.readers.text_columns import align_names
 from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words
 
 log = logging.getLogger("byzflow.data")
-DESCRIPTION, LAYERS = "description", "layers"
+DESCRIPTION, LAYERS, DECIMAL = "description", "layers", "decimal"
 """The keys in the metadata of a model's file."""
 BATCH_NUMBERS = 1 << 20
 
@@ -45,12 +48,15 @@ class TrainedModel:
     * An array (n, ...), if the model has learnt from one. Images are (n, channels, height, width), with raw pixels.
 
     Other columns are ignored. None and NaN are missing values, and so is an unknown word, with a warning.
+    A number far from those of the training gives a warning too. No row's prediction depends on the other rows.
 
     Attributes
     ----------
     module : the `nn.Module`, in evaluation mode. It takes the result of `encode`.
     description : the meaning of its inputs and outputs.
     """
+
+    _decimal = ""
 
     def __init__(self, module: nn.Module, description: Description) -> None:
         self.module, self.description = module.eval(), description
@@ -77,6 +83,7 @@ class TrainedModel:
             raise DataError(f"the columns {join_words(findings.absent)} are missing: add them, even if they are empty")
         for name, words in findings.unknown.items():
             log.warning("column %s has unknown words, which count as missing: %s", name, join_words(words))
+        _warn_of_far_numbers(self.description, inputs)
         return torch.from_numpy(inputs)
 
     @torch.no_grad()
@@ -108,7 +115,10 @@ class TrainedModel:
         if not path.exists():
             raise DataError(f"there is no file {path}")
         options = ReadOptions(header=header, decimal=decimal, labelled=False, keep=tuple(keep))
-        samples, test = read_raw(path, self.description.adapt_read_options(options))
+        options = replace(self.description.adapt_read_options(options), trained_decimal=self._decimal)
+        samples, test = read_raw(path, options)
+        for note in samples.notes if samples.columns else ():
+            log.warning("%s: %s", path, note)
         return samples if test is None else test
 
     def _as_samples(self, data: Any) -> Samples:
@@ -117,7 +127,7 @@ class TrainedModel:
         if isinstance(data, str | PathLike):
             return self.read(data)
         if (array := self.description.array) is None:
-            return _convert_table_to_samples(data)
+            return _convert_table_to_samples(data, self.description, self._decimal)
         if array.images and not isinstance(data, np.ndarray | Tensor):
             images = [Path(image) if isinstance(image, str) else image for image in _as_list(data)]
             channels, height, width = array.shape
@@ -157,13 +167,25 @@ def load_model(
         loaded.load_state_dict(arrays, assign=module is None)
     except (ModelError, RuntimeError) as error:
         raise ModelError(f"{path} does not fit the model: {' '.join(str(error).split()):.300}") from None
-    return TrainedModel(move_module(loaded, device), description)
+    model = TrainedModel(move_module(loaded, device), description)
+    model._decimal = metadata.get(DECIMAL, "")
+    if model._decimal not in ("", ".", ","):
+        raise ModelError(f'{path}: {DECIMAL} must be "." or ",", got {model._decimal!r:.40}: copy the file again')
+    return model
 
 
-def make_metadata(module: nn.Module, description: Description) -> dict[str, str]:
+def detect_decimal(description: Description | None, path: Path, header: bool | None) -> str:
+    """Return the decimal mark with which a run reads its table; "" if there is no table, or it shows no single mark."""
+    if description is not None and description.columns and path.exists():
+        with suppress(DataError):  # a node may leave out columns that it cannot read
+            return read_raw(path, description.adapt_read_options(ReadOptions(header=header)))[0].decimal
+    return ""
+
+
+def make_metadata(module: nn.Module, description: Description, decimal: str | None = None) -> dict[str, str]:
     """Return the texts that `load_model` needs in a file, beside the weights."""
-    layers = describe_layers(module)
-    return {DESCRIPTION: description.to_json().decode()} | ({} if layers is None else {LAYERS: layers})
+    texts = {DESCRIPTION: description.to_json().decode(), LAYERS: describe_layers(module), DECIMAL: decimal}
+    return {key: text for key, text in texts.items() if text}
 
 
 def read_model_file(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
@@ -177,6 +199,17 @@ def read_model_file(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
             return {name: file.get_tensor(name).clone() for name in file.keys()}, metadata  # noqa: SIM118
     except (OSError, SafetensorError) as error:
         raise ModelError(f"{path} cannot be read as a model: {format_error(error)}") from None
+
+
+def _warn_of_far_numbers(description: Description, inputs: NDArray[Any]) -> None:
+    for column, end in zip(description.columns, np.cumsum([spec.width for spec in description.columns]), strict=True):
+        if column.kind != "number" or column.centre is None or column.scale is None:
+            continue
+        distances = inputs[:, end - 1]
+        is_rare_flag = np.isclose(distances, (1 - column.centre) / column.scale) & (0 <= column.centre <= 1)
+        if len(rows := np.flatnonzero((abs(distances) > FAR_MAGNITUDE) & ~is_rare_flag)):
+            text = "column %s is far outside the training's range in %d of %d rows, first in row %d: check its unit"
+            log.warning(text, column.name, len(rows), len(inputs), rows[0] + 1)
 
 
 def _as_list(data: Any) -> list[Any]:
@@ -196,8 +229,13 @@ def _as_array(data: Any) -> NDArray[Any]:
     return array
 
 
-def _convert_table_to_samples(data: Any) -> Samples:
+def _convert_table_to_samples(data: Any, description: Description, decimal: str) -> Samples:
     """Return the samples of rows or columns. Rows without names have the columns "1", "2" and so on."""
+    specs = {column.name: column for column in description.columns}
+
+    def align(row: Mapping[Any, Any]) -> dict[str, Any]:
+        return dict(zip(align_names([*map(normalize_cell, row)], [*specs]), row.values(), strict=True))
+
     if hasattr(data, "to_pydict"):  # of pyarrow
         data = data.to_pydict()
     elif hasattr(data, "columns"):  # of pandas or polars
@@ -205,21 +243,38 @@ def _convert_table_to_samples(data: Any) -> Samples:
     if isinstance(data, Mapping) and not all(np.ndim(cells) == 1 for cells in data.values()):
         data = [data]
     if isinstance(data, Sequence) and data and all(isinstance(row, Mapping) for row in data):
-        data = {name: [row.get(name) for row in data] for name in dict.fromkeys(name for row in data for name in row)}
+        rows = [row if row.keys() <= specs.keys() else align(row) for row in data]
+        data = {name: [row.get(name) for row in rows] for name in dict.fromkeys(name for row in rows for name in row)}
     if not isinstance(data, Mapping):
         return as_table(Samples(array=_as_array(data).astype(np.float64)))
     if len(lengths := {len(cells) for cells in data.values()}) > 1:
         raise DataError(f"the columns must have one length, got {sorted(lengths)}")
-    return Samples(columns={str(name): _make_column([*cells]) for name, cells in data.items()})
+    columns = {name: _make_column([*cells], specs.get(name), decimal) for name, cells in align(data).items()}
+    return Samples(columns=columns)
 
 
-def _make_column(cells: list[Any]) -> Column:
+def _make_column(cells: list[Any], spec: Input | None, decimal: str) -> Column:
+    """Return a column in which each cell has the meaning that it would have alone."""
     cells = [cell.item() if isinstance(cell, np.generic | Tensor) else cell for cell in cells]
+    kind, words = (spec.kind, {*map(fold_word, spec.words)}) if spec else ("unused", set())
+    cells = [int(cell) if isinstance(cell, bool) and fold_word(str(cell)) not in words else cell for cell in cells]
+    if spec and kind == "number":
+        cells = _resolve_ambiguous_cells(cells, spec.name, decimal)
     absent = MISSING | {"NaT"}
     texts = [format_number(cell) if isinstance(cell, float) else str(cell).strip() for cell in cells]
     cells = [None if text in absent else cell for cell, text in zip(cells, texts, strict=True)]
-    if all(cell is None or isinstance(cell, int | float) for cell in cells):
+    if kind != "word" and all(cell is None or isinstance(cell, int | float) for cell in cells):
         return Numbers(np.array([math.nan if cell is None else cell for cell in cells], dtype=np.float64))
     indices: dict[str, int] = {}
     codes = [-1 if text in absent else indices.setdefault(text, len(indices)) for text in texts]
     return Words(np.array(codes, dtype=np.int64), tuple(indices))
+
+
+def _resolve_ambiguous_cells(cells: list[Any], name: str, decimal: str) -> list[Any]:
+    """Return the cells with numbers for texts such as "22.161". Without `decimal`, "22,161" stays a text."""
+    numbers = {cell: parse_number(normalize_cell(cell)) for cell in cells if isinstance(cell, str)}
+    marks, thousands = (".", ",") if decimal else (".",), "." if decimal == "," else ","
+    values = {cell: n.resolve(thousands) for cell, n in numbers.items() if n and n.ambiguous in marks}
+    if cell := next((cell for cell in values if decimal != "." or "," in cell), ""):
+        log.warning("in column %s, %r is read as %s: if not, pass a number", name, cell, format_number(values[cell]))
+    return [values.get(cell, cell) if isinstance(cell, str) else cell for cell in cells]

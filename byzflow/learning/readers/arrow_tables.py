@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 import numpy as np
 
@@ -18,6 +19,7 @@ from byzflow.learning.readers.image_folders import decode_with_notes
 from byzflow.learning.readers.text_columns import (
     FLOAT64_CELLS,
     NumberBuilder,
+    align_names,
     can_fit_float32,
     merge_words,
     parse_missing_numbers,
@@ -29,7 +31,7 @@ PARQUET_ENDINGS = (".parquet", ".pq")
 ARROW_ENDINGS = (".arrow", ".feather")
 
 
-def read_arrow_tables(paths: Sequence[Path], options: ReadOptions) -> Table:
+def read_arrow_tables(paths: Sequence[Path], options: ReadOptions, folders: Sequence[Path]) -> Table:
     """Return the columns of files that have the same ones. They are read one at a time. Raises DataError."""
     try:
         import pyarrow as pa  # type: ignore[import-untyped, unused-ignore]
@@ -38,8 +40,10 @@ def read_arrow_tables(paths: Sequence[Path], options: ReadOptions) -> Table:
     path = paths[0] if len(paths) == 1 else paths[0].parent
     try:
         with ExitStack() as stack:
-            schemas, readers = zip(*(_open_table(file, stack) for file in paths), strict=True)
+            tables = [_open_table(file, stack) for file in paths]
+            schemas, readers = zip(*map(_add_columns, tables, folders), strict=True)
             names = [rename_duplicates([normalize_cell(name) for name in schema.names]) for schema in schemas]
+            names = [align_names(file_names, names[0]) for file_names in names]
             check_same_names(paths, names)
             layout, columns, images = Layout(path, names[0], options), dict[str, Any](), None
             rows_by_file = [0] * len(paths)
@@ -89,6 +93,17 @@ def _open_table(path: Path, stack: ExitStack) -> tuple[Any, Callable[[int], Any]
     return table.schema, table.column
 
 
+def _add_columns(table: tuple[Any, Callable[[int], Any]], folder: Path) -> tuple[Any, Callable[[int], Any]]:
+    """Return a result of `_open_table` with a column of words for each folder such as site=north."""
+    import pyarrow as pa
+
+    (schema, read), width = table, len(table[0])
+    pairs = (map(unquote, part.split("=", 1)) for part in folder.parts if "=" in part)
+    cells = {name: cell.replace("__HIVE_DEFAULT_PARTITION__", "") for name, cell in pairs if name not in schema.names}
+    schema = pa.schema([*schema, *((name, pa.string()) for name in cells)], schema.metadata)
+    return schema, lambda index: read(index) if index < width else pa.repeat(cells[schema.names[index]], len(read(0)))
+
+
 def _read_metadata(schema: Any) -> tuple[set[str], set[str]]:
     """Return the columns of pandas' index, and those that Hugging Face marks as classes."""
     metadata, index, class_labels = schema.metadata or {}, set[str](), set[str]()
@@ -126,7 +141,7 @@ def _convert_column(column: Any, layout: Layout, name: str, class_label: bool) -
             codes = [float(np.float32(code)) for code in codes]
         values[np.isin(values, codes + [-1] * (class_label and holds_classes))] = np.nan  # the hub's -1 is "no label"
         narrow = len(values) * len(layout.names) > FLOAT64_CELLS and can_fit_float32(values)
-        return Numbers(values.astype(np.float32) if narrow else values)
+        return Numbers(values.astype(np.float32) if narrow and layout.options.trained_decimal is None else values)
     if types.is_temporal(dtype) and (holds_classes or kind == "word"):
         column = column.cast(pa.string())
     elif str(dtype) == "string_view":
@@ -150,11 +165,16 @@ def _convert_words(column: Any, layout: Layout, name: str, holds_classes: bool) 
     cells = [normalize_cell(cell) for cell in encoded.dictionary.to_pylist()]
     codes = encoded.indices.cast(pa.int32()).fill_null(-1).to_numpy()
     if kind == "number":
-        builder = NumberBuilder(layout.get_missing(name), thousands="," if layout.options.decimal != "," else ".")
+        decimal = layout.options.decimal or layout.options.trained_decimal
+        builder = NumberBuilder(layout.get_missing(name), thousands="," if decimal != "," else ".")
+        builder.is_strict = True
         builder.add([*cells, ""], range(len(cells) + 1))
+        if decimal == "" and (first := next(iter(builder.ambiguous.values()), None)):
+            raise DataError(f"{layout.path}: column {name} has {first.cell!r}, thousands or a fraction: pass --decimal")
         if strays := builder.list_stray_cells():
             raise DataError(f"{layout.path}: column {name} must hold numbers, got {strays[0].cell!r}: correct the cell")
         return Numbers(builder.values[codes])
     missing = {cell for cell in cells if not cell or cell.casefold() in layout.get_missing(name)}
-    words = merge_words(Words(codes, tuple(cells)), missing, ignore_case=not holds_classes)
+    ignore_case = not holds_classes and layout.options.trained_decimal is None
+    words = merge_words(Words(codes, tuple(cells)), missing, ignore_case=ignore_case)
     return words if holds_classes else as_input(words, kind)

@@ -47,6 +47,10 @@ class Number(NamedTuple):
     limit: bool = False
     """Whether the cell gives a limit, as <5 does."""
 
+    def resolve(self, thousands: str) -> float:
+        """Return the value, if these marks separate thousands."""
+        return round(self.value * 1000, 6) if self.ambiguous and self.ambiguous in thousands else self.value
+
 
 def normalize_cell(word: object) -> str:
     """Return a word without spaces around it, and with one form for each letter."""

@@ -128,8 +128,10 @@ def _read_files(root: Path, files: Mapping[Path, Path], kind: str, options: Read
     paths = [root / file for file in files]
     if kind == "leaf":
         return read_leaf(paths, options)
-    read = read_text_tables if kind in ("text", "excel") else read_arrow_tables
-    return to_samples(read(paths, options), paths)
+    if kind in ("text", "excel"):
+        table, decimal = read_text_tables(paths, options)
+        return replace(to_samples(table, paths), decimal=decimal)
+    return to_samples(read_arrow_tables(paths, options, [file.parent for file in files.values()]), paths)
 
 
 def _read_test_set(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from array import array
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from math import nan
@@ -66,6 +66,7 @@ class NumberBuilder:
         "count",
         "decimals",
         "forms",
+        "is_strict",
         "missing",
         "plain",
         "thousands",
@@ -79,16 +80,23 @@ class NumberBuilder:
         """The number of cells with a number, and with a word."""
         self.plain = 0
         """The number of cells that are neither ambiguous nor 0. It counts until a decimal mark is proved."""
+        self.is_strict = False
+        """Whether ambiguous cells are also recorded after other cells have proved a decimal mark."""
         self.decimals = ""
         """The decimal marks that some cell proves."""
         self.ambiguous: dict[str, Occurrence] = {}
         self.forms: dict[tuple[str, str], Occurrence] = {}
         """Cells that are no plain numbers, by ("word", the word), ("unit", the unit), ("limit", "") or ("bool", "")."""
 
-    def add(self, cells: Sequence[str], lines: Sequence[int]) -> None:
+    def add(self, cells: Sequence[str], lines: Sequence[int], known: Mapping[int, float] | None = None) -> None:
+        """Append cells. `known` has, by index, the values of those that need no parsing."""
+        if known:
+            cells = ["0" if index in known else cell for index, cell in enumerate(cells)]
         values = self._parse_plain(cells, lines)
         if values is None:
             values = self._parse_distinct(cells, lines)
+        if known:
+            values[[*known]] = [*known.values()]
         for code in parse_missing_numbers(self.missing):
             values[values == code] = nan
         end, dtype = self._size + len(values), self._values.dtype
@@ -110,22 +118,23 @@ class NumberBuilder:
         """Return the numbers if all cells are plain or missing, and else None. It is ten times as fast."""
         text = "\n" + "\n".join(cells)
         mark = "," if "," in text else "."
-        if mark in self.thousands or "_" in text or " " in text or not text.isascii():
+        if mark in self.thousands or "_" in text or " " in text or "\t" in text or not text.isascii():
             return None
         texts = cells if mark == "." else text[1:].replace(",", ".").split("\n")
         if len(texts) != len(cells) or (mark == "," and "." in text):
             return None
         try:
-            numerals = map(_map_missing_to_nan(self.missing).get, texts, texts)
+            has_gaps = self.count < self._size or not self._size  # else the look-up of each cell is saved
+            numerals = map(_map_missing_to_nan(self.missing).get, texts, texts) if has_gaps else texts
             values = np.fromiter(map(float, numerals), np.float64, len(cells))
         except ValueError:
             return None
         count = int(np.count_nonzero(values == values))
         self.count += count
-        if mark not in self.decimals:
+        if mark not in self.decimals or self.is_strict:
             ambiguous = AMBIGUOUS[mark].findall(text)
             self.plain += count - len(ambiguous) - int(np.count_nonzero(values == 0))
-            if text.count(mark) > len(ambiguous):
+            if mark not in self.decimals and text.count(mark) > len(ambiguous):
                 self.decimals += mark
             if ambiguous:
                 line = lines[text.count("\n", 0, text.index(ambiguous[0]))]
@@ -170,9 +179,7 @@ class NumberBuilder:
             self.plain += count * bool(number.value)
             return number.value
         record(self.ambiguous, number.ambiguous)
-        if number.ambiguous in self.thousands:
-            return round(number.value * 1000, 6)
-        return number.value
+        return number.resolve(self.thousands)
 
     def list_stray_cells(self) -> list[Occurrence]:
         """Return the forms that keep the column from being one of numbers: words, and units that only some have."""
@@ -212,6 +219,13 @@ class WordBuilder:
 
     def build_column(self) -> Words:
         return Words(np.frombuffer(self._codes, self._codes.typecode), tuple(self.spellings))
+
+
+def align_names(names: Sequence[str], spellings: Sequence[str]) -> list[str]:
+    """Return names of columns as `spellings` has them. Letter case counts only where two names need it."""
+    exact = set(names) & set(spellings)
+    free = {name.casefold(): name for name in spellings if name not in exact}
+    return [name if name in exact else free.pop(name.casefold(), name) for name in names]
 
 
 def merge_words(column: Words, missing: Collection[str], *, ignore_case: bool) -> Words:

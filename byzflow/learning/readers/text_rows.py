@@ -29,6 +29,7 @@ SEPARATORS = "\t;,|"  # of two that fit equally well, the first one is taken
 SAMPLE_ROWS, SAMPLE_CHARS = 200, 1 << 18  # in which the separator and the names are found
 MIN_SAMPLE_ROWS = 8
 CHUNK_CHARS, MIN_CHUNK_ROWS = 1 << 17, 16
+MAX_CHUNK_ROWS = 256  # larger chunks leave the cache of the processor
 MAX_LINE_CHARS = 1 << 26
 MAX_FOOTER_ROWS = 20
 SAVE_AS_UTF8 = 'save the file as UTF-8, in Excel as "CSV UTF-8"'
@@ -38,8 +39,13 @@ _BYTE_ORDER_MARKS = {
 }  # fmt: skip
 _YEAR = re.compile(r"(19|20)\d\d$")
 _END = "\x1f\x1eend"  # a last line, which an open quote would swallow
+_MERGED = re.compile(rb"""mergeCell\s+ref=["']([A-Z]{1,3})(\d{1,7}):[A-Z]{1,3}(\d{1,7})["']""")
 Row = tuple[int, list[str]]
 """The number of a line, from 1, and its cells."""
+
+
+class SheetNumber(str):
+    """A cell that a workbook stores as a number. Its point proves no decimal mark, and never separates thousands."""
 
 
 class TextTable:
@@ -71,6 +77,8 @@ class TextTable:
         self._first_line = sample[first][0] + bool(self._header)
         if first:
             self.notes[f"the text above line {sample[first][0]} is not used"] = None
+        if self._header and not self.named:
+            self.notes[f"line {sample[first][0]} is not used, as it only numbers the columns"] = None
         width = len(self._header or sample[first][1])
         self.names = (
             [normalize_cell(name) for name in self._header] if self.named else [str(n + 1) for n in range(width)]
@@ -110,7 +118,7 @@ class TextTable:
                     )
                 chunk.append((line, row))
                 last_line = line
-                if len(chunk) == self._chunk_rows:
+                if len(chunk) in (self._chunk_rows, MAX_CHUNK_ROWS):
                     yield chunk
                     chunk = []
         self.empty_rows = sum(self._first_line <= line < last_line for line in empty_lines)
@@ -184,7 +192,7 @@ class TextTable:
     def _read_sheet_rows(self) -> Generator[Row, None, None]:
         """Yield the rows of one visible sheet: the first that has a known name, or else several columns."""
         try:
-            import openpyxl  # type: ignore[import-untyped, unused-ignore]
+            from openpyxl.reader.excel import ExcelReader  # type: ignore[import-untyped, unused-ignore]
         except ImportError:
             raise DataError(f'{self.path} needs openpyxl: pip install openpyxl, or save it as "CSV UTF-8"') from None
 
@@ -196,12 +204,13 @@ class TextTable:
         try:
             with self.path.open("rb") as file:
                 with warnings.catch_warnings(action="ignore"):  # about styles and extensions
-                    book = openpyxl.load_workbook(file, read_only=True, data_only=True)
-                sheets = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
+                    reader = ExcelReader(file, read_only=True, data_only=True)
+                    reader.read()
+                sheets = [sheet for sheet in reader.wb.worksheets if sheet.sheet_state == "visible"]
                 sheet = max(sheets, key=rank_sheet)
                 if len(sheets) > 1:
                     self.notes[f"of {len(sheets)} sheets, only {sheet.title!r} is read"] = None
-                yield from _read_sheet_cells(sheet)
+                yield from _read_merged_sheet(reader, sheet)
         except MemoryError:
             raise
         except Exception as error:  # a broken workbook raises almost any
@@ -226,11 +235,28 @@ def _read_sheet_cells(sheet: Any) -> Iterator[Row]:
         if not block:
             return
         for line, values in block:
-            row = ["" if value is None else str(value) for value in values]
+            row = ["" if value is None else (SheetNumber if type(value) is float else str)(value) for value in values]
             while row and not row[-1]:
                 row.pop()
             width = max(width, len(row))
             yield line, row + [""] * (width - len(row))
+
+
+def _read_merged_sheet(reader: Any, sheet: Any) -> Iterator[Row]:
+    """Yield the rows of a sheet, with the value of a merged cell in each row that it spans. Empty rows stay empty."""
+    from openpyxl.utils import column_index_from_string  # type: ignore[import-untyped, unused-ignore]
+
+    last_lines, spans, block = dict[int, dict[int, int]](), dict[int, tuple[int, str]](), b""
+    name = next(link.target for entry, link in reader.parser.find_sheets() if entry.name == sheet.title)
+    with reader.archive.open(name) as source:  # openpyxl lists merged cells only if the whole workbook is in memory
+        while more := source.read(1 << 18):
+            for column, first, last in _MERGED.findall(block := block[-100:] + more):
+                last_lines.setdefault(int(first), {})[column_index_from_string(column.decode()) - 1] = int(last)
+    for line, row in _read_sheet_cells(sheet):
+        spans |= {index: (last, row[index]) for index, last in last_lines.get(line, {}).items() if index < len(row)}
+        for index, (last, cell) in spans.items() if any(row) else ():
+            row[index] = cell if line <= last else row[index]
+        yield line, row
 
 
 @contextmanager

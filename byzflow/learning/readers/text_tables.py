@@ -12,17 +12,19 @@ import numpy as np
 from byzflow.errors import DataError
 from byzflow.learning.readers.cells import BOOLEANS, CURRENCIES, MISSING, MISSING_NUMBERS, is_date, normalize_cell
 from byzflow.learning.readers.columns import LABEL_NAMES, Layout, Table, as_input, check_same_names, rename_duplicates
-from byzflow.learning.readers.text_columns import FLOAT64_CELLS, NumberBuilder, WordBuilder, merge_words
-from byzflow.learning.readers.text_rows import TextTable
+from byzflow.learning.readers.text_columns import FLOAT64_CELLS, NumberBuilder, WordBuilder, align_names, merge_words
+from byzflow.learning.readers.text_rows import SheetNumber, TextTable
 from byzflow.learning.samples import MAX_WORDS, Column, Numbers, ReadOptions, Words
 
 MAX_SPELLINGS = 20 * MAX_WORDS  # of a column whose kind is open; several spellings can be one word
 NO_LIMIT = 2**31 - 2
+OTHER_MARK = {".": ",", ",": "."}
 NEVER_LABELS = MISSING - {"-", "None", "NA"}
 """Cells that are no class in any table."""
 
 
-def read_text_tables(paths: Sequence[Path], options: ReadOptions) -> Table:
+def read_text_tables(paths: Sequence[Path], options: ReadOptions) -> tuple[Table, str]:
+    """Return the columns of files that have the same ones, and their `Samples.decimal`."""
     return _TextReader(paths, options).read()
 
 
@@ -32,7 +34,9 @@ class _TextReader:
     def __init__(self, paths: Sequence[Path], options: ReadOptions) -> None:
         expected_names = {*LABEL_NAMES, options.label, options.group, *(name for name, _ in options.kinds)}
         self.files = [TextTable(path, options.header, {name.casefold() for name in expected_names}) for path in paths]
-        self.names = [rename_duplicates(file.names) for file in self.files]
+        names = [rename_duplicates(file.names) for file in self.files]
+        self.names = [align_names(file_names, names[0]) for file_names in names]
+        self.is_prediction = options.trained_decimal is not None
         check_same_names(paths, self.names)
         self.path = paths[0] if len(paths) == 1 else paths[0].parent
         self.options, self.layout = options, Layout(self.path, self.names[0], options, self.files[0].named)
@@ -43,22 +47,29 @@ class _TextReader:
         self.words: dict[str, WordBuilder] = {}
         self.kept: dict[str, list[str]] = {name: [] for name in self.layout.kept}
 
-    def read(self) -> Table:
+    def read(self) -> tuple[Table, str]:
         layout, rows = self.layout, sum(file.count_lines() for file in self.files)
-        narrow = rows * len(layout.names) > FLOAT64_CELLS
+        narrow = rows * len(layout.names) > FLOAT64_CELLS and not self.is_prediction
         for name in layout.used:
             if layout.get_kind(name) != "word" or name == layout.label:
                 self.numbers[name] = NumberBuilder(layout.get_missing(name), "", rows, narrow and name != layout.label)
+                self.numbers[name].is_strict = self.is_prediction or bool(self.options.decimal)
             if layout.get_kind(name) == "word" or name in (layout.label, layout.group):
                 self.words[name] = WordBuilder(MAX_SPELLINGS if name == layout.label else NO_LIMIT)
         self._feed_builders(self.numbers, self.words, is_first=True)
+        if self.is_prediction:  # columns that the model lacks are ignored
+            self.numbers = {n: column for n, column in self.numbers.items() if layout.get_kind(n) or n == layout.label}
         numeric = {name for name in self.numbers if self._is_numeric(name)}
+        detect_thousands = self._apply_trained_mark if self.is_prediction else self._detect_thousands_marks
         decimals = {mark for name in numeric for mark in self.numbers[name].decimals}
         numbers = {
             name: NumberBuilder(layout.get_missing(name), marks, rows, narrow)
             for name in layout.used
-            if name in numeric and (marks := self._detect_thousands_marks(name, decimals))
+            if name in numeric and (marks := detect_thousands(name, decimals))
         }
+        for name in numeric:
+            thousands = numbers[name].thousands if name in numbers else ""
+            decimals |= {OTHER_MARK[mark] if mark in thousands else mark for mark in self.numbers[name].ambiguous}
         unread = [name for name in layout.used if name not in numeric and name not in self.words]
         words = {name: WordBuilder(MAX_SPELLINGS) for name in unread}
         if layout.label in self.words and layout.label not in numeric and self.words[layout.label].has_overflowed:
@@ -71,7 +82,8 @@ class _TextReader:
         notes = [note for file in self.files for note in file.notes]
         notes = [*dict.fromkeys(notes), *self._format_guess_notes()]
         empty_rows = sum(file.empty_rows for file in self.files)
-        return Table(layout, columns, self.rows_by_file, self.unlabelled, notes, kept=self.kept, empty_rows=empty_rows)
+        table = Table(layout, columns, self.rows_by_file, self.unlabelled, notes, kept=self.kept, empty_rows=empty_rows)
+        return table, decimals.pop() if len(decimals) == 1 else ""
 
     def _format_guess_notes(self) -> Iterator[str]:
         for examples in self.guesses.values():
@@ -104,7 +116,8 @@ class _TextReader:
                     if is_first and name in self.kept:
                         self.kept[name] += cells
                     if (builder := numbers.get(name)) is not None:
-                        builder.add(cells, lines)
+                        typed = enumerate(cells if file.excel else ())
+                        builder.add(cells, lines, {i: float(c) for i, c in typed if type(c) is SheetNumber})
                         if is_first_chunk and builder.forms:
                             words.setdefault(name, WordBuilder(MAX_SPELLINGS))
                         only_words = builder.words > MAX_SPELLINGS and not builder.count
@@ -147,15 +160,13 @@ class _TextReader:
         for mark, example in builder.ambiguous.items():
             usual = "," if file.separator == ";" else "."
             decimals = {self.options.decimal} - {""} or set(builder.decimals) or file_decimals
-            if file.excel and mark == ".":
-                continue  # a number of Excel, and no text
             if decimals and (len(decimals) == 1 or mark in builder.decimals):
                 thousands = mark not in decimals
-            elif file.separator == "," or file.excel:
+            elif file.separator == "," or (file.excel and mark == ","):
                 thousands = mark == ","
-            elif not builder.plain:  # all cells have three decimals
+            elif file.excel or not builder.plain:  # all cells have three decimals
                 thousands = False
-                if mark != usual:
+                if file.excel or mark != usual:
                     guess = f"{example.cell} is read as a fraction: for thousands, set data.decimal"
                     self.guesses.setdefault("fraction", {})[name] = guess
             elif example.count >= 3 and (mark != usual or mark == ","):  # decimals would have other lengths, too
@@ -171,6 +182,21 @@ class _TextReader:
                 marks += mark
                 self.guesses.setdefault(mark, {})[name] = f"{example.cell} is read as {example.cell.replace(mark, '')}"
         return marks
+
+    def _apply_trained_mark(self, name: str, file_decimals: set[str]) -> str:
+        """Return the mark that separates thousands in a prediction. Other cells can refute it, but never choose it."""
+        options, separator, builder = self.options, self.files[0].separator, self.numbers[name]
+        decimal = options.decimal or options.trained_decimal or "." * (separator == ",")
+        for mark, example in builder.ambiguous.items() if not options.decimal else ():
+            if not decimal or OTHER_MARK[decimal] in file_decimals:
+                raise DataError(
+                    f"{self.path}, line {example.line}: column {name} has {example.cell!r}, which may be thousands or "
+                    'a fraction: pass --decimal "." or ",", whichever marks fractions in this file (in Python, to read)'
+                )
+            if mark != options.trained_decimal or (mark == ",") != (separator == ";"):
+                value = "a fraction" if mark == decimal else example.cell.replace(mark, "")
+                self.guesses.setdefault(mark, {})[name] = f"{example.cell} is read as {value}: if not, pass --decimal"
+        return "".join(mark for mark in builder.ambiguous if mark != decimal)
 
     def _build_column(self, name: str, numeric: bool) -> Column | str:
         """Return a column, or the reason why it is not used."""
@@ -202,7 +228,8 @@ class _TextReader:
         absent = {
             cell for cell in map(normalize_cell, words.spellings) if cell in MISSING or cell.casefold() in missing
         }
-        return as_input(merge_words(words.build_column(), absent, ignore_case=True), self.layout.get_kind(name))
+        column = merge_words(words.build_column(), absent, ignore_case=not self.is_prediction)
+        return as_input(column, self.layout.get_kind(name))
 
 
 def _find_missing_markers(classes: set[str]) -> set[str]:

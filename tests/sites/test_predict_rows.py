@@ -1,0 +1,142 @@
+"""A row has one prediction, whatever the other rows are, and numbers far from the training give a warning."""
+
+from __future__ import annotations
+
+import csv
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from click.testing import CliRunner
+from safetensors.torch import save_file
+from torch import nn
+
+from byzflow.cli import group
+from byzflow.errors import DataError, ModelError
+from byzflow.learning import TrainedModel, load_model
+from byzflow.learning.description.schema import Description, Input, Label
+from byzflow.learning.readers import text_rows, text_tables
+from byzflow.learning.trained_model import detect_decimal, make_metadata, read_model_file
+
+NUMBERS = tuple(Input(name=name, kind="number", centre=0, scale=1) for name in ("pay", "rate"))
+WORDS = Input(name="sex", kind="word", words=("f", "F", "True", "1"))
+COMMA, POINT = ",", "."
+CELLS = ["72.500", "72,500", "\t1.250", "0,2", "0.25", "1.234,5", "7", "0", "", "NA", "12%", "71 kg", "<5", "true"]
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def make_model(form: str | None, columns: tuple[Input, ...] = NUMBERS) -> TrainedModel:
+    description = Description(label=Label(name="ill", classes=("no", "yes")), columns=columns)
+    module = nn.Sequential(nn.Linear(*description.shape, 2))
+    save_file(module.state_dict(), "model.safetensors", make_metadata(module, description, form))
+    return load_model("model.safetensors")
+
+
+def write(text: str) -> str:
+    Path("new.csv").write_text(text)
+    return "new.csv"
+
+
+@pytest.mark.parametrize("form", [None, COMMA, POINT])
+@pytest.mark.parametrize("separator", [";", ",", "Python"])
+def test_a_row_alone_has_the_inputs_that_it_has_among_others(
+    form: str | None, separator: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(text_rows, "CHUNK_CHARS", 1)
+    monkeypatch.setattr(text_rows, "MIN_CHUNK_ROWS", 2)
+    model, rng, compared = make_model(form, (*NUMBERS, WORDS)), random.Random(0), 0
+
+    def encode(rows: list[dict[str, Any]]) -> torch.Tensor | None:
+        if separator != "Python":
+            with Path("new.csv").open("w", newline="") as file:
+                csv.writer(file, delimiter=separator).writerows([["pay", "rate", "sex"], *map(dict.values, rows)])
+        try:
+            return model.encode(rows if separator == "Python" else "new.csv")
+        except DataError:
+            return None
+
+    for _ in range(40):
+        cells = rng.sample([*CELLS, 1.125, None], 3)
+        rows = [
+            {rng.choice(["pay", "Pay"]): rng.choice(cells), "rate": rng.choice(cells), "sex": sex}
+            for sex in rng.sample(["f", "F", "other", True, 1, 1.0], 3)
+        ]
+        if (together := encode(rows)) is not None:
+            compared += 1
+            for row, inputs in zip(rows, together, strict=True):
+                assert encode([row]).tolist() == [inputs.tolist()], rows
+    assert compared >= 10
+
+
+def test_a_run_stores_the_form_of_its_numbers() -> None:
+    rows = [f"{20 + k % 7}.{k * 37 % 1000:03};0,{k % 9 + 1};{'yes' if k % 7 > 3 else 'no'}\n" for k in range(40)]
+    Path("loans.csv").write_text("pay;rate;label\n" + "".join(rows))
+    Path("run.toml").write_text("data.name = 'loans.csv'\nmodel.file = 'model.safetensors'\nfederation.rounds = 1")
+    assert CliRunner().invoke(group, ["run", "run.toml"]).exit_code == 0
+    assert read_model_file(Path("model.safetensors"))[1]["decimal"] == COMMA
+    model = load_model("model.safetensors")
+    for data in (write("pay;rate\n22.500;0\n"), {"pay": "22.500", "rate": 0}):
+        assert torch.equal(model.encode(data), model.encode({"pay": 22500, "rate": 0}))
+
+
+def test_the_form_is_only_what_the_file_shows() -> None:
+    description = make_model(None).description
+    assert not detect_decimal(description, Path("absent.csv"), None)
+    for row, mark in (("1;2", ""), ("1,5;2.5", ""), ("1.125;2", "."), ("1.125;2,5", ",")):
+        assert detect_decimal(description, Path(write(f"pay;rate;ill\n{row};no\n")), None) == mark
+    with pytest.raises(ModelError, match="decimal must be"):
+        make_model("x")
+
+
+@pytest.mark.parametrize(("form", "rows"), [(None, "72.500;0"), (None, "72.500;0,2"), (COMMA, "0.5;0\n72.500;0")])
+def test_a_cell_with_two_meanings_asks_for_the_option(form: str | None, rows: str) -> None:
+    model = make_model(form)
+    with pytest.raises(DataError, match=r"column pay has '72\.500'.*--decimal"):
+        model.encode(write(f"pay;rate\n{rows}\n"))
+    assert model.encode(model.read("new.csv", decimal=","))[-1, 0] == 72500
+    assert model.encode(model.read("new.csv", decimal="."))[-1, 0] == 72.5
+
+
+def test_the_option_holds_after_a_chunk_with_the_other_mark(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(text_rows, "CHUNK_CHARS", 1)
+    model = make_model(None)
+    assert model.encode(model.read(write("pay;rate\n" + "0.5;0\n" * 40 + "72.500;0\n"), decimal=","))[-1, 0] == 72500
+
+
+def test_other_conventions_and_old_models_keep_working(caplog: pytest.LogCaptureFixture) -> None:
+    assert make_model(COMMA).encode(write("pay,rate\n1.5,0.25\n")).tolist() == [[1.5, 0.25]]
+    assert make_model(POINT).encode(write("pay,rate\n1.125,0\n")).tolist() == [[1.125, 0]]
+    assert not caplog.text
+    assert make_model(None).encode(write("pay,rate\n1.125,0\n")).tolist() == [[1.125, 0]]
+    assert "1.125 is read as a fraction: if not, pass --decimal" in caplog.text
+
+
+def test_neither_other_columns_nor_the_size_of_a_file_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    notes = "".join(f"1,2,{cell}\n" for cell in [*range(20), "late"])
+    assert len(make_model(None).encode(write(f"pay,rate,note\n{notes}"))) == 21
+    monkeypatch.setattr(text_tables, "FLOAT64_CELLS", 0)
+    assert make_model(None).read(write("pay,rate\n0.1,0\n9,0\n")).columns["pay"].values.tolist() == [0.1, 9]
+
+
+def test_numbers_in_another_unit_give_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    glucose = Input(name="glucose", kind="number", centre=5.5, scale=1.3)
+    model = make_model(None, (WORDS, glucose, Input(name="rare", kind="number", centre=0.001, scale=0.03)))
+    model.predict(write("sex,glucose,rare\nf,4.5,1\nf,14,0\nf,,0\n"))
+    assert not caplog.text
+    model.predict([{"sex": "f", "glucose": value, "rare": 0} for value in [5] * 500 + [81]])
+    assert "column glucose is far outside the training's range in 1 of 501 rows, first in row 501" in caplog.text
+    result = CliRunner().invoke(group, ["predict", "model.safetensors", write("sex,glucose,rare\nf,81,0\nf,90,0\n")])
+    assert "glucose is far outside the training's range in 2 of 2 rows" in result.stderr + caplog.text
+
+
+def test_ids_that_a_spreadsheet_would_compute_are_escaped() -> None:
+    make_model(None)
+    write("id,pay,rate\n" + "".join(f"{cell},1,1\n" for cell in ["+49-30-1234", "-2+3", "=1+1", "-1", "+"]))
+    output = CliRunner().invoke(group, ["predict", "model.safetensors", "new.csv", "--keep", "id"]).stdout
+    assert [row["id"] for row in csv.DictReader(output.splitlines())] == ["'+49-30-1234", "'-2+3", "'=1+1", "-1", "+"]
