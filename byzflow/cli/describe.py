@@ -15,9 +15,16 @@ from byzflow.common.output_files import replace_file
 @click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a key of the file.")
 @click.option("-o", "--output", type=click.Path(dir_okay=False, path_type=Path), help="Write this new .toml file.")
 @click.option("--update", is_flag=True, help="Rewrite the output: keep its kinds and missing values, redo the rest.")
+@click.option("--claim", is_flag=True, help="Print the claim that a site sends, without a connection.")
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object.")
 def command(
-    file: str, data: tuple[str, ...], overrides: tuple[str, ...], output: Path | None, update: bool, as_json: bool
+    file: str,
+    data: tuple[str, ...],
+    overrides: tuple[str, ...],
+    output: Path | None,
+    update: bool,
+    as_json: bool,
+    claim: bool,
 ) -> None:
     """Describe the data of the configuration FILE: columns, their kinds, words, centres and scales, and the classes.
 
@@ -28,17 +35,28 @@ def command(
         raise click.UsageError(f"FILE is the configuration, and the data follow it: byzflow describe run.toml {file}")
     if output is not None and output.suffix.lower() != ".toml":
         raise click.UsageError(f"--output must end in .toml, got {output}")
+    if claim and (output is not None or len(data) > 1):
+        raise click.UsageError("--claim prints the claim of one site: give it one file at most, and no --output")
     if update and (output is None or not output.exists()):
         raise click.UsageError("--update needs the description that it rewrites: name it with --output")
     if output is not None and output.exists() and not update:
         raise click.UsageError(f"{output} exists: add --update, or take another name")
 
     from byzflow.config import config
-    from byzflow.config.data import describe_data
+    from byzflow.config.data import describe_data, make_claim
     from byzflow.config.description_file import format_description, load_description
     from byzflow.config.typed_file import prefix_errors
+    from byzflow.learning.description.claims import format_claim
 
     settings = config.load(file, overrides, note=lambda text: click.echo(f"byzflow: {text}", err=True))
+    if claim and settings.data.description is not None:
+        click.echo("null" if as_json else "with data.description, a site sends no claim")
+        return
+    if claim:
+        with prefix_errors(file):
+            own = make_claim(settings, data[0] if data else settings.data.name)
+        click.echo(own.to_json().decode() if as_json else "\n".join(format_claim(own)))
+        return
     edited = load_description(output, complete=False) if update and output is not None else None
     with prefix_errors(file):
         description = describe_data(settings, data or (settings.data.name,), edited)

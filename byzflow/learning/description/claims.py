@@ -5,6 +5,7 @@ The result depends on the set of claims alone, so nodes with the same claims fin
 * A column exists if more than f sites name it. Its kind is the one that most of them give it.
 * Centre and scale are means over the sites, without the f largest and the f smallest values.
 * A word or class counts if more than f sites name it. A site may add others, but not more than an honest site has.
+  A site that withholds rare words may have any of them, so it counts as one with `MAX_WORDS`.
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from statistics import median, median_low
 
+import msgspec
+
 from byzflow.errors import DataError
 from byzflow.learning.description.inference import NO_VALUES_REASON, round_moments
-from byzflow.learning.description.schema import Array, Description, Input, Label, fold_name, fold_word, sort_words
+from byzflow.learning.description.schema import RARE, Array, Description, Input, Label, fold_name, fold_word, sort_words
 from byzflow.learning.samples import MAX_WORDS
 
 MAX_RATIO = 2  # between the scale or size in a description, and that in a claim which confirms it
@@ -42,6 +45,12 @@ def merge_claims(
     return description
 
 
+def format_claim(claim: Description) -> list[str]:
+    """Return all that a claim holds: a line for the label, and one for each column or for the array."""
+    parts = [("label", claim.label), *(("column", column) for column in claim.columns), ("array", claim.array)]
+    return [f"{title} {msgspec.json.encode(part).decode()}" for title, part in parts if part is not None]
+
+
 def list_disputes(description: Description, claims: Sequence[Description], f: int) -> list[str]:
     """Return the parts in which the claims differ; none if the description fits more than f, and so an honest site."""
     agreed = defaultdict(float, _list_facts(description))
@@ -53,6 +62,7 @@ def _list_facts(description: Description) -> dict[tuple[str, ...], float]:
     """Return each scale and size, and 1 for each word and class. A key begins with the name of its part."""
     label, array = description.label, description.array
     facts: dict[tuple[str, ...], float] = {("the label", "class", _fold_class(name)): 1 for name in label.classes}
+    facts.pop(("the label", "class", RARE), None)
     facts |= {("the label", "name", fold_name(label.name)): 1, ("the label", "scale"): label.scale or 0}
     for name, column in _index_by_folded_name(description.columns).items():
         words = (*column.words, *column.missing) if column.words or column.scale else ()
@@ -70,11 +80,20 @@ def _is_far(a: float, b: float) -> bool:
 def _merge_labels(labels: Sequence[Label], f: int, late: int, trusted_classes: Sequence[str]) -> Label:
     name = _pick_most_common(label.name for label in labels)
     moments = [(label.centre, label.scale) for label in labels if label.centre is not None and label.scale is not None]
-    if 2 * len(moments) > len(labels):
+    if 2 * sum(label.scale is not None for label in labels) > len(labels):
+        if not moments:
+            return Label(name=name, classes=(RARE,))
         centre, scale = _merge_moments(moments, f, late)
         return Label(name=name, centre=centre, scale=scale)
-    classes = _merge_words([label.classes for label in labels], f, _fold_class, trusted_classes)
-    return Label(name=name, classes=sort_words(classes))
+    named = [[word for word in label.classes if word != RARE] for label in labels]
+    withheld = [RARE in label.classes for label in labels]
+    classes = _merge_words(named, withheld, f, _fold_class, [word for word in trusted_classes if word != RARE])
+    # Withheld classes are taken for those that others name, unless a site has more classes than all have named.
+    has_more = any(
+        label.classes.count(RARE) > len({*map(_fold_class, classes)} - {*map(_fold_class, label.classes)})
+        for label in labels
+    )
+    return Label(name=name, classes=(*sort_words(classes), *[RARE] * has_more))
 
 
 def _merge_tables(claims: Sequence[Description], f: int, late: int) -> tuple[Input, ...]:
@@ -108,11 +127,13 @@ def _merge_column(columns: Sequence[Input], f: int, late: int) -> Input:
             return Input(name=name, kind="number", centre=centre, scale=scale, missing=missing)
         reason = "it has the same value everywhere"
     elif len(words) > max(len(moments), len(reasons)):
-        if merged := _merge_words(words, f, fold_word)[:MAX_WORDS]:
+        voters = [column for column in columns if column.kind == "word" and (column.words or column.reason)]
+        withheld = [bool(column.reason) for column in voters]
+        if merged := _merge_words([column.words for column in voters], withheld, f, fold_word)[:MAX_WORDS]:
             return Input(name=name, kind="word", words=sort_words(merged), missing=missing)
         reason = f"at most f={f} sites have values in it"
     elif len(reasons) >= max(len(moments), len(words)):
-        reason = _pick_most_common(reasons) if reasons else NO_VALUES_REASON
+        reason = _pick_most_common(reasons) if reasons else f"{NO_VALUES_REASON}, or at each site too few"
     else:
         reason = "some sites have numbers in it, and as many have words"
     return Input(name=name, kind="unused", reason=reason)
@@ -139,14 +160,19 @@ def _trimmed_mean(values: Sequence[float], f: int) -> float:
 
 
 def _merge_words(
-    words_by_site: Sequence[Sequence[str]], f: int, fold: Callable[[str], str], trusted: Sequence[str] = ()
+    words_by_site: Sequence[Sequence[str]],
+    withheld: Sequence[bool],
+    f: int,
+    fold: Callable[[str], str],
+    trusted: Sequence[str] = (),
 ) -> list[str]:
     """Return the accepted words, ordered by the number of sites that name them."""
     sites = [{fold(word): word for word in words} for words in words_by_site]
     votes = Counter(key for site in sites for key in site)
     trusted_words = {fold(word): word for word in trusted}
     confirmed = {key for key, count in votes.items() if count > f} | trusted_words.keys()
-    honest_length = sorted(map(len, sites), reverse=True)[f] if len(sites) > f else 0
+    lengths = [max(len(site), MAX_WORDS * has_rare) for site, has_rare in zip(sites, withheld, strict=True)]
+    honest_length = sorted(lengths, reverse=True)[f] if len(sites) > f else 0
     keys = confirmed.union(*(site for site in sites if len(site.keys() - confirmed) <= honest_length))
     spellings = {key: _pick_most_common(site[key] for site in (*sites, trusted_words) if key in site) for key in keys}
     return [spellings[key] for key in sorted(keys, key=lambda key: (-votes[key], key))]

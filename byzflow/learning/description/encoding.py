@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from byzflow.errors import DataError
 from byzflow.learning.description.schema import (
+    RARE,
     Array,
     Description,
     Input,
@@ -78,6 +79,8 @@ def encode_labels(label: Label, labels: Column) -> tuple[NDArray[Any], NDArray[n
         values = as_numbers(label.name, labels, label.missing)
         return ((values - label.centre) / label.scale).astype(np.float32), ~np.isnan(values), ()
     codes, unknown = _look_up_codes(as_words(labels, label.missing), label.classes)
+    if RARE in label.classes:
+        codes[codes == UNKNOWN], unknown = label.classes.index(RARE), ()
     return codes, codes >= 0, unknown
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import math
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Literal
 
@@ -14,6 +16,7 @@ from byzflow.errors import DataError
 from byzflow.learning.description.encoding import Rows, as_numbers, as_words
 from byzflow.learning.description.schema import (
     MAX_MAGNITUDE,
+    RARE,
     Array,
     Description,
     Input,
@@ -23,38 +26,51 @@ from byzflow.learning.description.schema import (
     format_number,
     sort_words,
 )
-from byzflow.learning.samples import MAX_CLASSES, Column, Numbers, Samples
+from byzflow.learning.readers.columns import EXCLUDED_REASON
+from byzflow.learning.readers.personal_columns import MIN_LONG_ID
+from byzflow.learning.samples import MAX_CLASSES, MAX_WORDS, Column, Numbers, Samples, Words
 
+log = logging.getLogger("byzflow.data")
 Task = Literal["classification", "regression"]
 SIGNIFICANT_DIGITS = 4
 MIN_CLASS_LIMIT = 10  # a site with a handful of samples may have a class for each
 MAX_CODES = 12
-NO_VALUES_REASON = "it has no values"
+NO_VALUES_REASON, FEW_ROWS_REASON = "it has no values", "its values have fewer rows than data.min_rows"
 
 
 def describe_file(
-    samples: Samples, test: Samples | None, rows: Rows, task: Task | None, missing: tuple[str, ...] = ()
+    samples: Samples,
+    test: Samples | None,
+    rows: Rows,
+    task: Task | None,
+    missing: tuple[str, ...] = (),
+    min_rows: int = 1,
 ) -> Description:
     """Return the description of data that one process reads whole. `rows` are the samples to learn from.
 
     `missing` are further cells without a value. Columns and words keep the order of the file, and the inputs of words
     are scaled like numbers. Stored figures of sweeps, and checkpoints without a description, rely on this.
     """
-    label = _describe_label(samples, test, rows, task, min_class_limit=0)
+    label = _describe_label(samples, test, rows, task, 0, min_rows)
+    label = replace(label, classes=tuple(dict.fromkeys(label.classes)))
     if samples.array is not None:
         return Description(label=label, array=_describe_array(samples))
     columns = []
     for name, column in samples.columns.items():
         if isinstance(column, Numbers):
-            centre, scale = _compute_moments(name, as_numbers(name, column, missing)[rows])
+            values = as_numbers(name, column, missing)[rows]
+            centre, scale = _compute_moments(name, values, min_rows)
             spec = Input(name=name, kind="number", centre=centre, scale=scale or 1.0, missing=missing)
-            columns.append(Input(name=name, kind="unused", reason=NO_VALUES_REASON) if centre is None else spec)
+            is_used, is_empty = centre is not None, bool(np.isnan(values).all())
         else:
             column = as_words(column, missing)
-            codes = column.codes[rows]
-            shares = np.bincount(codes[codes >= 0], minlength=len(column.words)) / max(1, len(codes))
-            spec = Input(name=name, kind="word", words=column.words, shares=tuple(shares.tolist()), missing=missing)
-            columns.append(spec if column.words else Input(name=name, kind="unused", reason=NO_VALUES_REASON))
+            train, words = Words(column.codes[rows], column.words), list_common_words(column, min_rows)
+            counts = train.count_rows()
+            shares = tuple(counts[word] / max(1, len(train)) for word in words)
+            spec = Input(name=name, kind="word", words=words, shares=shares, missing=missing)
+            is_used, is_empty = bool(words), not column.words
+        reason = NO_VALUES_REASON if is_empty else FEW_ROWS_REASON
+        columns.append(spec if is_used else Input(name=name, kind="unused", reason=reason))
     return Description(label=label, columns=(*columns, *_describe_unused(samples)))
 
 
@@ -64,44 +80,53 @@ def describe_site(
     task: Task | None,
     edited: Description | None = None,
     missing: tuple[str, ...] = (),
+    min_rows: int = 1,
 ) -> Description:
     """Return the claim of a site: all information about its data that it sends to other nodes.
 
-    It holds no sample and no count, and does not depend on the order of rows or columns. A column without values is
-    a number without a centre. An `edited` description decides the kinds of columns, and their missing values.
+    It holds no sample and no count, and does not depend on the order of rows or columns. It withholds words, classes
+    and means of fewer than `min_rows` rows. An `edited` description decides kinds and missing values.
     """
     edited_specs = {fold_name(spec.name): spec for spec in (() if edited is None else edited.columns)}
     missing_labels = () if edited is None else edited.label.missing
-    label = _describe_label(samples, test, slice(None), task, MIN_CLASS_LIMIT, missing_labels)
+    label = _describe_label(samples, test, slice(None), task, MIN_CLASS_LIMIT, min_rows, missing_labels)
     if label.centre is not None and label.scale is not None:
         centre, scale = round_moments(label.centre, label.scale)
         label = replace(label, centre=centre, scale=scale)
     if samples.array is not None:
         return Description(label=label, array=_describe_array(samples))
     columns = _describe_unused(samples)
+    if len(samples) < min_rows:  # so few rows cannot tell whether a column is of use, so the site gives no vote
+        columns = [spec if spec.reason == EXCLUDED_REASON else replace(spec, kind="word") for spec in columns]
     for name, column in samples.columns.items():
         default = Input(name=name, kind="number" if isinstance(column, Numbers) else "word")
         spec = edited_specs.get(fold_name(name), default)
         skipped = (*spec.missing, *missing)
         if spec.kind == "word":
-            words = sort_words(as_words(column, skipped).words)
-            columns.append(Input(name=name, kind="word", words=words, missing=missing))
+            words = sort_words(list_common_words(column := as_words(column, skipped), min_rows))
+            reason = FEW_ROWS_REASON if len(words) < len(column.words) else ""
+            columns.append(Input(name=name, kind="word", words=words, missing=missing, reason=reason))
             continue
-        mean, deviation = _compute_moments(name, as_numbers(name, column, skipped))
+        mean, deviation = _compute_moments(name, as_numbers(name, column, skipped), min_rows)
         rounded = (None, None) if mean is None or deviation is None else round_moments(mean, deviation)
         columns.append(Input(name=name, kind="number", centre=rounded[0], scale=rounded[1], missing=missing))
     return Description(label=label, columns=tuple(sorted(columns, key=lambda spec: spec.name)))
 
 
-def add_code_values(claim: Description, samples: Samples) -> Description:
+def list_common_words(column: Words, min_rows: int) -> tuple[str, ...]:
+    return tuple(word for word, count in column.count_rows().items() if count >= min_rows)
+
+
+def add_code_values(claim: Description, samples: Samples, min_rows: int) -> Description:
     """Return the claim with the values of each column of a few whole numbers, which the user may declare codes."""
     columns = []
     for spec in claim.columns:
         column = samples.columns.get(spec.name)
-        values = np.unique(as_numbers(spec.name, column, spec.missing)) if isinstance(column, Numbers) else np.empty(0)
-        values = values[~np.isnan(values)]
+        values = as_numbers(spec.name, column, spec.missing) if isinstance(column, Numbers) else np.empty(0)
+        values, counts = np.unique(values[~np.isnan(values)], return_counts=True)
         codes = spec.kind == "number" and len(values) <= MAX_CODES and not np.mod(values, 1).any()
-        columns.append(replace(spec, words=tuple(map(format_number, values))) if codes else spec)
+        common = values[(counts >= min_rows) & (values < MIN_LONG_ID)]
+        columns.append(replace(spec, words=tuple(map(format_number, common))) if codes else spec)
     return replace(claim, columns=tuple(columns))
 
 
@@ -150,13 +175,13 @@ def round_moments(centre: float, scale: float) -> tuple[float, float]:
     return round(centre, digits) + 0.0, min(round(scale, digits), MAX_MAGNITUDE)
 
 
-def _compute_moments(name: str, values: NDArray[Any]) -> tuple[float | None, float | None]:
-    """Return mean and standard deviation, with the same bits for any order of the values; None without a value."""
+def _compute_moments(name: str, values: NDArray[Any], min_rows: int) -> tuple[float | None, float | None]:
+    """Return mean and standard deviation, with the same bits for any order of the values; None for too few."""
     values = np.sort(values[~np.isnan(values)])
-    if not len(values):
+    if len(values) < min_rows:
         return None, None
     if (largest := max(-values[0], values[-1])) > MAX_MAGNITUDE:
-        raise DataError(f"column {name} has a value of size {largest:g}, at most {MAX_MAGNITUDE:g}: correct the cell")
+        raise DataError(f"column {name} has a value of size {largest:.1g}, at most {MAX_MAGNITUDE:g}: correct the cell")
     if values[0] == values[-1]:
         return float(values[0]), 0.0
     return float(values.mean()), float(values.std())
@@ -181,24 +206,29 @@ def _describe_label(
     rows: Rows,
     task: Task | None,
     min_class_limit: int,
+    min_rows: int,
     missing: tuple[str, ...] = (),
 ) -> Label:
     name = samples.label_name
     columns: list[Column] = [part.labels for part in (samples, test) if part is not None and part.labels is not None]
     if task == "regression":
-        centre, scale = _compute_moments(name, as_numbers(name, columns[0], missing)[rows])
+        centre, scale = _compute_moments(name, as_numbers(name, columns[0], missing)[rows], min_rows)
+        if centre is None and len(samples):  # the scale tells the task, and the class that the site has samples
+            return Label(name=name, classes=(RARE,), scale=0.0)
         return Label(name=name, centre=centre, scale=scale)
     where = f"column {name}" if name else "the labels"
     step = 'set data.task = "regression" to predict a number'
     for column in columns:
-        if task is None and isinstance(column, Numbers):
-            values = as_numbers(name, column, missing)
-            if len(fractions := values[np.mod(values, 1) > 0]):
-                raise DataError(f'{where} has fractions such as {fractions[0]:g}: {step}, or "classification"')
-    classes = {word for column in columns for word in as_words(column, missing).words}
+        if task is None and isinstance(column, Numbers) and (np.mod(as_numbers(name, column, missing), 1) > 0).any():
+            raise DataError(f'{where} has fractions: {step}, or "classification"')
+    classes = sum((as_words(column, missing).count_rows() for column in columns), Counter[str]())
     count = sum(map(len, columns))
     if len(classes) > min(MAX_CLASSES, max(min_class_limit, count // 2)):
         raise DataError(
             f"{count} samples have {len(classes)} different labels: classes are needed in {where}, or {step}"
         )
-    return Label(name=name, classes=sort_words(classes))
+    common = [word for word, size in classes.items() if size >= min_rows or samples.array is not None]
+    is_numbered = classes.keys() <= {*map(str, range(len(classes) + 1))}
+    if task is None and isinstance(samples.labels, Numbers) and len(classes) > MAX_WORDS // 2 and not is_numbered:
+        log.warning('%s has %d different numbers, each a class: %s, or "classification"', where, len(classes), step)
+    return Label(name=name, classes=(*sort_words(common), *[RARE] * (len(classes) - len(common))))

@@ -27,6 +27,8 @@ MAX_SAMPLE_NUMBERS = 2**26
 Centre = Annotated[float, Meta(ge=-MAX_MAGNITUDE, le=MAX_MAGNITUDE)]
 Scale = Annotated[float, Meta(ge=0, le=MAX_MAGNITUDE)]
 Text = Annotated[str, Meta(max_length=1000)]
+RARE = "(rare)"
+"""The class of all samples whose own class has too few rows. A claim has it once for each class that it withholds."""
 _WHOLE_NUMBER = re.compile(r"(-?\d+)\.0+", re.ASCII)
 
 
@@ -50,7 +52,7 @@ class Input(_Part, frozen=True):
     missing: tuple[Text, ...] = ()
     """Cells that mean "no value", beside the usual ones."""
     reason: Text = ""
-    """Why the column is unused."""
+    """Why the column is unused; in a claim also why words or numbers are withheld."""
 
     @property
     def width(self) -> int:
@@ -192,6 +194,9 @@ def join_words(words: Iterable[str], limit: int = 5) -> str:
 
 
 def _check_label(label: Label) -> None:
+    if label.classes == (RARE,):
+        step = 'set data.task = "regression" for a number, write data.description, or lower data.min_rows'
+        raise DataError(f"too few rows describe the label {label.name}: {step}")
     if label.centre is None and label.scale is None:
         if len(label.classes) < 2:
             classes = f"only the class {label.classes[0]!r}" if label.classes else "no class"

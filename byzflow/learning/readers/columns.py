@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from byzflow.errors import DataError, suggest_names
 from byzflow.learning.readers.cells import is_date, normalize_cell
+from byzflow.learning.readers.personal_columns import explain_if_personal
 from byzflow.learning.samples import MAX_WORDS, Column, Kind, Numbers, ReadOptions, Samples, Words
 
 LABEL_NAMES = ("label", "labels", "target", "class", "y")
@@ -22,7 +23,7 @@ LABEL_NAMES = ("label", "labels", "target", "class", "y")
 FILE_GROUP = "file"
 """The group that stands for the file of each row, unless a column has this name."""
 MAX_WORD_CHARS = 1000
-IDS_REASON = "it holds ids"
+IDS_REASON, EXCLUDED_REASON = "it holds ids", "the settings leave it out"
 INDEX_NAME = re.compile(r"|Unnamed: 0(\.\d+)?|__index_level_\d+__")  # as pandas saves its index
 ID_NAME = re.compile(
     r"(?i:(^|[\W_])(id|idx|uid|uuid|mrn|key)([\W_]|$)|(patient|subject|record|row|user)id$)|[a-z]I[dD]$"
@@ -159,7 +160,7 @@ def to_samples(table: Table, files: Sequence[Path]) -> Samples:
         groups = _make_file_column(files, table.rows_by_file)
     for name in (layout.label, layout.group):
         columns.pop(name or "", None)
-    unused = {name: "the settings leave it out" for name in layout.names if layout.get_kind(name) == "unused"}
+    unused = {name: EXCLUDED_REASON for name in layout.names if layout.get_kind(name) == "unused"}
     unused = {name: reason for name, reason in unused.items() if name not in (layout.label, layout.group)}
     unused |= {name: column for name, column in columns.items() if isinstance(column, str)}
     inputs = {name: column for name, column in columns.items() if not isinstance(column, str)}
@@ -173,7 +174,10 @@ def to_samples(table: Table, files: Sequence[Path]) -> Samples:
     }
     if len(ids) < len(inputs) or unused:  # else there is nothing else to learn from
         unused |= ids
-        inputs = {name: column for name, column in inputs.items() if name not in ids}
+    for name, column in inputs.items():
+        if name not in unused and layout.get_kind(name) is None and (reason := explain_if_personal(name, column)):
+            unused[name] = reason
+    inputs = {name: column for name, column in inputs.items() if name not in unused}
     if labels is not None and layout.options.labelled:
         labelled = labels.codes >= 0 if isinstance(labels, Words) else ~np.isnan(labels.values)
         if dropped := table.unlabelled.total() + sum(table.rows_by_file) - int(labelled.sum()):
@@ -243,7 +247,7 @@ def _validate_classes(layout: Layout, name: str, column: Column | str) -> Column
         if len(word) > MAX_WORD_CHARS:
             raise DataError(
                 f"{layout.path}: column {name} has a class of {len(word):,} characters, at most {MAX_WORD_CHARS:,}: "
-                f"correct the cell that begins with {word[:30]!r}"
+                "correct the longest cell"
             )
         other = spellings.setdefault(word.casefold().rstrip(".") if len(word) > 1 else word, word)
         if other != word:

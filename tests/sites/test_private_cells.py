@@ -1,0 +1,281 @@
+"""Ids, free text and the values of few rows reach no other node, no log and no file. Odd sites are named."""
+
+from __future__ import annotations
+
+import json
+import logging
+import random
+import re
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from click.testing import CliRunner
+
+from byzflow import LearnerNode
+from byzflow.cli import group
+from byzflow.config import config
+from byzflow.config.data import load_split, make_claim
+from byzflow.errors import DataError
+from byzflow.experiments.corrections import describe_corrected_runs
+from byzflow.experiments.store import Result
+from byzflow.federation.processes import description_agreement
+from byzflow.learning import load_model
+from byzflow.learning.description.claims import merge_claims
+from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
+from byzflow.learning.readers.personal_columns import explain_if_personal
+from byzflow.learning.samples import Numbers, Words
+from byzflow.transport.socket_link import SocketLink
+from tests.sites.runs import SITES, Sites
+
+MARKERS = re.compile(rb"zqzq|(?<![\w.])(7654|8642\d)(?!\w)")  # no chance part of weights or digests
+SETTINGS = ("federation.rounds=2", "model.name=softmax", "nodes.count=3")
+
+
+def write_site(path: Path, rows: int, **columns: Callable[[int], Any]) -> Path:
+    draw = random.Random(path.name)
+    cells = {
+        "age": lambda row: round(draw.gauss(55, 12), 1),
+        "ward": lambda row: ("east", "west")[row // 2 % 2],
+        "outcome": lambda row: ("no", "yes")[row % 2],
+    } | columns
+    lines = [",".join(cells), *(",".join(str(cell(row)) for cell in cells.values()) for row in range(rows))]
+    path.parent.mkdir(exist_ok=True)
+    path.write_text("\n".join(lines) + "\n")
+    return path
+
+
+def write_marked_sites(folder: Path) -> list[Path]:
+    """Return two sites and a tiny one. Each cell that must stay has one of `MARKERS`."""
+    return [
+        write_site(
+            folder / f"{site}.csv",
+            rows,
+            patient_id=lambda row: f"zqzq{'abcdef'[row // 20]}",
+            case_no=lambda row: 86420 + row // 30,
+            ref=lambda row, site=site: f"ZQZQ{site}-{row // 6:03}",
+            contact=lambda row: f"zqzq{row // 20}@example.org",
+            extra=lambda row: "zqzq wants to go home" if row % 6 == 0 else "",
+            job=lambda row, site=site: f"zqzqjob{site}" if row < 4 else ("cook", "clerk")[row % 3 > 0],
+            marker=lambda row, site=site: 7654.25 if (site, row) == (0, 1) else "",
+            outcome=lambda row, site=site: "zqzqclass" if (site, row) == (0, 7) else ("no", "yes")[row % 2],
+        )
+        for site, rows in enumerate((60, 60, 3))
+    ]
+
+
+def find_markers(*texts: bytes | str) -> list[bytes]:
+    data = b"\n".join(text.encode() if isinstance(text, str) else text for text in texts).lower()
+    return sorted({match[0] for match in MARKERS.finditer(data)})
+
+
+def read_files(folder: Path) -> list[bytes]:
+    return [file.read_bytes() for file in folder.rglob("*") if file.is_file()]
+
+
+def configure(file: Path, *overrides: str) -> config.Config:
+    return config.load(SITES / "sites.toml", [f"data.name={file}", *overrides])
+
+
+def invoke(command: str, *words: Any, settings: Sequence[str] = ()) -> Any:
+    options = [word for setting in settings for word in ("--set", setting)]
+    return CliRunner().invoke(group, [command, str(SITES / "sites.toml"), *map(str, words), *options])
+
+
+@pytest.mark.parametrize(("peers", "f"), [(0, 0), (0, 1), (3, 0)])
+def test_no_marker_leaves_a_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, peers: int, f: int
+) -> None:
+    sent, connect = bytearray(), SocketLink.connection_made
+
+    def record_writes(link: SocketLink, transport: Any) -> None:
+        write = transport.write
+        transport.write = lambda data: (sent.extend(data), write(data))
+        connect(link, transport)
+
+    monkeypatch.setattr(SocketLink, "connection_made", record_writes)
+    monkeypatch.setattr(description_agreement, "SEND_INTERVAL_S", 0.01)
+    caplog.set_level(logging.INFO, "byzflow")
+    files: dict[Any, Any] = dict(enumerate(write_marked_sites(tmp_path / "data")))
+    (out := tmp_path / "out").mkdir()
+    more = ["federation.topology=full"] if peers else [f"federation.checkpoint={out}", "aggregation.aggregator=median"]
+    sites = Sites(out, *SETTINGS, f"aggregation.f={f}", *more, peers=peers)
+    outcomes = sites.run(files if peers else files | {"server": "nowhere.csv"})
+    said = [line for lines in sites.lines.values() for line in lines]
+    assert outcomes[2].rounds == 2
+    assert b"clerk" in sent
+    assert any(b"clerk" in data for data in read_files(out))
+    assert any(line.startswith("will send") and "clerk" in line for line in sites.lines[0])
+    assert find_markers(bytes(sent), caplog.text, *said, *read_files(out)) == []
+
+
+def test_no_marker_enters_the_output_of_run_or_describe(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "byzflow")
+    files, out = write_marked_sites(tmp_path / "data"), tmp_path / "out"
+    out.mkdir()
+    settings = [*SETTINGS, f"data.name={files[0].parent}", f"model.file={out / 'm.safetensors'}"]
+    settings += [f"metrics.file={out / 'rounds.jsonl'}"]
+    results = [
+        invoke("run", settings=[*settings, "data.partition=column:patient_id"]),
+        invoke("run", settings=[*settings, "data.partition=column:file", f"federation.checkpoint={out / 'saved'}"]),
+        invoke("describe", *files),
+        invoke("describe", files[0], "--claim"),
+    ]
+    assert [result.exit_code for result in results] == [0] * 4, [result.output for result in results]
+    assert load_model(out / "m.safetensors").description.label.classes == ("no", "yes", "(rare)")
+    assert find_markers(caplog.text, *(result.output for result in results), *read_files(out)) == []
+
+
+def test_describe_prints_the_bytes_of_the_claim_and_the_key_sets_the_rows(tmp_path: Path) -> None:
+    file = write_marked_sites(tmp_path)[0]
+    process = Sites(tmp_path).process(0, file)
+    assert invoke("describe", file, "--claim", "--json").stdout.strip().encode() == process._own.to_json()
+    claim = invoke("describe", file, "--claim", "--json", settings=["data.min_rows=1"]).stdout
+    assert find_markers(claim) == [b"7654", b"zqzq"]
+    assert "zqzqclass" in json.loads(claim)["label"]["classes"]
+
+
+@pytest.mark.parametrize("f", [0, 1])
+@pytest.mark.parametrize("task", ["classification", "regression"])
+def test_tiny_sites_take_the_description_of_one_large_site(tmp_path: Path, f: int, task: str) -> None:
+    label = {"outcome": lambda row: 1.5 * row} if task == "regression" else {}
+    files = [write_site(tmp_path / f"{site}.csv", rows, **label) for site, rows in enumerate((40, 3, 3))]
+    claims = [make_claim(configure(file, f"data.task={task}"), str(file)) for file in files]
+    assert not any(part.centre or getattr(part, "words", ()) for part in (claims[1].label, *claims[1].columns))
+    description = merge_claims(claims, f)
+    assert description == merge_claims(claims[:1], 0)
+    split = load_split(configure(files[1], f"data.task={task}", "data.test_share=0"), description)
+    assert split.train_x[:, 1:].sum(1).tolist() == [1, 1, 1]
+    with pytest.raises(DataError, match=r"data\.min_rows"):
+        merge_claims(claims[1:], f)
+
+
+def test_a_class_that_is_rare_at_all_sites_keeps_its_rows(tmp_path: Path) -> None:
+    file = write_site(tmp_path / "a.csv", 40, outcome=lambda row: "ill" if row < 3 else "well")
+    settings = configure(file, "data.test_share=0")
+    description = merge_claims([make_claim(settings, str(file))] * 3, 1)
+    assert description.label.classes == ("well", "(rare)")
+    assert load_split(settings, description).train_y.bincount().tolist() == [37, 3]
+
+
+def repeat(cells: Sequence[Any], times: int = 20) -> Words | Numbers:
+    if not isinstance(cells[0], str):
+        return Numbers(np.repeat(cells, times).astype(float))
+    words = tuple(cell for cell in cells if cell)
+    return Words(np.repeat([words.index(cell) if cell else -1 for cell in cells], times), words)
+
+
+@pytest.mark.parametrize(
+    ("name", "cells"),
+    [
+        ("PatientID", ["aa", "bb"]),
+        ("visit_id", [3, 9, 17]),
+        ("patient", [1, 2, 3, 4, 5, 6]),
+        ("x", [100231, 100232, 100233, 100234, 100236]),
+        ("x", [7310231, 4100932, 1002633, 9100234, 5100236]),
+        ("x", ["P001", "P002"]),
+        ("x", ["K-48213", "K-99120"]),
+        ("x", ["9f86d081", "2c26b46b"]),
+        ("x", ["Anna Miller", "Okon Udo"]),
+        ("x", ["Miller, John", "Udo, Okon"]),
+        ("surname", ["Udo", "Miller"]),
+        ("x", ["none given", "a@example.org"]),
+        ("x", ["+49 30 123456", "030/7654321"]),
+        ("x", ["555-201-7788"]),
+        ("notes", ["urgent", "stable"]),
+        ("x", ["seen again after the fall", "", ""]),
+        ("x", ["daughter phoned today", "he wants water"]),
+    ],
+)
+def test_ids_names_and_text_are_found(name: str, cells: list[Any]) -> None:
+    assert explain_if_personal(name, repeat(cells))
+
+
+@pytest.mark.parametrize(
+    ("name", "cells"),
+    [
+        *((name, cells) for name in ("acid", "valid", "thyroid", "PAID") for cells in (["low", "high"], [1, 2, 3])),
+        ("ward", ["Ward 1", "Ward 2", "ICU"]),
+        ("admission_type_id", [1, 2, 3, 4, 5]),
+        ("x", ["acute heart failure", "chronic kidney disease", "", "", ""]),
+        ("x", ["Heart Failure", "Internal Medicine", "New York"]),
+        ("x", ["E11.9", "I10", "C509", "A121"]),
+        ("income", ["0-9999", "10000-19999", "100000-150000"]),
+        ("salary", [30000, 45000, 52000, 61000, 80000]),
+        ("year", [2001, 2002, 2003, 2004, 2005]),
+        ("phone", ["yes", "no"]),
+        ("address", ["U", "R"]),
+        ("subject", ["maths", "physics"]),
+    ],
+)
+def test_ordinary_columns_are_used(name: str, cells: list[Any]) -> None:
+    assert not explain_if_personal(name, repeat(cells))
+
+
+def test_a_site_has_no_metrics_of_very_few_test_rows() -> None:
+    x, y = torch.zeros(5, 2), torch.arange(5) % 2
+    nodes = [LearnerNode(torch.nn.Linear(2, 2), (x, y), site_test=(x[:rows], y[:rows])) for rows in (4, 5)]
+    assert [bool(node.evaluate_site()) for node in nodes] == [False, True]
+
+
+def test_stored_runs_change_only_with_ids_or_rare_values(tmp_path: Path) -> None:
+    files = [
+        write_site(tmp_path / "plain.csv", 40),
+        write_site(tmp_path / "rare.csv", 40, job=lambda row: "cook" if row else "pilot"),
+        write_site(tmp_path / "ids.csv", 40, patient_id=lambda row: "abcd"[row // 10] * 2),
+    ]
+    runs: Any = [
+        SimpleNamespace(config=configure(file, "data.partition=iid"), find_entry=lambda results: results[""])
+        for file in files
+    ]
+    told = "\n".join(describe_corrected_runs(runs, {"": Result([], 1.0, "", "0.2.0")}))
+    assert [file.name in told for file in files] == [False, True, True]
+    assert not describe_corrected_runs(runs, {"": Result([], 1.0, "")})
+
+
+def test_whole_prices_name_the_task(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    load_split(configure(write_site(tmp_path / "a.csv", 200, outcome=lambda row: 500 + 7 * (row % 40))))
+    assert "data.task" in caplog.text
+
+
+def test_describe_says_that_a_file_has_no_rows() -> None:
+    assert "names_alone.csv has no rows" in invoke("describe", SITES / "names_alone.csv").output
+
+
+def test_run_and_node_name_the_site_with_another_unit_or_other_classes(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    odd = {"glucose": lambda row: 18 * (4 + row % 7 / 2), "outcome": lambda row: row % 2}
+    usual = {"glucose": lambda row: 4 + row % 7 / 2}
+    files = [write_site(tmp_path / "data" / f"{name}.csv", 40, **(odd if name == "c" else usual)) for name in "abc"]
+    load_split(configure(files[0].parent, "data.partition=column:file"))
+    sites = Sites(tmp_path, *SETTINGS)
+    sites.run({"server": "nowhere.csv", **dict(enumerate(files))})
+    for site, lines in (("site c", caplog.messages), ("node 2", sites.lines["server"])):
+        for finding in ("in column glucose", "shares no class"):
+            assert [site in line for line in lines if finding in line] == [True]
+
+
+@pytest.mark.parametrize(
+    ("usual", "own", "is_odd"),
+    [
+        ((75, 14), (165, 30), True),  # pounds
+        ((170, 9), (1.7, 0.1), True),  # metres
+        ((37, 0.6), (98.6, 1.1), True),  # Fahrenheit
+        ((38, 12), (81, 7), False),  # older patients
+        ((55, 15), (8, 4), False),  # children
+        ((0.05, 0.22), (0.4, 0.49), False),  # a flag
+        ((0.01, 1), (0.9, 1), False),  # a centred score
+    ],
+)
+def test_a_unit_differs_from_a_population(usual: Any, own: Any, is_odd: bool) -> None:
+    assert len([*list_odd_units("x", {"a": usual, "b": usual, "c": own})]) == is_odd
+
+
+@pytest.mark.parametrize("own", [["yes"], ["severe"], ["(rare)", "(rare)"], ["No", "Yes"]])
+def test_a_site_with_few_classes_is_not_odd(own: list[str]) -> None:
+    assert not [*list_odd_classes({"a": ["no", "yes"], "b": ["no", "yes"], "c": own})]
