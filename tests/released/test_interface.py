@@ -58,7 +58,10 @@ ACCEPTED = {
     "7c9663f": {
         "byzflow*Federation(checkpoint): its default was Checkpoint(*": "means the same, and shows one more setting",
     },
-    "0.2.0": {"byzflow_lightning.client_app(proximal): its default was True*": "None means the same, and warns once"},
+    "0.2.0": {
+        "byzflow_lightning.client_app(proximal): its default was True*": "None means the same, and warns once",
+        "byzflow.config.config.Config(data): its default was DataSection(*": "shows one more key, data.min_rows",
+    },
 }
 
 
