@@ -33,6 +33,7 @@ from byzflow.learning.models import make_model
 from byzflow.learning.partitions import OPTIONS, OWN, hold_out, partition, partition_by_groups
 from byzflow.learning.placement import get_module_device, move_batch
 from byzflow.learning.randomness import seed_global_rngs
+from byzflow.learning.samples import MIN_ROWS
 from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.operators import Attack
 from byzflow.poisoning import PoisoningAttack
@@ -130,6 +131,7 @@ class Learners:
             settings[node] = make_settings(data, test, node)
             if by_site:
                 settings[node]["site_test"] = select_site_test_data(split, part, test) if test_rows is None else test
+                settings[node]["min_site_rows"] = config.data.min_rows or MIN_ROWS
             settings[node]["aim"] = aim if node not in attacks else None
         if len(split.train_y):  # a server may have no samples
             with prefix_errors("training"):  # invalid settings raise here, before a worker makes the nodes

@@ -21,7 +21,6 @@ from byzflow.learning.learner import Learner
 from byzflow.learning.model_file import copy_state_dict
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.placement import move_batch
-from byzflow.learning.samples import MIN_ROWS
 from byzflow.learning.together import LearnerGroup
 from byzflow.operators import Attack
 from byzflow.poisoning import PoisoningAttack
@@ -334,7 +333,7 @@ class LearnerNode(HonestNode):
         worker_momentum: float = 0.0,
         server_lr: float = 1.0,
         server_momentum: float = 0.0,
-        min_site_rows: int = MIN_ROWS,
+        min_site_rows: int = 1,
         **settings: Any,
     ) -> None:
         if isinstance(learner, Learner) and settings.get("device") is not None:
@@ -351,7 +350,7 @@ class LearnerNode(HonestNode):
         self._server_velocity: Tensor | None = None
 
     __setstate__ = make_setstate(
-        validation=None, aim=None, site_test=None, together=None, _worker_momentum=0.0, _min_site_rows=MIN_ROWS
+        validation=None, aim=None, site_test=None, together=None, _worker_momentum=0.0, _min_site_rows=1
     )
 
     def samples(self) -> float:

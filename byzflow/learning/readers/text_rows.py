@@ -123,7 +123,7 @@ class TextTable:
                     chunk = []
         self.empty_rows = sum(self._first_line <= line < last_line for line in empty_lines)
         if footer:
-            self.notes[f"the text from line {footer[0][0]} on is not used: {footer[0][1][0][:40]!r}"] = None
+            self.notes[f"the text from line {footer[0][0]} on is not used"] = None
         if chunk:
             yield chunk
 
@@ -180,10 +180,10 @@ class TextTable:
                     ascii_only &= block.decode("utf-8", "ignore").isascii()
                     if not ascii_only or sum(map(len, runs)) > 1.5 * len(runs):
                         raise DataError(f"{self.path}, line {line}: is not UTF-8: {SAVE_AS_UTF8}") from None
-                    word = re.findall(rb"\w{0,20}[\x80-\xff]+\w{0,20}", block)[:1] or [b""]
+                    letters = b"".join(sorted(set(runs))[:3])  # no whole word, which may be a name
                     mac = b"\r" in block and b"\n" not in block  # the line ends of Excel's "CSV (Macintosh)"
                     encoding, name = ("mac-roman", "Mac Roman") if mac else ("cp1252", "Windows-1252")
-                    self.notes[f"read as {name}, as in {word[0].decode(encoding)!r}"] = None
+                    self.notes[f"read as {name}, with letters such as {letters.decode(encoding, 'replace')!r}"] = None
                     return encoding
                 line += block.count(b"\n")
                 block = file.read(1 << 18)
