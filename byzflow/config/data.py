@@ -34,7 +34,7 @@ VALIDATION, SERVER = "validation", "server"
 FILE_KEYS = ("label", "header", "exclude", "missing", "decimal", "description", "min_rows")
 """The keys of `[data]` that only files have."""
 CLASS_PARTITIONS = ("gamma", "dirichlet", "label_skew")
-LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", "nearly each row has another word": "word"} | PERSONAL_KINDS
+LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", "nearly each row has another word": "word", **PERSONAL_KINDS}
 """Columns that version 0.1 took as inputs, by the reason for which they are unused now."""
 
 

@@ -433,6 +433,8 @@ class Federation(deprecated.Federation):
         """
         if self._writer is None:
             return ""
+        if self.state.run.solver is not None:
+            await self._writer.prefer_last_round()
         await self._writer.save(len(self.history), is_end=True)
         return self._writer.summarize(None if self.centre else self._model_owner)
 

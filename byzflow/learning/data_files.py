@@ -28,7 +28,7 @@ from byzflow.learning.description.encoding import (
 )
 from byzflow.learning.description.inference import Task, describe_file, list_common_words
 from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
-from byzflow.learning.description.schema import Description, fold_name, join_words
+from byzflow.learning.description.schema import Description, Input, Label, fold_name, join_words
 from byzflow.learning.readers.columns import FILE_GROUP
 from byzflow.learning.readers.dispatch import read_samples
 from byzflow.learning.readers.personal_columns import explain_if_personal
@@ -131,7 +131,8 @@ def _read_cached(
         if description is not None and not len(samples) and test is None:
             return make_empty_split(description)
         if test is None:
-            rows, test_rows = _split_train_test(len(samples), seed, test_share)
+            is_tiny_site = description is not None and not round(len(samples) * test_share)
+            rows, test_rows = _split_train_test(len(samples), seed, 0 if is_tiny_site else test_share)
         else:
             rows, test_rows = np.arange(len(samples)), np.arange(len(test))
         if description is None:
@@ -207,7 +208,8 @@ def _list_odd_sites(
     if label.classes:
         yield from list_odd_classes({site: [label.classes[i] for i in np.unique(y[at])] for site, at in parts.items()})
     columns = {**match_columns(description.columns, samples.columns), label.name: samples.labels}
-    for spec in (label, *description.columns):
+    specs: list[Label | Input] = [label, *description.columns]
+    for spec in specs:
         if spec.scale and isinstance(column := columns.get(spec.name), Numbers):
             values = as_numbers(spec.name, column, spec.missing)[rows]
             cells = {site: values[at][~np.isnan(values[at])] for site, at in parts.items()}

@@ -116,13 +116,11 @@ class Training:
 
         monkeypatch.setattr(model_writer, "save_model", save_unless_full)
 
-    def make_writer(self):
+    def make_writer(self, metric="accuracy"):
         async def fetch_arrays():
             return {"round": torch.tensor([self.model])}
 
-        return ModelWriter(
-            self.file, Checkpoint(model=self.file, best="accuracy"), 1, fetch_arrays, self.warnings.append
-        )
+        return ModelWriter(self.file, Checkpoint(model=self.file, best=metric), 1, fetch_arrays, self.warnings.append)
 
     def add_rounds(self, *accuracies, sites=()):
         for accuracy in accuracies:
@@ -169,6 +167,16 @@ def test_a_restart_after_a_full_disk_does_not_hand_out_the_old_round(training):
 def test_a_round_that_cannot_be_compared_is_not_worse(training, later, sites, kept):
     training.add_rounds(0.4, sites=[0, 1, 2])
     training.add_rounds(*later, sites=sites)
+    assert training.finish() == kept
+
+
+@pytest.mark.parametrize(("last_loss", "kept"), [(0.503, 3), (0.52, 2)])
+def test_the_last_round_is_preferred_if_its_loss_is_nearly_the_lowest(training, last_loss, kept):
+    writer = training.writer = training.make_writer("loss")
+    for round, loss in enumerate([0.7, 0.5, last_loss]):
+        training.model += 1
+        asyncio.run(writer.add_round(RoundReport(round, 0, (), {"loss": loss})))
+    asyncio.run(writer.prefer_last_round())
     assert training.finish() == kept
 
 

@@ -154,6 +154,27 @@ def test_tiny_sites_take_the_description_of_one_large_site(tmp_path: Path, f: in
         merge_claims(claims[1:], f)
 
 
+@pytest.mark.parametrize(
+    ("rows", "common", "rare", "claimed"),
+    [
+        (40, "no", "yes", ("no", "yes")),
+        (40, "0", "1", ("0", "1")),
+        (40, "0", "2", ("0", "(rare)")),
+        (4, "no", "yes", ("(rare)", "(rare)")),
+    ],
+)
+def test_a_common_class_tells_the_name_of_its_opposite(tmp_path: Path, rows, common, rare, claimed) -> None:
+    file = write_site(tmp_path / "a.csv", rows, outcome=lambda row: rare if row < 2 else common)
+    assert make_claim(configure(file), str(file)).label.classes == claimed
+
+
+def test_a_site_of_two_rows_trains_on_both(tmp_path: Path) -> None:
+    large, tiny = write_site(tmp_path / "a.csv", 40), write_site(tmp_path / "b.csv", 2)
+    description = merge_claims([make_claim(configure(large), str(large))], 0)
+    split = load_split(configure(tiny), description)
+    assert (len(split.train_y), len(split.test_y)) == (2, 0)
+
+
 def test_a_class_that_is_rare_at_all_sites_keeps_its_rows(tmp_path: Path) -> None:
     file = write_site(tmp_path / "a.csv", 40, outcome=lambda row: "ill" if row < 3 else "well")
     settings = configure(file, "data.test_share=0")

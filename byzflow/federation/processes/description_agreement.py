@@ -26,7 +26,7 @@ from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import NodeProcess, Outcome, format_dial_hints
 from byzflow.learning.description.claims import format_claim, list_disputes, merge_claims
 from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
-from byzflow.learning.description.schema import RARE, Description, fold_name, fold_word, join_words
+from byzflow.learning.description.schema import RARE, Description, Input, Label, fold_name, fold_word, join_words
 from byzflow.topology.topology import Topology
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, MAX_BACKOFF_S
 
@@ -298,7 +298,8 @@ def _list_odd_sites(claims: dict[str, Description]) -> Iterator[str]:
     yield from list_odd_classes({site: claim.label.classes for site, claim in claims.items()})
     moments: dict[str, dict[str, tuple[float, float]]] = {}
     for site, claim in claims.items():
-        for part in (claim.label, *claim.columns):
+        parts: list[Label | Input] = [claim.label, *claim.columns]
+        for part in parts:
             moments.setdefault(fold_name(part.name), {})[site] = part.centre or 0, part.scale or 0
     for name, by_site in moments.items():
         yield from list_odd_units(name, by_site)

@@ -169,6 +169,8 @@ class NodeProcess:
     async def _save_final_model(self) -> None:
         """Write the model to this node's file after the last round. Raises NotWritten if that fails."""
         if self._writer is not None:
+            if self.common.solver is not None:
+                await self._writer.prefer_last_round()
             await self._writer.save(self.deployment.total, is_end=True)
             self.say(self._writer.summarize(None if self.common.centre else self.id))
 

@@ -24,6 +24,7 @@ from byzflow.learning.trained_model import DESCRIPTION, read_model_file
 
 BEST_KEY = "best"
 VALIDATION = "validation"
+MAX_LOSS_EXCESS = 0.01
 FetchArrays = Callable[[], Awaitable[Mapping[str, Tensor]]]
 
 
@@ -49,6 +50,7 @@ class ModelWriter:
         self._fetch_arrays, self._warn = fetch_arrays, warn
         self._best: _Best | None = None
         self._unwritten: Mapping[str, Tensor] | None = None  # the arrays of the best round
+        self._last: tuple[_Best | None, float] = None, 0.0  # the last round, and its gain over the best one
         self._cannot_compare = self._has_failed = False
         try:
             check_kind(file, "a trained model of byzflow")
@@ -81,9 +83,16 @@ class ModelWriter:
             self._cannot_compare = False
         elif is_evaluated and self._best is not None and self._best.sites:
             self._cannot_compare = True
+        self._last = candidate if gain is not None else None, gain or 0.0
         if gain is not None and gain > 0:
             self._unwritten, self._best = await self._fetch_arrays(), candidate
             await self.save_or_warn(report.round + 1)
+
+    async def prefer_last_round(self) -> None:
+        """Take the last round for the best if its loss is nearly as low. Chance alone favours early rounds."""
+        last, gain = self._last
+        if last is not None and last.metric == "loss" and -MAX_LOSS_EXCESS * last.value < gain <= 0:
+            self._unwritten, self._best = await self._fetch_arrays(), last
 
     async def save_or_warn(self, rounds: int) -> None:
         """Save the model during the run. If the file cannot be written, warn once, and let the training go on."""

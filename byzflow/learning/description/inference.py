@@ -35,6 +35,7 @@ Task = Literal["classification", "regression"]
 SIGNIFICANT_DIGITS = 4
 MIN_CLASS_LIMIT = 10  # a site with a handful of samples may have a class for each
 MAX_CODES = 12
+OPPOSITE_CLASSES = [{*pair.split()} for pair in ("0 1", "no yes", "n y", "false true", "negative positive", "nein ja")]
 NO_VALUES_REASON, FEW_ROWS_REASON = "it has no values", "its values have fewer rows than data.min_rows"
 
 
@@ -228,6 +229,8 @@ def _describe_label(
             f"{count} samples have {len(classes)} different labels: classes are needed in {where}, or {step}"
         )
     common = [word for word, size in classes.items() if size >= min_rows or samples.array is not None]
+    if common and {*map(fold_word, classes)} in OPPOSITE_CLASSES:  # the common one tells the name of the other
+        common = [*classes]
     is_numbered = classes.keys() <= {*map(str, range(len(classes) + 1))}
     if task is None and isinstance(samples.labels, Numbers) and len(classes) > MAX_WORDS // 2 and not is_numbered:
         log.warning('%s has %d different numbers, each a class: %s, or "classification"', where, len(classes), step)
