@@ -19,6 +19,7 @@ from click.testing import CliRunner
 from byzflow import LearnerNode
 from byzflow.cli import group
 from byzflow.config import config
+from byzflow.config.build import make_plan
 from byzflow.config.data import load_split, make_claim
 from byzflow.errors import DataError
 from byzflow.experiments.corrections import describe_corrected_runs
@@ -237,10 +238,12 @@ def test_ordinary_columns_are_used(name: str, cells: list[Any]) -> None:
     assert not explain_if_personal(name, repeat(cells))
 
 
-def test_a_site_has_no_metrics_of_very_few_test_rows() -> None:
+def test_a_site_has_no_metrics_of_very_few_test_rows(tmp_path: Path) -> None:
     x, y = torch.zeros(5, 2), torch.arange(5) % 2
-    nodes = [LearnerNode(torch.nn.Linear(2, 2), (x, y), site_test=(x[:rows], y[:rows])) for rows in (4, 5)]
-    assert [bool(node.evaluate_site()) for node in nodes] == [False, True]
+    assert LearnerNode(torch.nn.Linear(2, 2), (x, y), site_test=(x[:1], y[:1])).evaluate_site()
+    for rows, reports in ((16, False), (20, True)):  # a quarter of them is for the test
+        plan = make_plan(configure(write_site(tmp_path / f"{rows}.csv", rows)), "star")
+        assert bool(plan.learners.makers[0]().evaluate_site()) is reports
 
 
 def test_stored_runs_change_only_with_ids_or_rare_values(tmp_path: Path) -> None:
