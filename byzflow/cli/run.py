@@ -97,6 +97,8 @@ def _summarize_federation(federation: Federation) -> Summary:
     byzantine = [member.id for member in federation.members.values() if member.byzantine]
     rounds = federation.state.run.rounds
     summary = summarize_run(federation.history, byzantine, rounds.sizes or rounds.weights)
+    if federation.state.run.solver is not None:  # weights are no shares: a large site has a small factor
+        summary = replace(summary, ignored=(), heaviest=None)
     return replace(summary, unfinished="") if has_converged(federation) else summary
 
 

@@ -205,7 +205,10 @@ class ModelSection(Section, frozen=True):
     keep: (
         Annotated[
             Literal["last", "best"],
-            Meta(description="The round that the file keeps: the last, or the best by metrics.score. Default: last."),
+            Meta(
+                description="The round that the file keeps: the last, or the best by metrics.score. "
+                "Default: last, unless a protected linear model was clearly better before."
+            ),
         ]
         | None
     ) = None

@@ -188,7 +188,7 @@ class Federation(deprecated.Federation):
         self._stored_history = None if checkpoint.file is None else StoredHistory(checkpoint.file)
         self._writer = None
         if checkpoint.model is not None:
-            self._writer = ModelWriter(checkpoint.model, checkpoint, f, self._fetch_trained_model, log.warning)
+            self._writer = ModelWriter(checkpoint.model, checkpoint, run, self._fetch_trained_model, log.warning)
         lifecycle_class = Lockstep if rounds.lockstep else Lifecycle
         self._lifecycle = lifecycle_class(self.state, self._make_context, self._select_program)
         self._membership = Membership(self.state, self._lifecycle, self.observer)
@@ -433,8 +433,6 @@ class Federation(deprecated.Federation):
         """
         if self._writer is None:
             return ""
-        if self.state.run.solver is not None:
-            await self._writer.prefer_last_round()
         await self._writer.save(len(self.history), is_end=True)
         return self._writer.summarize(None if self.centre else self._model_owner)
 

@@ -13,10 +13,12 @@ from byzflow.config.config import parse_config
 from byzflow.errors import FederationError, NotWritten
 from byzflow.federation import Checkpoint, RoundReport
 from byzflow.federation.processes.process_roles import make_process
+from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime import model_writer, saved_run, stored_history
 from byzflow.federation.runtime.checkpoint import FILE_NAME
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.stored_history import StoredHistory
+from byzflow.learning.linear_solver import LinearSolver
 from tests.federation.remote_runs import free_port, nodes, setup, star
 
 X = torch.randn(40, 2, generator=torch.Generator().manual_seed(0))
@@ -116,11 +118,12 @@ class Training:
 
         monkeypatch.setattr(model_writer, "save_model", save_unless_full)
 
-    def make_writer(self, metric="accuracy"):
+    def make_writer(self, metric="accuracy", solver=None):
         async def fetch_arrays():
             return {"round": torch.tensor([self.model])}
 
-        return ModelWriter(self.file, Checkpoint(model=self.file, best=metric), 1, fetch_arrays, self.warnings.append)
+        run = Run(lambda: None, frozenset(), 1, solver=solver)
+        return ModelWriter(self.file, Checkpoint(model=self.file, best=metric), run, fetch_arrays, self.warnings.append)
 
     def add_rounds(self, *accuracies, sites=()):
         for accuracy in accuracies:
@@ -172,11 +175,10 @@ def test_a_round_that_cannot_be_compared_is_not_worse(training, later, sites, ke
 
 @pytest.mark.parametrize(("last_loss", "kept"), [(0.503, 3), (0.52, 2)])
 def test_the_last_round_is_preferred_if_its_loss_is_nearly_the_lowest(training, last_loss, kept):
-    writer = training.writer = training.make_writer("loss")
+    writer = training.writer = training.make_writer("loss", LinearSolver(is_robust=True))
     for round, loss in enumerate([0.7, 0.5, last_loss]):
         training.model += 1
         asyncio.run(writer.add_round(RoundReport(round, 0, (), {"loss": loss})))
-    asyncio.run(writer.prefer_last_round())
     assert training.finish() == kept
 
 

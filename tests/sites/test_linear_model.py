@@ -1,7 +1,9 @@
 """The model "linear" is the pooled fit of scikit-learn, and with f = 1 it withstands a wrong site."""
 
 import asyncio
+import csv
 import json
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -17,7 +19,9 @@ from byzflow.config.config import parse_config
 from byzflow.config.data import load_split
 from byzflow.errors import SpecError
 from byzflow.federation.federation import has_converged
+from byzflow.federation.processes.process_roles import make_process
 from byzflow.learning import load_model
+from byzflow.learning.data_files import _split_train_test
 from byzflow.learning.linear_solver import CONVERGED, LinearSolver
 from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
 
@@ -126,6 +130,18 @@ def test_a_wrong_site_leaves_a_model_better_than_a_constant(tmp_path, attack):
     assert log_loss(y, probabilities) < log_loss(y, [np.mean(y)] * len(y)) - 0.05
 
 
+def test_wrong_test_cells_of_one_site_do_not_choose_the_round(tmp_path):
+    settings = write_run(tmp_path, "regression", aggregation={"f": 1}, federation={"rounds": 25})
+    rows = [*csv.DictReader((tmp_path / "all.csv").read_text().splitlines())]
+    for index in _split_train_test(len(rows), 0, 0.25)[1]:
+        rows[index]["dose"] = "9999" if rows[index]["site"] == "site 2" else rows[index]["dose"]
+    site_tables.write_rows(Path(settings["data"]["name"]), rows)
+    result = json.loads(run_command(tmp_path, "--json").stdout)
+    assert result["metrics"]["r2"] < 0
+    assert result["coefficients"]["y"]["columns"]["age"] == pytest.approx(2, abs=0.3)
+    assert not result["ignored"]
+
+
 @pytest.mark.parametrize(
     ("key", "value"),
     [
@@ -152,11 +168,13 @@ def test_the_solver_starts_anew_when_a_site_is_missing():
 
 
 @pytest.mark.slow
-def test_nodes_end_with_the_model_of_run_when_it_has_converged():
-    config = make_config({"model.name": "linear", "federation.rounds": None, "training.batch_size": None})
+def test_nodes_end_with_the_model_of_run_when_it_has_converged(tmp_path):
+    saved = {"federation.checkpoint": str(tmp_path), "federation.resume": True}
+    config = make_config({"model.name": "linear", "federation.rounds": None, "training.batch_size": None} | saved)
     outcomes = asyncio.run(run_processes(make_processes(make_deployment(config)).values()))
     ((rounds, digest),) = {(outcome.rounds, outcome.digest) for outcome in outcomes.values()}
-    federation = build_federation(config, "star")
+    assert make_process(make_deployment(config), "server").deployment.total == rounds  # a restart trains no more
+    federation = build_federation(make_config({"model.name": "linear", "training.batch_size": None}), "star")
     federation.train(rounds)
     assert (has_converged(federation), federation[0].digest()) == (True, digest)
     assert rounds < 100

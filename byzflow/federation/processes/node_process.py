@@ -121,7 +121,7 @@ class NodeProcess:
         self.network.description = None if deployment.description is None else deployment.description.to_json()
         self._writer = None
         if (file := self.resolve_own_path(deployment.checkpoint.model)) is not None:
-            self._writer = ModelWriter(file, deployment.checkpoint, self.common.f, self._fetch_trained_model, self.warn)
+            self._writer = ModelWriter(file, deployment.checkpoint, self.common, self._fetch_trained_model, self.warn)
 
     async def run(self) -> Outcome:
         """Take part in the run until it ends. Raises QuorumLost if too few nodes connect or send."""
@@ -169,8 +169,6 @@ class NodeProcess:
     async def _save_final_model(self) -> None:
         """Write the model to this node's file after the last round. Raises NotWritten if that fails."""
         if self._writer is not None:
-            if self.common.solver is not None:
-                await self._writer.prefer_last_round()
             await self._writer.save(self.deployment.total, is_end=True)
             self.say(self._writer.summarize(None if self.common.centre else self.id))
 

@@ -94,6 +94,8 @@ class Server(NodeProcess):
             self.aggregator.server_loss = lambda step: self.model.compute_loss_after_step(step, updates)
         self.done = self.next = self._resume_from_checkpoint()
         """The next round, which begins with the current model."""
+        if has_solver_converged(self.aggregator.state):
+            self.deployment = replace(deployment, total=self.next)
         self.barrier = RoundBarrier()
         self._round = self.next
         self._digests: dict[int, dict[NodeId, str]] = {}
@@ -205,7 +207,8 @@ class Server(NodeProcess):
             await self._writer.add_round(self.history[-1], self.deployment.should_evaluate(self.next))
             if self.next < self.deployment.total and self.deployment.checkpoint.due(self.next) is not None:
                 await self._writer.save_or_warn(self.next)
-        for node in self._weights.add(self.history[-1].weights):
+        shares = self.history[-1].weights if self.common.solver is None else {}  # a large site has a small factor
+        for node in self._weights.add(shares):
             evidence = self._weights.ignored[node]
             self.warn(f"the model hardly learns from {self._names[node]}: {evidence}; {IGNORED_HINT}")
         for by_round in (self._digests, self._own_digests):

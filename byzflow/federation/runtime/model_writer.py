@@ -17,8 +17,9 @@ from byzflow.common.output_files import check_kind
 from byzflow.errors import ModelError, NotWritten, SpecError
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport
+from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.checkpoint import Checkpoint
-from byzflow.federation.site_metrics import compute_robust_gain
+from byzflow.federation.site_metrics import compute_robust_gain, median_over_sites
 from byzflow.learning.model_file import format_load_hint, save_model
 from byzflow.learning.trained_model import DESCRIPTION, read_model_file
 
@@ -44,9 +45,9 @@ class ModelWriter:
     """
 
     def __init__(
-        self, file: str | Path, checkpoint: Checkpoint, f: int, fetch_arrays: FetchArrays, warn: Callable[[str], None]
+        self, file: str | Path, checkpoint: Checkpoint, run: Run, fetch_arrays: FetchArrays, warn: Callable[[str], None]
     ) -> None:
-        self.file, self._metric, self._metadata, self._f = file, checkpoint.best, dict(checkpoint.metadata), f
+        self.file, self._metric, self._metadata, self._run = file, checkpoint.best, dict(checkpoint.metadata), run
         self._fetch_arrays, self._warn = fetch_arrays, warn
         self._best: _Best | None = None
         self._unwritten: Mapping[str, Tensor] | None = None  # the arrays of the best round
@@ -88,7 +89,7 @@ class ModelWriter:
             self._unwritten, self._best = await self._fetch_arrays(), candidate
             await self.save_or_warn(report.round + 1)
 
-    async def prefer_last_round(self) -> None:
+    async def _prefer_last_round(self) -> None:
         """Take the last round for the best if its loss is nearly as low. Chance alone favours early rounds."""
         last, gain = self._last
         if last is not None and last.metric == "loss" and -MAX_LOSS_EXCESS * last.value < gain <= 0:
@@ -105,6 +106,8 @@ class ModelWriter:
 
     async def save(self, rounds: int, is_end: bool = False) -> None:
         """Let the file hold the best round, or else the model after so many rounds. Raises NotWritten."""
+        if is_end and self._run.solver is not None:
+            await self._prefer_last_round()
         if self._best is not None and self._unwritten is not None:
             extra = {BEST_KEY: msgspec.json.encode(self._best).decode()}
             await asyncio.to_thread(save_model, self.file, self._unwritten, self._best.rounds, self._metadata | extra)
@@ -145,14 +148,20 @@ class ModelWriter:
         name = candidate.metric
         if candidate.sites and best.sites:
             now, before = ({node: {name: value} for node, value in round.sites} for round in (candidate, best))
-            return compute_robust_gain(now, before, name, self._f)
+            return compute_robust_gain(now, before, name, self._run.f)
         return compute_sort_key(name, candidate.value) - compute_sort_key(name, best.value)
 
     def _score_round(self, report: RoundReport) -> _Best | None:
         if self._metric is None:
             return None
         name = VALIDATION if VALIDATION in report.metrics else self._metric
-        if not math.isfinite(value := report.metrics.get(name, math.nan)):
+        metrics, from_sites = report.metrics, report.from_sites
+        if self._run.solver is not None and name == "loss" and report.sites and not report.byzantine:
+            metrics, from_sites = (
+                median_over_sites(report.sites, self._run.f),
+                True,
+            )  # one cell can decide a pooled loss
+        if not math.isfinite(value := metrics.get(name, math.nan)):
             return None
-        sites = [(node, own[name]) for node, own in report.sites.items() if report.from_sites and name in own]
+        sites = [(node, own[name]) for node, own in report.sites.items() if from_sites and name in own]
         return _Best(name, value, report.round + 1, sites)
