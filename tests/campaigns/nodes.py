@@ -26,7 +26,6 @@ from typing import Any
 import torch
 
 from byzflow.aggregation import state as memory
-from byzflow.aggregation.participation import Neutral
 from byzflow.errors import CheckpointError
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.processes.node_process import NodeProcess
@@ -177,10 +176,9 @@ class _Recording(Peer):
         super().__init__(*given, **options)
         self.outputs: dict[Any, str] = {}
 
-    def _make_aggregator(self, neutral: Neutral) -> NodeAggregator:
-        aggregator = super()._make_aggregator(neutral)
+    def _make_context(self, barrier: Any, aggregator: NodeAggregator) -> Any:
         aggregator.recorded = True
-        return aggregator
+        return super()._make_context(barrier, aggregator)
 
     def _record_event(self, event: NodeEvent) -> None:
         super()._record_event(event)
