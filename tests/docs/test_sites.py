@@ -67,7 +67,7 @@ def test_four_csv_files_give_a_prediction(
 
     assert [result.exit_code for result in results] == [0, 0]
     assert all(f"clinic_{site}" in results[0].output for site in range(4))
-    assert "largest weight: clinic_" in results[0].stdout
+    assert "\ncoefficients: " in results[0].stdout
     assert "Byzantine" not in results[0].stdout
     assert "test_samples" in results[0].stdout
     assert "byzflow predict model.safetensors DATA" in results[0].output + caplog.text

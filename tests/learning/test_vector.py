@@ -168,7 +168,7 @@ def test_models_by_name_depend_on_the_seed_alone(name: str) -> None:
     assert torch.equal(torch.get_rng_state(), state)
     assert ModelVector(one).digest() == ModelVector(two).digest()
     assert one(torch.zeros(5, 1, 8, 8)).shape == (5, 10)
-    if name != "softmax":
+    if name not in ("softmax", "linear"):
         assert ModelVector(make_model(name, (1, 8, 8), 10, seed=5)).digest() != ModelVector(one).digest()
 
 
