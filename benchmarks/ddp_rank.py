@@ -187,3 +187,4 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+    os._exit(0)  # a thread of gloo can abort the process while the interpreter ends
