@@ -107,7 +107,8 @@ class Robust(Strategy):
     ----------
     strategy : the Flower strategy to wrap.
     aggregator : such as "bounded_mean", "krum" or "arc | nnm | trimmed_mean", or an operator; by default "arc | caf",
-        or the mean for f = 0.
+        or the mean for f = 0. If the clients train with Adam, take "trimmed_mean": under "bounded_mean" and the
+        default, one client can take over a large model.
     f : malicious clients of a round to withstand. If you are unsure, take a fifth, rounded up. "auto" takes the
         smallest f that no round's sample exceeds, with a probability of 99 %. If the samples are too small for that, an
         error names the smallest size that works.
