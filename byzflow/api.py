@@ -36,8 +36,8 @@ def aggregate(
 
     Parameters
     ----------
-    aggregator : a name or a chain, such as "median" or "arc | caf". A chain that ends in a pre-aggregator returns
-        several updates.
+    aggregator : a name or a chain, such as "median" or "arc | caf". "auto" is the advised one for updates or gradients,
+        not for whole models. A chain that ends in a pre-aggregator returns several updates.
     updates : a tensor or an array of shape (n, d), or a list of n tensors, arrays, state dicts, lists of arrays, or
         Flower records.
     f : the number of malicious participants to withstand; it fills each f that `aggregator` does not set.

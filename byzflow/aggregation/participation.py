@@ -33,6 +33,7 @@ from byzflow.engine.result import Aggregation
 from byzflow.errors import NonFiniteRows, RowsError, SpecError
 from byzflow.layout import create_on_cpu
 from byzflow.operators import Chain, Operator
+from byzflow.registry.auto import choose_rule, replace_auto
 from byzflow.registry.spec import parse_aggregator
 from byzflow.rows import AnyRows, Rows, Shifted
 
@@ -54,7 +55,8 @@ def resolve_aggregator(
     """Return the aggregator of a training, with its f filled in.
 
     Set `own` for gossip, where each participant has a vector of its own, the first one. Then the aggregator may start
-    from that vector. Without `aggregator` it is DEFAULT, or DEFAULT_IN_GOSSIP, or the mean for f = 0.
+    from that vector. Without `aggregator` it is DEFAULT, or DEFAULT_IN_GOSSIP, or the mean for f = 0. "auto"
+    is the advised one for a server, or for gossip.
 
     Raises SpecError for settings that protect nobody. These are neither argument, an f that the aggregator cannot use,
     and a start from a vector that does not exist.
@@ -71,6 +73,7 @@ def resolve_aggregator(
                 "fifth, rounded up; f=0 is the plain mean"
             )
         aggregator = default if f else "mean"
+    aggregator = replace_auto(aggregator, choose_rule(aggregator, "gossip" if own else "server"), f)
     operator = _fill_f(parse_aggregator(aggregator, f, preset=preset), f)
     if f and operator.made_for is None and operator.bounds(2 * f + 1, f, None).breakdown == 0:
         raise SpecError(f"{operator} withstands no Byzantine participant, so f={f} has no effect: take {default!r}")

@@ -9,6 +9,7 @@ import click
 
 from byzflow.errors import UnknownOperator
 
+AUTO_NOTE = "The name auto takes the advised aggregator for the kind of run: see `byzflow show auto`."
 OTHER_ATTACKS = """In a file, attack.name can also be:
   label_flip   The attackers train on wrong labels.
   none         The attackers train honestly, on their share of the data.
@@ -29,6 +30,7 @@ def command(kind: str | None, as_json: bool) -> None:
     from rich.table import Table
 
     from byzflow.common.console import Console
+    from byzflow.registry.auto import names_auto
     from byzflow.registry.catalogue import describe_operator
     from byzflow.registry.plugins import KINDS, installed
 
@@ -59,6 +61,8 @@ def command(kind: str | None, as_json: bool) -> None:
             table.add_row(info["name"], re.split("[;,]", info["needs"])[0], info["summary"].partition(" Needs n")[0])
         console.print(table)
         console.print()
+    if kind in (None, "aggregator") and names_auto("auto"):
+        click.echo(AUTO_NOTE)
     if kind == "attack":
         click.echo(OTHER_ATTACKS)
     if kind is None:

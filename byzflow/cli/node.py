@@ -86,6 +86,7 @@ def run_node(
     from byzflow.federation.processes.process_roles import Server, make_process
     from byzflow.federation.round_report import RoundFile, has_failed_with_all_vectors
     from byzflow.learning.coefficients import format_coefficients
+    from byzflow.registry import auto
     from byzflow.verdicts.files import make_verdict
 
     run_config = config.load(file, overrides, note=log.warning)
@@ -93,6 +94,8 @@ def run_node(
         deployment = deploy(run_config, schemas.resolve_topology(run_config))
     if choice := describe_choice(run_config):
         log.info("%s", choice)
+    if deployment.run.auto_rule and deployment.run.centre in (None, id):  # a worker does not aggregate
+        log.info("%s", auto.describe_choice(deployment.operator, deployment.run.auto_rule))
     round_filter = RoundLogFilter(deployment.total)
 
     def judge_run() -> Verdict | None:

@@ -91,7 +91,11 @@ def command(
     if kind == "bib":
         if parts or rows or columns or metrics or best or spread or percent or setting:
             raise click.UsageError("--format bib takes only --set: leave the other options out")
-        print_data(paper.format_references(read_plan(file, overrides)) + "\n")
+        plan = read_plan(file, overrides)
+        if (database := report.get_database_path(file)).exists():
+            with Store(database) as store:
+                plan = plan.expand_auto(store.read_auto_rules())
+        print_data(paper.format_references(plan) + "\n")
         return
     if kind == "pdf" and sys.stdout.isatty():
         raise ByzflowError(f"--format pdf: a terminal shows no PDF: add `> {Path(file).stem}.pdf`")
@@ -102,6 +106,7 @@ def command(
         with Store(path, lambda text: click.echo(f"byzflow: {text}", err=True)) as store:
             results |= store.read_results()
             versions |= store.read_versions()
+            plan = plan.expand_auto(store.read_auto_rules())
             store.restore_cached_ids(plan.runs)
     plan = plan.match_stored_runs(results)
     if outdated := plan.describe_outdated_runs(results):

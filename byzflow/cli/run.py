@@ -113,12 +113,15 @@ async def _train_and_show(
     from byzflow.federation.federation import has_converged
     from byzflow.federation.monitors import Monitors
     from byzflow.federation.round_report import RoundFile
+    from byzflow.registry.auto import describe_choice
     from byzflow.verdicts.rounds import RoundLog, convert_report
 
     title = f"{config.federation.topology or config.federation.schema or 'star'}, {federation.aggregator}"
     live = None if as_json or as_lines else Live(console=console, auto_refresh=False)
     async with federation:
         rounds_done = len(federation.history)
+        if federation.state.run.auto_rule:
+            click.echo(f"byzflow: {describe_choice(federation.aggregator, federation.state.run.auto_rule)}", err=True)
         if rounds_done:
             click.echo(f"byzflow: resumed from {config.federation.checkpoint}: {rounds_done} rounds are done", err=True)
         with ExitStack() as stack:
@@ -201,6 +204,7 @@ def _describe_attackers(config: Config, byzantine: Sequence[int]) -> str:
 def _describe_run(config: Config) -> str:
     from byzflow.config import schemas
     from byzflow.config.resolved import Resolved
+    from byzflow.config.resume import find_saved_run
     from byzflow.federation.rounds.schedule import SIMULATED
 
     schema, graph = schemas.find_schema(config), config.federation.topology or "star"
@@ -209,6 +213,8 @@ def _describe_run(config: Config) -> str:
     else:
         plan = f"{schema.name} over {graph}"
     resolved = Resolved(config, graph)
+    if resolved.auto_rule and (saved := find_saved_run(config)) is not None:
+        resolved = Resolved(config, graph, stored_rule=saved.auto_rule)
     unreliable = [f"{key} {value}" for key in SIMULATED if (value := getattr(config.federation, key))]
     parts = [
         f"{plan}: {config.nodes.count} nodes, {_describe_attackers(config, resolved.byzantine)}",

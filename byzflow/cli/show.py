@@ -24,10 +24,9 @@ def command(name: str, as_json: bool) -> None:
     from rich.table import Table
 
     from byzflow.common.console import Console
-    from byzflow.registry.catalogue import describe_operator
-    from byzflow.registry.plugins import installed
+    from byzflow.registry.catalogue import describe_name
 
-    info = describe_operator(installed().find(name))
+    info = describe_name(name)
     if as_json:
         click.echo(json.dumps(info, indent=2))
         return

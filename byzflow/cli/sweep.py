@@ -82,6 +82,7 @@ def command(
     from byzflow.experiments.report import build_tables, format_markdown, get_database_path
     from byzflow.experiments.store import Store, find_overflow_files
     from byzflow.experiments.trainer import run_sweep
+    from byzflow.registry.auto import describe_choice
 
     def note(text: str) -> None:
         click.echo(f"byzflow: {text}", err=True)
@@ -97,15 +98,21 @@ def command(
     plan.check()
     part_index, parts = _parse_part(part)
     trained = {}
+    auto_rules: dict[str, str] = {}
     for number in {part_index, *range(min(parts, MAX_PARTS_PROBED))} if part else ():
         if (part_path := get_database_path(file, f".{number}-of-{parts}")).exists():
             with Store(part_path, note) as store:
                 trained[number] = store.ids()
+                auto_rules |= store.read_auto_rules()
     path = get_database_path(file, f".{part_index}-of-{parts}" if part else "")
     results: dict[str, Result] = {}
     if path.exists():
         with Store(path, note) as store:
             results = store.read_results()
+            auto_rules |= store.read_auto_rules()
+    plan = plan.expand_auto(auto_rules)
+    for rule in sorted({run.auto_rule[1] for run in plan.runs if run.auto_rule is not None}):
+        note(describe_choice(rule, rule))
     written_plan, plan = plan, plan.match_stored_runs({*results}.union(*trained.values()))
     runs = plan.select_part(part_index, parts, trained)
     stored = {run.id: result for run in runs if (result := run.find_entry(results)) is not None}

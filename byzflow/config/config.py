@@ -270,8 +270,8 @@ class AggregationSection(Section, frozen=True):
         Annotated[
             str,
             Meta(
-                description="An aggregator or a chain, such as bounded_mean. Default: mean with f = 0; else arc | caf, "
-                "ios without a server, or arc | bounded_mean for the model linear."
+                description="An aggregator or a chain, or auto for the advised one. Default: mean with f = 0; else "
+                "arc | caf, ios without a server, or arc | bounded_mean for the model linear."
             ),
         ]
         | None
@@ -379,12 +379,20 @@ def parse_config(data: Mapping[str, Any], source: str) -> Config:
     config = convert_to_struct(data, Config, source)
     if config.model.name == "linear" and "rounds" not in data.get("federation", {}):
         rule = config.aggregation
-        is_robust = rule.f or config.nodes.byzantine or rule.aggregator not in (None, "mean")
+        is_robust = rule.f or config.nodes.byzantine or not _is_mean_without_f(rule.aggregator)
         rounds = ROBUST_LINEAR_ROUNDS if is_robust else MAX_LINEAR_ROUNDS
         config = msgspec.structs.replace(config, federation=msgspec.structs.replace(config.federation, rounds=rounds))
     if config.data.task == "regression" and "lr" not in data.get("training", {}):
         return msgspec.structs.replace(config, training=msgspec.structs.replace(config.training, lr=REGRESSION_LR))
     return config
+
+
+def _is_mean_without_f(aggregator: str | None) -> bool:
+    if aggregator == "auto":  # a plugin may have this name, and plugins load torch
+        from byzflow.registry.auto import names_auto
+
+        return names_auto(aggregator)
+    return aggregator in (None, "mean")
 
 
 def load_raw(path: str | Path, overrides: Iterable[str] = (), note: Note = warnings.warn) -> dict[str, Any]:

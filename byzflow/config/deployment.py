@@ -150,6 +150,7 @@ def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> 
         bits=section.bits,
         lr=make_lr_schedule(resolved.config.training),
         solver=resolved.solver,
+        auto_rule=resolved.auto_rule,
     )
 
 

@@ -18,6 +18,7 @@ from byzflow.learning.linear_solver import LINEAR, LinearSolver
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.partitions import OWN
 from byzflow.operators import Operator
+from byzflow.registry.auto import RunKind, choose_rule, replace_auto
 from byzflow.registry.spec import parse_aggregator
 from byzflow.topology.topology import Topology, topology
 from byzflow.topology.varying import Varying
@@ -37,6 +38,8 @@ class Resolved:
     graph: str
     description: Description | None = None
     """The description of the data on which the nodes have agreed, or which a checkpoint keeps."""
+    stored_rule: str = ""
+    """The rule that the aggregator "auto" took in the run that resumes."""
 
     @property
     def star(self) -> bool:
@@ -89,9 +92,11 @@ class Resolved:
             if section != ClustersSection():
                 raise SpecError(f"clusters: has no effect over {self.graph}: set federation.topology to cluster")
             return None
+        with prefix_errors("clusters"):
+            clusters = Clusters(None, section.count, section.period, section.every, section.between)
         with prefix_errors("clusters.between"):
             parse_aggregator(section.between)
-        return Clusters(count=section.count, period=section.period, every=section.every, between=section.between)
+        return clusters
 
     @cached_property
     def min_input_count(self) -> int:
@@ -115,21 +120,47 @@ class Resolved:
         honest = (node for node in range(self.config.nodes.count) if node not in attackers)
         return max(len(attackers & set(self.topology.in_neighbours(node))) for node in honest)
 
+    @property
+    def kind(self) -> RunKind:
+        """The kind of run, for which the aggregator "auto" has a rule."""
+        if not self.star:
+            return "gossip"
+        return "linear" if self.config.model.name == LINEAR else "server"
+
+    @cached_property
+    def auto_rule(self) -> str:
+        """The rule for which the aggregator "auto" stands; "" if the file has another name."""
+        with prefix_errors("aggregation"):
+            return choose_rule(self.config.aggregation.aggregator, self.kind, self.stored_rule)
+
+    @property
+    def f(self) -> int:
+        """The f of the file, or else `max_byzantine_inputs`."""
+        f = self.config.aggregation.f
+        return self.max_byzantine_inputs if f is None else f
+
+    @cached_property
+    def spec(self) -> str | None:
+        """The aggregator as the file names it, with a rule in the place of "auto"."""
+        rule, f = self.auto_rule, self.f
+        with prefix_errors("aggregation"):
+            return replace_auto(self.config.aggregation.aggregator, rule, f)
+
     @cached_property
     def aggregator(self) -> Operator:
         """The aggregator. Without a number in the file, its f is `max_byzantine_inputs`."""
-        section, has_own_vector = self.config.aggregation, not self.star
-        f = self.max_byzantine_inputs if section.f is None else section.f
+        has_own_vector = not self.star
+        spec = self.spec
+        f = self.f
         with prefix_errors("aggregation"):
-            if section.f is None and section.aggregator is not None:
-                operator = parse_aggregator(section.aggregator, f)
+            if self.config.aggregation.f is None and spec is not None:
+                operator = parse_aggregator(spec, f)
                 if operator.made_for is None:  # such as the mean, which shows the effect of an attack without a defence
                     return resolve_aggregator(operator, own=has_own_vector)
                 f = operator.made_for
-            default = DEFAULT_FOR_LINEAR if f and self.star and self.config.model.name == LINEAR else None
-            return resolve_aggregator(
-                default if section.aggregator is None else section.aggregator, f, own=has_own_vector
-            )
+            if spec is None and f and self.kind == "linear":
+                spec = DEFAULT_FOR_LINEAR
+            return resolve_aggregator(spec, f, own=has_own_vector)
 
     @property
     def solver(self) -> LinearSolver | None:

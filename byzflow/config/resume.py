@@ -31,10 +31,10 @@ def find_saved_run(config: Config) -> SavedRun | None:
 
 
 def adapt_to_checkpoint(config: Config, graph: str, description: Description | None) -> Resolved:
-    """Return the meaning of a configuration, with the description and the exchange of the run that resumes."""
+    """Return the meaning of a configuration, with the description, rule and exchange of the run that resumes."""
     if (saved := find_saved_run(config)) is None:
         return Resolved(config, graph, description)
-    resolved = Resolved(config, graph, description or _load_stored_description(config, saved))
+    resolved = Resolved(config, graph, description or _load_stored_description(config, saved), saved.auto_rule)
     has_new_default = not config.federation.exchange and resolved.exchange == "updates" and not resolved.needs_updates
     if has_new_default and saved.exchange == "gradients":
         section = msgspec.structs.replace(config.federation, exchange="gradients")

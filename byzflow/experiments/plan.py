@@ -52,6 +52,8 @@ class PlannedRun:
     config: Config
     unnamed: Config | None = None
     """The configuration before `_match_exchange` named its exchange."""
+    auto_rule: tuple[str, str] | None = None
+    """The kind of run, and the rule that `config` has in the place of the aggregator "auto"."""
 
     @cached_property
     def ids(self) -> tuple[str, ...]:
@@ -81,7 +83,7 @@ class PlannedRun:
             return None
         first = identity.find_legacy_exchange(self.config)
         named = msgspec.structs.replace(self.config, federation=msgspec.structs.replace(federation, exchange=first))
-        return PlannedRun(self.point, named) if first else None
+        return replace(self, config=named) if first else None
 
     @property
     def cost(self) -> int:
@@ -106,6 +108,15 @@ class Plan:
     def get_name(self, key: str, value: Any) -> Any:
         """Return the text that a report prints for a value of a key, or the value itself."""
         return self.names.get(f"{key}={value}", self.names.get(str(value), value))
+
+    def expand_auto(self, stored_rules: Mapping[str, str]) -> Plan:
+        """Return the plan with a rule in the place of each aggregator "auto": the stored one, or else the advised one.
+
+        `stored_rules` has the rules with which the sweep began, by the kind of run.
+        """
+        if not any("auto" in str(run.config.aggregation.aggregator).lower() for run in self.runs):
+            return self  # without torch
+        return replace(self, runs=tuple(_expand_auto(run, stored_rules) for run in self.runs))
 
     def match_stored_runs(self, ids: Collection[str]) -> Plan:
         """Return the plan with which the runs with these ids were trained.
@@ -168,6 +179,19 @@ class Plan:
                 if built_values is None or not built_values.issuperset(values):
                     built_values = {*values}.union(built_values or ())
                     schema(run.config.on_device(None))  # the workers have the device, and this machine may not
+
+
+def _expand_auto(run: PlannedRun, stored_rules: Mapping[str, str]) -> PlannedRun:
+    from byzflow.config.resolved import Resolved
+    from byzflow.config.schemas import resolve_topology
+
+    resolved = Resolved(run.config, resolve_topology(run.config))
+    if not resolved.auto_rule:
+        return run
+    resolved = replace(resolved, stored_rule=stored_rules.get(resolved.kind, ""))
+    aggregation = msgspec.structs.replace(run.config.aggregation, aggregator=resolved.spec)
+    config = msgspec.structs.replace(run.config, aggregation=aggregation)
+    return replace(run, config=config, auto_rule=(resolved.kind, resolved.auto_rule))
 
 
 def read_preset(name: str) -> str:

@@ -42,6 +42,7 @@ INSERT OR REPLACE INTO run SELECT id, config, seconds, error, version, at FROM o
 INSERT INTO metric SELECT run, round, name, value FROM other.metric;
 COMMIT;
 """
+AUTO_PREFIX = "auto "  # of the lines in `known` that keep the rule of the aggregator "auto", by the kind of run
 TRANSIENT_CODES = {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_FULL}
 NEXT_STEPS = {
     sqlite3.SQLITE_BUSY: "close the program that has it open; if none has, its drive has no locks: copy it to another",
@@ -100,11 +101,14 @@ class Store:
         for run in runs:
             key = hash_raw_config(run.config)
             cached_ids += [(key, " ".join(run.ids)), (f"{key} settings", json.dumps(run.dependent_settings))]
+            if run.auto_rule is not None:
+                kind, rule = run.auto_rule
+                cached_ids.append((AUTO_PREFIX + kind, rule))
 
         def write() -> None:
             _create_tables(self._db)
             with self._db:
-                self._db.execute("DELETE FROM known")
+                self._db.execute("DELETE FROM known WHERE asked NOT LIKE ?", (f"{AUTO_PREFIX}%",))
                 self._db.executemany("INSERT OR REPLACE INTO known VALUES (?, ?)", cached_ids)
 
         with self._translate_errors():
@@ -142,6 +146,13 @@ class Store:
             if (ids := cached_ids.get(key := hash_raw_config(run.config))) is not None:
                 vars(run)["ids"] = tuple(ids.split())
                 vars(run)["dependent_settings"] = json.loads(cached_ids[f"{key} settings"])
+
+    def read_auto_rules(self) -> dict[str, str]:
+        """Return the rules that the aggregator "auto" took in this sweep, by the kind of run."""
+        if not self._has_table("known"):
+            return {}
+        lines = self._query(f"SELECT asked, ids FROM known WHERE asked LIKE '{AUTO_PREFIX}%'")
+        return {asked.removeprefix(AUTO_PREFIX): rule for asked, rule in lines}
 
     def read_versions(self) -> set[str]:
         """Return the versions of byzflow that made the runs."""

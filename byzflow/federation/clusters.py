@@ -24,6 +24,7 @@ from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.rounds.aggregation import NodeAggregator, is_valid_vector
 from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.ranks import compute_median
+from byzflow.registry.auto import names_auto
 from byzflow.topology.topology import Topology
 
 GROUPS_SETTING = "clusters"
@@ -59,6 +60,8 @@ class Clusters:
             raise SpecError(
                 f"clusters need period >= 1, every >= 0, count >= 1, got {self.period}, {self.every}, {self.count}"
             )
+        if names_auto(self.between):
+            raise SpecError('between: no rule is advised for heads, so "auto" has none: take median, the default')
 
     @classmethod
     def read(cls, spec: str) -> Clusters | None:

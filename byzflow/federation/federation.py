@@ -25,6 +25,7 @@ from byzflow.federation.rounds.schedule import Rounds, Run
 from byzflow.federation.runtime.checkpoint import (
     OUTDATED_MODEL,
     Checkpoint,
+    choose_run_rule,
     collect_checkpoint,
     keep_earlier_checkpoint,
     restore_checkpoint,
@@ -44,6 +45,7 @@ from byzflow.federation.runtime.supervision import Supervision
 from byzflow.federation.runtime.validation import cap_sample_claims, check_names, check_nodes, check_server
 from byzflow.federation.setup import check_run, make_aggregator, make_star, select_program
 from byzflow.operators import Operator
+from byzflow.registry.auto import describe_choice, replace_auto
 from byzflow.topology.topology import Source, Topology, topology
 from byzflow.topology.varying import Varying
 
@@ -66,8 +68,8 @@ class Federation(deprecated.Federation):
     nodes : honest and Byzantine nodes, by id or in a list (ids 0, 1, ...). A node is an object here or on a worker, or
         a `VirtualNode`, which has its own id and is built at the start.
     topology : "star", `Clusters` ("cluster", "cluster:3"), or anything that `byzflow.topology.topology` reads.
-    aggregator : such as "nnm | trimmed_mean", or an operator. If only f > 0 is given, it is "arc | caf" in a star, and
-        "ios" in any other graph.
+    aggregator : "auto" for the advised one, a chain such as "nnm | trimmed_mean", or an operator. If only f > 0 is
+        given, it is "arc | caf" in a star, and "ios" in any other graph.
     f : number of Byzantine nodes to withstand, among those whose vectors one node receives. In a graph, these are its
         neighbours.
     program : a program of your own for each node, a coroutine over a `NodeContext`; see `byzflow.federation.programs`.
@@ -132,7 +134,10 @@ class Federation(deprecated.Federation):
             raise FederationError(f"weights are set for nodes that are not there: {', '.join(unknown)}")
         if exchange not in ("gradients", "updates", None):
             raise FederationError(f"exchange must be 'gradients' or 'updates', got {exchange!r}")
-        operator = resolve_aggregator(aggregator, f, own=self.centre is None)
+        auto_rule = choose_run_rule(aggregator, "server" if self.centre else "gossip", checkpoint)
+        operator = resolve_aggregator(replace_auto(aggregator, auto_rule, f), f, own=self.centre is None)
+        if auto_rule:
+            log.info("%s", describe_choice(operator, auto_rule))
         f = operator.declared if f is None else f
         honest = [member for member in members.values() if not member.byzantine]
         can_update = all(m.virtual is None and has_method(m.node, "local_update") for m in honest if m.is_trainer())
@@ -158,6 +163,7 @@ class Federation(deprecated.Federation):
         settings = {} if self.grouping is None else {GROUPS_SETTING: self.grouping.groups}
         run = Run(lambda: network.topology, frozenset(trainers), f, self.centre, rounds, seed, bits=bits)
         run.aggregator, run.settings, run.exchange = str(operator), settings, self.exchange
+        run.auto_rule = auto_rule
         takes_server = self.centre is not None and SERVER in operator.vector_names
         run.server_trains = takes_server and has_method(server, STEPS[self.exchange][0])
         check_server(operator, server, run)

@@ -29,6 +29,8 @@ from byzflow.operators import Attack, Operator, PreAggregator
 GROUP = "byzflow"
 T = TypeVar("T")
 DISABLE_ENV_VAR = "BYZFLOW_DISABLE_PLUGINS"
+AUTO = "auto"
+"""The name of the advised aggregator, see `byzflow.registry.auto`."""
 KINDS = ("aggregator", "pre-aggregator", "attack")
 LATER_NAMES = frozenset({
     "accidents", "adaptive_backdoor", "backdoor", "balance", "bounded_mean", "bridge", "direction_filter", "dissensus",
@@ -115,6 +117,8 @@ class Registry:
         )
         if entry is None:
             names = [n for n, e in self.names.items() if kind is None or (e.kind == "attack") == (kind == "attack")]
+            if kind == "aggregator" and normalize_name(name) != AUTO:
+                names.append(AUTO)
             noun = "attack" if kind == "attack" else "operator"
             raise UnknownOperator(name, names, noun, "`byzflow list` shows what there is", self.missing)
         return entry
@@ -210,6 +214,7 @@ def _list_names(entry: Entry) -> list[str]:
 def _find_taken_names(entries: tuple[Entry, ...], plugins: Plugins) -> set[str]:
     """Return those of LATER_NAMES that byzflow and another package both use, and warn of each."""
     own_names = {name for entry in entries if entry.package == GROUP for name in _list_names(entry)} & LATER_NAMES
+    own_names.add(AUTO)
     hiding = {
         name: entry for entry in entries if entry.package != GROUP for name in _list_names(entry) if name in own_names
     }

@@ -23,6 +23,7 @@ from byzflow.parameters import (
     list_parameters,
     load_first_defaults,
 )
+from byzflow.registry.auto import choose_rule, expand_auto, names_auto
 from byzflow.registry.plugins import GROUP, Registry, installed
 
 TOKEN = re.compile(r"""\s*(?:(?P<quoted>'[^']*'|"[^"]*")|(?P<mark>[|(),=])|(?P<word>[^\s|(),='"]+))""")
@@ -43,6 +44,8 @@ def parse(
 ) -> Operator:
     """Return the operator of a spec such as "arc | nnm | trimmed_mean(f=2)"; `f` fills each f that is not written.
 
+    The name "auto" stands for the advised aggregator of a server, and needs f.
+
     `preset`, one of PRESETS, fills other open parameters with the values that another library uses. It sets parameters
     only: a definition that a library gets wrong stays right. Raises SpecError for text that cannot be read, and
     UnknownOperator for an unknown name, with a suggestion of the wanted `kind`.
@@ -56,6 +59,9 @@ def parse(
         raise SpecError(f"a spec is a string such as 'nnm | trimmed_mean(f=2)', got {type(spec).__name__}{hint}")
     if len(spec) > MAX_SPEC_CHARS:
         raise SpecError(f"a spec has at most {MAX_SPEC_CHARS} characters, got {len(spec)}")
+    is_stored = preset == STORED  # a file has the rule itself, so its "auto" is the operator of a plugin
+    if not is_stored and kind != "attack" and names_auto(spec, registry):
+        spec = expand_auto(spec, choose_rule(spec, "server"), f, registry)
     return _parse_cached(spec, f, preset, registry or installed(), kind)
 
 

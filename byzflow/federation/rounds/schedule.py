@@ -163,6 +163,8 @@ class Run:
     """Turns the server's aggregates into steps, for the model "linear"."""
     description: Description | None = field(default=None, kw_only=True, repr=False)
     """The description of the data, in the run of a configuration."""
+    auto_rule: str = field(default="", kw_only=True, repr=False)
+    """The rule for which the aggregator's name "auto" stands. A checkpoint keeps it."""
     _mixing: tuple[Topology | Varying, int, Weights] | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:

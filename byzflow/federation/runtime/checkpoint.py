@@ -20,6 +20,7 @@ from byzflow.federation.runtime.saved_run import describe_checkpoint
 from byzflow.federation.runtime.stored_history import StoredHistory, get_history_path
 from byzflow.learning.model_file import can_create_file, check_model_path, require_safetensors
 from byzflow.operators import Operator
+from byzflow.registry.auto import STORED_KEY, RunKind, choose_rule, names_auto
 from byzflow.registry.spec import format_stored_spec
 from byzflow.topology.topology import Topology
 
@@ -142,7 +143,19 @@ def keep_earlier_checkpoint(checkpoint: Checkpoint, warn: Callable[[str], None])
 
 def describe_run(run: Run, operator: Operator, done: int) -> dict[str, Any]:
     """Return the settings of a run without which it would go on as another one, and its number of finished rounds."""
-    return {"rounds": done, "seed": run.seed, "aggregator": format_stored_spec(operator), "exchange": run.exchange}
+    aggregator = format_stored_spec(operator)
+    settings = {"rounds": done, "seed": run.seed, "aggregator": aggregator, "exchange": run.exchange}
+    if run.auto_rule:
+        settings[STORED_KEY] = run.auto_rule
+    return settings
+
+
+def choose_run_rule(aggregator: object, kind: RunKind, checkpoint: Checkpoint) -> str:
+    """Return the rule for which "auto" stands, in a resumed run that of its checkpoint; "" for another aggregator."""
+    if not names_auto(aggregator):
+        return ""
+    saved = describe_checkpoint(checkpoint.file if checkpoint.resume else None)
+    return choose_rule(aggregator, kind, "" if saved is None else saved.auto_rule)
 
 
 def check_same_run(run: Run, operator: Operator, saved: Mapping[str, Any]) -> None:

@@ -253,6 +253,9 @@ def _install_round_callback(strategy: Any, on_round: Callable[[int], None]) -> N
 class _TrialRobust(Robust):
     """`Robust` for a trial, which publishes no model: a false privacy guarantee is a warning and no error."""
 
+    def _choose_private_aggregator(self, strategy: Strategy, aggregator: Any, has_f: bool) -> Any:
+        return aggregator  # a trial has attackers and an f, so "auto" is the rule that withstands them
+
     def _find_server_noise(self, strategy: Strategy, conflicts: Sequence[str]) -> privacy.ServerNoise | None:
         noise = None
         with suppress(SpecError):

@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 import byzflow
 from byzflow.engine.result import Aggregation
 from byzflow.errors import CheckpointError, SpecError
+from byzflow.registry.auto import expand_auto, names_auto
 from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.internals import NOISE_STEP
 from byzflow_flower.robust.metric_functions import is_from_flower
@@ -112,6 +113,24 @@ def draw_system_normals(count: int) -> NDArray[np.float64]:
         uniform = ((np.frombuffer(os.urandom(8 * count), np.uint64) >> 12) + 0.5) / 2**52
         total += torch.special.ndtri(torch.from_numpy(uniform)).numpy()
     return total / 2
+
+
+def choose_private_aggregator(strategy: object, aggregator: Any, has_f: bool) -> Any:
+    """Return the aggregator of `Robust`. Around a wrapper with an accountant, "auto" is the chain that keeps epsilon.
+
+    Raises SpecError if f is given then, because that chain has none.
+    """
+    counted = [inner for inner in find_privacy_wrappers(strategy) if getattr(inner, "accountant", None) is not None]
+    if not counted or not names_auto(aggregator):
+        return aggregator
+    chain = _format_proven_aggregator(counted[0])
+    if has_f:
+        raise SpecError(
+            f"with noise at the server, auto takes {chain!r}, the only chain that keeps epsilon true. It limits each "
+            "client, and has no f: remove f and fraction"
+        )
+    logger.info("%s", f'the aggregator "auto" takes {chain}, which keeps epsilon true')
+    return expand_auto(aggregator, chain, f=1)
 
 
 def find_server_noise(strategy: object, operator: byzflow.Operator, options: Sequence[str]) -> ServerNoise | None:

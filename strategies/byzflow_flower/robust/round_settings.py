@@ -18,6 +18,7 @@ from byzflow.aggregation.participation import (
     resolve_aggregator,
 )
 from byzflow.errors import SpecError, TooFewClients
+from byzflow.registry.auto import choose_rule, replace_auto
 
 log = getLogger("flwr").log  # Flower's own logger
 DEFAULT_FRACTION = 0.2  # of all nodes may be malicious, if f="auto" and no fraction is given
@@ -37,9 +38,12 @@ class RoundSettings:
     f: int | Literal["auto"] | None = None
     fraction: float | None = None
     per_layer: bool = False
+    auto_rule: str = ""
+    """The rule for which the aggregator "auto" stands. By default, it is the advised one."""
 
     def __post_init__(self) -> None:
         """Check all settings, so that mistakes are reported before the first round."""
+        object.__setattr__(self, "auto_rule", choose_rule(self.aggregator, "server", self.auto_rule))
         if self.f is None and self.fraction is not None:
             object.__setattr__(self, "f", "auto")
         if self.f == "auto" and self.fraction is None:
@@ -62,7 +66,7 @@ class RoundSettings:
             self.build_operator(f)
 
     def build_operator(self, f: int | None) -> byzflow.Operator:
-        operator = resolve_aggregator(self.aggregator, f)
+        operator = resolve_aggregator(replace_auto(self.aggregator, self.auto_rule, f), f)
         if not self.per_layer:
             return operator
         layerwise = byzflow.installed().find("layerwise").operator
@@ -117,7 +121,8 @@ class RoundSettings:
     def __str__(self) -> str:
         if self.f != "auto":
             return str(self.build_operator(self.f))
-        return f"{self.aggregator or DEFAULT}, f for {self.fraction:.0%} malicious nodes"
+        aggregator = replace_auto(self.aggregator, self.auto_rule, self.count_malicious(1))
+        return f"{aggregator or DEFAULT}, f for {self.fraction:.0%} malicious nodes"
 
 
 def warn_if_flower_may_hang(strategy: Strategy, f: int, connected: int) -> None:

@@ -20,6 +20,8 @@ from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
 from byzflow.errors import ArgumentError, ByzflowError, FederationError, SpecError
+from byzflow.registry.auto import STORED_KEY as AUTO_KEY
+from byzflow.registry.auto import describe_choice
 from byzflow.verdicts.verdict import Verdict
 from byzflow_flower import deprecated
 from byzflow_flower.audit import reputation
@@ -207,10 +209,8 @@ class Robust(Strategy):
         check_strategy(strategy)
         if any(isinstance(layer, Robust) for layer in list_nested_strategies(strategy)):
             raise SpecError("this strategy is in a Robust already: one is enough")
-        self.rule = round_settings.RoundSettings(aggregator, f, fraction, per_layer)
-        first_f = self.rule.f if self.rule.f != "auto" else int(self.rule.fraction != 0)
-        self.operator = self.rule.build_operator(first_f)
-        self.f: int = self.operator.declared or first_f or 0
+        aggregator = self._choose_private_aggregator(strategy, aggregator, has_f=bool(f or fraction))
+        self._set_rule(round_settings.RoundSettings(aggregator, f, fraction, per_layer))
         conflicts = {
             "per_layer": per_layer,
             "examples_cap": examples_cap is not None,
@@ -248,6 +248,12 @@ class Robust(Strategy):
             names = " and ".join(hidden)
             log(WARNING, "Robust has its own %s: reach those of your strategy as .strategy.%s", names, hidden[0])
         self.strategy = strategy  # from here on, its attributes can be set through this object
+
+    def _set_rule(self, rule: round_settings.RoundSettings) -> None:
+        self.rule = rule
+        first_f = rule.f if rule.f != "auto" else int(rule.fraction != 0)
+        self.operator = rule.build_operator(first_f)
+        self.f: int = self.operator.declared or first_f or 0
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         if "_wrapped" not in state:  # version 0.1 had other parts
@@ -335,7 +341,10 @@ class Robust(Strategy):
         return {"nodes": counts, "memory": self._collect_saved_state()}
 
     def _collect_saved_state(self) -> dict[str, Any]:
-        return {**self.state, **self._trail.reputation.as_state(), EVIDENCE_KEY: memory.ByNode(self._trail.evidence)}
+        state = {**self.state, **self._trail.reputation.as_state(), EVIDENCE_KEY: memory.ByNode(self._trail.evidence)}
+        if self.rule.auto_rule:
+            state[AUTO_KEY] = self.rule.auto_rule
+        return state
 
     def _set_run_state(self, state: Mapping[str, Any]) -> None:
         self._round_nodes.max_connected = int(state["nodes"]["connected"])
@@ -406,7 +415,10 @@ class Robust(Strategy):
         self._set_saved_state(memory.load_state(file), file)
 
     def _set_saved_state(self, saved: Mapping[str, Any], file: object) -> None:
-        state = {name: value for name, value in saved.items() if name not in (*reputation.STATE_KEYS, EVIDENCE_KEY)}
+        own_keys = (*reputation.STATE_KEYS, EVIDENCE_KEY, AUTO_KEY)
+        state = {name: value for name, value in saved.items() if name not in own_keys}
+        if self.rule.auto_rule and saved.get(AUTO_KEY, self.rule.auto_rule) != self.rule.auto_rule:
+            self._set_rule(replace(self.rule, auto_rule=str(saved[AUTO_KEY])))
         if unknown := state.keys() - self.operator.accepts:
             raise ByzflowError(f"{file} holds {', '.join(sorted(unknown))}, which {self.operator} does not remember")
         self.state = state
@@ -431,6 +443,9 @@ class Robust(Strategy):
         self._trail.record_evaluation(RoundAudit(server_round, operator, {}, tuple(rejected), step="evaluate"))
         return self._wrapped.finish_evaluation(server_round, valid, self) if valid else None
 
+    def _choose_private_aggregator(self, strategy: Strategy, aggregator: Any, has_f: bool) -> Any:
+        return privacy.choose_private_aggregator(strategy, aggregator, has_f)
+
     def _find_server_noise(self, strategy: Strategy, conflicts: Sequence[str]) -> privacy.ServerNoise | None:
         return privacy.find_server_noise(strategy, self.operator, conflicts)
 
@@ -443,5 +458,7 @@ class Robust(Strategy):
         self.operator = self.rule.build_operator(f)
         self.f = self.operator.declared or f or 0
         if not self.audit:
+            if self.rule.auto_rule:
+                log(INFO, "configure_train: %s", describe_choice(self.operator, self.rule.auto_rule))
             self.rule.check_enough_clients(num_sampled, num_connected, self._rounds)
             round_settings.warn_if_flower_may_hang(self._wrapped.innermost, self.f, num_connected)

@@ -60,7 +60,8 @@ class RobustRanks(Base):
 
     Parameters
     ----------
-    aggregator : a spec such as "nnm | trimmed_mean", or an operator; by default "arc | caf".
+    aggregator : "auto" for the advised one, a spec such as "nnm | trimmed_mean", or an operator; by default
+        "arc | caf".
     f : ranks that may be malicious or broken. The default aggregator needs 2f + 1 ranks.
     trust : "shard" (each rank aggregates its share of the coordinates and is trusted) or "gather" (each rank
         gets all gradients and trusts no other; n times the memory and the bytes).

@@ -25,6 +25,7 @@ from byzflow.errors import ByzflowError, SpecError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import deprecated
 from byzflow_lightning.internals import unwrap_fabric_module
+from byzflow_lightning.reducer.auto_choice import AutoChoice
 from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import (
     check_aggregator,
@@ -72,7 +73,8 @@ class RobustReducer(deprecated.RobustReducer):
 
     Parameters
     ----------
-    aggregator : a spec such as "nnm | trimmed_mean", or an operator; by default "arc | caf".
+    aggregator : "auto" for the advised one, a spec such as "nnm | trimmed_mean", or an operator; by default
+        "arc | caf".
     f : ranks that may be malicious or broken.
     trust : "shard" (each rank aggregates its share of the coordinates and is trusted) or "gather" (each rank
         gets all gradients and trusts no other; n times the memory and the bytes).
@@ -108,6 +110,7 @@ class RobustReducer(deprecated.RobustReducer):
     _aggregate_in: str | None = None
     _buffer_rule: BufferRule = None
     _changes: ChangeWatch | None = None
+    _auto: AutoChoice | None = None
 
     @accept_old_arguments(operator="aggregator", overlap="")
     def __init__(
@@ -123,7 +126,8 @@ class RobustReducer(deprecated.RobustReducer):
         aggregate_in: Literal["backward", "reduce"] | None = None,
         buffers: BufferRule = None,
     ) -> None:
-        self.aggregator = resolve_aggregator(aggregator, f)
+        self._auto = AutoChoice.of(aggregator, f)
+        self._set_aggregator(resolve_aggregator(aggregator if self._auto is None else self._auto.expand(), f))
         check_choice("aggregate_in", aggregate_in, "backward", "reduce")
         check_choice("buffers", buffers, "select", "median")
         self._aggregate_in, self._buffer_rule = aggregate_in, buffers
@@ -131,19 +135,12 @@ class RobustReducer(deprecated.RobustReducer):
             raise SpecError(f"trust must be 'shard' or 'gather', got {trust!r}")
         if compare_every is not None and (type(compare_every) is not int or compare_every < 1):
             raise SpecError(f"compare_every must be an int >= 1 or None, got {compare_every!r}")
-        check_aggregator(self.aggregator)
-        self._by_layer = self.aggregator.kind == "rows" or getattr(self.aggregator.parts[-1], "by_leaf", False)
-        if self._by_layer and self.aggregator.vector_names:
-            log.warning("%s remembers flat vectors, so it takes the whole gradient as one layer", self.aggregator)
-            self._by_layer = False
         self.f = self.aggregator.made_for if f is None else f
         self.trust, self.compare_every = trust, compare_every
-        self.audit = StepAudit(str(self.aggregator))
         self.has_usable_gradient = self.weigh = True
         self._should_audit = audit
         self.is_loss_nan: HostCopy | None = None  # see `note_loss`
         self._state_keys: frozenset[str] = frozenset()
-        self._record = create_record(self.aggregator)
         self.fault_log = FaultLog(audit_file)
         self.monitor = ReductionMonitor(self.fault_log, exclude_ranks, audit)
         self._guard = StepGuard()
@@ -157,6 +154,16 @@ class RobustReducer(deprecated.RobustReducer):
         # Of the models that were attached last, or have trained since. Others may be gone on some ranks only.
         self._current_checks: list[ReplicaCheck] = []
         self._scaler: Any = None  # of the last scaled backward pass
+
+    def _set_aggregator(self, aggregator: Operator) -> None:
+        check_aggregator(aggregator)
+        self.aggregator = aggregator
+        self._by_layer = aggregator.kind == "rows" or getattr(aggregator.parts[-1], "by_leaf", False)
+        if self._by_layer and aggregator.vector_names:
+            log.warning("%s remembers flat vectors, so it takes the whole gradient as one layer", aggregator)
+            self._by_layer = False
+        self.audit = StepAudit(str(aggregator))
+        self._record = create_record(aggregator)
 
     @property
     def model(self) -> DistributedDataParallel:
@@ -203,6 +210,8 @@ class RobustReducer(deprecated.RobustReducer):
             raise SpecError(f"{kind} is not distributed: wrap it in DistributedDataParallel, or shard it by FSDP")
         for module in [module for _, module in replicated] or [model]:
             check_layers(module)
+        if self._auto is not None and dist.get_rank() == 0:
+            self._auto.log_choice(self.aggregator)
         self._forget_models(set(map(id, model.parameters())))
         self._changes = ChangeWatch() if self._aggregate_in is None else None
         self._scalers = ScalerWatch(self._changes)
@@ -464,14 +473,26 @@ class RobustReducer(deprecated.RobustReducer):
     def state_dict(self) -> dict[str, Any]:
         """Return the aggregator's state as tensors, lists and numbers, complete on rank 0. All ranks must call this."""
         buffers = self._deferred.by_optimizer.values(), self._deferred.by_model.values()
-        return self._deferred.checkpoint.make_state_dict(self.aggregator, *buffers)
+        state = self._deferred.checkpoint.make_state_dict(self.aggregator, *buffers)
+        return state if self._auto is None else state | self._auto.make_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load a state that `state_dict` returned, before the first step.
 
         The aggregator may be another one if both keep the same kind of state, or none. Otherwise SpecError is raised
-        when training starts.
+        when training starts. "auto" takes the rule with which the run began. If that is no longer the advised one,
+        SpecError is raised unless the state is loaded before `attach`.
         """
+        if self._auto is not None and (stored := self._auto.read_state(state)) != self._auto:
+            aggregator = resolve_aggregator(stored.expand(), stored.f)
+            if aggregator != self.aggregator:
+                if self._replicas or self._shards is not None:
+                    raise SpecError(
+                        f"the checkpoint's run took {stored.rule!r} for auto, and {self.aggregator} is attached "
+                        f"already: name the aggregator {stored.expand()!r} to go on"
+                    )
+                self._set_aggregator(aggregator)
+            self._auto = stored
         self._deferred.checkpoint.load_state_dict(state)
 
     def _run_trial(self, group: dist.ProcessGroup, device: torch.device) -> None:

@@ -20,6 +20,7 @@ from byzflow.operators import Attack, Operator
 from byzflow_lightning import batches
 from byzflow_lightning.ddp.hooks import restore_attribute, set_attribute
 from byzflow_lightning.packages import Callback
+from byzflow_lightning.reducer.auto_choice import AutoChoice
 from byzflow_lightning.virtual_workers import checks, worker_step
 from byzflow_lightning.virtual_workers.attack_step import AttackStep
 from byzflow_lightning.virtual_workers.backdoor import Trigger
@@ -63,7 +64,8 @@ class VirtualWorkers(Callback):
     attack : an attack on the honest workers' momenta, such as "alie", or an operator. "backdoor" poisons the Byzantine
         workers' batches, and logs in validation how often its trigger works, as `attack_success`. Batches are then
         (x, y), and the module returns scores.
-    aggregator : a string such as "nnm | trimmed_mean", or an operator. Default: "arc | caf", or the mean for f = 0.
+    aggregator : "auto" for the advised one, a string such as "nnm | trimmed_mean", or an operator. Default:
+        "arc | caf", or the mean for f = 0.
         "mean" shows the effect of the attack on ordinary training.
     momentum : momentum of each worker, in [0, 1): m = momentum m + (1 - momentum) gradient, from m = 0. 0 means none.
     poison : function from a batch to a poisoned batch, for Byzantine workers. Without an attack, they send the gradient
@@ -86,6 +88,8 @@ class VirtualWorkers(Callback):
     SpecError : before training starts, for manual optimization, LBFGS, sharded models, batches smaller than n, a
         `server_loss` of NaN, or another run's checkpoint. In a step, for a batch that cannot be split.
     """
+
+    _auto: AutoChoice | None = None
 
     @accept_old_arguments(operator="aggregator")
     def __init__(
@@ -111,7 +115,9 @@ class VirtualWorkers(Callback):
         if not 0 <= momentum < 1:
             raise SpecError(f"momentum must be at least 0 and below 1, got {momentum}")
         self.n, self.f, self.beta, self.poison, self.split = n, f, momentum, poison, split
-        self.aggregator = checks.resolve_worker_aggregator(aggregator, n, f)
+        self._auto = AutoChoice.of(aggregator, f)
+        spec = aggregator if self._auto is None else self._auto.expand()
+        self.aggregator = checks.resolve_worker_aggregator(spec, n, f)
         check_server_loss(self.aggregator, server_loss, "lambda module: cross_entropy(module(x), y)")
         self.server_loss = server_loss
         self.attack = checks.resolve_attack(attack, n - f, f) if attack is not None and f else None
@@ -170,6 +176,8 @@ class VirtualWorkers(Callback):
         set_attribute(pl_module, "training_step", run_workers)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        if self._auto is not None and trainer.is_global_zero:
+            self._auto.log_choice(self.aggregator)
         if self.split is batches.split:
             checks.check_batch_size(trainer.train_dataloader, self.n)
         if self.aggregator.needs_matrices or self.server_loss is not None:
@@ -203,11 +211,16 @@ class VirtualWorkers(Callback):
         ranks = all_gather_state(local, self._device)
         ranks = [copy_to_device(state, torch.device("cpu")) for state in ranks]
         per_row = self._attack_step.list_per_row_names()
-        return {"format": formats.LIGHTNING, "n": self.n, "momentum": self.beta, "ranks": ranks, "per_row": per_row}
+        state = {"format": formats.LIGHTNING, "n": self.n, "momentum": self.beta, "ranks": ranks, "per_row": per_row}
+        return state if self._auto is None else state | self._auto.make_state()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state that `state_dict` returned. In the first format, "operator" was the aggregator."""
         formats.check_version("the state of VirtualWorkers", state_dict.get("format", 0), formats.LIGHTNING)
+        if self._auto is not None and (stored := self._auto.read_state(state_dict)) != self._auto:
+            self._auto = stored
+            self.aggregator = checks.resolve_worker_aggregator(stored.expand(), self.n, self.f)
+            self._reset_state()
         ranks = [{"aggregator" if k == "operator" else k: v for k, v in rank.items()} for rank in state_dict["ranks"]]
         self._checkpoint = {**state_dict, "ranks": ranks}
 

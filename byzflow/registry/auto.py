@@ -1,0 +1,143 @@
+"""The name "auto": the advised aggregator for a kind of run. A later release may advise another one.
+
+"auto" is no operator. `expand_auto` replaces it by a rule before a spec is parsed, so logs, audits and ledgers name
+that rule. Checkpoints and sweeps store the rule, and a resumed run expands the name with the stored one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Literal, TypeVar
+
+from byzflow.errors import SpecError
+from byzflow.operators import Operator
+from byzflow.parameters import get_union_members, list_parameters
+from byzflow.registry.plugins import AUTO, GROUP, Registry, installed, normalize_name
+
+Spec = TypeVar("Spec")
+RunKind = Literal["server", "ddp", "gossip", "linear"]
+ADVISED: dict[RunKind, str] = {
+    "server": "bounded_mean",
+    "ddp": "arc | caf",
+    "gossip": "ios",
+    "linear": "arc | bounded_mean",
+}
+"""The rule for f > 0, by the kind of run. With f = 0, it is the mean."""
+STORED_KEY = "auto_rule"
+"""The key of the rule in a checkpoint."""
+WORD = re.compile(r"""'[^']*'|"[^"]*"|[|(),=]|[^\s|(),='"]+""")
+OWN_F = re.compile(r"\s*\(\s*(?:f\s*=\s*(?P<f>[0-9]{1,9})\s*)?\)")
+
+
+def names_auto(spec: object, registry: Registry | None = None) -> bool:
+    """Return whether "auto" is a stage of a spec, and stands for no operator of a plugin."""
+    return isinstance(spec, str) and any(_find_auto_stages(spec, registry))
+
+
+def choose_rule(spec: object, kind: RunKind, stored: str = "") -> str:
+    """Return the rule of "auto" in a spec: the `stored` one of a resumed run, or the advised one; "" without "auto".
+
+    Raises SpecError if a plugin has taken a name of the advised rule.
+    """
+    if not names_auto(spec):
+        return ""
+    if stored:
+        return stored
+    for name in WORD.findall(ADVISED[kind]):
+        entry = installed().names.get(name)
+        if entry is not None and entry.package != GROUP:
+            raise SpecError(
+                f"auto takes byzflow's {name}, and package {entry.package} hides it: rename that operator, or name an "
+                "aggregator"
+            )
+    return ADVISED[kind]
+
+
+def expand_auto(spec: str, rule: str, f: int | None, registry: Registry | None = None) -> str:
+    """Return a spec with `rule` in the place of "auto", or with the mean if f is 0. "auto(f=2)" has an f of its own.
+
+    Raises SpecError without any f, and for another parameter.
+    """
+    for stage in reversed(list(_find_auto_stages(spec, registry))):
+        rest, text = spec[stage.end() :], rule if f else "mean"
+        arguments = OWN_F.match(rest)
+        if arguments is not None:
+            rest = rest[arguments.end() :]
+        if rest.lstrip().startswith("("):
+            raise SpecError(f"auto takes only f, as in auto(f=2), got {spec!r}: name an aggregator to set more")
+        if arguments is not None and arguments["f"] is not None:
+            text = _write_f(rule, int(arguments["f"]))
+        elif f is None:
+            raise SpecError(
+                "auto needs f, the most participants of one round that could be malicious or broken: if unsure, a "
+                "fifth, rounded up; f=0 is the plain mean"
+            )
+        spec = spec[: stage.start()] + text + rest
+    return spec
+
+
+def replace_auto(aggregator: Spec, rule: str, f: int | None) -> Spec | str:
+    """Return the argument `aggregator` with the rule that `choose_rule` gave for it."""
+    if rule and isinstance(aggregator, str):
+        return expand_auto(aggregator, rule, f)
+    return aggregator
+
+
+def describe_choice(operator: object, rule: str) -> str:
+    """Return the line for the log that names the aggregator of a run with "auto"."""
+    if rule in ADVISED.values():
+        return f'the aggregator "auto" takes {operator}'
+    return f'the aggregator "auto" takes {operator}, as when this run began'
+
+
+def describe_auto() -> str:
+    """Return the text of `byzflow show auto`."""
+    return (
+        "The advised aggregator for the kind of run. It needs f, and f = 0 is the mean.\n\n"
+        f"With a server, it is {ADVISED['server']}, and {ADVISED['linear']} for the model linear. In Lightning, it is "
+        f"{ADVISED['ddp']}, and in gossip {ADVISED['gossip']}. With Flower's noise and accountant at the server, it "
+        "is clipping | mean.\n\n"
+        "A later release may advise another rule. The log names the rule, and a resumed run or sweep keeps it."
+    )
+
+
+def _write_f(rule: str, f: int) -> str:
+    """Return a rule, which is a chain of bare names, with this f in each stage that has one."""
+    if not f:
+        return "mean"
+    stages = []
+    for name in map(str.strip, rule.split("|")):
+        parameters = list_parameters(installed().find(name).operator)
+        has_f = any(parameter.name == "f" for parameter in parameters)
+        stages.append(f"{name}(f={f})" if has_f else name)
+    return " | ".join(stages)
+
+
+def _find_auto_stages(spec: str, registry: Registry | None) -> Iterator[re.Match[str]]:
+    """Yield each "auto" that stands in the place of an operator. As the value of another parameter, it is a word."""
+    if AUTO not in spec.lower():
+        return
+    registry = registry or installed()
+    if AUTO in registry.names:
+        return
+    callers: list[str] = []  # the operators whose brackets are open
+    before = ["", "|"]
+    for word in WORD.finditer(spec):
+        if word[0] == "(":
+            callers.append(before[-1])
+        elif word[0] == ")":
+            del callers[-1:]
+        elif normalize_name(word[0]) == AUTO:
+            is_argument = before[-1] == "=" and bool(callers)
+            if before[-1] == "|" or (is_argument and _takes_operator(registry, callers[-1], before[-2])):
+                yield word
+        before.append(word[0])
+
+
+def _takes_operator(registry: Registry, name: str, parameter_name: str) -> bool:
+    for parameter in list_parameters(registry.find(name).operator):
+        if parameter.name == parameter_name.replace("-", "_"):
+            members = get_union_members(parameter.type)
+            return any(isinstance(member, type) and issubclass(member, Operator) for member in members)
+    return False

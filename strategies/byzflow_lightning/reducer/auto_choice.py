@@ -1,0 +1,40 @@
+"""The aggregator "auto" in data-parallel training, and its rule in a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from logging import getLogger
+from typing import Any, Self
+
+from byzflow.registry.auto import STORED_KEY, choose_rule, describe_choice, expand_auto
+
+log = getLogger("byzflow_lightning.auto")
+
+
+@dataclass(frozen=True)
+class AutoChoice:
+    """A spec with "auto", its f, and the rule for which that name stands."""
+
+    spec: str
+    f: int | None
+    rule: str
+
+    @classmethod
+    def of(cls, aggregator: object, f: int | None) -> Self | None:
+        """Return the choice for a new run; None if the aggregator does not name "auto"."""
+        rule = choose_rule(aggregator, "ddp")
+        return cls(str(aggregator), f, rule) if rule else None
+
+    def expand(self) -> str:
+        return expand_auto(self.spec, self.rule, self.f)
+
+    def make_state(self) -> dict[str, str]:
+        return {STORED_KEY: self.rule}
+
+    def read_state(self, state: Mapping[str, Any]) -> Self:
+        """Return the choice of the run that wrote a state. If that run named its aggregator, it is this choice."""
+        return replace(self, rule=str(state.get(STORED_KEY, self.rule)))
+
+    def log_choice(self, aggregator: object) -> None:
+        log.warning("%s", describe_choice(aggregator, self.rule))  # as the verdict: a lower level is not shown

@@ -1,0 +1,107 @@
+"""The name "auto" stands for the advised rule of its kind of run, and yields to a plugin."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+import torch
+from click.testing import CliRunner
+
+import byzflow
+from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.cli import group
+from byzflow.errors import BrokenPlugin, SpecError, UnknownOperator
+from byzflow.ledger import _format_operator
+from byzflow.registry.auto import ADVISED, names_auto
+from byzflow.registry.spec import parse_stored
+from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
+
+SERVER = ADVISED["server"]
+
+
+@pytest.mark.parametrize(
+    ("spec", "f", "expected"),
+    [
+        ("auto", 2, f"{SERVER}(f=2)"),
+        (" AUTO() ", 1, f"{SERVER}(f=1)"),
+        ("auto(f=3)", None, f"{SERVER}(f=3)"),
+        ("auto", 0, "mean"),
+        ("auto(f=0)", 2, "mean"),
+        ("direction_filter | auto", 2, f"direction_filter | {SERVER}(f=2)"),
+        ("clipping(c=2.0)|auto", 0, "clipping(c=2.0) | mean"),
+        ("layerwise(rule=auto)", 1, f"layerwise(rule={SERVER}(f=1))"),
+        ("layerwise(rule=nnm | auto)", 1, f"layerwise(rule=nnm(f=1) | {SERVER}(f=1))"),
+    ],
+)
+def test_auto_is_parsed_as_its_rule(spec: str, f: int | None, expected: str) -> None:
+    assert byzflow.parse(spec, f) == byzflow.parse(expected)
+
+
+@pytest.mark.parametrize(
+    ("spec", "f", "message"),
+    [
+        ("auto", None, "auto needs f"),
+        ("auto(tau=2)", 1, "only f"),
+        ("auto(f=-1)", 1, "only f"),
+        ("auto | mean", 1, "last"),
+    ],
+)
+def test_a_wrong_use_is_refused(spec: str, f: int | None, message: str) -> None:
+    with pytest.raises(SpecError, match=message):
+        byzflow.parse(spec, f)
+
+
+def test_other_words_are_left_alone() -> None:
+    assert not any(map(names_auto, ["auto_gm", "krum(neighbors=auto)", "krum(neighbors='| auto')", None]))
+    with pytest.raises(UnknownOperator, match="mean auto"):
+        byzflow.parse("atuo", 1, kind="aggregator")
+    with pytest.raises(UnknownOperator):
+        byzflow.attack("auto", torch.ones(3, 2), f=1)
+
+
+def test_plain_calls_take_the_rule_of_a_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    updates = torch.randn(7, 30, generator=torch.Generator().manual_seed(0))
+    for advised in (SERVER, "median"):  # the parser's cache does not keep an earlier rule
+        monkeypatch.setitem(ADVISED, "server", advised)
+        assert torch.equal(byzflow.aggregate("auto", updates, f=2), byzflow.aggregate(advised, updates, f=2))
+        assert byzflow.theory("auto", 7, 2) == byzflow.theory(advised, 7, 2)
+        sent = [byzflow.attack("opt_ipm(evaluations=20)", updates, f=2, against=name) for name in ("auto", advised)]
+        assert torch.equal(*sent)
+
+
+def test_gossip_has_its_own_rule() -> None:
+    assert resolve_aggregator("auto", 1, own=True) == resolve_aggregator(None, 1, own=True)
+    assert resolve_aggregator("auto(f=1)", own=True) == resolve_aggregator(None, 1, own=True)
+
+
+def test_files_hold_the_rule_and_never_the_name() -> None:
+    assert _format_operator("auto(f=1)") == f"{SERVER}(f=1)"
+    with pytest.raises(UnknownOperator):
+        parse_stored("auto(f=1)")
+
+
+def test_a_plugin_keeps_the_name(site) -> None:  # noqa: F811
+    install(site, "acme-rules", rule("auto"))
+    with pytest.warns(BrokenPlugin, match="hides byzflow's own 'auto'"):
+        assert type(byzflow.parse("auto")).__module__ == "acme_rules"
+    assert "acme-rules" in CliRunner().invoke(group, ["show", "auto"]).output
+
+
+def test_auto_never_takes_a_plugin_that_hides_its_rule(site) -> None:  # noqa: F811
+    install(site, "acme-rules", rule(SERVER))
+    with pytest.warns(BrokenPlugin), pytest.raises(SpecError, match="acme-rules hides it"):
+        byzflow.parse("auto", 1)
+
+
+def test_commands_tell_of_auto() -> None:
+    def invoke(*words: str) -> str:
+        result = CliRunner().invoke(group, words)
+        assert result.exit_code == 0, result.output
+        return result.output
+
+    assert "byzflow show auto" in invoke("list")
+    assert all(advised in json.loads(invoke("show", "auto", "--json"))["text"] for advised in ADVISED.values())
+    assert SERVER in invoke("show", "auto")
+    assert SERVER in invoke("theory", "auto", "--n", "10", "--f", "2")
+    assert "ios" in invoke("advise", "k_regular:4", "--n", "10", "--aggregator", "auto")

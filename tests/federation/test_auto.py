@@ -1,0 +1,114 @@
+"""The aggregator "auto" in federations, files and sweeps. A run that is resumed keeps its rule."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from byzflow import Federation
+from byzflow.cli import group
+from byzflow.config.resolved import Resolved
+from byzflow.errors import FederationError, SpecError
+from byzflow.federation.clusters import Clusters
+from byzflow.federation.runtime.checkpoint import Checkpoint
+from byzflow.registry.auto import ADVISED
+from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
+from tests.federation.test_server_update import learners
+
+SERVER = ADVISED["server"]
+AUTO = {"aggregation.aggregator": "auto", "aggregation.f": 1}
+FILE = """
+federation.rounds = 1
+nodes.count = 5
+data = {name = "synthetic", train = 100, test = 20, features = 4}
+model.name = "softmax"
+aggregation.f = 1
+"""
+
+
+def invoke(*words: Any) -> str:
+    result = CliRunner().invoke(group, list(map(str, words)))
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+@pytest.mark.parametrize(
+    ("graph", "values", "expected"),
+    [
+        ("star", {}, f"{SERVER}(f=1)"),
+        ("star", {"aggregation.f": None, "nodes.byzantine": 1, "attack.name": "sign_flip"}, f"{SERVER}(f=1)"),
+        ("star", {"aggregation.f": None}, "mean"),
+        ("star", {"model.name": "linear"}, "arc(f=1) | bounded_mean(f=1)"),
+        ("complete", {}, "ios(f=1)"),
+    ],
+)
+def test_a_file_takes_the_rule_of_its_kind(graph: str, values: dict[str, Any], expected: str) -> None:
+    assert str(Resolved(make_config(AUTO | values), graph).aggregator) == expected
+
+
+@pytest.mark.parametrize("f", [0, 1])
+def test_the_model_linear_has_the_rounds_of_its_default(f: int) -> None:
+    linear = {"model.name": "linear", "federation.rounds": None, "aggregation.f": f}
+    assert make_config(AUTO | linear).federation.rounds == make_config(linear).federation.rounds
+
+
+def test_heads_of_clusters_have_no_advised_rule() -> None:
+    with pytest.raises(SpecError, match="take median"):
+        Clusters(between="auto")
+
+
+@pytest.mark.parametrize(("graph", "kind"), [("star", "server"), ("complete", "gossip")])
+def test_a_resumed_federation_keeps_its_rule(
+    graph: str, kind: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def make(f: int, resume: bool) -> Federation:
+        return Federation(learners(5), graph, "auto", f, checkpoint=Checkpoint(tmp_path, resume=resume))
+
+    first = f"{ADVISED[kind]}(f=1)"
+    with caplog.at_level("INFO", "byzflow"):
+        make(1, resume=False).train(1)
+    assert f'"auto" takes {first}' in caplog.text
+    monkeypatch.setitem(ADVISED, kind, "trimmed_mean")
+    for rounds in (2, 3):
+        resumed = make(1, resume=True)
+        assert (resumed.aggregator, len(resumed.train(1))) == (first, rounds)
+    with pytest.raises(FederationError, match="aggregator"):
+        make(2, resume=True).train(1)
+    assert make(1, resume=False).aggregator == "trimmed_mean(f=1)"
+
+
+def test_byzflow_run_resumes_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (file := tmp_path / "run.toml").write_text(f'{FILE}aggregation.aggregator = "auto"\nfederation.checkpoint = "run"')
+    assert f'"auto" takes {SERVER}(f=1)' in invoke("run", file)
+    monkeypatch.setitem(ADVISED, "server", "trimmed_mean")
+    for rounds in (2, 3):
+        assert f"{SERVER}(f=1), as when" in invoke("run", file, "--resume", "--set", f"federation.rounds={rounds}")
+    assert SERVER in invoke("run", file, "--resume", "--check")
+    assert "trimmed_mean" in invoke("run", file, "--check")
+
+
+def test_a_server_among_processes_resumes_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    values = AUTO | {"federation.checkpoint": str(tmp_path), "federation.resume": True}
+    for rounds in (1, 2, 3):
+        deployment = make_deployment(make_config(values | {"federation.rounds": rounds}))
+        outcomes = asyncio.run(run_processes(make_processes(deployment).values()))
+        assert (deployment.operator.name, outcomes["server"].rounds) == (SERVER, rounds)
+        monkeypatch.setitem(ADVISED, "server", "trimmed_mean")
+
+
+def test_a_sweep_goes_on_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    axes = '[sweep.each]\n"aggregation.aggregator" = ["auto", "median"]\n[sweep.mean]\n"federation.seed" = [0]'
+    (file := tmp_path / "sweep.toml").write_text(FILE + axes)
+    sweep = ("sweep", file, "--on", "thread:", "--jobs", "1")
+    assert f'"auto" takes {SERVER}' in invoke(*sweep)
+    table = invoke("report", file)
+    monkeypatch.setitem(ADVISED, "server", "krum")
+    invoke(*sweep, "--set", "aggregation.aggregator=trimmed_mean")  # a part without "auto" does not end the choice
+    assert invoke("report", file) == table
+    assert "4 runs, 2 done" in invoke(*sweep, "--set", "federation.seed=[0, 1]")
+    named = ("--set", f"aggregation.aggregator={SERVER}", "--set", "federation.seed=[0, 1]")
+    assert "2 runs, 2 done" in invoke(*sweep, *named, "--check")

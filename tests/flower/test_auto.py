@@ -1,0 +1,79 @@
+"""`Robust` with the aggregator "auto": the log names its rule, and a resumed run keeps it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from flwr.server.strategy import FedAvg as OlderFedAvg
+from flwr.serverapp.strategy import FedAvg
+
+from byzflow.errors import SpecError
+from byzflow.registry.auto import ADVISED
+from byzflow_flower import Robust, legacy
+from tests.flower.federation import grid, numpy, train
+from tests.flower.test_checkpoint import stopped
+from tests.flower.test_server_noise import HARD, PROVEN, ZERO, needs_accountant, one_round, private
+
+SERVER = ADVISED["server"]
+
+
+@pytest.mark.parametrize("options", [{"f": 2}, {"fraction": 0.2}, {"f": 1, "per_layer": True}])
+def test_auto_trains_as_its_rule_and_logs_it(options: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
+    named = Robust(FedAvg(), SERVER, **options)
+    expected = numpy(train(named, grid()).arrays)
+    with caplog.at_level("INFO", "flwr"):
+        strategy = Robust.from_run_config(FedAvg(), {"aggregator": "auto"}, **options)
+        np.testing.assert_equal(numpy(train(strategy, grid()).arrays), expected)
+    assert caplog.text.count(f'"auto" takes {named.operator}\n') == 1
+    assert strategy.audit[0].operator == named.audit[0].operator
+
+
+def test_without_attackers_it_is_the_mean_and_without_f_an_error() -> None:
+    assert str(Robust(FedAvg(), "auto", f=0).operator) == "mean"
+    assert str(Robust(FedAvg(), "auto", fraction=0).operator) == "mean"
+    assert str(legacy.Robust(OlderFedAvg(), "auto", f=1).robust.operator) == f"{SERVER}(f=1)"
+    with pytest.raises(SpecError, match="auto needs f"):
+        Robust(FedAvg(), "auto")
+
+
+@pytest.mark.parametrize("spec", ["auto", "momentum | auto"])
+def test_a_resumed_run_keeps_its_rule(
+    spec: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    whole = train(Robust(FedAvg(), spec, f=1), grid(), rounds=5)
+    stopped(Robust(FedAvg(), spec, f=1, checkpoint=tmp_path), at=2)
+    monkeypatch.setitem(ADVISED, "server", "krum")
+    stopped(Robust(FedAvg(), spec, f=1, checkpoint=tmp_path), at=4)
+    with caplog.at_level("INFO", "flwr"):
+        resumed = train(Robust(FedAvg(), spec, f=1, checkpoint=tmp_path), grid(), rounds=5)
+    for name, values in numpy(whole.arrays).items():
+        np.testing.assert_allclose(numpy(resumed.arrays)[name], values, atol=1e-6)
+    assert f"{SERVER}(f=1), as when this run began" in caplog.text
+    assert "krum" in str(Robust(FedAvg(), spec, f=1).operator)
+
+
+def test_a_saved_state_binds_only_auto(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    Robust(FedAvg(), "auto", f=1).save_state(tmp_path / "auto")
+    Robust(FedAvg(), "median", f=1).save_state(tmp_path / "median")
+    monkeypatch.setitem(ADVISED, "server", "krum")
+    for spec, file, expected in [("auto", "auto", SERVER), ("auto", "median", "krum"), ("median", "auto", "median")]:
+        strategy = Robust(FedAvg(), spec, f=1)
+        strategy.load_state(tmp_path / file)
+        assert strategy.operator.name == expected
+
+
+@needs_accountant
+def test_with_noise_at_the_server_it_is_the_chain_that_keeps_epsilon() -> None:
+    np.testing.assert_equal(
+        one_round(Robust(private(), "auto"), HARD, ZERO), one_round(Robust(private(), PROVEN), HARD, ZERO)
+    )
+    wrapper = private()
+    wrapper.clipping_norm = 0.25
+    assert str(Robust(wrapper, "auto", f=0).operator) == "clipping(c=0.25) | mean"
+    with pytest.raises(SpecError, match="remove f"):
+        Robust(private(), "auto", f=1)
+    with pytest.raises(SpecError, match="guarantee does not hold"):
+        Robust(private(), "clipping(c=3.0) | auto")
