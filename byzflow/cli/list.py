@@ -9,7 +9,7 @@ import click
 
 from byzflow.errors import UnknownOperator
 
-AUTO_NOTE = "The name auto takes the advised aggregator for the kind of run: see `byzflow show auto`."
+AUTO_NOTE = "The name auto takes the advised aggregator: see `byzflow show auto`."
 OTHER_ATTACKS = """In a file, attack.name can also be:
   label_flip   The attackers train on wrong labels.
   none         The attackers train honestly, on their share of the data.
