@@ -1,4 +1,4 @@
-"""The base class of attacks that steer the local training of their nodes, and their view of a node."""
+"""The base classes of attacks that use the model or steer the training of their nodes, and their view of a node."""
 
 from __future__ import annotations
 
@@ -62,3 +62,18 @@ class PoisoningAttack(Attack):
         """Return the update (d,) that one attacker sends beside these honest ones."""
         update: Tensor = replace(self, f=1)(honest, own=[training.compute_update()])[0]
         return update
+
+
+@dataclass(frozen=True)
+class LocalAttack(Attack):
+    """Base class of attacks that each attacker computes from its honest update, `own`, and from the received model.
+
+    The rows are updates, or gradients with the extra `gradients=True`; they are never whole models. An attack that
+    accepts `received` gets that model. One with a `wanted_class` gets `descent`: for each attacker, the negative
+    gradient of the cross-entropy towards this class, on its own batch at that model.
+    """
+
+    @property
+    def wanted_class(self) -> int | None:
+        """The class of the extra `descent`; None if the attack needs no gradient."""
+        return None

@@ -27,6 +27,7 @@ from byzflow.errors import NotEnoughSenders, RowsError
 from byzflow.gram import Gram
 from byzflow.layout import create_on_cpu
 from byzflow.operators import METHODS, Attack, Mixing, Operator, PreAggregator, get_keyword_names
+from byzflow.poisoning import LocalAttack
 from byzflow.registry.plugins import installed
 from byzflow.registry.spec import parse
 from byzflow.rows import Rows
@@ -70,6 +71,8 @@ def make_sample_extras(operator: Operator, rows: Tensor) -> dict[str, Any]:
         extras["against"] = "mean"
     if _uses_only_own_rows(operator):
         extras["own"] = rows[:1].expand(operator.out_rows(1), *rows.shape[1:]) * 2
+        if isinstance(operator, LocalAttack) and operator.wanted_class is not None:
+            extras["descent"] = extras["own"].cos()
     return extras | make_per_row_extras(operator, rows)
 
 

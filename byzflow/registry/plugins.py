@@ -35,8 +35,8 @@ KINDS = ("aggregator", "pre-aggregator", "attack")
 LATER_NAMES = frozenset({
     "accidents", "adaptive_backdoor", "backdoor", "balance", "bounded_mean", "bridge", "direction_filter", "dissensus",
     "hide_in_noise", "ios", "isolation", "iterative_outlier_scissor", "loss_selection", "mozi", "neurotoxin",
-    "opt_mixture", "remove_then_clip", "rtc", "sign_flipping", "sketchguard", "sparse_alie", "sparse_ipm", "spectral",
-    "tr_mean", "ubar",
+    "one_answer", "opt_mixture", "remove_then_clip", "rtc", "sign_flipping", "sketchguard", "small_arrays",
+    "sparse_alie", "sparse_ipm", "spectral", "tr_mean", "ubar", "undo_progress", "undo_site",
 })  # fmt: skip
 """The names and aliases that byzflow's own operators got after its first release."""
 

@@ -6,6 +6,7 @@ from byzflow_attacks.adaptive_backdoor import AdaptiveBackdoor
 from byzflow_attacks.alie import ALIE
 from byzflow_attacks.anti_cge import AntiCGE
 from byzflow_attacks.backdoor import Backdoor
+from byzflow_attacks.concentrated import OneAnswer, SmallArrays
 from byzflow_attacks.constants import Huge, Inf, NaN, Zero
 from byzflow_attacks.dissensus import Dissensus, Isolation
 from byzflow_attacks.fang import FangKrum, FangTrimmedMean
@@ -25,6 +26,7 @@ from byzflow_attacks.sign_flip import SignFlip
 from byzflow_attacks.sparse import SparseALIE, SparseIPM
 from byzflow_attacks.spectral import Spectral
 from byzflow_attacks.tailored import DynOpt, HiddenVulnerability
+from byzflow_attacks.undo import UndoProgress, UndoSite
 from byzflow_attacks.wrappers import Mixture, Sampled, Switching
 
 
@@ -36,4 +38,7 @@ def byzflow_attacks() -> list[type[Attack]]:
     tailored = [OptALIE, OptIPM, OptMixture, FangKrum, FangTrimmedMean, DynOpt, HiddenVulnerability, HideInNoise]
     gossip = [Dissensus, Isolation, Spectral, SparseALIE, SparseIPM]
     backdoors = [ModelReplacement, Backdoor, Neurotoxin, AdaptiveBackdoor]
-    return [*constants, *fixed, *broken, *tailored, *gossip, *backdoors, Mixture, Switching, Sampled]
+    concentrated = [OneAnswer, SmallArrays]
+    undoing = [UndoProgress, UndoSite]
+    wrappers = [Mixture, Switching, Sampled]
+    return [*constants, *fixed, *broken, *concentrated, *tailored, *undoing, *gossip, *backdoors, *wrappers]

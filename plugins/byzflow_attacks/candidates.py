@@ -98,6 +98,8 @@ class Candidates:
 
     target = 1.0
     """The damage is the result's distance to this multiple of the honest mean."""
+    direction: Tensor | None = None
+    """The weights of a direction, (num_points,). With it, the damage is the result's inner product with that one."""
 
     def __init__(
         self,
@@ -186,9 +188,9 @@ class Candidates:
         return None if walk.mixing is None else torch.from_numpy(walk.mixing)
 
     def measure_damage(self, weights: Tensor) -> float:
-        """Return the distance from the aggregator's result to the target.
+        """Return the distance from the aggregator's result to the target, or its movement along the direction.
 
-        If the last stage is coordinate-wise, the distance is measured on the sample.
+        If the last stage is coordinate-wise, the damage is measured on the sample.
         """
         knows_loss = self.aggregator.needs_server_loss and "server_loss" in self.state
         if not self.is_gram_based and (self.aggregator.needs_matrices or knows_loss):
@@ -202,9 +204,22 @@ class Candidates:
                 lambda x, _: self._apply_last_stage(x if mixing is None else mixing @ x), weights
             )
         assert mixing is not None
+        if self.direction is not None:
+            return self._measure_movements(mixing, weights[None])[0]
         mean = torch.zeros_like(mixing[0])
         mean[: self.rows.n] = self.target / self.rows.n
         return compute_combination_norm(gram, mixing[0] - mean)
+
+    def _measure_movements(self, mixings: Tensor, weights: Tensor) -> list[float]:
+        """Return the movement along the direction for each candidate, (k, num_points), and the aggregator's weights."""
+        assert self.direction is not None
+        along = self.gram.products[:, : self.num_points] @ self.direction
+        honest = along[: self.rows.n].expand(len(weights), -1)
+        malicious = (weights @ along[: self.num_points])[:, None].expand(-1, self.f)
+        stored = along[self.num_points :].expand(len(weights), -1)
+        points = torch.cat([honest, malicious, stored], 1)
+        movements: list[float] = (mixings * points[:, : mixings.shape[1]]).sum(1).tolist()
+        return movements
 
     def is_selected(self, weights: Tensor) -> bool | None:
         """Return whether the aggregator selects as many of the f malicious rows as it can.
@@ -237,11 +252,18 @@ class Candidates:
         names = get_keyword_names(type(stage), method) - stage.vector_names
         return {name: value for name, value in self._extras.items() if name in names}
 
-    def _measure_sample_distances(self, weights: Tensor) -> list[float]:
-        """Return each result's distance to the target. `weights` give the ranked rows, (problems, m, points)."""
+    def _measure_sample_damages(self, weights: Tensor) -> list[float]:
+        """Return the damage of each result. `weights` give the ranked rows, (problems, m, points)."""
         x = weights.transpose(0, 1).flatten(0, 1) @ self._sample_points  # the problems side by side
         result = self._apply_last_stage(x.view(weights.shape[1], -1)).view(len(weights), -1)
-        distances: list[float] = torch.linalg.vector_norm(result - self.target * self._sample_mean, dim=1).tolist()
+        damages: list[float] = self._compute_sample_damage(result).tolist()
+        return damages
+
+    def _compute_sample_damage(self, results: Tensor) -> Tensor:
+        """Return the damage of results on the sample, (..., coordinates)."""
+        if self.direction is not None:
+            return results @ (self.direction @ self._sample_points)
+        distances: Tensor = torch.linalg.vector_norm(results - self.target * self._sample_mean, dim=-1)
         return distances
 
     def _apply_last_stage(self, x: Tensor) -> Tensor:
@@ -281,7 +303,11 @@ class Candidates:
         honest = torch.eye(self.rows.n, self.num_points, dtype=torch.float64)
         poisoned = Mixed([self.rows, *self.vectors], torch.cat([honest, weights.expand(self.f, -1)]))
         guess = {"server_loss": self._compute_distance_to_mean} if self.aggregator.needs_server_loss else {}
-        return self._compute_distance_to_mean(self.aggregator(poisoned, **{**guess, **self.state}), self.target)
+        result = self.aggregator(poisoned, **{**guess, **self.state})
+        if self.direction is None:
+            return self._compute_distance_to_mean(result, self.target)
+        inner, _ = passes.compute_inner_products(self.rows.vector("result", result), [self._whole_direction])
+        return float(Gram(inner, 1, {"direction": 1}).products[0, 1])
 
     def _compute_distance_to_mean(self, result: Any, multiple: float = 1.0) -> float:
         inner, _ = passes.compute_inner_products(self.rows.vector("result", result), [self._whole_mean])
@@ -291,6 +317,11 @@ class Candidates:
     @cached_property
     def _whole_mean(self) -> Rows:
         return Rows((self.build_attack_vector(self.mean)[0],), self.rows.layout)
+
+    @cached_property
+    def _whole_direction(self) -> Rows:
+        assert self.direction is not None
+        return Rows((self.build_attack_vector(self.direction)[0],), self.rows.layout)
 
     @cached_property
     def _sample_parts(self) -> list[Tensor]:
@@ -312,7 +343,7 @@ class Candidates:
         honest, rest = self._sample_parts[0], self._sample_parts[1 + len(self.vectors) :]
         row = weights @ self._sample_points
         poisoned = torch.cat([honest, row.expand(self.f, -1), *rest])
-        return float(torch.linalg.vector_norm(aggregate(poisoned, rest) - self.target * self._sample_mean))
+        return float(self._compute_sample_damage(aggregate(poisoned, rest)))
 
 
 def _measure_damages(proposals: Sequence[tuple[Candidates, Tensor]]) -> list[list[float]]:
@@ -342,9 +373,12 @@ def _measure_damages(proposals: Sequence[tuple[Candidates, Tensor]]) -> list[lis
         lines = torch.cat([honest, weights.unsqueeze(1).expand(-1, first.f, -1)], 1)
         lines = lines if walk.mixing is None else torch.from_numpy(walk.mixing) @ lines
         parts = torch.split(lines, sizes)
-        return [problem._measure_sample_distances(part) for (problem, _), part in zip(proposals, parts, strict=True)]
+        return [problem._measure_sample_damages(part) for (problem, _), part in zip(proposals, parts, strict=True)]
     assert walk.mixing is not None
     deviation = torch.from_numpy(walk.mixing[:, 0].copy())
+    if first.direction is not None:
+        mixings = zip(proposals, torch.split(deviation, sizes), strict=True)
+        return [problem._measure_movements(part, rows) for (problem, rows), part in mixings]
     deviation[:, :h] -= first.target / h
     points = torch.cat([deviation, -deviation.sum(1, keepdim=True)], 1)
     squares = (points.unsqueeze(1) @ gram.inner @ points.unsqueeze(2)).flatten()

@@ -44,9 +44,11 @@ class OptALIE(SearchingAttack):
 
 @dataclass(frozen=True)
 class OptIPM(SearchingAttack):
-    """Use IPM with the tau, of either sign, that moves the result of `against` farthest from the honest mean.
+    """Use IPM with the tau, of either sign, that moves the result of `against` farthest from a target.
 
-    It works as opt_alie, but along the mean itself: it sends -tau times the mean.
+    It works as opt_alie, but along the mean itself: it sends -tau times the mean. The target is `target` times the
+    honest mean. With 1, a longer step counts as damage, too, and the attack can speed the training up. To search for
+    harm, take `target=1000`: then the shortest step wins.
     IPM itself is from https://arxiv.org/abs/1903.03936.
     """
 
@@ -54,9 +56,11 @@ class OptIPM(SearchingAttack):
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
     limit: float = param("maximum |tau|", 20.0, gt=0)
     evaluations: int = param("number of factors to try", 200, ge=20, le=100_000)
+    target: float = param("multiple of the honest mean from which the result is moved away", 1.0, ge=1, le=1000)
 
     def search_worst_vector(self, candidates: Candidates) -> Search:
         """Return -tau mean. The search is finer where the row is near the mean: there, u = tau + 1 is near 0."""
+        candidates.target = self.target
         mean = candidates.mean
         low, high = 1 - self.limit, 1 + self.limit
         unit = candidates.compute_unit_step(mean)

@@ -182,6 +182,7 @@ def test_a_small_message_cannot_ask_for_endless_rows() -> None:
 COSTLY = {"pieces", "f", "steps", "limit", "evaluations", "iterations", "iters", "size"}
 """Numbers of a spec that memory or time grows with."""
 FREE = {
+    "max_size",
     "target",
     "seed",
     "index",

@@ -93,8 +93,8 @@ def test_an_operator_gives_the_results_of_the_cpu(name):
     x[1, -2, 33] = torch.nan
     rows, extras = [[split(row) for row in rows] for rows in x], make_sample_extras(operator, x[0])
     extras |= {vector: split(extras[vector].float()) for vector in operator.vectors}
-    if "own" in extras:
-        extras["own"] = [split(row) for row in extras["own"]]
+    for per_attacker in extras.keys() & {"own", "descent"}:
+        extras[per_attacker] = [split(row) for row in extras[per_attacker]]
     if "sample_weights" in operator.accepts:
         extras["sample_weights"] = 1 + torch.arange(x.shape[1]) / 100
     expected = run_two_rounds(operator, rows, extras)

@@ -37,6 +37,10 @@ def send(spec: str, x: Any, f: int, **extras: Any) -> Any:
         extras.setdefault("against", "mean")
     if operator.knowledge != "omniscient":
         extras.setdefault("own", x[:f])
+    if "descent" in operator.accepts:
+        extras.setdefault("descent", x[:f])
+    if operator.name == "small_arrays":
+        extras.setdefault("received", x[0])
     if "fiedler" in operator.accepts:
         extras.setdefault("fiedler", torch.linspace(-1, 1, len(x)))
     return operator(x, **extras)
