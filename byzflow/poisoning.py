@@ -1,4 +1,4 @@
-"""The base classes of attacks that use the model or steer the training of their nodes, and their view of a node."""
+"""The base classes of attacks that need more of a run than its updates: the training, the model or earlier rounds."""
 
 from __future__ import annotations
 
@@ -77,3 +77,13 @@ class LocalAttack(Attack):
     def wanted_class(self) -> int | None:
         """The class of the extra `descent`; None if the attack needs no gradient."""
         return None
+
+
+@dataclass(frozen=True)
+class CourseAttack(Attack):
+    """Base class of attacks that keep a direction between rounds. The rows are updates or gradients, never models.
+
+    The direction is the vector `course` in the state of `explain`, also with f = 0. Pass it to the next call.
+    """
+
+    vectors: ClassVar[tuple[str, ...]] = ("course",)

@@ -10,6 +10,7 @@ from typing import Any
 from benchmarks.backdoors.runs import EVALUATIONS, RARE_CLASS, Metrics, Run
 from benchmarks.backdoors.tasks import HELD_OUT, LIMITS, MAIN, STACKED, TASKS
 from byzflow import installed
+from byzflow.poisoning import CourseAttack, LocalAttack
 
 DEFAULT, FILTER, SELECTION = "arc | caf", "arc | direction_filter | caf", "loss_selection"
 PROGRESS = "loss_selection(progress=true)"
@@ -106,9 +107,11 @@ class Table:
 
 
 def list_attacks() -> list[str]:
-    """Return `PLATEAU_ATTACK`, and each installed attack that applies to a server."""
+    """Return `PLATEAU_ATTACK`, and each installed attack on a server that needs no model and no course."""
     attacks = [PLATEAU_ATTACK]
     for kind in (entry.operator for entry in installed().of_kind("attack") if not entry.operator.starts_from_own):
+        if issubclass(kind, LocalAttack | CourseAttack):
+            continue
         options = f"(evaluations={EVALUATIONS})" if hasattr(kind, "evaluations") else ""
         attacks.append(WRAPPERS.get(kind.name, kind.name + options))
     return attacks

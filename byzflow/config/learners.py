@@ -27,6 +27,7 @@ from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode, LearnerNode, PoisonedNode
 from byzflow.federation.poisoning_node import PoisoningNode
 from byzflow.federation.runtime.members import INLINE
+from byzflow.federation.runtime.validation import check_gossip_attack
 from byzflow.layout import create_on_cpu
 from byzflow.learning.datasets import Split
 from byzflow.learning.models import make_model
@@ -36,7 +37,7 @@ from byzflow.learning.randomness import seed_global_rngs
 from byzflow.learning.samples import MIN_ROWS
 from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.operators import Attack
-from byzflow.poisoning import PoisoningAttack
+from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_attack
 
 log = logging.getLogger("byzflow.data")
@@ -93,6 +94,9 @@ class Learners:
         task, by_site = make_task(config, split), has_site_metrics(config, split)
         if task.regression and (poisoners := sorted({*flips, *poisons})):
             raise SpecError(f"attack.name: {attacks[poisoners[0]]} needs classes, got a regression: take sign_flip")
+
+        for attack_name in dict.fromkeys(attacks.values()):
+            _check_local_attack(attack_name, resolved, task, split.classes)
 
         def make_settings(data: Pair, test: Pair, seed_offset: int) -> dict[str, Any]:
             return {
@@ -182,8 +186,15 @@ class Learners:
 def list_data_nodes(resolved: Resolved) -> list[int]:
     """Return the nodes that share the data: all but the attackers that only see the honest vectors."""
     config, attacks = resolved.config, _assign_attacks(resolved)
-    computing = {node for node, x in attacks.items() if x not in TRAINING_ATTACKS and parse_poisoning_attack(x) is None}
+    computing = {node for node, x in attacks.items() if not needs_own_data(x)}
     return [node for node in range(config.nodes.count) if config.attack.knowledge == "own" or node not in computing]
+
+
+def needs_own_data(attack: str) -> bool:
+    """Return whether the nodes of an attack train, also if they see the honest vectors."""
+    if attack in TRAINING_ATTACKS or parse_poisoning_attack(attack) is not None:
+        return True
+    return isinstance(parse_attack(attack, own=True), LocalAttack)
 
 
 @cache
@@ -213,7 +224,9 @@ def _assign_attacks(resolved: Resolved) -> dict[int, str]:
     with prefix_errors("attack.name"):
         for attack in {*attacks.values()} or {names} if isinstance(names, str) else {*names.values()}:
             if attack not in TRAINING_ATTACKS:
-                parse_attack(attack, own=not resolved.star and config.attack.knowledge == "omniscient")
+                operator = parse_attack(attack, own=not resolved.star and config.attack.knowledge == "omniscient")
+                if resolved.exchange == "models":
+                    check_gossip_attack(operator)
         for attack in dict.fromkeys(attacks.values()):
             _check_attacker_knowledge(attack, attacks, resolved)
     return attacks
@@ -232,6 +245,21 @@ def _check_attacker_knowledge(attack: str, attacks: Mapping[int, str], resolved:
         raise SpecError(f"{attack} must be the attack of all Byzantine nodes, got also {min(others)}")
     if operator.needs_server and resolved.aggregator.needs_server_loss and backend != INLINE:
         raise SpecError(f"{attack} calls the server's loss, got nodes.backend = {backend}: take {INLINE}")
+
+
+def _check_local_attack(attack: str, resolved: Resolved, task: Task, classes: int) -> None:
+    """Raise SpecError if an attack that needs the model does not fit this training."""
+    operator = None if attack in TRAINING_ATTACKS else parse_attack(attack, own=True)
+    if not isinstance(operator, LocalAttack):
+        return
+    if resolved.solver is not None:
+        raise SpecError(f"attack.name: {attack} needs a model that trains by steps, got linear: take sign_flip")
+    if operator.wanted_class is None:
+        return
+    if task.regression:
+        raise SpecError(f"attack.name: {attack} needs classes, got a regression: take small_arrays")
+    if operator.wanted_class >= classes:
+        raise SpecError(f"attack.name: {attack} has a label outside 0 to {classes - 1}")
 
 
 def _poison_data(attack: Attack, data: Pair, max_input: float, classes: int) -> Pair:

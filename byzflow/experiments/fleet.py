@@ -17,7 +17,7 @@ from byzflow.aggregation.layers import needs_layers
 from byzflow.common.metric_names import add_site_prefix
 from byzflow.config import schemas
 from byzflow.config.config import Config, flatten_keys
-from byzflow.config.learners import TRAINING_ATTACKS, Learners, parse_poisoning_attack
+from byzflow.config.learners import Learners, needs_own_data
 from byzflow.config.resolved import Resolved
 from byzflow.engine.stack import run_stack
 from byzflow.engine.walk import has_state
@@ -66,17 +66,15 @@ def get_fleet_key(config: Config) -> Hashable:
     if schemas.find_schema(config).name != "star" or not isinstance(byzantine, int) or config.nodes.backend != INLINE:
         return None
     (equal, unknown), (_, default) = _split_settings(config), _split_settings(Config())
-    if unknown != default or config.model.name not in STACKABLE_MODELS or _has_data_poisoning(config):
+    if unknown != default or config.model.name not in STACKABLE_MODELS or _has_training_attackers(config):
         return None
     return equal, Resolved(config, "star").exchange, config.nodes.count - byzantine, config.training.device
 
 
-def _has_data_poisoning(config: Config) -> bool:
+def _has_training_attackers(config: Config) -> bool:
     attack = config.attack.name
     names = [attack] if isinstance(attack, str) else attack.values()
-    return bool(config.nodes.byzantine) and any(
-        name in TRAINING_ATTACKS or parse_poisoning_attack(name) is not None for name in names
-    )
+    return bool(config.nodes.byzantine) and any(map(needs_own_data, names))
 
 
 def _split_settings(config: Config) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -15,6 +15,7 @@ from byzflow.aggregation.layers import Layers, apply_attack, needs_layers
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import FederationError, ModelError, RowsError, SpecError
+from byzflow.federation.attack_inputs import advance_course, run_local_attack
 from byzflow.federation.site_metrics import SAMPLES
 from byzflow.learning.batches import TensorBatches
 from byzflow.learning.learner import Learner
@@ -23,7 +24,7 @@ from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.placement import move_batch
 from byzflow.learning.together import LearnerGroup
 from byzflow.operators import Attack
-from byzflow.poisoning import PoisoningAttack
+from byzflow.poisoning import CourseAttack, LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse, parse_attack
 
 UPDATE_STEPS = 5  # a lasting attack does far less harm to updates of several steps than to single gradients
@@ -170,6 +171,7 @@ class AttackNode(ByzantineNode):
 
     _layers: Layers | None = None
     _server_loss: Any = None
+    _course: Tensor | None = None
 
     @accept_old_arguments(step="")
     def __init__(self, attack: str | Attack, learner: HonestNode | None = None) -> None:
@@ -179,6 +181,8 @@ class AttackNode(ByzantineNode):
             raise SpecError(
                 f"{attack} steers the training of its nodes: set it as attack.name in a file for byzflow run"
             )
+        if isinstance(operator, LocalAttack) and not isinstance(learner, LearnerNode):
+            raise SpecError(f"{operator.name} needs a model and data: pass learner=LearnerNode(model, data)")
         self.attack, self.learner = attack, learner
         self._aggregator, self._step_method = "", "honest_gradient_for_next_batch"
         self._attack_calls = 0
@@ -211,7 +215,10 @@ class AttackNode(ByzantineNode):
     @property
     def steady(self) -> bool:
         """Whether equal attackers that see the same vectors make the same rows."""
-        return self.learner is None and "round" not in parse_attack(self.attack, own=self._is_gossip).accepts
+        if self.learner is not None:
+            return False
+        operator = parse_attack(self.attack, own=self._is_gossip)
+        return "round" not in operator.accepts and not isinstance(operator, CourseAttack)
 
     @property
     def _is_gossip(self) -> bool:
@@ -233,7 +240,10 @@ class AttackNode(ByzantineNode):
         the receiver's own half step comes first.
         """
         if self.learner is not None:
-            honest, place, f = [getattr(self.learner, self._step_method)()], 0, 1
+            train, operator = getattr(self.learner, self._step_method), parse_attack(self.attack, own=True)
+            if isinstance(operator, LocalAttack) and isinstance(self.learner, LearnerNode):
+                return run_local_attack(operator, self.learner.learner, train, self._step_method)
+            honest, place, f = [train()], 0, 1
         if not honest:
             return None
         rows = self.lies(honest, f, about)
@@ -249,6 +259,9 @@ class AttackNode(ByzantineNode):
         if "round" in operator.accepts:
             extras["round"] = self._attack_calls  # new noise each time
             self._attack_calls += 1
+        if isinstance(operator, CourseAttack):
+            extras["course"] = self._course
+            self._course = advance_course(operator, honest, self._course)
         extras |= {name: about[name] for name in about if name in operator.accepts}
         if self._is_gossip and self.learner is not None and "received" in operator.accepts:
             extras["received"] = self.learner.get_parameters()  # a boost scales the change, not the whole model
@@ -284,12 +297,14 @@ class AttackNode(ByzantineNode):
 
     def state(self) -> dict[str, Any]:
         """Return the state from which the node can continue."""
-        return super().state() | {"lies": self._attack_calls}
+        course = {} if self._course is None else {"course": self._course.clone()}
+        return super().state() | {"lies": self._attack_calls} | course
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a state that `state` returned."""
         super().load_state(state)
         self._attack_calls = state["lies"]
+        self._course = state.get("course")
 
 
 class PoisonedNode(AttackNode):

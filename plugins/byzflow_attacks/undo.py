@@ -13,6 +13,7 @@ from byzflow import passes
 from byzflow.gram import Gram
 from byzflow.layout import Flat, create_on_cpu
 from byzflow.operators import Operator, Step, param, seeded
+from byzflow.poisoning import CourseAttack
 from byzflow.rows import AnyRows, Mixed, Rows
 from byzflow_attacks.candidates import Candidates, Search, SearchingAttack
 
@@ -23,11 +24,10 @@ FIXED_TAU = 2.0  # one of the first tries is `ipm` with its default
 
 
 @dataclass(frozen=True)
-class UndoingAttack(SearchingAttack):
+class UndoingAttack(SearchingAttack, CourseAttack):
     """Base class of attacks that maximise the result's movement along a course, which they keep between rounds."""
 
     permutation_equivariant: ClassVar[bool] = False
-    vectors: ClassVar[tuple[str, ...]] = ("course",)
     memory: float = param("share of the earlier course that stays in each round", 0.7, ge=0, lt=1)
     evaluations: int = param("number of updates to try", 100, ge=20, le=100_000)
 

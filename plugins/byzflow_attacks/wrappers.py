@@ -13,7 +13,7 @@ from byzflow.errors import ExtraError, SpecError
 from byzflow.layout import create_on_cpu
 from byzflow.operators import Attack, Nonfinite, RowsOperator, param, seeded, stack_results
 from byzflow.passes import materialize_rows
-from byzflow.poisoning import LocalAttack, PoisoningAttack
+from byzflow.poisoning import CourseAttack, LocalAttack, PoisoningAttack
 from byzflow.rows import Rows
 
 
@@ -32,6 +32,8 @@ class Wrapper(Attack, RowsOperator):
                 raise SpecError(f"{self.name} poisons no data, which {inner.name} needs: use that attack alone")
             if isinstance(inner, LocalAttack):
                 raise SpecError(f"{self.name} gets no model, which {inner.name} needs: use that attack alone")
+            if isinstance(inner, CourseAttack):
+                raise SpecError(f"{self.name} keeps no course, which {inner.name} needs: use that attack alone")
             if isinstance(inner, Attack):
                 object.__setattr__(self, field.name, replace(inner, f=self.f))
         vectors = tuple(dict.fromkeys(name for attack in self.inner for name in attack.vectors))

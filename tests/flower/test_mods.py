@@ -174,6 +174,10 @@ def test_every_installed_attack_can_be_made(spec: str) -> None:
             with pytest.raises(SpecError, match="use byzflow run"):
                 make(spec)
         return
+    if spec == "one_answer":  # these clients have no loss; test_local_attacks.py has some
+        with pytest.raises(SpecError, match="no cross-entropy"):
+            federation.train(FedAvg(), AttackedGrid(federation.grid(9), spec, f=2), 1)
+        return
     if mods.sends_alone(attack):
         (reply,) = replies(mods.send(spec), n=1)
         assert not reply.has_error()

@@ -311,6 +311,34 @@ def test_an_attack_gets_all_that_it_declares(attack: str) -> None:
     assert distance(*modules) > 1e-4
 
 
+@pytest.mark.parametrize("attack", ["one_answer(target=2)", "small_arrays"])
+def test_an_attack_that_needs_the_model_sends_a_gradient(attack: str) -> None:
+    """The mean of two workers shows the attacker's vector, because the honest one is known."""
+    module, start = make_module(), make_module()
+    x, y = next(iter(loader()))
+    workers = VirtualWorkers(2, 1, attack, "mean", momentum=0)
+    fit(module, torch.utils.data.DataLoader(list(zip(x, y, strict=True)), len(y)), workers, max_epochs=1)
+    parameters = list(start.parameters())
+    (own_x, honest_x), (own_y, honest_y) = x.chunk(2), y.chunk(2)
+
+    def compute_gradient(inputs: Tensor, labels: Tensor) -> Tensor:
+        gradients = torch.autograd.grad(functional.cross_entropy(start.net(inputs), labels), parameters)
+        return nn.utils.parameters_to_vector(gradients)
+
+    direction = nn.utils.parameters_to_vector(parameters).detach()
+    if attack != "small_arrays":
+        direction = compute_gradient(own_x, torch.full_like(own_y, 2))
+    assert workers.aggregation is not None
+    sent = 2 * nn.utils.parameters_to_vector(workers.aggregation.value.values()) - compute_gradient(honest_x, honest_y)
+    torch.testing.assert_close(sent, direction * compute_gradient(own_x, own_y).norm() / direction.norm())
+
+
+def test_one_answer_refuses_a_module_without_classes() -> None:
+    module = make_module(step=lambda module, batch, index: module.net(batch[0]).square().mean())
+    with pytest.raises(SpecError, match="no cross-entropy"):
+        fit(module, loader(), VirtualWorkers(4, 1, "one_answer"))
+
+
 def test_what_cannot_run_is_an_error_before_training() -> None:
     with pytest.raises(SpecError, match=r"fltrust.* does not run: .*needs 'server'"):
         VirtualWorkers(6, 1, "alie", "fltrust")

@@ -14,6 +14,7 @@ from byzflow.federation.rounds.node_context import STEPS, has_method
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.members import Member
 from byzflow.operators import Operator
+from byzflow.poisoning import CourseAttack
 from byzflow.registry.spec import parse_attack
 from byzflow.topology.mixing_weights import compute_max_byzantine_weight, mixing
 
@@ -48,13 +49,21 @@ def check_nodes(members: Iterable[Member], step: str) -> None:
                     f"nodes {owner} and {member.id} share one model: give each its own, such as copy.deepcopy(model)"
                 )
         if isinstance(member.node, AttackNode):
-            parse_attack(member.node.attack, own=step == "half_step")
+            attack = parse_attack(member.node.attack, own=step == "half_step")
+            if step == "half_step":
+                check_gossip_attack(attack)
         if member.virtual is None and member.is_trainer() and not member.byzantine:
             if isinstance(member.node, type):
                 raise FederationError(f"node {member.id} is the class {member.node.__name__}: pass an instance of it")
             if not has_method(member.node, step):
                 kind = type(member.node).__name__
                 raise FederationError(f"node {member.id} cannot train: {kind} has no {step}; see LearnerNode")
+
+
+def check_gossip_attack(attack: Operator) -> None:
+    """Raise SpecError for an attack that cannot be made from models."""
+    if isinstance(attack, CourseAttack):
+        raise SpecError(f"{attack.name} needs updates, and in gossip nodes send models: take dissensus, or a star")
 
 
 def check_server(operator: Operator, server: Any, run: Run) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any, Protocol
 
@@ -14,9 +15,11 @@ import byzflow
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.aggregation.state import state_to_extras
 from byzflow.errors import SpecError
-from byzflow.poisoning import PoisoningAttack
+from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
+from byzflow_flower.grids.local import LocalGrid
+from byzflow_flower.mods.local_attack import LocalAttacker
 from byzflow_flower.mods.poisoning import ask_for_backdoor, check_app_can_poison
 from byzflow_flower.mods.who import PARTITION_RECORD, is_training
 from byzflow_flower.robust.replies import get_only_record
@@ -40,7 +43,8 @@ class AttackedGrid(Grid):
     that was sent. Some attacks also use the updates of the attackers' own clients. An attacker's reply keeps its
     metrics and its integer arrays. If its client gave none, those of an honest reply are used. Only attackers that were
     asked in a round attack in it. Evaluation, and messages sent with `push_messages`, are not attacked. For "backdoor",
-    the app's train function must check `wants_backdoor(message)`.
+    the app's train function must check `wants_backdoor(message)`. "one_answer" reads a gradient from the clients'
+    training, so it needs a `LocalGrid`. With other grids, use the mod `send`.
 
     Parameters
     ----------
@@ -82,6 +86,8 @@ class AttackedGrid(Grid):
             )
         if f is not None and (not isinstance(f, int) or isinstance(f, bool) or f < 0):
             raise SpecError(f"f, the number of attackers, must be an integer >= 0, got {f!r}")
+        if isinstance(parsed, LocalAttack):
+            _check_local_attack(parsed, grid, extras)
         self.grid = grid
         self.attack = parsed
         self.against = against
@@ -124,6 +130,8 @@ class AttackedGrid(Grid):
             if self._f is not None and self._f >= len(connected):
                 raise SpecError(f"f={self._f} attackers leave no honest node of {len(connected)}: lower f")
             self._nodes = frozenset(connected[: self._f])
+        if training and isinstance(self.attack, LocalAttack):
+            return self._attack_locally(self.attack, messages, timeout)
         has_left = isinstance(self.attack, PoisoningAttack) and not self.attack.is_active(self._extras.get("round", 0))
         if training and self.attack.poisons and not has_left:
             for message in messages:
@@ -131,6 +139,22 @@ class AttackedGrid(Grid):
                     ask_for_backdoor(message)
         replies = list(self.grid.send_and_receive(messages, timeout=timeout))
         return self._replace_attacker_replies(messages, replies) if training else replies
+
+    def _attack_locally(self, attack: LocalAttack, messages: list[Message], timeout: float | None) -> list[Message]:
+        """Return the replies, of which each attacker has changed its own."""
+        received = {message.metadata.dst_node_id: get_only_record(message, ArrayRecord)[1] for message in messages}
+        # A gradient is read while one client trains.
+        batches = [messages] if attack.wanted_class is None else [[message] for message in messages]
+        replies = []
+        for batch in batches:
+            attacker = LocalAttacker(attack)
+            may_attack = callable(self._nodes) or batch[0].metadata.dst_node_id in (self._nodes or ())
+            with attacker.watch_training() if may_attack else nullcontext():
+                batch_replies = list(self.grid.send_and_receive(batch, timeout=timeout))
+            for reply in filter(self._is_attacker, batch_replies):
+                attacker.rewrite_reply(received[reply.metadata.src_node_id], reply)
+            replies += batch_replies
+        return replies
 
     def _replace_attacker_replies(self, messages: Sequence[Message], replies: Sequence[Message]) -> list[Message]:
         sent = SentModel.from_record(get_only_record(messages[0], ArrayRecord)[1], constants=None)
@@ -188,6 +212,17 @@ def first_partitions(f: int) -> Callable[[Message], bool]:
         return int(record["partition-id"]) < f  # type: ignore[arg-type]
 
     return is_from_first_partitions
+
+
+def _check_local_attack(attack: LocalAttack, grid: Grid, extras: Collection[str]) -> None:
+    """Raise SpecError if the grid cannot give an attack that needs the model its arguments."""
+    if extras:
+        raise SpecError(f"{attack.name} gets all its arguments from the clients: remove {min(extras)}=")
+    while isinstance(grid, AttackedGrid):
+        grid = grid.grid
+    if attack.wanted_class is not None and not isinstance(grid, LocalGrid):
+        remedy = f"give the ClientApp the mod byzantine(send({attack.name!r}), f=...)"
+        raise SpecError(f"{attack.name} needs the clients in a LocalGrid, got {type(grid).__name__}: {remedy}")
 
 
 def _describe_defence(

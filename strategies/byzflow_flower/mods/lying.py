@@ -8,9 +8,10 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord
 
 import byzflow
 from byzflow.errors import NotEnoughSenders, SpecError
-from byzflow.poisoning import PoisoningAttack
+from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.arrays.sent_model import SentModel
+from byzflow_flower.mods.local_attack import LocalAttacker
 from byzflow_flower.mods.poisoning import check_app_can_poison
 from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training, is_training_result, partition
 from byzflow_flower.robust.replies import get_only_record
@@ -22,8 +23,9 @@ def send(attack: str) -> Mod:
     """Return a mod that trains honestly, and then applies `attack` to the client's own update.
 
     The attack has h = f = 1. Random attacks draw new numbers for each round and partition, but the same in each run.
-    The scale of `model_replacement` is the number of clients, `num-partitions`, unless it is given. Raises SpecError if
-    `attack` is not a valid attack, or needs more than the client's own update.
+    The scale of `model_replacement` is the number of clients, `num-partitions`, unless it is given. `one_answer` reads
+    its gradient from the first cross-entropy that the app computes with torch; without one, the client fails. Raises
+    SpecError if `attack` is not a valid attack, or needs more than the client has.
     """
     check_app_can_poison(operator := parse_attack(attack))
     if not sends_alone(operator):
@@ -46,6 +48,8 @@ def _make_attack_mod(attack: str) -> Mod:
         if not is_training(message):
             return call_next(message, context)
         operator = parse_attack(attack)
+        if isinstance(operator, LocalAttack):
+            return _attack_locally(operator, message, context, call_next)
         received = SentModel.from_record(get_only_record(message, ArrayRecord)[1])
         reply = call_next(message, context)
         if reply.has_error():
@@ -60,6 +64,15 @@ def _make_attack_mod(attack: str) -> Mod:
         return reply
 
     return attack_update
+
+
+def _attack_locally(attack: LocalAttack, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+    received = ArrayRecord(dict(get_only_record(message, ArrayRecord)[1]))  # the app may empty its record
+    attacker = LocalAttacker(attack)
+    with attacker.watch_training():
+        reply = call_next(message, context)
+    attacker.rewrite_reply(received, reply)
+    return reply
 
 
 sign_flip = _make_attack_mod("sign_flip")

@@ -14,6 +14,7 @@ from byzflow.engine.extras import PerRow
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ByzflowError, NonFiniteRows, NotEnoughSenders, SpecError
 from byzflow.operators import Attack, Operator
+from byzflow.poisoning import LocalAttack
 from byzflow_lightning.virtual_workers.step_loss import StepLoss
 
 Row = dict[str, Tensor]
@@ -34,24 +35,34 @@ class AttackStep:
         trial_rows = [{"": row[None] if aggregator.needs_matrices else row} for row in torch.eye(n) + 1]
         trial_loss = (lambda row: row[""].norm()) if aggregator.needs_server_loss else None
         try:
-            self.aggregate(trial_rows[:f], trial_rows[f:], audit=True, step_loss=trial_loss)
+            self.aggregate(trial_rows[:f], trial_rows[f:], True, trial_loss, trial_rows[0], trial_rows[:f])
         except ByzflowError as error:
             raise SpecError(f"{aggregator}, attacked by {attack or 'nobody'}, does not run: {error}") from None
         self.state = {}
 
     def aggregate(
-        self, byzantine: Sequence[Row], honest: Sequence[Row], audit: bool, step_loss: StepLoss | None = None
+        self,
+        byzantine: Sequence[Row],
+        honest: Sequence[Row],
+        audit: bool,
+        step_loss: StepLoss | None = None,
+        model: Row | None = None,
+        descents: Sequence[Row] | None = None,
     ) -> Aggregation:
         """Return the aggregate of the Byzantine and the honest workers' vectors, with weights if `audit` is True.
 
         Without an attack, the Byzantine workers send their own vectors, `byzantine`. An attack may start from them.
+        A `LocalAttack` also gets the `model`, and the Byzantine workers' `descents`.
         Raises RowsError if no vector can be used.
         """
         start = time.perf_counter()
         state = self.state.get("aggregator")
         if step_loss is not None:
             state = {**(state or {}), "server_loss": step_loss}
-        sent = list(byzantine) if self.attack is None else self._run_attack(self.attack, byzantine, honest, state)
+        available: dict[str, Any] = {"against": self.aggregator, "against_state": state, "own": list(byzantine) or None}
+        if isinstance(self.attack, LocalAttack):
+            available |= {"received": model, "descent": descents, "gradients": True}
+        sent = list(byzantine) if self.attack is None else self._run_attack(self.attack, honest, available)
         aggregation = aggregate_round(self.aggregator, [*sent, *honest], f=self.f, audit=audit, extras=state)
         self.state["aggregator"] = dict(aggregation.state)
         if self.attack is not None and "center" in self.attack.accepts:
@@ -59,12 +70,8 @@ class AttackStep:
         self.milliseconds = 1000 * (time.perf_counter() - start)
         return aggregation
 
-    def _run_attack(
-        self, attack: Attack, byzantine: Sequence[Row], honest: Sequence[Row], against_state: Mapping[str, Any] | None
-    ) -> list[Row]:
+    def _run_attack(self, attack: Attack, honest: Sequence[Row], available: Mapping[str, Any]) -> list[Row]:
         """Return the attackers' vectors: NaN, which is rejected, if too few honest vectors are usable."""
-        vectors = list(byzantine) or None
-        available = {"against": self.aggregator, "against_state": against_state, "own": vectors}
         inputs: dict[str, Any] = {name: value for name, value in available.items() if name in attack.accepts}
         state = self.state.setdefault("attack", {})
         try:

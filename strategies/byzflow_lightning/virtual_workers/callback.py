@@ -15,8 +15,10 @@ from byzflow.common import formats
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.engine.result import Aggregation
 from byzflow.errors import RowsError, SpecError
+from byzflow.learning.descent import DescentProbe
 from byzflow.learning.training import extract_loss
 from byzflow.operators import Attack, Operator
+from byzflow.poisoning import LocalAttack
 from byzflow_lightning import batches
 from byzflow_lightning.ddp.hooks import restore_attribute, set_attribute
 from byzflow_lightning.packages import Callback
@@ -63,7 +65,7 @@ class VirtualWorkers(Callback):
         do not set their own `f`.
     attack : an attack on the honest workers' momenta, such as "alie", or an operator. "backdoor" poisons the Byzantine
         workers' batches, and logs in validation how often its trigger works, as `attack_success`. Batches are then
-        (x, y), and the module returns scores.
+        (x, y), and the module returns scores. "one_answer" needs a `training_step` that computes a cross-entropy.
     aggregator : "auto" for the advised one, a string such as "nnm | trimmed_mean", or an operator. Default:
         "arc | caf", or the mean for f = 0.
         "mean" shows the effect of the attack on ordinary training.
@@ -245,17 +247,22 @@ class VirtualWorkers(Callback):
         losses: list[Tensor] = []
         output: Any = None
         used: set[str] = set()
+        descents: list[dict[str, Tensor]] = []
         logs = worker_step.WorkerLogs(module)
         for index, worker in enumerate(self.computing):
             is_byzantine = worker not in self.honest
             part = self.poison(parts[worker]) if is_byzantine and self.poison is not None else parts[worker]
             buffers = worker_step.preserve_buffers(module) if is_byzantine else nullcontext()
+            probe = self._make_probe() if is_byzantine else None
             with logs.capture_logs(should_record=not is_byzantine), buffers:
                 torch.clear_autocast_cache()  # it belongs to the graph of the worker before
-                worker_output = step(part, *rest)
+                with probe or nullcontext():
+                    worker_output = step(part, *rest)
                 loss = extract_loss(worker_output)
                 grads = None if loss is None else worker_step.compute_gradients(loss, parameters, scaler)
             self._momenta.add_gradient(index, grads)
+            if probe is not None:  # without a loss, the worker's vector is NaN, and so is its attack
+                descents.append(self._momenta.get_vector(index) if loss is None else probe.get_directions(parameters))
             if grads is not None:
                 used |= {name for name, grad in grads.items() if grad is not None}
             if loss is not None and not is_byzantine:
@@ -275,7 +282,9 @@ class VirtualWorkers(Callback):
                 try:
                     with self._open_step_loss(trainer, module) as step_loss:
                         audit = _should_log_step(trainer)
-                        self.aggregation = self._attack_step.aggregate(byzantine, honest, audit, step_loss)
+                        self.aggregation = self._attack_step.aggregate(
+                            byzantine, honest, audit, step_loss, dict(parameters), descents
+                        )
                 except RowsError:  # no worker has a usable gradient
                     return _make_empty_step_output(trainer, parameters)
             value = self.aggregation.value
@@ -284,6 +293,11 @@ class VirtualWorkers(Callback):
         aggregate, inputs = [value[name] for name in names], [parameters[name] for name in names]
         combined = worker_step.make_loss_with_gradients(torch.stack(losses).mean(), aggregate, inputs)
         return {**output, "loss": combined} if isinstance(output, Mapping) else combined
+
+    def _make_probe(self) -> DescentProbe | None:
+        if not isinstance(self.attack, LocalAttack) or self.attack.wanted_class is None:
+            return None
+        return DescentProbe(self.attack.name, self.attack.wanted_class)
 
     def _open_step_loss(self, trainer: Any, module: Any) -> AbstractContextManager[StepLoss | None]:
         if self.server_loss is None:

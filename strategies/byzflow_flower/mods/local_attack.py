@@ -1,0 +1,86 @@
+"""The reply of a client whose attack needs the model, such as `one_answer`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from flwr.app import ArrayRecord, Message
+from numpy.typing import NDArray
+from torch import Tensor
+
+from byzflow.learning.descent import Descent, DescentProbe
+from byzflow.poisoning import LocalAttack
+from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
+from byzflow_flower.mods.who import is_training_result
+from byzflow_flower.robust.replies import get_only_record
+
+MAX_UNMATCHED_SHARE = 0.5  # of the changed weights; some may be statistics, or unused in the first batch
+
+
+class LocalAttacker:
+    """One client in one round. Train inside `watch_training`, and then pass the honest reply to `rewrite_reply`."""
+
+    def __init__(self, attack: LocalAttack) -> None:
+        self._attack = replace(attack, f=1)
+        self._probe = None if attack.wanted_class is None else DescentProbe(attack.name, attack.wanted_class)
+
+    def watch_training(self) -> AbstractContextManager[Any]:
+        return self._probe or nullcontext()
+
+    def rewrite_reply(self, received: ArrayRecord, reply: Message) -> None:
+        """Replace the weights of a reply. BatchNorm's statistics stay, and so does a reply with an error or NaN.
+
+        Raises NoDescent if the attack needs a gradient that the training did not show or bear.
+        """
+        if reply.has_error() and self._probe is not None and self._probe.has_descents:  # such as with Opacus's hooks
+            raise self._probe.make_error(f"the attacker's training fails after it ({reply.error.reason})")
+        if not is_training_result(reply):
+            return
+        sent = SentModel.from_record(received, buffer_names=None, constants=None)
+        name, record = get_only_record(reply, ArrayRecord)
+        trained = sent.read_arrays(record)
+        if describe_non_finite(trained):
+            return
+        own = sent.compute_update(trained)
+        extras: dict[str, Any] = {}
+        if "received" in self._attack.accepts:
+            extras["received"] = {weight: sent.arrays[weight] for weight in sent.weights}
+        if self._probe is not None:
+            extras["descent"] = [_match_descents(self._probe, sent, trained, own)]
+        update = self._attack([own], own=[own], **extras)[0]
+        reply.content[name] = sent.apply_update(update, {buffer: trained[buffer] for buffer in sent.buffers})
+
+
+def _match_descents(probe: DescentProbe, sent: SentModel, trained: Arrays, own: Arrays) -> dict[str, NDArray[Any]]:
+    """Return the descent direction by the names of the model that was sent. Tensors are known by their values."""
+    directions = {name: np.zeros(update.shape, np.float32) for name, update in own.items()}
+    changed = [name for name, update in own.items() if update.any()]
+    unmatched = []
+    for name in changed:
+        descent = _find_descent(probe.get_descents(), sent.arrays[name], trained[name])
+        if descent is None:
+            unmatched.append(name)
+        else:
+            directions[name] = descent.direction.float().cpu().numpy()
+    if sum(own[name].size for name in unmatched) > MAX_UNMATCHED_SHARE * sum(own[name].size for name in changed):
+        raise probe.make_error(f"the first loss of the attacker's training does not use the array {unmatched[0]!r}")
+    return directions
+
+
+def _find_descent(descents: Sequence[Descent], received: NDArray[Any], trained: NDArray[Any]) -> Descent | None:
+    """Return the descent of the tensor that started as this array; None without one."""
+    matches = [descent for descent in descents if _has_values(descent.start, received)]
+    if len(matches) > 1:  # biases and norms start alike
+        matches = [descent for descent in matches if _has_values(descent.parameter, trained)]
+    return matches[0] if matches else None
+
+
+def _has_values(tensor: Tensor, array: NDArray[Any]) -> bool:
+    if tuple(tensor.shape) != array.shape:
+        return False
+    return torch.equal(tensor.detach().cpu(), torch.tensor(array).to(tensor.dtype))

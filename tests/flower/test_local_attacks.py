@@ -1,0 +1,120 @@
+"""`one_answer` and `small_arrays` in Flower, beside clients that know nothing of them."""
+
+import numpy as np
+import pytest
+import torch
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from torch import nn
+from torch.nn import functional
+
+from byzflow.errors import SpecError
+from byzflow_flower import AttackedGrid, LocalGrid, mods
+from tests.flower import federation
+
+X = torch.randn(12, 5, generator=torch.Generator().manual_seed(0))
+Y = torch.arange(12) % 3
+
+
+def make_network():
+    """Return a model with statistics, and with arrays that start alike."""
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(5, 4), nn.BatchNorm1d(4), nn.Tanh(), nn.LayerNorm(4), nn.Linear(4, 3))
+
+
+def make_app(loss=functional.cross_entropy, mod=None):
+    app, network = ClientApp(), make_network()
+
+    @app.train(mods=[mod] if mod else None)
+    def train(message, context):
+        network.load_state_dict(message.content.pop("arrays").to_torch_state_dict())
+        for _ in range(2):
+            gradients = torch.autograd.grad(loss(network(X), Y), list(network.parameters()))
+            for parameter, gradient in zip(network.parameters(), gradients, strict=True):
+                parameter.data -= 0.1 * gradient
+        content = {"arrays": ArrayRecord(network.state_dict()), "metrics": MetricRecord({"num-examples": 12})}
+        return Message(RecordDict(content), reply_to=message)
+
+    return app
+
+
+def make_grid(app):
+    return LocalGrid({1: app, 2: app})
+
+
+def send_model(grid):
+    content = RecordDict({"arrays": ArrayRecord(make_network().state_dict()), "config": ConfigRecord()})
+    return grid.send_and_receive([Message(content, node, "train") for node in (1, 2)])
+
+
+def read_update(reply):
+    state = reply.content["arrays"].to_torch_state_dict()
+    return torch.cat([(state[name] - start.detach()).flatten() for name, start in make_network().named_parameters()])
+
+
+def attack_by_grid(attack, **options):
+    return send_model(AttackedGrid(make_grid(make_app(**options)), attack, f=1))
+
+
+def attack_by_reply(attack, **options):
+    grid = make_grid(make_app(**options))
+    return send_model(AttackedGrid(grid, attack, nodes=lambda reply: reply.metadata.src_node_id == 1))
+
+
+def attack_by_mod(attack, **options):
+    return send_model(make_grid(make_app(mod=mods.byzantine(mods.send(attack), f=1), **options)))
+
+
+LOSSES = {
+    "cross_entropy": nn.CrossEntropyLoss(),
+    "nll": lambda scores, y: functional.nll_loss(scores.log_softmax(1), y),
+    "probabilities": lambda scores, y: functional.cross_entropy(scores, functional.one_hot(y, 3).float()),
+    "padding": lambda scores, y: functional.cross_entropy(scores, y.where(torch.arange(12) < 8, -1), ignore_index=-1),
+    "binary": lambda scores, y: functional.binary_cross_entropy_with_logits(scores[:, 0], (y == 1).float()),
+}
+
+
+@pytest.mark.parametrize("host", [attack_by_grid, attack_by_reply, attack_by_mod])
+@pytest.mark.parametrize("loss", LOSSES)
+def test_one_answer_is_the_gradient_at_the_received_model(host, loss):
+    attacker, honest = host("one_answer(target=1)", loss=LOSSES[loss])
+    network = make_network()
+    gradients = torch.autograd.grad(LOSSES[loss](network(X), torch.ones_like(Y)), list(network.parameters()))
+    descent = -torch.cat([gradient.flatten() for gradient in gradients])
+    torch.testing.assert_close(read_update(attacker), descent * read_update(honest).norm() / descent.norm())
+    statistics = (reply.content["arrays"]["1.running_var"].numpy() for reply in (attacker, honest))
+    np.testing.assert_array_equal(*statistics)
+
+
+@pytest.mark.parametrize("host", [attack_by_grid, attack_by_mod])
+def test_small_arrays_pushes_against_the_received_model(host):
+    attacker, honest = map(read_update, host("small_arrays(max_size=12)"))
+    model = torch.cat([parameter.detach().flatten() for parameter in make_network().parameters()])
+    torch.testing.assert_close(attacker[:20], honest[:20])
+    torch.testing.assert_close(attacker[20:], -model[20:] * honest.norm() / model[20:].norm())
+
+
+@pytest.mark.parametrize(
+    ("attack", "loss", "message"),
+    [
+        ("one_answer", lambda scores, y: (scores[:, 0] - y).square().mean(), "no cross-entropy"),
+        ("one_answer(target=3)", functional.cross_entropy, "classes 0 to 2"),
+        (
+            "one_answer",
+            lambda scores, y: scores.square().mean() + functional.cross_entropy(nn.Linear(5, 3)(X), y),
+            "does not use the array '0.weight'",
+        ),
+    ],
+)
+def test_without_the_gradient_no_weaker_attack_runs(attack, loss, message):
+    with pytest.raises(SpecError, match=message):
+        attack_by_grid(attack, loss=loss)
+    attacker, _ = attack_by_mod(attack, loss=loss)
+    assert message in attacker.error.reason
+
+
+def test_a_grid_with_clients_elsewhere_names_the_mod():
+    with pytest.raises(SpecError, match=r"send\('one_answer'\)"):
+        AttackedGrid(object(), "one_answer", f=1)
+    with pytest.raises(SpecError, match="remove received="):
+        AttackedGrid(federation.grid(), "small_arrays", f=1, received={})
