@@ -11,7 +11,7 @@ from flwr.serverapp.strategy.strategy_utils import sample_nodes
 from byzflow.errors import FederationError, TooFewClients
 from byzflow_flower import AttackedGrid, LocalGrid, Robust, legacy
 from byzflow_flower.robust import waiting
-from tests.flower.federation import client, grid, train
+from tests.flower.federation import client, distance, grid, reply, train
 from tests.flower.test_legacy import START, Client
 
 
@@ -75,6 +75,7 @@ def test_a_resumed_run_waits_for_the_f_that_it_had_and_a_finished_one_for_nobody
         return count_clients(robust.audit)
 
     assert run(deployment(lambda: 20), 1) == [20]
+    waited.now = 0
     assert (run(deployment(lambda: 2), 1), waited.now) == ([], 0)
     assert run(deployment(lambda: waited.now), 2) == [9]
 
@@ -132,3 +133,52 @@ def test_the_older_api_waits_too(step, minimum, sampled, waited):
     clients.wait_for = lambda count: len(clients) >= count
     robust = legacy.Robust(OlderFedAvg(min_available_clients=minimum), f=2)
     assert len(getattr(robust, f"configure_{step}")(1, ndarrays_to_parameters(START), clients)) == sampled
+
+
+def test_a_share_of_the_nodes_is_taken_when_the_last_one_has_connected(waited):
+    far = client(lambda message, arrays, metrics: reply(message, {k: v + 1000 for k, v in arrays.items()}, metrics))
+    members = {"get_node_ids": lambda self: list(range(min(10, 2 + int(waited.now / 2))))}
+    nodes = type("Late", (LocalGrid,), members)({node: far if node in (0, 2) else client() for node in range(10)})
+    robust = Robust(FedAvg(fraction_evaluate=0.0), f="auto", fraction=0.2)
+    assert distance(train(robust, nodes, 1).arrays) < 4
+    assert (robust.f, count_clients(robust.audit)) == (2, [10])
+
+
+@pytest.mark.parametrize(
+    ("nodes", "options", "seconds", "warns"),
+    [
+        (lambda: grid(7), {}, 0, False),
+        (lambda: changing(lambda: 7, "InMemoryGrid"), {}, waiting.SIMULATION_SECONDS, False),
+        (lambda: deployment(lambda: 7), {}, waiting.QUIET_SECONDS, True),
+        (lambda: deployment(lambda: 7), {"min_available_nodes": 5}, waiting.QUIET_SECONDS, False),
+    ],
+)
+def test_a_share_warns_where_more_nodes_may_come(nodes, options, seconds, warns, waited, caplog):
+    train(Robust(FedAvg(**options), f="auto"), nodes(), 2)
+    assert waited.now == seconds
+    assert caplog.text.count("set min_available_nodes") == warns
+
+
+def test_a_share_warns_once_when_more_nodes_have_come(caplog):
+    robust = Robust(FedAvg(fraction_evaluate=0.0, min_available_nodes=3), f="auto")
+    train(robust, deployment(lambda: 4 + 5 * len(robust.audit)), 3)
+    assert caplog.text.count("took its share of only 4") == caplog.text.count("set min_available_nodes") == 1
+
+
+def test_new_nodes_cannot_put_off_the_first_round_for_ever(waited):
+    assert waiting.wait_for_last_node(lambda: range(int(waited.now)), deployment(lambda: 1))
+    assert waited.now == waiting.MAX_ARRIVAL_SECONDS
+
+
+def test_the_older_api_waits_for_the_last_client_too(waited, caplog):
+    clients, ten = SimpleClientManager(), {str(cid): Client(str(cid)) for cid in range(10)}
+
+    def sleep(seconds):
+        waited.now += seconds
+        clients.register(ten[str(min(9, int(waited.now)))])
+
+    waited.sleep = sleep
+    robust = legacy.Robust(OlderFedAvg(), f="auto")
+    assert len(robust.configure_fit(1, ndarrays_to_parameters(START), clients)) == 10
+    assert robust.robust.f == 2
+    assert "set min_available_clients" in caplog.text

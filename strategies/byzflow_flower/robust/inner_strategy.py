@@ -121,6 +121,8 @@ class InnerStrategy:
         Clients of SCAFFOLD and FedNova send such. The model that was sent would be a large change for them.
         """
         sent = self._model.sent
+        if self._model.differences:
+            raise RowsError('too few replies, and the clients seem to send differences: pass differences="*"')
         for reply in replies if self._own_train else ():
             weights = {name: reply.arrays[name] for name in sent.weights if name in reply.arrays}
             if 2 * compute_norm(weights) < compute_norm(sent.compute_update(weights)) < math.inf:
@@ -235,7 +237,7 @@ class InnerStrategy:
 
     def _get_unchanged_model(self) -> ArrayRecord | None:
         """Return the model that was sent, or None for a custom step, which may return a difference and no model."""
-        return None if self._own_train else self._model.record
+        return None if self._own_train or self._model.differences else self._model.record
 
     def _cap_claimed_examples(self, replies: Sequence[Reply], cap: float | None) -> list[float]:
         """Return the numbers of examples up to `cap`. Without one, all replies get the lower median."""
@@ -246,8 +248,10 @@ class InnerStrategy:
 
     def _compute_buffers(self, rule: str, replies: Sequence[Reply], f: int, examples: Sequence[float]) -> Arrays:
         """Return the next buffers by "mean", "median" or "server", without those that are left to the strategy."""
-        sent = self._model.sent
-        if rule != "mean":
-            return compute_median_buffers(sent, replies, f) if rule == "median" else sent.buffer_values
-        buffers = compute_mean_buffers(sent, replies, examples).items()
+        if rule == "server":
+            return self._model.sent.buffer_values
+        origin = self._model.origin
+        if rule == "median":
+            return compute_median_buffers(origin, replies, f)
+        buffers = compute_mean_buffers(origin, replies, examples).items()
         return {name: values for name, values in buffers if not (self._gets_own_replies and values.dtype.kind == "f")}

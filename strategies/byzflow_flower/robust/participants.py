@@ -12,6 +12,7 @@ class Participants:
 
     departed: tuple[int, ...] = ()
     """The nodes that were connected in the round before, and no longer are."""
+    has_warned_of_growth = False
 
     def __init__(self, sizes: NodeSizes | None) -> None:
         self.sizes = sizes

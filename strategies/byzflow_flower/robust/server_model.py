@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from logging import getLogger
 from typing import Any
 
@@ -25,6 +26,10 @@ class ServerModel:
     """The model of the latest round. `record` is all that was sent, and `sent` the part that clients send back."""
 
     sent: SentModel
+    differences: frozenset[str] = frozenset()
+    """The arrays for which this round's replies hold differences or gradients."""
+    open_buffers: frozenset[str] = frozenset()
+    """The buffers of which the strategy gets the replies' median, and makes the next values itself."""
 
     def __init__(self, tied: Mapping[str, str] | None) -> None:
         self.ties = Ties(tied)
@@ -52,6 +57,16 @@ class ServerModel:
                 logger.warning("configure_train: %s", warning)
         self._constants = self.sent.constants
 
+    @property
+    def origin(self) -> SentModel:
+        """The reply of a client that changes nothing: the model that was sent, with zeros for the differences."""
+        if not self.differences:
+            return self.sent
+        arrays = dict(self.sent.arrays)
+        for name in self.differences:
+            arrays[name] = np.zeros(arrays[name].shape, arrays[name].dtype)
+        return replace(self.sent, arrays=arrays)
+
     def match_returned_arrays(self, replies: Sequence[Reply], f: int) -> None:
         """Find ties, and arrays that are only for the clients, by the names that clients send back.
 
@@ -78,11 +93,18 @@ class ServerModel:
         self._has_matched = True
 
     def apply_update(self, update: dict[str, NDArray[Any]], all_floats: bool) -> ArrayRecord:
-        """Return the whole model after an update, for the strategy. `update` is emptied.
+        """Return the whole model after an update, or the aggregated differences, for the strategy. `update` is emptied.
 
         With `all_floats`, untrained integers become floats too, because Flower's clipping multiplies them in place.
         """
-        model = add_frozen_arrays(self.sent.apply_update_for_strategy(update), self.sent.arrays, self.record)
+        origin, buffers = self.origin, dict(self.buffers)
+        replaced = {name: origin.arrays[name] for name in self.differences - update.keys()}
+        replaced |= {name: buffers.pop(name) for name in self.open_buffers & buffers.keys()}
+        self.buffers = buffers
+        trained = origin.apply_update_for_strategy(update)
+        for name, values in replaced.items():
+            trained[name] = encode_array(values if values.dtype.kind == "f" else values.astype(np.float64))
+        model = add_frozen_arrays(trained, self.sent.arrays, self.record)
         arrays = {name: array for name, array in model.items() if name in self.record}
         for name, array in arrays.items():
             if all_floats and np.dtype(array.dtype).kind != "f":

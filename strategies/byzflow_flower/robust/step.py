@@ -7,8 +7,9 @@ for no change. An aggregator that judges whole models by the server's loss runs 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from random import SystemRandom
 from typing import Any, Literal, Protocol
 
@@ -31,8 +32,9 @@ from byzflow.layout import Span
 from byzflow.rows import Rows, Shifted
 from byzflow_flower.arrays.arithmetic import compute_norm
 from byzflow_flower.arrays.npy import BadArray
-from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
+from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
 from byzflow_flower.audit.round_audit import Rejection, RoundAudit
+from byzflow_flower.robust.differences import Reading, ReplyReader
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.replies import NO_REPLY, Reply
@@ -81,9 +83,13 @@ class RoundAggregator:
     needs_audit: bool
     check_missing_votes: Callable[[Sequence[Reply]], None]
     server_loss: ServerLoss | None = None
+    reader: ReplyReader = field(default_factory=lambda: ReplyReader(None))
 
     def __post_init__(self) -> None:
         self._disagreement = DisagreementMonitor()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({"reader": ReplyReader(None)} | state)  # earlier releases had none
 
     def aggregate_replies(
         self,
@@ -95,7 +101,7 @@ class RoundAggregator:
         evidence: Mapping[int, Any],
     ) -> RoundResult:
         """Return the result of round `number`. Raises FederationError if all clients fail in the first round."""
-        operator, describe_fault = str(settings.operator), self.model.sent.describe_non_finite_update
+        operator, describe_fault = str(settings.operator), self._describe_fault
         nodes = [reply.node_id for reply in replies]
         try:
             step = self._run_aggregator(replies, nodes, settings)
@@ -120,9 +126,12 @@ class RoundAggregator:
         audit = replace(audit, sizes=self._find_sizes(accepted, settings.examples_cap))
         return RoundResult(accepted, dict(step.value), state, audit, warning, evidence)
 
+    def _describe_fault(self, arrays: Arrays) -> str:
+        return self.model.origin.describe_non_finite_update(arrays)
+
     def _sample_updates(self, replies: Sequence[Reply], number: int) -> tuple[list[int], NDArray[Any]]:
         """Return the nodes that sent the part with the most senders, and some coordinates of their updates."""
-        sent, once = self.model.sent, list({reply.node_id: reply for reply in replies}.values())
+        sent, once = self.model.origin, list({reply.node_id: reply for reply in replies}.values())
         indices, names = max(_group_weights_by_senders(sent, once).items(), key=lambda part: len(part[0]))
         chosen = suspects.choose_coordinates(sum(sent.arrays[name].size for name in names), number)
         sample = sent.sample_updates([once[index].arrays for index in indices], names, chosen.start, chosen.step)
@@ -136,6 +145,8 @@ class RoundAggregator:
 
     def _run_aggregator(self, replies: list[Reply], nodes: list[int], settings: AggregatorSettings) -> Aggregation:
         sent, extras = self.model.sent, memory.state_to_extras(settings.state, nodes)
+        reading = self.reader.read_replies(sent, replies, choose_array_f(settings.operator, settings.f, len(replies)))
+        self._mark_differences(reading, replies, settings)
         if (cap := settings.examples_cap) is not None:
             extras["sample_weights"] = np.minimum(np.array([reply.examples for reply in replies]) / cap, 1)
         if self.server_update is not None:
@@ -144,9 +155,37 @@ class RoundAggregator:
             f, keeps_buffers = choose_array_f(settings.operator, settings.f, len(replies)), settings.buffers == "server"
             extras[SERVER_LOSS] = make_update_loss(self.server_loss, self.model, replies, f, keeps_buffers)
         step = self._aggregate_parts(replies, extras, settings.operator, settings.f)
-        if step.votes:
+        if step.votes and self.reader.patterns is None:
             self.check_missing_votes(replies)
+        if reading == "doubt":
+            step, reading = self._choose_safe_reading(step, replies, extras, settings)
+        self.reader.record_result(sent, step.value, reading)
         return step if self.noise is None else self.noise.divide_by_sampled(step, len(replies))
+
+    def _mark_differences(self, reading: Reading, replies: Sequence[Reply], settings: AggregatorSettings) -> None:
+        """Tell the model for which of its arrays this round's replies hold differences."""
+        sent = self.model.sent
+        differences = self.reader.select_named_arrays(sent)
+        open_buffers = differences.intersection(sent.buffers)
+        if reading == "differences":
+            differences = frozenset(sent.weights)
+        if reading != "weights":  # the replies may hold differences or values of a buffer, and the strategy knows which
+            senders = Counter(name for reply in replies for name in reply.arrays)
+            open_buffers = frozenset(name for name in sent.buffers if senders[name] > 2 * settings.f)
+        self.model.differences = differences
+        self.model.open_buffers = frozenset() if settings.buffers == "server" else open_buffers
+
+    def _choose_safe_reading(
+        self, step: Aggregation, replies: Sequence[Reply], extras: Mapping[str, Any], settings: AggregatorSettings
+    ) -> tuple[Aggregation, Reading]:
+        """Return `step`, which has read the replies as weights, unless it is far from the result for differences."""
+        sent = self.model.sent
+        self.model.differences = frozenset(sent.weights)
+        other = self._aggregate_parts(replies, extras, settings.operator, settings.f)
+        if not self.reader.do_results_agree(sent, replies, step.value, other.value):
+            return other, "differences"
+        self.model.differences = frozenset()
+        return step, "weights"
 
     def _aggregate_parts(
         self, replies: Sequence[Reply], extras: Mapping[str, Any], operator: byzflow.Operator, f: int
@@ -157,7 +196,7 @@ class RoundAggregator:
         """
         if not replies:
             raise RowsError("no reply can be used")
-        sent, audit, missing = self.model.sent, self.needs_audit, self.participants.max_sampled - len(replies)
+        sent, audit, missing = self.model.origin, self.needs_audit, self.participants.max_sampled - len(replies)
         sizes = self.participants.list_declared_sizes([reply.node_id for reply in replies])
         parts = _group_weights_by_senders(sent, replies)
         models = [reply.arrays for reply in replies]

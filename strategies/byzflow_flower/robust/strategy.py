@@ -31,6 +31,8 @@ from byzflow_flower.internals import check_flower
 from byzflow_flower.robust import privacy, round_settings
 from byzflow_flower.robust.checkpoint import ResumableRun, prepare_checkpoint_file
 from byzflow_flower.robust.claim_guard import ClaimGuard
+from byzflow_flower.robust.differences import STATE_KEY as READING_KEY
+from byzflow_flower.robust.differences import ReplyReader, check_strategy_adds_replies
 from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
 from byzflow_flower.robust.log_filter import install_log_filters, log_verdict_after, log_verdict_at_end
 from byzflow_flower.robust.options import DEFAULT_BUFFERS, check_metric_options, check_options, parse_patterns
@@ -40,7 +42,7 @@ from byzflow_flower.robust.run_config import Scalar, read_options
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.sizes import NodeSizes
 from byzflow_flower.robust.step import RoundAggregator, check_state_shapes
-from byzflow_flower.robust.waiting import Sampling, choose_patience
+from byzflow_flower.robust.waiting import FLOWER_MINIMUM, Sampling, choose_patience, wait_for_last_node
 from byzflow_flower.robust.wrapping import list_nested_strategies, wrap_with_outer_steps
 
 log = getLogger("flwr").log  # Flower's own logger
@@ -76,6 +78,39 @@ def wait_for_training(
         return strategy.rule.count_needed(sampled, max(connected, nodes.max_connected), strategy._rounds)
 
     sampling.wait_for_nodes(list_nodes, grid, count_needed, len(nodes.connected) if strategy.audit else 0)
+    if strategy.rule.f == "auto" and strategy.rule.fraction and sampling.fraction:
+        _guard_share_of_nodes(strategy, sampling, list_nodes, grid)
+
+
+def _guard_share_of_nodes(
+    strategy: Robust, sampling: Sampling, list_nodes: Callable[[], Collection[Any]], grid: Grid | None
+) -> None:
+    """Wait for nodes that are connecting, and warn if f="auto" takes its share of only some of all nodes.
+
+    The server cannot know how many nodes will come, and attackers can be the first.
+    """
+    nodes, count_malicious = strategy._round_nodes, strategy.rule.count_malicious
+    advice = f"give f as a number, or set {sampling.available_setting} to nearly all nodes"
+    if not nodes.max_connected:
+        may_grow = wait_for_last_node(list_nodes, grid)
+        if may_grow and sampling.minimum <= FLOWER_MINIMUM:
+            connected = len(list_nodes())
+            log(
+                WARNING,
+                '%s: f="auto" expects %d malicious nodes among the %d that are connected now. If more will connect, '
+                "attackers may be among the first: %s",
+                *(sampling.step, count_malicious(connected), connected, advice),
+            )
+        return
+    connected = len(list_nodes())
+    if count_malicious(connected) > count_malicious(nodes.max_connected) and not nodes.has_warned_of_growth:
+        nodes.has_warned_of_growth = True
+        log(
+            WARNING,
+            '%s: %d nodes are connected, and f="auto" took its share of only %d so far. More attackers than f may '
+            "have changed the model: next time, %s",
+            *(sampling.step, connected, nodes.max_connected, advice),
+        )
 
 
 class Robust(Strategy):
@@ -114,7 +149,8 @@ class Robust(Strategy):
     f : malicious clients of a round to withstand. If you are unsure, take a fifth, rounded up. "auto" takes the
         smallest f that no round's sample exceeds, with a probability of 99 %. If the samples are too small for that, an
         error names the smallest size that works.
-    fraction : the malicious share of all connected nodes, 0 to below 0.5, by default 0.2; implies f="auto".
+    fraction : the malicious share of all connected nodes, 0 to below 0.5, by default 0.2; implies f="auto". Attackers
+        may connect first, so set the strategy's `min_available_nodes` to nearly all nodes.
     per_layer : apply the aggregator to every array by itself, so that each layer has weights of its own.
     exclude_after : a node is asked no more after so many (>= 1) of its replies were malformed; None for never. Only
         faults that a reply shows by itself count, so that no client can exclude another. Errors, silence, a weight of
@@ -162,6 +198,9 @@ class Robust(Strategy):
         subclass of FedAvg that calls that of its base. It gets each client's own numbers from 0 to 10 times that range,
         and capped numbers of examples. If it raises an error, it is called again with clipped numbers. With the plain
         mean, None is "own", and warns once where "median" differs, which version 0.1 used.
+    differences : shell patterns of the arrays for which clients send a difference or a gradient, as in SCAFFOLD: "*"
+        for all, () for none. Your strategy gets their robust average, and adds it to its model. By default, Robust
+        finds out in the first rounds whether all replies are such, and warns if they are.
 
     Attributes
     ----------
@@ -203,6 +242,7 @@ class Robust(Strategy):
         server_loss: Callable[[ArrayRecord], Any] | None = None,
         function_metrics: Literal["capped", "raw", "median"] = "capped",
         strategy_metrics: Literal["own", "clipped", "median"] | None = None,
+        differences: Sequence[str] | None = None,
     ) -> None:
         check_flower()
         install_log_filters()
@@ -215,6 +255,7 @@ class Robust(Strategy):
             "per_layer": per_layer,
             "examples_cap": examples_cap is not None,
             "sizes": sizes is not None,
+            "differences": bool(differences),
             "buffers='median'": buffers == "median" and buffers is not DEFAULT_BUFFERS,
         }
         self._noise = self._find_server_noise(strategy, [name for name, is_set in conflicts.items() if is_set])
@@ -239,8 +280,12 @@ class Robust(Strategy):
         self._wrapped = InnerStrategy(strategy, model, nodes, self._noise, is_plain_mean, strategy_metrics, guard)
         self._reply_validator = ReplyValidator(model, nodes, self._noise is not None)
         check_votes = self._wrapped.check_missing_votes
+        patterns = None if differences is None else parse_patterns("differences", differences)
+        if patterns is None and (is_plain_mean or self._noise is not None):
+            patterns = ()  # the mean is the same for both readings, and replies must not change what epsilon covers
+        reader = ReplyReader(patterns, strategy)
         self._round_aggregator = RoundAggregator(
-            model, nodes, self._noise, server_update, audit, check_votes, server_loss
+            model, nodes, self._noise, server_update, audit, check_votes, server_loss, reader
         )
         for warning in self._wrapped.list_compatibility_warnings():
             log(WARNING, "%s", warning)
@@ -309,6 +354,8 @@ class Robust(Strategy):
         call = signature(type(self.strategy).start).bind(self, *args, **kwargs)
         call.apply_defaults()
         self._rounds = max(1, call.arguments.get("num_rounds", round_settings.DEFAULT_NUM_ROUNDS))
+        if self._round_aggregator.reader.patterns and type(self) is Robust:  # a subclass may add them itself
+            check_strategy_adds_replies(self.strategy)
         sampling, grid = Sampling(self.strategy, "train", "nodes"), call.arguments["grid"]
         if sampling.is_certain and sampling.fraction and not self.audit and not choose_patience(grid):
             connected = len(set(grid.get_node_ids()))
@@ -344,7 +391,7 @@ class Robust(Strategy):
         state = {**self.state, **self._trail.reputation.as_state(), EVIDENCE_KEY: memory.ByNode(self._trail.evidence)}
         if self.rule.auto_rule:
             state[AUTO_KEY] = self.rule.auto_rule
-        return state
+        return state | self._round_aggregator.reader.get_state()
 
     def _set_run_state(self, state: Mapping[str, Any]) -> None:
         self._round_nodes.max_connected = int(state["nodes"]["connected"])
@@ -379,6 +426,7 @@ class Robust(Strategy):
             self._model.record_sent_model(nodes.requests, names, self.trained, self.buffer_names)
             if not self.audit:
                 check_state_shapes(self.state, self._model.sent)
+                self._round_aggregator.reader.select_named_arrays(self._model.sent)  # it raises before any training
             if self._noise is not None:  # not from replies: the model would reveal which names a client has sent
                 self._model.ties.guess_from_equal_arrays(self._model.record, self._model.sent.arrays)
             nodes.record_connected(frozenset(grid.get_node_ids()))
@@ -415,13 +463,14 @@ class Robust(Strategy):
         self._set_saved_state(memory.load_state(file), file)
 
     def _set_saved_state(self, saved: Mapping[str, Any], file: object) -> None:
-        own_keys = (*reputation.STATE_KEYS, EVIDENCE_KEY, AUTO_KEY)
+        own_keys = (*reputation.STATE_KEYS, EVIDENCE_KEY, AUTO_KEY, READING_KEY)
         state = {name: value for name, value in saved.items() if name not in own_keys}
         if self.rule.auto_rule and saved.get(AUTO_KEY, self.rule.auto_rule) != self.rule.auto_rule:
             self._set_rule(replace(self.rule, auto_rule=str(saved[AUTO_KEY])))
         if unknown := state.keys() - self.operator.accepts:
             raise ByzflowError(f"{file} holds {', '.join(sorted(unknown))}, which {self.operator} does not remember")
         self.state = state
+        self._round_aggregator.reader.set_state(saved)
         self._trail.reputation = reputation.Reputation.of_state(saved)
         self._trail.evidence = saved.get(EVIDENCE_KEY, {})
 

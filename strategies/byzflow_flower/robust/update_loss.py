@@ -32,6 +32,7 @@ def make_update_loss(
     sent = model.sent
     model.match_returned_arrays(replies, f)
     buffers = sent.buffer_values if keeps_buffers else compute_median_buffers(sent, replies, f)
+    buffers |= {name: sent.arrays[name] for name in model.open_buffers}  # their replies may be differences
 
     def compute_loss(update: Arrays) -> Any:
         arrays = add_frozen_arrays(sent.apply_update(update, buffers), sent.record, model.record)

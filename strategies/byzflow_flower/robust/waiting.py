@@ -24,6 +24,9 @@ SHORT_SECONDS = 20  # for a grid or a client of an unknown kind, and for a fract
 RETURN_SECONDS = 120  # for nodes that have left during the run
 DEPLOYMENT_SECONDS = 3600
 MINIMUM_SECONDS = 86400  # for the strategy's own minimum, for which Flower waits in any case
+QUIET_SECONDS = 5  # before f is taken from the number of nodes; a SuperNode tries to connect more often
+MAX_ARRIVAL_SECONDS = 120  # for that wait as a whole, which new nodes must not prolong for ever
+FLOWER_MINIMUM = 2  # the default of a strategy's minimums
 SIMULATION_CLASSES = ("InMemoryGrid", "RayActorClientProxy")
 
 
@@ -44,6 +47,21 @@ def choose_patience(source: Any) -> float:
     return DEPLOYMENT_SECONDS if is_from_flower(type(source)) else SHORT_SECONDS
 
 
+def wait_for_last_node(list_nodes: Callable[[], Collection[Any]], grid: Any = None) -> bool:
+    """Wait while nodes connect one after another. Return whether more may connect later, unlike in a simulation."""
+    most, start = -1, time.monotonic()
+    since = start
+    while True:
+        nodes = list_nodes()
+        patience = choose_patience(next(iter(nodes), None) if grid is None else grid)
+        now = time.monotonic()
+        if len(nodes) > most:
+            most, since = len(nodes), now
+        if now - since >= min(patience, QUIET_SECONDS) or now - start >= MAX_ARRIVAL_SECONDS:
+            return patience > SIMULATION_SECONDS
+        time.sleep(POLL_SECONDS)
+
+
 class Sampling:
     """The sampling of a step: "train", "fit" or "evaluate". `unit` is "nodes", or "clients" in the older API.
 
@@ -52,6 +70,7 @@ class Sampling:
 
     def __init__(self, strategy: Any, step: str, unit: str) -> None:
         self.step, self.setting = f"configure_{step}", f"min_available_{unit}"
+        self.available_setting = self.setting
         layers = [layer for layer in list_nested_strategies(strategy) if hasattr(layer, f"min_{step}_{unit}")]
         method: Any = getattr(type(layers[0]), self.step, None) if layers else None
         self.is_certain = method is not None and is_from_flower(method)
