@@ -5,6 +5,7 @@
     │   └── PreAggregator   weights(gram) -> (m, n): m rows for the next stage           NNM, clipping, bucketing
     ├── CoordinateWise      columns(x) with x (n, b) -> (b,): column by column           median, trimmed mean
     ├── RowsOperator        produce(rows): the few that are neither                      noise
+    │   └── ClampedMixing   weights(gram, ...): a sum of values cut to fences            clamped_mean
     ├── Attack              mixed into one of the kinds: the result is sent by f rows    ALIE, IPM
     └── Chain               "arc | nnm | trimmed_mean": pre-aggregators, then one rule
 
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import accumulate, chain
 from typing import Any, ClassVar, Literal, Self
 
@@ -25,6 +27,8 @@ import torch
 from torch import Tensor
 
 from byzflow.bounds import Bounds
+from byzflow.engine.clamping import ClampedSum as ClampedSum
+from byzflow.engine.clamping import measure_rows, sum_clamped_rows, unmix_selected_rows
 from byzflow.engine.extras import join_declarations
 from byzflow.engine.operator_base import METHODS as METHODS
 from byzflow.engine.operator_base import Nonfinite as Nonfinite
@@ -34,7 +38,7 @@ from byzflow.engine.operator_base import get_extra_names as get_extra_names
 from byzflow.engine.operator_base import get_keyword_names as get_keyword_names
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ExtraError, NotEnoughSenders, SpecError
-from byzflow.gram import Gram
+from byzflow.gram import Floats, Gram
 from byzflow.layout import Flat
 from byzflow.parameters import faults as faults
 from byzflow.parameters import param as param
@@ -131,6 +135,32 @@ class RowsOperator(Operator):
     def explained(self, rows: AnyRows, **extras: Any) -> tuple[list[Flat], Tensor | None]:
         """Return the rows of the result, and the weight of each input row, (n,), or None if that is not known."""
         return self.produce(rows, **extras), None
+
+
+@dataclass(frozen=True)
+class ClampedMixing(RowsOperator):
+    """An aggregator whose result is a weighted sum of the rows, in which each value is cut to the fences of its column.
+
+    It takes two passes, also on shards. It must see whole rows, because its fences depend on all their coordinates.
+    """
+
+    def weights(self, gram: Gram, powers: Floats) -> ClampedSum:
+        """Return the weights and the fences. `powers`, (n, 2), has each row's sums of |x| and of x^4."""
+        raise NotImplementedError(f"{type(self).__name__} needs a method weights(gram, powers)")
+
+    def produce(self, rows: AnyRows, **extras: Any) -> list[Flat]:
+        """Return the result for the rows that a chain has made."""
+        return self._run_behind_chain(rows, extras, audit=False)[0]
+
+    def explained(self, rows: AnyRows, **extras: Any) -> tuple[list[Flat], Tensor | None]:
+        return self._run_behind_chain(rows, extras, audit=True)
+
+    def _run_behind_chain(
+        self, rows: AnyRows, extras: Mapping[str, Any], audit: bool
+    ) -> tuple[list[Flat], Tensor | None]:
+        rows = unmix_selected_rows(rows)
+        result = sum_clamped_rows(rows, partial(self.weights, **extras), measure_rows(rows), audit)
+        return [result.answer], result.weights
 
 
 @dataclass(frozen=True)

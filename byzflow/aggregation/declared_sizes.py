@@ -9,6 +9,8 @@ The aggregator first runs without them, and its result is the centre. Each site'
 The radius is the largest distance that more than f sites reach, or sites with half of all data. So while the malicious
 sites are at most f and hold less than half, an honest site is at least that far. They then move the result from the
 centre by at most their share of that distance. Over many rounds, that can still ruin the model.
+
+A `ClampedMixing` with the extra `declared_sizes` weighs the updates itself: the sizes also explain their lengths.
 """
 
 from __future__ import annotations
@@ -26,11 +28,12 @@ from torch import Tensor
 from byzflow.engine.result import Aggregation
 from byzflow.errors import SpecError, sanitize_line
 from byzflow.gram import Floats, Gram
-from byzflow.operators import Mixing, Operator, PreAggregator, faults
+from byzflow.operators import ClampedMixing, Mixing, Operator, PreAggregator, faults
 from byzflow.rows import AnyRows
 
 HALF = 0.5 - 1e-9  # rounding must not decide whether sites have half of the data
 MAX_NAMED_SITES = 5
+MIN_SHARE = 1e-150  # a share of 0 would mark a vote
 MAX_SHARE_RATIO = 1.1  # to the share that f sites have without declared sizes
 
 
@@ -45,11 +48,11 @@ def check_sizes(sizes: Mapping[Any, float], operator: Operator, f: int) -> None:
         if not isinstance(size, Real) or isinstance(size, bool) or not 0 < size < math.inf:
             raise SpecError(f"the declared size of site {_format_site(site)} must be a finite number > 0, got {size!r}")
     for stage in operator.parts:
-        keeps_scale = stage.shift_invariant or stage.name in ("arc", "bounded_mean")
+        keeps_scale = stage.shift_invariant or stage.name in ("arc", "bounded_mean", "clamped_mean")
         last_gives_rows = stage is operator.parts[-1] and isinstance(stage, PreAggregator)
         if not keeps_scale or stage.vector_names or stage.starts_from_own or last_gives_rows:
             raise SpecError(f"declared sizes cannot be combined with {stage.name}: take 'arc | caf', or drop the sizes")
-        if not (f or operator.declared) and stage.name not in ("mean", "arc", "caf", "bounded_mean"):
+        if not (f or operator.declared) and stage.name not in ("mean", "arc", "caf", "bounded_mean", "clamped_mean"):
             raise SpecError(f"with declared sizes and f=0, {stage.name} protects nothing: give f >= 1, or take 'mean'")
 
 
@@ -93,6 +96,21 @@ def describe_protection(sizes: Mapping[Any, float], f: int, sampled: int | None 
     if trusted < n and MAX_SHARE_RATIO * f / sample < share < HALF:
         parts.append("that can ruin the model: if you distrust large sites, declare no size above the median")
     return when + "; ".join(parts)
+
+
+def takes_sizes(operator: Operator) -> bool:
+    """Return whether an aggregator weighs the updates by declared sizes itself."""
+    return isinstance(operator, ClampedMixing) and "declared_sizes" in operator.accepts
+
+
+def make_size_extras(sizes: Sequence[float], absent_sizes: Sequence[float], votes: int) -> dict[str, Any]:
+    """Return the extras of an aggregator that `takes_sizes`, for updates of these sizes, and votes behind them."""
+    shares = _normalize_sizes([*sizes, *absent_sizes])
+    present, absent = np.split(np.maximum(shares, MIN_SHARE), [len(sizes)])
+    return {
+        "declared_sizes": np.pad(present, (0, votes)),
+        "absent_size": float(np.maximum(absent - shares.min(), 0).sum()),
+    }
 
 
 def weigh_by_size(

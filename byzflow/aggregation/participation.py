@@ -26,7 +26,7 @@ import torch
 from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
-from byzflow.aggregation.declared_sizes import check_sizes, weigh_by_size
+from byzflow.aggregation.declared_sizes import check_sizes, make_size_extras, takes_sizes, weigh_by_size
 from byzflow.aggregation.suspects import is_mostly_noise
 from byzflow.engine.extras import PerRow, describe_undeclared_extra, expand_state, select_extras_with_votes
 from byzflow.engine.result import Aggregation
@@ -174,6 +174,8 @@ def aggregate_round(
                 fitted = select_extras_with_votes(operator, extras, range(rows.n), rows.n)
             if "sample_weights" in fitted:
                 fitted["sample_weights"] = torch.from_numpy(cap_weights(fitted["sample_weights"], f))
+            if sizes is not None and takes_sizes(operator):
+                fitted |= make_size_extras(*_split_sizes(sizes, usable), votes)
             result = operator.run(inputs, nonfinite="raise", audit=audit, **fitted)
         except NonFiniteRows as error:
             bad = {row for i, row in enumerate(usable) if (i if places is None else row) in error.rows}
@@ -183,12 +185,16 @@ def aggregate_round(
             continue
         if places is not None:
             result = _reorder_result(result, places)
-        if sizes is not None:
-            usable_sizes = [sizes[row] for row in usable]
-            other_sizes = [size for row, size in enumerate(sizes) if row not in usable]
-            result = weigh_by_size(result, rows.take(usable), usable_sizes, other_sizes, f, audit)
+        if sizes is not None and not takes_sizes(operator):
+            result = weigh_by_size(result, rows.take(usable), *_split_sizes(sizes, usable), f, audit)
         return _expand_result(operator, result, usable, rows.n, neutral, extras)
     raise RowsError(NOTHING_USABLE)
+
+
+def _split_sizes(sizes: Sequence[float], usable: Sequence[int]) -> tuple[list[float], list[float]]:
+    """Return the sizes of the usable rows, and those of all other participants."""
+    others = sorted(set(range(len(sizes))) - set(usable))
+    return [sizes[row] for row in usable], [sizes[row] for row in others]
 
 
 def _check_round_sizes(

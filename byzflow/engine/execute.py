@@ -3,6 +3,7 @@
 - span chain: Gram pass, weights of every stage, combine.
 - ... | column rule: Gram pass, weights, mix a tile and rank it.
 - column rule: rank, one pass; again without the rows that turned out to hold NaN or Inf.
+- clamped mixing: Gram pass with the sums of two powers, weights, cut a tile to its fences and combine it.
 - pivots, column rules whose result is one more point: computed a tile at a time, within the Gram pass.
 """
 
@@ -19,6 +20,7 @@ import torch
 from torch import Tensor
 
 from byzflow.common.flat_arrays import read_plain_rows
+from byzflow.engine.clamping import measure_rows, sum_clamped_rows
 from byzflow.engine.extras import check_stage_extras, convert_state_to_per_row, expand_state, select_extras
 from byzflow.engine.host_copies import copy_rows_to_host, move_tensors, needs_host_copy
 from byzflow.engine.passes import (
@@ -38,6 +40,7 @@ from byzflow.layout import CPU, Flat, call_on_rows, create_on_cpu
 from byzflow.operators import (
     Attack,
     Chain,
+    ClampedMixing,
     CoordinateWise,
     Mixing,
     Nonfinite,
@@ -138,6 +141,8 @@ def _run_on_rows(
     first = operator.stages[0] if isinstance(operator, Chain) else operator
     if isinstance(first, CoordinateWise) and not isinstance(first, Mixing):
         return _run_coordinate_wise(first, rows, nonfinite, extras, audit)
+    if isinstance(operator, ClampedMixing):
+        return _run_clamped_mixing(operator, rows, nonfinite, extras, audit)
     if isinstance(operator, Mixing) and operator.measures == "nothing" and _can_detect_nonfinite_in_result(rows):
         with suppress(ByzflowError):  # the run below raises it again, unless NaN or Inf caused it
             return _run_with_gram(operator, rows, nonfinite, extras, audit, skip_gram=True)
@@ -162,6 +167,8 @@ def check_shardable(operator: Operator, has_named_leaves: bool = False) -> None:
     With `has_named_leaves`, each shard has a part of every leaf, which may be empty.
     """
     for stage in operator.parts:
+        if isinstance(stage, ClampedMixing):
+            continue
         needs_whole_rows = isinstance(stage, RowsOperator) and not (has_named_leaves and stage.by_leaf)
         has_finish = isinstance(stage, Mixing) and type(stage).finish is not Mixing.finish
         if needs_whole_rows or has_finish or stage.needs_matrices:
@@ -200,6 +207,29 @@ def _run_coordinate_wise(
         rule = call.get_kernel_rule(call.operator, call.rows.n)
         weights = compute_row_weights([call.rows], None, call.bind_columns(call.operator), rule)
     return _build_aggregation(call, rows, value, weights, state, extras)
+
+
+def _run_clamped_mixing(
+    operator: ClampedMixing, rows: AnyRows, nonfinite: Nonfinite, extras: Mapping[str, Any], audit: bool | None
+) -> Aggregation:
+    """Run the operator in two passes, of which the first also finds NaN and Inf."""
+    measures = measure_rows(rows)
+    call = _apply_nonfinite_policy(operator, rows, measures.bad, nonfinite, extras)
+    assert isinstance(call.operator, ClampedMixing)
+    weigh_rows = partial(call.operator.weights, **call.get_extras(call.operator, "weights"))
+    result = sum_clamped_rows(call.rows, weigh_rows, measures.take(call.indices), bool(audit))
+    value = rows.layout.restore(result.answer)
+    if audit is None:
+        return Aggregation(value, "", call.rows.n)
+    state: Mapping[str, Any] = {}
+    if has_state(call.operator):
+        state = call.compute_state(call.operator, value, _StageInput(call.rows, None), call.rows)
+    if result.weights is None or result.distances is None:
+        return _build_aggregation(call, rows, value, None, state, extras)
+    distances = torch.full((rows.n,), torch.inf, dtype=torch.float64)
+    distances[list(call.indices)] = result.distances
+    report = _build_aggregation(call, rows, value, result.weights.numpy()[None], state, extras)
+    return replace(report, distances=distances)
 
 
 def _run_with_gram(

@@ -6,8 +6,10 @@
  *
  *   byzflow_pass      mix the rows (weights, or not), then rank each column by a comparator network
  *   byzflow_gram      inner products of the rows, extra vectors and the origin, centred tile by tile
+ *   byzflow_measure   the same, and the sums of each row's magnitudes and fourth powers
  *   byzflow_norms     their squares alone
  *   byzflow_combine   weighted sums of the rows
+ *   byzflow_clamp     one weighted sum, with each value cut to the fences of its column
  *   byzflow_grams, byzflow_squares, byzflow_combines   the same for many problems of n rows each
  *
  * `rows` is a table (arrays, n) of addresses, `lengths` has the length of each array, and `kinds` says how each row is
@@ -103,6 +105,12 @@ INLINE void add_lanes(vector *sum, double *total) {
     HALVE(sum, count, 2)
     HALVE(sum, count, 4)
     for (int i = 0; i < count; i++) *(vector *)(total + i * LANES) += sum[i];
+}
+
+INLINE double sum_lanes(vector lanes) {
+    if (LANES > 4) lanes += PICK(lanes, lanes, OTHER, 4);
+    if (LANES > 2) lanes += PICK(lanes, lanes, OTHER, 2);
+    return lanes[0] + lanes[1];
 }
 
 /* total[k * WIDE + l] += the product of row k of HIGH rows a with row l of `wide` rows b, over `width` coordinates, a
@@ -226,6 +234,12 @@ typedef struct {
     const uint16_t *network;     /* (low row, high row, kept) triples; see `network` in ranks.py */
     double factor;               /* DEVIATED: mean + factor * standard deviation, of divisor m - count */
 } program;
+
+/* A column's fences lie `margin` times the range of its middle values beyond these, and `slack` farther: see clamping.py. */
+typedef struct {
+    const double *scales, *weights; /* (n,): of each row before it is cut, and after it */
+    double margin, slack;
+} clamping;
 
 #define T int16_t
 #define NAME(x) x##_i16
@@ -618,10 +632,7 @@ INLINE double NAME(rough_square)(const char *row, const int kind, int width, T *
     }
     if (kind && whole < width) copy_padded(row + 2 * whole, kind, wide + whole, width - whole, width - whole, sizeof(T));
     const floats all = (sum[0] + sum[1]) + (sum[2] + sum[3]);
-    vector lanes = NAME(values)((const T *)&all) + NAME(values)((const T *)&all + LANES);
-    if (LANES > 4) lanes += PICK(lanes, lanes, OTHER, 4);
-    if (LANES > 2) lanes += PICK(lanes, lanes, OTHER, 2);
-    const double total = lanes[0] + lanes[1];
+    const double total = sum_lanes(NAME(values)((const T *)&all) + NAME(values)((const T *)&all + LANES));
     if (total > 1e-20 && total < 1e38) return whole == width ? total : total + NAME(square)(x + whole, NATIVE, width - whole);
 #endif
     return NAME(square)(x, NATIVE, width); /* in float it may have overflowed, or vanished */
@@ -663,11 +674,44 @@ INLINE stream *NAME(take_later)(const char *const *rows, const uint8_t *kinds, i
     return later;
 }
 
+/* Adds to sums (2,) the magnitudes and the fourth powers of `full` coordinates minus an origin, a multiple of LANES. */
+INLINE void NAME(add_powers)(const T *x, const T *origin, int full, double *sums) {
+    vector first = {0}, fourth = {0};
+    int is_summed = 0;
+#ifndef DOUBLE
+    typedef float floats __attribute__((vector_size(8 * LANES), aligned(4), may_alias));
+    typedef uint32_t bits __attribute__((vector_size(8 * LANES)));
+    if (full % (4 * LANES) == 0) {
+        floats firsts[2] = {{0}, {0}}, fourths[2] = {{0}, {0}};
+        for (int j = 0; j < full; j += 4 * LANES)
+            UNROLL
+            for (int v = 0; v < 2; v++) {
+                const floats y = *(const floats *)(x + j + 2 * LANES * v) - *(const floats *)(origin + j + 2 * LANES * v);
+                const floats square = y * y + 1e-18f; /* a subnormal fourth power would take a hundred times as long */
+                firsts[v] += (floats)((bits)y & ~SIGN), fourths[v] += square * square;
+            }
+        const floats all[2] = {firsts[0] + firsts[1], fourths[0] + fourths[1]};
+        first = NAME(values)((const T *)all) + NAME(values)((const T *)all + LANES);
+        fourth = NAME(values)((const T *)(all + 1)) + NAME(values)((const T *)(all + 1) + LANES);
+        const double total = sum_lanes(fourth);
+        is_summed = total > 1e-20 && total < 1e38; /* else float has too small a range */
+    }
+#endif
+    if (!is_summed) first = fourth = (vector){0};
+    for (int j = 0; !is_summed && j < full; j += LANES) {
+        typedef uint64_t wide_bits __attribute__((vector_size(8 * LANES)));
+        const vector y = NAME(values)(x + j) - NAME(values)(origin + j), square = y * y;
+        first += (vector)((wide_bits)y << 1 >> 1), fourth += square * square;
+    }
+    sums[0] += sum_lanes(first), sums[1] += sum_lanes(fourth);
+}
+
 /* inner (n + 1, n + 1) = the inner products of n rows and the origin. Each tile is centred on a row of median norm there.
  * This row is 0 then, and the origin takes its place. Only the first `judged` rows may be it, and are tested; bad:
- * (judged,), added to. */
-int NAME(byzflow_gram)(const char *const *table, const ptrdiff_t *lengths, const uint8_t *kinds, int n, ptrdiff_t start,
-                       ptrdiff_t stop, int judged, double *inner, uint8_t *bad) {
+ * (judged,), added to. Unless `powers` is NULL, the sums of add_powers are added to it, (judged, 2): of these rows, minus the
+ * last row if that is not one of them. */
+int NAME(byzflow_measure)(const char *const *table, const ptrdiff_t *lengths, const uint8_t *kinds, int n, ptrdiff_t start,
+                          ptrdiff_t stop, int judged, double *inner, uint8_t *bad, double *powers) {
     enum { NEAR = 96, MOST = 256 };
     static const T zeros[MOST] ALIGNED;
     const int C = n < 200 ? MOST : MOST / 2; /* the rows of one group of blocks stay in the first cache */
@@ -699,6 +743,8 @@ int NAME(byzflow_gram)(const char *const *table, const ptrdiff_t *lengths, const
             /* 0 * inf is NaN: a row that is not finite is at the origin here */
             if (i < judged && !(norms[i] < __builtin_inf())) bad[i] = 1, sources[i] = zeros;
         }
+        for (int i = 0; powers && i < judged; i++)
+            NAME(add_powers)(sources[i], judged < n ? sources[n - 1] : zeros, full, powers + 2 * i);
         const int chosen = median_row(norms, judged);
         const T *middle = chosen < 0 ? zeros : sources[chosen];
         for (int j = 0; j < full; j += LANES) *(vector *)(reference + j) = NAME(values)(middle + j);
@@ -735,6 +781,11 @@ int NAME(byzflow_gram)(const char *const *table, const ptrdiff_t *lengths, const
     for (int i = 0; i <= n; i++) inner[i * (ptrdiff_t)(n + 1) + n] = inner[n * (ptrdiff_t)(n + 1) + i] = origin[i];
     free(copies);
     return 0;
+}
+
+int NAME(byzflow_gram)(const char *const *table, const ptrdiff_t *lengths, const uint8_t *kinds, int n, ptrdiff_t start,
+                       ptrdiff_t stop, int judged, double *inner, uint8_t *bad) {
+    return NAME(byzflow_measure)(table, lengths, kinds, n, start, stop, judged, inner, bad, NULL);
 }
 
 /* inner (problems, n + 1, n + 1): of finite rows (problems, n) of d coordinates. */
@@ -884,6 +935,8 @@ int NAME(byzflow_combines)(const char *const *rows, const uint8_t *kinds, ptrdif
     free(answers);
     return code < 0 ? code : 0;
 }
+
+#include "clamping.h"
 
 #undef IS_16_BITS
 #undef BYTES

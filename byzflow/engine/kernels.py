@@ -65,6 +65,8 @@ class Library(NamedTuple):
     components: Callable[..., int]
     filters: Callable[..., int]
     weiszfeld: Callable[..., int]
+    measure: dict[torch.dtype, Callable[..., int]]
+    clamp: dict[torch.dtype, Callable[..., int]]
 
 
 class _Program(ctypes.Structure):
@@ -137,6 +139,8 @@ def _load_kernel_library(family: str) -> Library:
         components,
         filters,
         weiszfeld,
+        bind_kernel("measure", *table, i, p, p, p),
+        bind_kernel("clamp", *table, i, p, p, p, i, p),
     )
 
 
@@ -226,7 +230,8 @@ def _encode_sparse_weights(weights: NDArray[np.float64], d: int) -> NDArray[Any]
     return entries
 
 
-def _check_status(code: int) -> int:
+def check_status(code: int) -> int:
+    """Return the result of a kernel. Raises MemoryError if it had no memory."""
     if code < 0:
         raise MemoryError("no memory for a tile of the rows")
     return code
@@ -265,7 +270,7 @@ def rank_columns(
 
     def run_part(start: int, stop: int) -> Tensor:
         bad = _make_zeros(m, np.bool_)
-        _check_status(function(rows.addresses, rows.lengths, rows.kinds, n, start, stop, *work, bad.data_ptr()))
+        check_status(function(rows.addresses, rows.lengths, rows.kinds, n, start, stop, *work, bad.data_ptr()))
         return bad
 
     return reduce(Tensor.logical_or_, run_in_parts(run_part, rows.d, TILE_WIDTH, n))
@@ -278,14 +283,18 @@ def compute_gram(lib: Library, rows: RowTable, checked_rows: int) -> tuple[Tenso
     def run_part(start: int, stop: int) -> tuple[Tensor, Tensor]:
         inner, bad = torch.from_numpy(np.empty((n + 1, n + 1))), _make_zeros(checked_rows, np.bool_)
         results = (checked_rows, inner.data_ptr(), bad.data_ptr())
-        _check_status(function(rows.addresses, rows.lengths, rows.kinds, n, start, stop, *results))
+        check_status(function(rows.addresses, rows.lengths, rows.kinds, n, start, stop, *results))
         return inner, bad
 
-    # parts begin at a tile: another cut would change the references
-    max_parts = max(2, rows.d // MIN_GRAM_PART_COORDINATES) if _order.get() >= 4 else MAX_SUM_PARTS
-    total = sum_partial_results(run_in_parts(run_part, rows.d, GRAM_TILE_WIDTH, n, min(max_parts, MAX_SUM_PARTS)))
+    total = sum_partial_results(run_gram_parts(run_part, rows))
     assert total is not None
     return total
+
+
+def run_gram_parts(work: Callable[[int, int], R], rows: RowTable) -> list[R]:
+    """Call work(start, stop) on the parts of a Gram. They begin at a tile: another cut would change the references."""
+    max_parts = max(2, rows.d // MIN_GRAM_PART_COORDINATES) if _order.get() >= 4 else MAX_SUM_PARTS
+    return run_in_parts(work, rows.d, GRAM_TILE_WIDTH, len(rows.kinds), min(max_parts, MAX_SUM_PARTS))
 
 
 def combine_rows(lib: Library, rows: RowTable, weights: NDArray[np.float64], out: bytes, out_kind: int) -> bool:
@@ -299,7 +308,7 @@ def combine_rows(lib: Library, rows: RowTable, weights: NDArray[np.float64], out
     work = (ctypes.byref(lines), None if shares is None else shares.ctypes.data, m, out, out_kind)
 
     def run_part(start: int, stop: int) -> bool:
-        return not _check_status(function(rows.addresses, rows.lengths, rows.kinds, n, start, stop, *work))
+        return not check_status(function(rows.addresses, rows.lengths, rows.kinds, n, start, stop, *work))
 
     return all(run_in_parts(run_part, rows.d, TILE_WIDTH, n + m))
 
@@ -361,7 +370,7 @@ def run_on_problems(
 
     def run_part(start: int, stop: int) -> None:
         values = [value[start:].data_ptr() if isinstance(value, Tensor) else value for value in arguments]
-        _check_status(kernel(addresses[start:].data_ptr(), kinds, stop - start, n, d, *values, out[start:].data_ptr()))
+        check_status(kernel(addresses[start:].data_ptr(), kinds, stop - start, n, d, *values, out[start:].data_ptr()))
 
     run_in_parts(run_part, len(addresses), 1, n * d)
     return out

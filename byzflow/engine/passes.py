@@ -131,7 +131,7 @@ def _rank_compiled(lib: kernels.Library, rows: AnyRows, rule: RankMean) -> tuple
     bad = torch.zeros(rows.n, dtype=torch.bool)
     for table in iter_row_tables(parts, rows.layout, kernels.get_sum_order()):
         # in place: small tensors that stay would leave a hole in the heap for each tile
-        bad |= _fill_spans(
+        bad |= fill_spans(
             answers, table, partial(kernels.rank_columns, lib, table, weights, rule, is_shifted=is_shifted)
         )
         del table  # before the next tile is made
@@ -147,11 +147,11 @@ def _combine_compiled(lib: kernels.Library, rows: Mixed, answers: list[Flat]) ->
         return True
     finite = True
     for table in iter_row_tables(rows.parts, rows.layout, kernels.get_sum_order()):
-        finite &= _fill_spans(answers, table, partial(kernels.combine_rows, lib, table, rows.lines))
+        finite &= fill_spans(answers, table, partial(kernels.combine_rows, lib, table, rows.lines))
     return finite
 
 
-def _fill_spans(answers: list[Flat], table: RowTable, fill: Callable[[bytes, int], R]) -> R:
+def fill_spans(answers: list[Flat], table: RowTable, fill: Callable[[bytes, int], R]) -> R:
     """Call `fill` with the addresses and the kind of the table's spans in the answers.
 
     If the kernel cannot write their dtype, it fills copies.

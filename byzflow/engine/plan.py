@@ -11,7 +11,7 @@ import torch
 
 from byzflow.engine.passes import compute_inner_products, materialize_rows, reduce_columns
 from byzflow.layout import create_on_cpu
-from byzflow.operators import CoordinateWise, Mixing, Operator, PreAggregator
+from byzflow.operators import ClampedMixing, CoordinateWise, Mixing, Operator, PreAggregator
 from byzflow.ranks import RankMean, build_sorting_network
 from byzflow.rows import Mixed, Rows
 
@@ -101,6 +101,10 @@ def estimate_plan(operator: Operator, n: int, d: int, dtype: torch.dtype = torch
         has_kernel = last.rule(rows) is not None
         compared = _count_comparators(last, rows) * d if has_kernel else speeds.compared * _time_columns(last, rows, d)
         add_pass(label, n, 1, 0, 2.0 * n * rows * d if mixing else 0, compared)
+    elif isinstance(last, ClampedMixing):
+        add_pass(f"Gram and powers of {rows} rows", n, 0, (rows + 1) * (rows + 2) * float(d))
+        comparators = len(build_sorting_network(rows, last.declared, rows - last.declared))
+        add_pass("rank, cut and combine into 1", n, 1, 0, 2.0 * rows * d, (comparators + rows) * d)
     else:
         out_rows = last.out_rows(rows) if isinstance(last, PreAggregator) else 1
         add_pass(f"combine into {out_rows}", n, out_rows, 0, 2.0 * n * out_rows * d)

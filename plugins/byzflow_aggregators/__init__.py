@@ -10,6 +10,7 @@ from byzflow_aggregators.bulyan import Bulyan
 from byzflow_aggregators.caf import CAF
 from byzflow_aggregators.centered_clipping import CenteredClipping
 from byzflow_aggregators.cge import CGE
+from byzflow_aggregators.clamped_mean import ClampedMean
 from byzflow_aggregators.clipped_clustering import ClippedClustering
 from byzflow_aggregators.dnc import DnC
 from byzflow_aggregators.faba import FABA
@@ -79,5 +80,6 @@ def byzflow_aggregators() -> list[type[Operator]]:
         FedRDF,
         Accidents,
         BoundedMean,
+        ClampedMean,
         LossSelection,
     ]

@@ -75,22 +75,40 @@ class BoundedMean(Mixing):
 
     def _compute_factors(self, gram: Gram) -> Floats:
         """Return the factor of each row, (..., n), from 0 to 1."""
-        products = _compute_products(gram)
-        squares = np.maximum(products.diagonal(0, -2, -1), TINY)
-        if gram.infinite is not None:
-            squares[gram.infinite.numpy()] = np.inf
+        products, squares = measure_products(gram)
         if not self.f:
             return np.isfinite(squares).astype(np.float64)
         edge = np.sort(squares)[..., -1 - self.f, None]
         norm_factors: Floats = np.minimum(MAX_NORM_RATIO**2 * edge, squares) / squares
-        usual_norm = np.sqrt(np.minimum(squares, edge).sum(-1, keepdims=True) / gram.n)
-        _scale_rows(products, norm_factors / usual_norm)
-        groups, pulls = _find_groups(products, self.f)
-        factors = _compute_limit_factors(pulls, self.max_pull * math.sqrt(self.f))
-        _scale_rows(products, factors)
-        oppositions = _measure_oppositions(products, groups)
-        factors *= _compute_limit_factors(oppositions, self.max_opposition * math.sqrt(self.f))
-        return norm_factors * np.minimum(factors / np.sort(factors)[..., 2 * self.f, None], 1.0)
+        usual_norm = compute_usual_norm(squares, edge)
+        scales = norm_factors / usual_norm
+        return norm_factors * limit_groups(products, scales, self.f, self.max_pull, self.max_opposition)
+
+
+def measure_products(gram: Gram) -> tuple[Floats, Floats]:
+    """Return the inner products of the rows in a new array, and their squared norms: above 0, inf if not finite."""
+    products = _compute_products(gram)
+    squares = np.maximum(products.diagonal(0, -2, -1), TINY)
+    if gram.infinite is not None:
+        squares[gram.infinite.numpy()] = np.inf
+    return products, squares
+
+
+def compute_usual_norm(squares: Floats, edge: Floats) -> Floats:
+    """Return the root mean square of the norms, (..., 1), after their squares were cut at `edge`."""
+    usual_norm: Floats = np.sqrt(np.minimum(squares, edge).sum(-1, keepdims=True) / squares.shape[-1])
+    return usual_norm
+
+
+def limit_groups(products: Floats, scales: Floats, f: int, max_pull: float, max_opposition: float) -> Floats:
+    """Return the factors for pull and opposition, (..., n). `scales` change `products` to usual norms, in place."""
+    _scale_rows(products, scales)
+    groups, pulls = _find_groups(products, f)
+    factors = _compute_limit_factors(pulls, max_pull * math.sqrt(f))
+    _scale_rows(products, factors)
+    oppositions = _measure_oppositions(products, groups)
+    factors *= _compute_limit_factors(oppositions, max_opposition * math.sqrt(f))
+    return np.minimum(factors / np.sort(factors)[..., 2 * f, None], 1.0)
 
 
 def _compute_products(gram: Gram) -> Floats:

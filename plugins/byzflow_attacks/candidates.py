@@ -5,8 +5,8 @@ such as their standard deviation. One Gram matrix of all these gives that of the
 aggregator that uses only inner products needs nothing else.
 
 A coordinate-wise last stage runs on a fixed sample of coordinates, after exact weights. Any other aggregator
-runs on the sample alone, which keeps its layers, or on whole rows if it needs weight matrices. The search
-does not change the aggregator's state, which is passed in as `state`.
+runs on the sample alone, which keeps its layers, or on whole rows if it needs weight matrices or has fences.
+The search does not change the aggregator's state, which is passed in as `state`.
 
 Attackers that do not know the samples behind `server_loss` use the distance to the honest mean in its place.
 """
@@ -25,7 +25,17 @@ from byzflow import passes
 from byzflow.errors import ExtraError
 from byzflow.gram import Gram
 from byzflow.layout import Flat, create_on_cpu, supports_float64
-from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, RowsOperator, get_keyword_names, param, seeded
+from byzflow.operators import (
+    Attack,
+    ClampedMixing,
+    CoordinateWise,
+    Mixing,
+    Operator,
+    RowsOperator,
+    get_keyword_names,
+    param,
+    seeded,
+)
 from byzflow.rows import AnyRows, Mixed, Rows, clamp_to_float64
 from byzflow_attacks.directions import compute_combination_norm
 
@@ -193,6 +203,8 @@ class Candidates:
         If the last stage is coordinate-wise, the damage is measured on the sample.
         """
         knows_loss = self.aggregator.needs_server_loss and "server_loss" in self.state
+        if isinstance(self.stages[-1], ClampedMixing):  # its fences depend on the number of coordinates
+            return self._measure_result(self.aggregator(self._build_sent_rows(weights), **self.state))
         if not self.is_gram_based and (self.aggregator.needs_matrices or knows_loss):
             return self._measure_on_whole_rows(weights)
         if not self.is_gram_based:
@@ -303,11 +315,25 @@ class Candidates:
         honest = torch.eye(self.rows.n, self.num_points, dtype=torch.float64)
         poisoned = Mixed([self.rows, *self.vectors], torch.cat([honest, weights.expand(self.f, -1)]))
         guess = {"server_loss": self._compute_distance_to_mean} if self.aggregator.needs_server_loss else {}
-        result = self.aggregator(poisoned, **{**guess, **self.state})
+        return self._measure_result(self.aggregator(poisoned, **{**guess, **self.state}))
+
+    def _measure_result(self, result: Any) -> float:
+        """Return the damage of the aggregator's result on whole rows."""
         if self.direction is None:
             return self._compute_distance_to_mean(result, self.target)
         inner, _ = passes.compute_inner_products(self.rows.vector("result", result), [self._whole_direction])
         return float(Gram(inner, 1, {"direction": 1}).products[0, 1])
+
+    def _build_sent_rows(self, weights: Tensor) -> Rows:
+        """Return the honest rows and f rows of these weights, all in memory, where the kernels are fast."""
+        sent = self.build_attack_vector(weights)
+        return Rows((*self._stored_honest_rows.sources, *sent * self.f), self.rows.layout)
+
+    @cached_property
+    def _stored_honest_rows(self) -> Rows:
+        if isinstance(self.rows, Rows):
+            return self.rows
+        return Rows(tuple(passes.materialize_rows(self.rows)), self.rows.layout)
 
     def _compute_distance_to_mean(self, result: Any, multiple: float = 1.0) -> float:
         inner, _ = passes.compute_inner_products(self.rows.vector("result", result), [self._whole_mean])

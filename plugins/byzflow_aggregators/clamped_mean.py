@@ -1,0 +1,162 @@
+"""The mean, with a bound on how hard any f updates can pull: as a whole, and at each coordinate."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+import numpy as np
+from torch import Tensor
+
+from byzflow.bounds import Bounds
+from byzflow.errors import ExtraError, SpecError
+from byzflow.gram import Floats, Gram
+from byzflow.operators import ClampedMixing, ClampedSum, faults, param
+from byzflow_aggregators.bounded_mean import MAX_NORM_RATIO, TINY, compute_usual_norm, limit_groups, measure_products
+from byzflow_aggregators.claims import cap_at_twice_median, check_heaviest_weights
+
+FADING_NORM_RATIO = 20.0  # to the (f + 1)-th largest norm: no honest update is longer
+SMALL_SUPPORT = 3_000  # coordinates; with fewer, the norm limits attackers, and one site's class would be cut
+MIN_TELLING_SIZE_RATIO = 1.5  # to the median size: the norms of more equal sites differ by chance
+
+
+@dataclass(frozen=True)
+class ClampedMean(ClampedMixing):
+    """Take the plain mean, but limit how hard f updates pull: as a whole, and at each coordinate. Needs n >= 2f + 1.
+
+    It is made for updates or gradients, also of large models that are trained with Adam. There, a limit on the norm
+    is not enough: an attacker spends an honest norm on the few weights that decide the answer. The rule is byzflow's
+    own. It needs no layers, and gives the same result for flat vectors.
+
+    Let q be the (f + 1)-th largest norm.
+
+    1. An update that is longer than 2q is cut to 2q. Beyond 20q, its weight also fades, by (20q / norm)^2.
+    2. The weights get the factors for pull and opposition of bounded_mean. They are divided by their sum, but at least
+       by n - f.
+    3. In each coordinate, take the values without the f lowest and the f highest. The fences lie `margin` times
+       their range beyond them, and one slack farther. Each value is cut to the fences, and the values are summed.
+
+    Each update x asks for a slack, and the (f + 1)-th largest counts. Its usual magnitude is m = sum x^2 / sum |x|,
+    and its support is k = sum |x| / m. Its evenness e is m over sqrt(sum x^4 / sum x^2): about 0.8 with Adam, and 0.1
+    with SGD. It asks for m times the larger of `slack` e and (3000 / k)^2. So a small model is hardly cut.
+
+    Two bounds are proven, where B is the longest honest norm:
+
+    - The fences follow from honest values alone, and each attacker adds at most 1 / (n - f) of a value between them.
+      Proof: an (f + 1)-th largest value is at most the largest honest one.
+    - The result's norm is at most B (1 + f (2 + sqrt((n - f) / (n - 2f))) / (n - f)). Proof: attackers are at most 2B
+      long after step 1. A fence moves at most f values away from zero, and not beyond n - 2f honest ones.
+
+    There is no kappa. The weights are multiplied by `sample_weights`, cut at twice their median, or by
+    `declared_sizes`. With these sizes, an update is first divided by the work that its size explains. The bounds hold
+    without both. In the audit, an update's weight is lower by the share of it that was cut.
+    """
+
+    name: ClassVar[str] = "clamped_mean"
+    per_row: ClassVar[tuple[str, ...]] = ("declared_sizes",)
+    f: int = faults()
+    max_pull: float = param("longest sum of f deviations from the mean, in usual norms times sqrt(f)", 1.4, gt=0)
+    max_opposition: float = param("longest part of a sum of f updates against the others, in the same unit", 0.8, gt=0)
+    margin: float = param("distance of the fences from the middle values of a coordinate, in their range", 0.5, gt=0)
+    slack: float = param("further distance of the fences, in usual magnitudes times their evenness", 0.8, gt=0)
+
+    def bounds(self, n: int, f: int, d: int | None) -> Bounds:
+        note = "no kappa; the result's norm is bounded by the longest honest one, and each coordinate by honest values"
+        return Bounds(breakdown=0.5, note=note)
+
+    def starting_from(self, row: int) -> Self:
+        """Raise SpecError: the norm of a model would allow attackers far too much."""
+        raise SpecError(f"{self} needs updates, and peers mix whole models: use a server, or 'ios'")
+
+    def weights(
+        self,
+        gram: Gram,
+        powers: Floats,
+        *,
+        sample_weights: Tensor | None = None,
+        declared_sizes: Tensor | None = None,
+        absent_size: float = 0.0,
+    ) -> ClampedSum:
+        """Return the sum.
+
+        `declared_sizes` are facts of the server's owner; 0 marks a vote for no change. `absent_size` is in their unit.
+        It votes for no change, so that a large site's absence makes no attacker stronger.
+        """
+        if not 0 <= absent_size < math.inf or (absent_size and declared_sizes is None):
+            raise ExtraError(f"absent_size must be finite and >= 0, and needs declared_sizes, got {absent_size!r}")
+        products, squares = measure_products(gram)
+        shares, min_total = self._compute_shares(gram.n, sample_weights, declared_sizes)
+        is_finite = np.isfinite(squares).astype(np.float64)
+        if not self.f:
+            weights = shares * is_finite
+            return ClampedSum(is_finite, weights / max(weights.sum(), TINY), 0, self.margin, math.inf)
+        if is_finite.sum() < gram.n - self.f:  # only with nonfinite="keep": there is no honest norm
+            return ClampedSum(np.zeros(gram.n), np.zeros(gram.n), self.f, self.margin, math.inf)
+
+        work = np.ones(gram.n) if declared_sizes is None else _estimate_work(shares, squares)
+        slacks = self._compute_slacks(squares, powers) / work
+        squares = squares / work**2
+        edge = np.sort(squares)[-1 - self.f, None]
+        cuts = np.sqrt(np.minimum(MAX_NORM_RATIO**2 * edge, squares)) / np.sqrt(squares)
+        fadings = np.minimum(FADING_NORM_RATIO**2 * edge, squares) / squares
+
+        scales = cuts / work
+        to_usual_norms = scales * fadings / compute_usual_norm(squares, edge)
+        weights = shares * fadings * limit_groups(products, to_usual_norms, self.f, self.max_pull, self.max_opposition)
+        absent_share = 0.0 if declared_sizes is None else absent_size / float(declared_sizes.max())
+        weights /= max(weights.sum(), min_total) + absent_share
+        slack = float(np.sort(slacks)[-1 - self.f])
+        return ClampedSum(scales, weights * work, self.f, self.margin, slack)
+
+    def _compute_shares(self, n: int, claims: Tensor | None, sizes: Tensor | None) -> tuple[Floats, float]:
+        """Return each row's weight before any limit, and the least number by which the weights are divided."""
+        if claims is not None and sizes is not None:
+            raise ExtraError(f"{self} takes declared_sizes or the claimed sample_weights, got both: drop one")
+        if claims is not None:
+            check_heaviest_weights(self, self.f, claims)
+            shares = cap_at_twice_median(claims).numpy() if self.f else claims.numpy()
+        elif sizes is not None:
+            shares = _normalize_sizes(sizes.double().numpy())
+            return shares, float(shares.sum() - self.f * shares.min())
+        else:
+            shares = np.ones(n)
+        return shares, float(np.sort(shares)[: n - self.f].sum())
+
+    def _compute_slacks(self, squares: Floats, powers: Floats) -> Floats:
+        """Return the slack that each row asks for, (n,). A row of zeros, or with NaN or Inf, asks for none."""
+        has_values = np.isfinite(squares) & (powers[:, 0] > 0)
+        norms, (sums, fourths) = np.sqrt(squares[has_values]), powers[has_values].T
+        inverse_roots = np.minimum(norms / sums, 1)  # of the supports
+        magnitudes = norms * inverse_roots
+        large_magnitudes = np.maximum(np.sqrt(fourths) / norms, magnitudes)
+        evenness = magnitudes / large_magnitudes
+        slacks = np.zeros(len(squares))
+        slacks[has_values] = magnitudes * np.maximum(self.slack * evenness, (SMALL_SUPPORT * inverse_roots**2) ** 2)
+        return slacks
+
+
+def _normalize_sizes(sizes: Floats) -> Floats:
+    """Return the sizes relative to the largest. A vote for no change gets the smallest."""
+    if not (np.isfinite(sizes).all() and sizes.min() >= 0 and sizes.max() > 0):
+        raise ExtraError(f"declared_sizes must be finite and >= 0, and one above 0, got {sizes.min()} to {sizes.max()}")
+    shares: Floats = np.maximum(sizes, sizes[sizes > 0].min()) / sizes.max()
+    return np.maximum(shares, math.sqrt(TINY))
+
+
+def _estimate_work(sizes: Floats, squares: Floats) -> Floats:
+    """Return how many times longer than that of a median site each update may be, (n,): 1 to the ratio of their sizes.
+
+    Norms grow with the size if sites train for an epoch, and do not if they take equally many steps. So the exponent is
+    measured: it is the lower median over the sites that are clearly larger or smaller than the median site.
+    """
+    log_ratios = np.log(sizes) - np.median(np.log(sizes))
+    is_usable = np.isfinite(squares) & (squares > TINY)
+    is_telling = is_usable & (np.abs(log_ratios) > math.log(MIN_TELLING_SIZE_RATIO))
+    if not is_telling.any():
+        return np.ones(len(sizes))
+    log_norms = np.log(squares) / 2
+    slopes = (log_norms[is_telling] - np.median(log_norms[is_usable])) / log_ratios[is_telling]
+    exponent = np.clip(np.sort(slopes)[(len(slopes) - 1) // 2], 0, 1)
+    work: Floats = np.exp(exponent * np.maximum(log_ratios, 0))
+    return work
