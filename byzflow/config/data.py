@@ -22,16 +22,18 @@ from byzflow.learning import data_files, datasets
 from byzflow.learning.description.claims import merge_claims
 from byzflow.learning.description.inference import add_code_values, describe_site, merge_user_edits
 from byzflow.learning.description.schema import Array, Description, Label, fold_name, join_words
+from byzflow.learning.description.screening import DOUBT_REASON, Screen, format_warnings
 from byzflow.learning.linear_solver import LINEAR
 from byzflow.learning.partitions import COLUMN, OWN
+from byzflow.learning.readers.columns import PERSON_REASON
 from byzflow.learning.readers.personal_columns import PERSONAL_KINDS
-from byzflow.learning.samples import MIN_ROWS, Kind, ReadOptions
+from byzflow.learning.samples import MIN_ROWS, Kind, ReadOptions, Words
 from byzflow.operators import seeded
 
 log = logging.getLogger("byzflow.data")
 Pair = tuple[Tensor, Tensor]
 VALIDATION, SERVER = "validation", "server"
-FILE_KEYS = ("label", "header", "exclude", "missing", "decimal", "description", "min_rows")
+FILE_KEYS = ("label", "header", "exclude", "missing", "decimal", "description", "min_rows", "person", "inputs")
 """The keys of `[data]` that only files have."""
 CLASS_PARTITIONS = ("gamma", "dirichlet", "label_skew")
 LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", "nearly each row has another word": "word", **PERSONAL_KINDS}
@@ -101,6 +103,10 @@ def load_configured_description(config: Config) -> Description | None:
     used = {column.name.casefold() for column in description.columns if column.kind != "unused"}
     if name := next((name for name in data.exclude or () if str(name).casefold() in used), None):
         raise SpecError(f'data.exclude: {data.description} uses the column {name}: set its kind to "unused" there')
+    if data.person is not None and str(data.person).casefold() in used:
+        raise SpecError(f'data.person: {data.description} uses {data.person} as an input: set its kind to "unused"')
+    if data.inputs is not None and (names := used ^ {str(name).casefold() for name in data.inputs}):
+        raise SpecError(f"data.inputs: only this key or {data.description} uses {min(names)}: leave the key out")
     return description
 
 
@@ -117,8 +123,13 @@ def make_claim(config: Config, file: str, edited: Description | None = None, wit
         if edited is None:
             data_files.check_excluded(path, samples, options)
         with data_files.prefix_errors_with_path(path):
-            claim = describe_site(samples, test, config.data.task, edited, options.missing_everywhere, options.min_rows)
-            return add_code_values(claim, samples, options.min_rows) if with_codes else claim
+            chosen = [] if edited is None else [column.name for column in edited.columns if column.kind != "unused"]
+            screen = Screen(samples, options, is_site=True, listed=chosen)
+            missing = options.missing_everywhere
+            claim = describe_site(samples, test, config.data.task, edited, missing, options.min_rows, screen)
+            for line in format_warnings(screen.list_warned()):
+                log.warning("%s: %s", path, line)
+            return add_code_values(claim, samples, options.min_rows, screen) if with_codes else claim
 
 
 def describe_data(config: Config, files: Sequence[str], edited: Description | None = None) -> Description:
@@ -139,8 +150,10 @@ def describe_legacy_data(config: Config) -> Description:
     options = _make_read_options(config)
     share: dict[str, Any] = {} if data.test_share is None else {"test_share": data.test_share}
     with prefix_errors("data.name"):
-        unused = data_files.read_raw(Path(data.name), options)[0].unused
-        kinds = [(name, LEGACY_KINDS[reason]) for name, reason in unused.items() if reason in LEGACY_KINDS]
+        samples = data_files.read_raw(Path(data.name), options)[0]
+        kinds = [(name, LEGACY_KINDS[reason]) for name, reason in samples.unused.items() if reason in LEGACY_KINDS]
+        for name, column in samples.columns.items():  # a column with a kind is used, whatever it holds
+            kinds.append((name, "word" if isinstance(column, Words) else "number"))
         options = replace(options, kinds=(*options.kinds, *kinds), min_rows=1)
         split = data_files.load_file(
             data.name, seed=config.federation.seed, options=options, task="classification", **share
@@ -168,7 +181,8 @@ def withholds_cells(config: Config) -> bool:
         old, new = load_split(unlimited).description, load_split(config).description
     except ByzflowError:
         return True
-    return old != new or (new is not None and any(column.reason in PERSONAL_KINDS for column in new.columns))
+    reasons = {*PERSONAL_KINDS, DOUBT_REASON, PERSON_REASON}
+    return old != new or (new is not None and any(column.reason in reasons for column in new.columns))
 
 
 def describe_split(config: Config, split: datasets.Split) -> Description | None:
@@ -198,7 +212,11 @@ def _make_read_options(config: Config, left_out: Sequence[str] = ()) -> ReadOpti
     options = ReadOptions(
         label, group, data.header, tuple(kinds), missing_everywhere=missing, decimal=data.decimal or ""
     )
-    return replace(options, min_rows=data.min_rows or MIN_ROWS)
+    person = "" if data.person is None else str(data.person)
+    inputs = None if data.inputs is None else tuple(map(str, data.inputs))
+    if both := {*map(fold_name, excluded)} & {*map(fold_name, inputs or ())}:
+        raise SpecError(f"data.inputs: data.exclude also names the column {min(both)}: remove it from one of them")
+    return replace(options, min_rows=data.min_rows or MIN_ROWS, person=person, inputs=inputs)
 
 
 def _load_data_file(config: Config, description: Description | None, options: dict[str, Any]) -> datasets.Split:

@@ -347,6 +347,8 @@ class RoundFile:
     Raises SpecError for a file that cannot be written, that holds something else, or whose name ends otherwise.
     """
 
+    _extends_sites = False
+
     def __init__(
         self,
         path: str | Path,
@@ -362,6 +364,7 @@ class RoundFile:
         table = Path(path).suffix.lower() == ".csv"
         self.path, self._write_failed = Path(path), False
         self._file = _open_for_append(self.path, done, _parse_csv_round if table else _parse_json_round)
+        may_extend = extend and self.path.is_file()
         columns = ("round", "seconds", *COUNTS, *metrics, "time")
         if table and self._file.tell():  # an earlier release, or other metrics, made the file's columns
             with Path(path).open(encoding="utf-8", newline="") as existing:
@@ -369,6 +372,7 @@ class RoundFile:
                 columns = tuple(rows.fieldnames or ())
                 extend = extend and not any(row.get("loss") or row.get("accuracy") for row in rows)
         self._extend = extend and self.path.is_file()
+        self._extends_sites = may_extend and any(name.startswith("site/") for name in columns)
         self._columns = columns if table else None
         if table and not self._file.tell():
             try:
@@ -394,6 +398,8 @@ class RoundFile:
             if self._extend:
                 columns = set(self._columns)
                 self._add_columns([name for name in report.all_metrics() if name not in columns])
+            elif self._extends_sites:  # a site may have another name than in the run that began the file
+                self._add_columns(self._list_columns_of_new_sites(report))
             row = StringIO(newline="")
             writer = csv.DictWriter(row, self._columns, extrasaction="ignore", lineterminator="")
             writer.writerow(flatten_report(report) | {"time": report.time})
@@ -407,6 +413,10 @@ class RoundFile:
             self._write_failed = True
         else:
             self._write_failed = False
+
+    def _list_columns_of_new_sites(self, report: RoundReport) -> list[str]:
+        sites = {name.split("/")[1] for name in self._columns or () if name.startswith("site/")}
+        return [name for name in report.all_metrics() if name.startswith("site/") and name.split("/")[1] not in sites]
 
     def _add_columns(self, names: Sequence[str]) -> None:
         """Replace the table by one with these further columns, up to MAX_COLUMNS. On a full disk it stays as it is."""
@@ -427,7 +437,7 @@ class RoundFile:
                 self._file = path.open("ab", buffering=0)
         except OSError as error:
             log.warning("%s lacks the column %s and further ones: %s", self.path, names[0], error.strerror or error)
-            self._extend = False
+            self._extend = self._extends_sites = False
             with suppress(OSError):
                 wider.unlink()
         else:

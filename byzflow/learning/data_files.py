@@ -21,19 +21,18 @@ from byzflow.learning.datasets import Split
 from byzflow.learning.description.encoding import (
     Findings,
     as_numbers,
-    as_words,
     encode_inputs,
     encode_labels,
     match_columns,
     suggest_columns,
 )
-from byzflow.learning.description.inference import Task, describe_file, list_common_words
+from byzflow.learning.description.inference import Task, describe_file
 from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
 from byzflow.learning.description.schema import Description, Input, Label, fold_name, join_words
-from byzflow.learning.readers.columns import FILE_GROUP
+from byzflow.learning.description.screening import Screen, format_warnings
+from byzflow.learning.description.site_tables import describe_sites, has_sites, name_groups
 from byzflow.learning.readers.dispatch import read_samples
-from byzflow.learning.readers.personal_columns import explain_if_personal
-from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words
+from byzflow.learning.samples import Numbers, ReadOptions, Samples, Words
 
 log = logging.getLogger("byzflow.data")
 MAX_SHOWN_COLUMNS = 40
@@ -75,6 +74,9 @@ def read_raw(path: Path, options: ReadOptions) -> tuple[Samples, Samples | None]
     """Return the samples of a file, and its own test set. An array (n, d) becomes the columns "1" to "d"."""
     with prefix_errors_with_path(path):
         samples, test = read_samples(path, options)
+    if samples.array is not None and (options.person or options.inputs is not None):
+        key = "data.person" if options.person else "data.inputs"
+        raise DataError(f"{path} has images or arrays, and {key} names columns of a table: leave it out")
     return as_table(samples), None if test is None else as_table(test)
 
 
@@ -134,33 +136,73 @@ def _read_cached(
         if test is None:
             is_tiny_site = description is not None and not round(len(samples) * test_share)
             rows, test_rows = _split_train_test(len(samples), seed, 0 if is_tiny_site else test_share)
+            if samples.groups is not None and test_share < 1:
+                rows, test_rows = _keep_training_rows_of_sites(samples.groups, rows, test_rows)
         else:
             rows, test_rows = np.arange(len(samples)), np.arange(len(test))
         if description is None:
             check_excluded(path, samples, options)
-            description = describe_file(samples, test, rows, task, options.missing_everywhere, options.min_rows)
-            if not scales_words:
-                columns = tuple(structs.replace(column, shares=()) for column in description.columns)
-                description = structs.replace(description, columns=columns)
-            description.check()
-        x, y, rows, findings = _encode_rows(path, description, samples, rows, options.min_rows)
+            description = _infer_description(path, samples, test, rows, options, task, scales_words)
+            if any(column.width and column.name in samples.unused for column in description.columns):
+                samples, test = read_raw(path, description.adapt_read_options(options))  # each site has few words
+        screen = Screen(samples, options, is_site=True)  # for the words that a warning may show
+        x, y, rows, findings = _encode_rows(path, description, samples, rows, screen)
         test_samples = samples if test is None else test
-        test_x, test_y, test_rows, test_findings = _encode_rows(
-            path, description, test_samples, test_rows, options.min_rows
-        )
-        _check_columns(path, description, samples, findings, test_findings, options.min_rows)
+        test_x, test_y, test_rows, test_findings = _encode_rows(path, description, test_samples, test_rows, screen)
+        _check_columns(path, description, samples, findings, test_findings, screen)
     for name, count in test_findings.missing.items():
         findings.missing[name] += count
     labels = torch.cat([y, test_y])
     notes = (*samples.notes, *(() if test is None else test.notes))
     summary = _format_summary(path, description, len(labels), findings, notes)
     lines = [summary, *_format_column_lines(description, findings), _format_label_line(description, labels)]
-    groups = _encode_groups(samples, rows, test_samples, test_rows, options)
+    groups = _encode_groups(path, samples, rows, test_samples, test_rows, options)
     if groups and samples.array is None and len(groups["group_names"]) <= MAX_COMPARED_SITES:
         sites = Words(groups["groups"].numpy(), tuple(f"site {name}" for name in groups["group_names"]))
         for line in _list_odd_sites(description, samples, rows, y.numpy(), sites, options.min_rows):
             _warn_once(f"{path}: {line}")
     return _make_split(description, (x, y), (test_x, test_y), told="\n".join(lines), **groups)
+
+
+def _infer_description(
+    path: Path,
+    samples: Samples,
+    test: Samples | None,
+    rows: NDArray[np.int64],
+    options: ReadOptions,
+    task: Task | None,
+    scales_words: bool,
+) -> Description:
+    """Return the description of a file, and warn of the categories that it may lack."""
+    if has_sites(samples, options):
+        description, warned = describe_sites(samples, test, rows, task, options, sorts_words=not scales_words)
+    else:
+        screen = Screen(samples, options, is_site=False)
+        description = describe_file(samples, test, rows, task, options.missing_everywhere, options.min_rows, screen)
+        warned = screen.list_warned()
+        if screen.doubted:
+            _warn_once(
+                f"{path}: the model will hold the words of column {', '.join(screen.doubted)}, which may belong to "
+                "single people, so a site would withhold them: list the columns to use in data.inputs"
+            )
+    for line in format_warnings(warned):
+        _warn_once(f"{path}: {line}")
+    if not scales_words:
+        columns = tuple(structs.replace(column, shares=()) for column in description.columns)
+        description = structs.replace(description, columns=columns)
+    description.check()
+    return description
+
+
+def _keep_training_rows_of_sites(
+    groups: NDArray[Any], rows: NDArray[np.int64], test_rows: NDArray[np.int64]
+) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return the split, in which a tiny site trains on its rows if the test would take them all."""
+    names, codes = np.unique(groups, return_inverse=True)
+    is_lost = ~np.isin(codes[test_rows], codes[rows])
+    if len(names) > MAX_COMPARED_SITES or is_lost.all():
+        return rows, test_rows
+    return np.concatenate([rows, test_rows[is_lost]]), test_rows[~is_lost]
 
 
 def _make_split(description: Description, train: tuple[Any, Any], test: tuple[Any, Any], **fields: Any) -> Split:
@@ -177,13 +219,13 @@ def _split_train_test(count: int, seed: int, share: float) -> tuple[NDArray[np.i
 
 
 def _encode_rows(
-    path: Path, description: Description, samples: Samples, rows: NDArray[np.int64], min_rows: int
+    path: Path, description: Description, samples: Samples, rows: NDArray[np.int64], screen: Screen
 ) -> tuple[torch.Tensor, torch.Tensor, NDArray[np.int64], Findings]:
     """Return inputs and labels of the rows that have a usable label, the indices of these rows, and the findings."""
     assert samples.labels is not None
     labels, usable, unknown = encode_labels(description.label, samples.labels)
     if unknown:
-        shown = _join_common_words(unknown, "", samples.labels, min_rows)
+        shown = _join_shown_words(unknown, screen.list_shown_classes())
         problem = f"the classes {shown} are not among {join_words(description.label.classes)}"
         step = "write them alike at all sites, or list them in data.description"
         if 2 * usable.sum() < len(usable):
@@ -194,9 +236,8 @@ def _encode_rows(
     return torch.from_numpy(inputs), torch.from_numpy(labels[rows]), rows, findings
 
 
-def _join_common_words(words: Sequence[str], name: str, column: Column, min_rows: int) -> str:
-    """Return words of a column for a message. Of rare words, ids and free text, it has only the number."""
-    common = () if explain_if_personal(name, column) else list_common_words(as_words(column), min_rows)
+def _join_shown_words(words: Sequence[str], common: Sequence[str]) -> str:
+    """Return words of a column for a message. Of those that are not `common`, it has only the number."""
     shown = [word for word in words if word in common]
     return join_words([*shown, f"({len(words) - len(shown):,} not shown)"][: len(words)])
 
@@ -225,7 +266,7 @@ def _warn_once(message: str) -> None:
 
 
 def _check_columns(
-    path: Path, description: Description, samples: Samples, train: Findings, test: Findings, min_rows: int
+    path: Path, description: Description, samples: Samples, train: Findings, test: Findings, screen: Screen
 ) -> None:
     """Warn where the samples differ from the description. Raises DataError if too many columns are missing."""
     used = [column.name for column in description.columns if column.kind != "unused"]
@@ -237,27 +278,30 @@ def _check_columns(
     if train.absent:
         log.warning("%s lacks the columns %s: their values count as missing%s", path, absent, hint)
     described = {fold_name(column.name) for column in description.columns}
-    if others := [name for name in samples.columns if fold_name(name) not in described]:
+    others = [name for name in samples.columns if fold_name(name) not in described]
+    if others := [name for name in others if not screen.explain_if_unused(name)]:
         log.warning("%s: the columns %s are not used, because the description lacks them", path, join_words(others))
     for name, words in (train.unknown | test.unknown).items():
-        shown = _join_common_words(words, name, match_columns(description.columns, samples.columns)[name], min_rows)
+        shown = _join_shown_words(words, screen.list_shown_words(name))
         _warn_once(f"{path}: column {name} has unknown words or rare ones, which count as missing: {shown}")
     if far := [name for name, magnitude in train.magnitude.items() if magnitude > FAR_MAGNITUDE]:
         log.warning("%s: the numbers in %s are far from the common scale: check their unit", path, join_words(far))
 
 
 def _encode_groups(
-    samples: Samples, rows: NDArray[Any], test: Samples, test_rows: NDArray[Any], options: ReadOptions
+    path: Path, samples: Samples, rows: NDArray[Any], test: Samples, test_rows: NDArray[Any], options: ReadOptions
 ) -> dict[str, Any]:
     """Return the fields of a `Split` that say to which part of the data each sample belongs."""
     if samples.groups is None:
         return {}
     names, codes = np.unique(samples.groups[rows], return_inverse=True)
-    shown = tuple(map(str, names))
-    if samples.array is None and options.group != FILE_GROUP:  # the names are cells
-        cells = Words.from_cells([*map(str, samples.groups.tolist())])
-        common = {*(() if explain_if_personal(options.group, cells) else list_common_words(cells, options.min_rows))}
-        shown = tuple(name if name in common else f"part-{index}" for index, name in enumerate(shown))
+    cells = tuple(map(str, names))
+    shown = name_groups(cells, samples, options)
+    if shown != cells:
+        _warn_once(
+            f"{path}: cells of column {options.group} may tell single people, so the results call these sites part-0, "
+            "part-1 and so on: to name a node, set its name in nodes.addresses"
+        )
     fields = {"groups": torch.from_numpy(codes), "group_names": shown}
     if test.groups is not None:
         indices = {name: index for index, name in enumerate(names.tolist())}

@@ -81,6 +81,8 @@ class Samples:
     """The number of empty rows of a table that were skipped above a sample."""
     decimal: str = ""
     """The decimal mark with which a table of text was read; "" if it shows none, or both."""
+    hidden: tuple[tuple[str, Column], ...] = ()
+    """Columns that are no inputs, but may tell which rows belong to one person. Many words become a hash each."""
 
     def __len__(self) -> int:
         if self.array is not None:
@@ -116,6 +118,12 @@ class ReadOptions:
     keep: tuple[str, ...] = ()
     """For prediction: the columns of a table whose cells are also returned as text, in `Samples.kept`."""
     min_rows: int = 1
-    """The number of rows that a word, a class or a mean needs to enter a description or a log."""
+    """The number of people, or else of rows, that a word, a class or a mean needs to enter a description or a log."""
     trained_decimal: str | None = None
     """For prediction: the decimal mark of the training, or "" if it is unknown. Other rows then decide no value."""
+    person: str = ""
+    """The column that tells which rows belong to one person. Default: one with a name such as "patient_id"."""
+    inputs: tuple[str, ...] | None = None
+    """The only columns to learn from. Default: all but those that may be ids, names or free text."""
+    trained_moments: tuple[tuple[str, float, float], ...] = ()
+    """For prediction: name, centre and scale of each column of numbers. They stand in for an unknown decimal mark."""

@@ -18,9 +18,10 @@ from torch import Tensor, nn
 
 from byzflow.common import formats
 from byzflow.errors import DataError, ModelError, format_error
-from byzflow.learning.data_files import FAR_MAGNITUDE, as_table, prefix_errors_with_path, read_raw
-from byzflow.learning.description.encoding import encode_inputs, suggest_columns
-from byzflow.learning.description.schema import Description, Input, fold_word, format_number, join_words
+from byzflow.learning.data_files import as_table, prefix_errors_with_path, read_raw
+from byzflow.learning.description.encoding import as_numbers, encode_inputs, match_columns, suggest_columns
+from byzflow.learning.description.far_numbers import find_far_rows
+from byzflow.learning.description.schema import Description, Input, Label, fold_word, format_number, join_words
 from byzflow.learning.layers import build_layers, describe_layers
 from byzflow.learning.model_file import check_model_format
 from byzflow.learning.placement import get_module_device, move_batch, move_module
@@ -84,7 +85,7 @@ class TrainedModel:
             raise DataError(f"the columns {join_words(absent)} are missing: add them, even if they are empty{hint}")
         for name, words in findings.unknown.items():
             log.warning("column %s has unknown words, which count as missing: %s", name, join_words(words))
-        _warn_of_far_numbers(self.description, inputs)
+        _warn_of_far_numbers(self.description, samples)
         return torch.from_numpy(inputs)
 
     @torch.no_grad()
@@ -117,7 +118,7 @@ class TrainedModel:
             raise DataError(f"there is no file {path}")
         options = ReadOptions(header=header, decimal=decimal, labelled=False, keep=tuple(keep))
         options = replace(self.description.adapt_read_options(options), trained_decimal=self._decimal)
-        samples, test = read_raw(path, options)
+        samples, test = read_raw(path, replace(options, trained_moments=_list_moments(self.description)))
         for note in samples.notes if samples.columns else ():
             log.warning("%s: %s", path, note)
         return samples if test is None else test
@@ -202,15 +203,21 @@ def read_model_file(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
         raise ModelError(f"{path} cannot be read as a model: {format_error(error)}") from None
 
 
-def _warn_of_far_numbers(description: Description, inputs: NDArray[Any]) -> None:
-    for column, end in zip(description.columns, np.cumsum([spec.width for spec in description.columns]), strict=True):
-        if column.kind != "number" or column.centre is None or column.scale is None:
+def _warn_of_far_numbers(description: Description, samples: Samples) -> None:
+    columns = match_columns(description.columns, samples.columns)
+    for spec in description.columns:
+        if spec.kind != "number" or spec.centre is None or spec.scale is None:
             continue
-        distances = inputs[:, end - 1]
-        is_rare_flag = np.isclose(distances, (1 - column.centre) / column.scale) & (0 <= column.centre <= 1)
-        if len(rows := np.flatnonzero((abs(distances) > FAR_MAGNITUDE) & ~is_rare_flag)):
+        values = as_numbers(spec.name, columns[spec.name], spec.missing)
+        rows = np.flatnonzero(find_far_rows(values, spec.centre, spec.scale))
+        if len(rows):
             text = "column %s is far outside the training's range in %d of %d rows, first in row %d: check its unit"
-            log.warning(text, column.name, len(rows), len(inputs), rows[0] + 1)
+            log.warning(text, spec.name, len(rows), len(values), rows[0] + 1)
+
+
+def _list_moments(description: Description) -> tuple[tuple[str, float, float], ...]:
+    parts: list[Label | Input] = [description.label, *description.columns]
+    return tuple((part.name, part.centre, part.scale) for part in parts if part.centre is not None and part.scale)
 
 
 def _as_list(data: Any) -> list[Any]:

@@ -50,6 +50,7 @@ BOTH: list[Keys] = [
     {"data.own_test": 0.3, "metrics.sites": True},
     TABLE | {"data.test_share": 0.4, "data.header": True, "data.exclude": ["c"], "data.missing": [0.5]},
     TABLE | {"data.task": "regression", "data.label": "c", "data.decimal": ".", "data.min_rows": 2},
+    TABLE | {"data.inputs": ["a", "b"], "data.person": "c"},
     TABLE | {"data.description": "description.json"},
     TABLE | {"data.reader": "legacy"},
     {"model.name": "mlp", "training.lr": 0.03, "training.momentum": 0.2, "training.weight_decay": 0.1},

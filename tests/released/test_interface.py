@@ -62,6 +62,9 @@ ACCEPTED = {
         "byzflow_lightning.client_app(proximal): its default was True*": "None means the same, and warns once",
         "byzflow.config.config.Config(data): its default was DataSection(*": "shows one more key, data.min_rows",
     },
+    "0.3.0": {
+        "byzflow.config.config.Config(data): its default was DataSection(*": "shows data.person and data.inputs too",
+    },
 }
 
 

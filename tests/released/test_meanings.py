@@ -25,6 +25,17 @@ ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
         [0.6, 0.65, 0.7, 0.8, 0.9],
         'a subclass that lists its sites gets their own values, as in 0.1; strategy_metrics="clipped" restores it',
     ),
+    ("0.3.0", "stored_tables", "linear_is_the_pooled_fit", "yes"): (
+        {"intercept": -6.17, "columns": {"dose": 2.6, "diet": {"fish": 0.0, "meat": 1.58, "plants": -0.44}}},
+        "the same fit: the reference is the first word in the alphabet, as for nodes, and no longer that of the file",
+    ),
+    ("0.3.0", "stored_tables", "linear_withstands_a_site", "coefficients", "yes"): (
+        {
+            "intercept": -6.127657,
+            "columns": {"dose": 2.578638, "diet": {"fish": 0.0, "meat": 1.581311, "plants": -0.4071456}},
+        },
+        "the same fit, with the reference word of nodes",
+    ),
 }
 """(release, group, program, key, ...) -> today's figure, and the reason. CHANGELOG.md tells each of them."""
 

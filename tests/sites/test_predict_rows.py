@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import random
+import statistics
 from pathlib import Path
 from typing import Any
 
@@ -94,13 +95,42 @@ def test_the_form_is_only_what_the_file_shows() -> None:
         make_model("x")
 
 
-@pytest.mark.parametrize(("form", "rows"), [(None, "72.500;0"), (None, "72.500;0,2"), (COMMA, "0.5;0\n72.500;0")])
+@pytest.mark.parametrize(("form", "rows"), [(None, "72.500;0,2"), (COMMA, "0.5;0\n72.500;0")])
 def test_a_cell_with_two_meanings_asks_for_the_option(form: str | None, rows: str) -> None:
     model = make_model(form)
     with pytest.raises(DataError, match=r"column pay has '72\.500'.*--decimal"):
         model.encode(write(f"pay;rate\n{rows}\n"))
     assert model.encode(model.read("new.csv", decimal=","))[-1, 0] == 72500
     assert model.encode(model.read("new.csv", decimal="."))[-1, 0] == 72.5
+
+
+@pytest.mark.parametrize("separator", ["\t", ";"])
+@pytest.mark.parametrize(
+    ("cells", "values"),
+    [
+        (["1,638", "0,91", "2,5"], [1.638, 0.91, 2.5]),
+        (["1.638", "0.91", "2.5"], [1.638, 0.91, 2.5]),
+        (["1,638", "2,250", "1,125"], [1.638, 2.25, 1.125]),
+        (["1,638", "912", "22,500", "3,100"], [1638, 912, 22500, 3100]),
+        (["1.638", "912", "22.500", "3.100"], [1638, 912, 22500, 3100]),
+    ],
+)
+def test_a_model_without_a_mark_reads_its_own_table(separator: str, cells: list[str], values: list[float]) -> None:
+    pay = Input(name="pay", kind="number", centre=statistics.mean(values), scale=statistics.pstdev(values))
+    model = make_model(None, (pay, NUMBERS[1]))
+
+    def read(rows: list[str]) -> list[float]:
+        text = "".join(f"{cell}{separator}0\n" for cell in rows)
+        return model.read(write(f"pay{separator}rate\n{text}")).columns["pay"].values.tolist()
+
+    assert read(cells) == values
+    assert [read([cell])[0] for cell in cells] == values
+
+
+def test_a_guessed_fraction_among_whole_numbers_asks_for_the_option() -> None:
+    model = make_model(None, (Input(name="pay", kind="number", centre=20, scale=50), NUMBERS[1]))
+    with pytest.raises(DataError, match="--decimal"):
+        model.read(write("pay\trate\n" + "".join(f"{cell}\t0\n" for cell in ("7", "1,638", "1,200", "1,010"))))
 
 
 def test_the_option_holds_after_a_chunk_with_the_other_mark(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,6 +163,28 @@ def test_numbers_in_another_unit_give_a_warning(caplog: pytest.LogCaptureFixture
     assert "column glucose is far outside the training's range in 1 of 501 rows, first in row 501" in caplog.text
     result = CliRunner().invoke(group, ["predict", "model.safetensors", write("sex,glucose,rare\nf,81,0\nf,90,0\n")])
     assert "glucose is far outside the training's range in 2 of 2 rows" in result.stderr + caplog.text
+
+
+@pytest.mark.parametrize(("centre", "scale", "rows"), [(3300, 550, 1), (3300, 1500, 1), (50_000, 60_000, 12)])
+def test_kilograms_among_grams_give_a_warning(
+    centre: float, scale: float, rows: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    model = make_model(None, (Input(name="weight", kind="number", centre=centre, scale=scale),))
+    model.predict({"weight": [0, None, centre / 2, centre]})
+    assert not caplog.text
+    model.predict({"weight": [centre / 1000] * rows})
+    assert f"column weight is far outside the training's range in {rows} of {rows} rows" in caplog.text
+
+
+def test_the_long_tail_of_the_own_table_gives_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    draw = random.Random(0)
+    values = [draw.lognormvariate(0, 1.5) for _ in range(2000)]
+    column = Input(name="cost", kind="number", centre=statistics.mean(values), scale=statistics.pstdev(values))
+    model = make_model(None, (column,))
+    assert model.encode({"cost": values}).max() > 10
+    assert not caplog.text
+    model.encode({"cost": [1000 * value for value in values]})
+    assert "column cost is far outside" in caplog.text
 
 
 def test_ids_that_a_spreadsheet_would_compute_are_escaped() -> None:

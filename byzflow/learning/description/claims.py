@@ -22,6 +22,7 @@ from byzflow.learning.description.inference import NO_VALUES_REASON, round_momen
 from byzflow.learning.description.schema import RARE, Array, Description, Input, Label, fold_name, fold_word, sort_words
 from byzflow.learning.samples import MAX_WORDS
 
+CONSTANT_REASON = "it has the same value everywhere"
 MAX_RATIO = 2  # between the scale or size in a description, and that in a claim which confirms it
 
 
@@ -40,7 +41,7 @@ def merge_claims(
     if 2 * len(arrays) > len(claims):
         description = Description(label=label, array=_merge_arrays(arrays, f))
     else:
-        description = Description(label=label, columns=_merge_tables(claims, f, late))
+        description = Description(label=label, columns=merge_columns(claims, f, late))
     description.check()
     return description
 
@@ -96,7 +97,8 @@ def _merge_labels(labels: Sequence[Label], f: int, late: int, trusted_classes: S
     return Label(name=name, classes=(*sort_words(classes), *[RARE] * has_more))
 
 
-def _merge_tables(claims: Sequence[Description], f: int, late: int) -> tuple[Input, ...]:
+def merge_columns(claims: Sequence[Description], f: int, late: int = 0) -> tuple[Input, ...]:
+    """Return the columns on which the sites agree."""
     by_name: dict[str, list[Input]] = {}
     for claim in claims:
         for name, column in _index_by_folded_name(claim.columns).items():
@@ -125,7 +127,7 @@ def _merge_column(columns: Sequence[Input], f: int, late: int) -> Input:
         centre, scale = _merge_moments(moments, f, late)
         if scale:
             return Input(name=name, kind="number", centre=centre, scale=scale, missing=missing)
-        reason = "it has the same value everywhere"
+        reason = CONSTANT_REASON
     elif len(words) > max(len(moments), len(reasons)):
         voters = [column for column in columns if column.kind == "word" and (column.words or column.reason)]
         withheld = [bool(column.reason) for column in voters]
@@ -133,6 +135,7 @@ def _merge_column(columns: Sequence[Input], f: int, late: int) -> Input:
             return Input(name=name, kind="word", words=sort_words(merged), missing=missing)
         reason = f"at most f={f} sites have values in it"
     elif len(reasons) >= max(len(moments), len(words)):
+        reasons = reasons or [column.reason for column in columns if column.reason]
         reason = _pick_most_common(reasons) if reasons else f"{NO_VALUES_REASON}, or at each site too few"
     else:
         reason = "some sites have numbers in it, and as many have words"

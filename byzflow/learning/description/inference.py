@@ -23,12 +23,12 @@ from byzflow.learning.description.schema import (
     Label,
     fold_name,
     fold_word,
-    format_number,
     sort_words,
 )
-from byzflow.learning.readers.columns import EXCLUDED_REASON
+from byzflow.learning.description.screening import FEW_ROWS_REASON, Screen
+from byzflow.learning.readers.columns import EXCLUDED_REASON, PERSON_REASON
 from byzflow.learning.readers.personal_columns import MIN_LONG_ID
-from byzflow.learning.samples import MAX_CLASSES, MAX_WORDS, Column, Numbers, Samples, Words
+from byzflow.learning.samples import MAX_CLASSES, MAX_WORDS, Column, Numbers, ReadOptions, Samples, Words
 
 log = logging.getLogger("byzflow.data")
 Task = Literal["classification", "regression"]
@@ -36,7 +36,7 @@ SIGNIFICANT_DIGITS = 4
 MIN_CLASS_LIMIT = 10  # a site with a handful of samples may have a class for each
 MAX_CODES = 12
 OPPOSITE_CLASSES = [{*pair.split()} for pair in ("0 1", "no yes", "n y", "false true", "negative positive", "nein ja")]
-NO_VALUES_REASON, FEW_ROWS_REASON = "it has no values", "its values have fewer rows than data.min_rows"
+NO_VALUES_REASON = "it has no values"
 
 
 def describe_file(
@@ -46,33 +46,53 @@ def describe_file(
     task: Task | None,
     missing: tuple[str, ...] = (),
     min_rows: int = 1,
+    screen: Screen | None = None,
 ) -> Description:
     """Return the description of data that one process reads whole. `rows` are the samples to learn from.
 
     `missing` are further cells without a value. Columns and words keep the order of the file, and the inputs of words
     are scaled like numbers. Stored figures of sweeps, and checkpoints without a description, rely on this.
     """
-    label = _describe_label(samples, test, rows, task, 0, min_rows)
+    screen = screen or Screen(samples, ReadOptions(min_rows=min_rows), is_site=False)
+    label = _describe_label(samples, test, rows, task, 0, min_rows, screen)
     label = replace(label, classes=tuple(dict.fromkeys(label.classes)))
     if samples.array is not None:
         return Description(label=label, array=_describe_array(samples))
     columns = []
+    unused = _describe_unused(samples)
     for name, column in samples.columns.items():
-        if isinstance(column, Numbers):
-            values = as_numbers(name, column, missing)[rows]
-            centre, scale = _compute_moments(name, values, min_rows)
-            spec = Input(name=name, kind="number", centre=centre, scale=scale or 1.0, missing=missing)
-            is_used, is_empty = centre is not None, bool(np.isnan(values).all())
-        else:
+        if reason := screen.explain_if_unused(name):
+            unused.append(Input(name=name, kind="unused", reason=reason))
+        elif isinstance(column, Words):
             column = as_words(column, missing)
-            train, words = Words(column.codes[rows], column.words), list_common_words(column, min_rows)
-            counts = train.count_rows()
-            shares = tuple(counts[word] / max(1, len(train)) for word in words)
-            spec = Input(name=name, kind="word", words=words, shares=shares, missing=missing)
-            is_used, is_empty = bool(words), not column.words
-        reason = NO_VALUES_REASON if is_empty else FEW_ROWS_REASON
-        columns.append(spec if is_used else Input(name=name, kind="unused", reason=reason))
-    return Description(label=label, columns=(*columns, *_describe_unused(samples)))
+            words = screen.list_words(name, column)
+            reason = screen.reasons.get(name, NO_VALUES_REASON)
+            columns.append(describe_words(name, column, words, rows, missing, reason))
+        elif screen.may_tell_mean(name, values := as_numbers(name, column, missing)):
+            columns.append(describe_numbers(name, values[rows], missing, min_rows))
+        else:
+            columns.append(Input(name=name, kind="unused", reason=screen.reasons[name]))
+    return Description(label=label, columns=(*columns, *unused))
+
+
+def describe_numbers(name: str, values: NDArray[Any], missing: tuple[str, ...], min_rows: int) -> Input:
+    """Return the input for these training values, or an unused column if they are too few."""
+    centre, scale = _compute_moments(name, values, min_rows)
+    if centre is not None:
+        return Input(name=name, kind="number", centre=centre, scale=scale or 1.0, missing=missing)
+    return Input(name=name, kind="unused", reason=NO_VALUES_REASON if np.isnan(values).all() else FEW_ROWS_REASON)
+
+
+def describe_words(
+    name: str, column: Words, words: tuple[str, ...], rows: Rows, missing: tuple[str, ...], reason: str
+) -> Input:
+    """Return the input for these words, with their shares in `rows`. Without words, it is unused for this `reason`."""
+    if not words:
+        return Input(name=name, kind="unused", reason=reason)
+    train = Words(column.codes[rows], column.words)
+    counts = train.count_rows()
+    shares = tuple(counts[word] / max(1, len(train)) for word in words)
+    return Input(name=name, kind="word", words=words, shares=shares, missing=missing)
 
 
 def describe_site(
@@ -82,34 +102,45 @@ def describe_site(
     edited: Description | None = None,
     missing: tuple[str, ...] = (),
     min_rows: int = 1,
+    screen: Screen | None = None,
+    min_class_limit: int = MIN_CLASS_LIMIT,
 ) -> Description:
     """Return the claim of a site: all information about its data that it sends to other nodes.
 
     It holds no sample and no count, and does not depend on the order of rows or columns. It withholds words, classes
-    and means of fewer than `min_rows` rows. An `edited` description decides kinds and missing values.
+    and means of fewer than `min_rows` people. An `edited` description decides kinds and missing values.
     """
     edited_specs = {fold_name(spec.name): spec for spec in (() if edited is None else edited.columns)}
     missing_labels = () if edited is None else edited.label.missing
-    label = _describe_label(samples, test, slice(None), task, MIN_CLASS_LIMIT, min_rows, missing_labels)
+    screen = screen or Screen(samples, ReadOptions(min_rows=min_rows), is_site=True)
+    label = _describe_label(samples, test, slice(None), task, min_class_limit, min_rows, screen, missing_labels)
     if label.centre is not None and label.scale is not None:
         centre, scale = round_moments(label.centre, label.scale)
         label = replace(label, centre=centre, scale=scale)
     if samples.array is not None:
         return Description(label=label, array=_describe_array(samples))
-    columns = _describe_unused(samples)
+    reasons = {name: reason for name in samples.columns if (reason := screen.explain_if_unused(name))}
+    columns = _describe_unused(samples) + [Input(name=name, kind="unused", reason=reasons[name]) for name in reasons]
     if len(samples) < min_rows:  # so few rows cannot tell whether a column is of use, so the site gives no vote
-        columns = [spec if spec.reason == EXCLUDED_REASON else replace(spec, kind="word") for spec in columns]
+        chosen = (EXCLUDED_REASON, PERSON_REASON)
+        columns = [spec if spec.reason in chosen else replace(spec, kind="word") for spec in columns]
     for name, column in samples.columns.items():
+        if name in reasons:
+            continue
         default = Input(name=name, kind="number" if isinstance(column, Numbers) else "word")
         spec = edited_specs.get(fold_name(name), default)
         skipped = (*spec.missing, *missing)
         if spec.kind == "word":
-            words = sort_words(list_common_words(column := as_words(column, skipped), min_rows))
-            reason = FEW_ROWS_REASON if len(words) < len(column.words) else ""
+            column = as_words(column, skipped)
+            words = sort_words(screen.list_words(name, column))
+            reason = screen.reasons.get(name, FEW_ROWS_REASON) if len(words) < len(column.words) else ""
             columns.append(Input(name=name, kind="word", words=words, missing=missing, reason=reason))
             continue
-        mean, deviation = _compute_moments(name, as_numbers(name, column, skipped), min_rows)
-        rounded = (None, None) if mean is None or deviation is None else round_moments(mean, deviation)
+        values = as_numbers(name, column, skipped)
+        mean, deviation = _compute_moments(name, values, min_rows)
+        rounded: tuple[float | None, float | None] = (None, None)
+        if mean is not None and deviation is not None and screen.may_tell_mean(name, values):
+            rounded = round_moments(mean, deviation)
         columns.append(Input(name=name, kind="number", centre=rounded[0], scale=rounded[1], missing=missing))
     return Description(label=label, columns=tuple(sorted(columns, key=lambda spec: spec.name)))
 
@@ -118,16 +149,22 @@ def list_common_words(column: Words, min_rows: int) -> tuple[str, ...]:
     return tuple(word for word, count in column.count_rows().items() if count >= min_rows)
 
 
-def add_code_values(claim: Description, samples: Samples, min_rows: int) -> Description:
+def add_code_values(claim: Description, samples: Samples, min_rows: int, screen: Screen | None = None) -> Description:
     """Return the claim with the values of each column of a few whole numbers, which the user may declare codes."""
+    screen = screen or Screen(samples, ReadOptions(min_rows=min_rows), is_site=True)
     columns = []
     for spec in claim.columns:
         column = samples.columns.get(spec.name)
-        values = as_numbers(spec.name, column, spec.missing) if isinstance(column, Numbers) else np.empty(0)
-        values, counts = np.unique(values[~np.isnan(values)], return_counts=True)
-        codes = spec.kind == "number" and len(values) <= MAX_CODES and not np.mod(values, 1).any()
-        common = values[(counts >= min_rows) & (values < MIN_LONG_ID)]
-        columns.append(replace(spec, words=tuple(map(format_number, common))) if codes else spec)
+        if spec.kind == "number" and isinstance(column, Numbers):
+            values = as_numbers(spec.name, column, spec.missing)
+            distinct = np.unique(values[~np.isnan(values)])
+            if len(distinct) <= MAX_CODES and not np.mod(distinct, 1).any():
+                codes = as_words(Numbers(np.where(values < MIN_LONG_ID, values, np.nan)))
+                rare = screen.list_rare_classes(codes)
+                spec = replace(
+                    spec, words=tuple(word for word in list_common_words(codes, min_rows) if word not in rare)
+                )
+        columns.append(spec)
     return replace(claim, columns=tuple(columns))
 
 
@@ -208,13 +245,16 @@ def _describe_label(
     task: Task | None,
     min_class_limit: int,
     min_rows: int,
+    screen: Screen,
     missing: tuple[str, ...] = (),
 ) -> Label:
     name = samples.label_name
     columns: list[Column] = [part.labels for part in (samples, test) if part is not None and part.labels is not None]
     if task == "regression":
-        centre, scale = _compute_moments(name, as_numbers(name, columns[0], missing)[rows], min_rows)
-        if centre is None and len(samples):  # the scale tells the task, and the class that the site has samples
+        values = as_numbers(name, columns[0], missing)
+        centre, scale = _compute_moments(name, values[rows], min_rows)
+        is_withheld = centre is None or not screen.may_tell_mean(name, values)
+        if is_withheld and len(samples):  # the scale tells the task, and the class that the site has samples
             return Label(name=name, classes=(RARE,), scale=0.0)
         return Label(name=name, centre=centre, scale=scale)
     where = f"column {name}" if name else "the labels"
@@ -229,6 +269,11 @@ def _describe_label(
             f"{count} samples have {len(classes)} different labels: classes are needed in {where}, or {step}"
         )
     common = [word for word, size in classes.items() if size >= min_rows or samples.array is not None]
+    labels = as_words(columns[0], missing)
+    rare = screen.list_rare_classes(labels)
+    if screen.is_person_known:  # the people of an own test set are not counted
+        rare |= classes.keys() - set(labels.words)
+    common = [word for word in common if word not in rare]
     if common and {*map(fold_word, classes)} in OPPOSITE_CLASSES:  # the common one tells the name of the other
         common = [*classes]
     is_numbered = classes.keys() <= {*map(str, range(len(classes) + 1))}

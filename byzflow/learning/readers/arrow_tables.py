@@ -14,11 +14,19 @@ import numpy as np
 
 from byzflow.errors import DataError, format_error
 from byzflow.learning.readers.cells import normalize_cell
-from byzflow.learning.readers.columns import Layout, Table, as_input, check_same_names, rename_duplicates
+from byzflow.learning.readers.columns import (
+    DATES_REASON,
+    MANY_WORDS_REASON,
+    Layout,
+    Table,
+    check_same_names,
+    rename_duplicates,
+)
 from byzflow.learning.readers.image_folders import decode_with_notes
 from byzflow.learning.readers.text_columns import (
     FLOAT64_CELLS,
     NumberBuilder,
+    WordBuilder,
     align_names,
     can_fit_float32,
     merge_words,
@@ -50,8 +58,12 @@ def read_arrow_tables(paths: Sequence[Path], options: ReadOptions, folders: Sequ
             notes: Sequence[str] = ()
             positions = [{name: position for position, name in enumerate(file_names)} for file_names in names]
             index, class_labels = _read_metadata(schemas[0])
-            for name in layout.used:
+            hidden: dict[str, Column] = {}
+            for name in layout.names if layout.counts_people else layout.used:
                 parts = [pa.table([read(at[name])], ["cells"]) for read, at in zip(readers, positions, strict=True)]
+                if name not in layout.used:
+                    hidden |= _hide_column(name, parts)
+                    continue
                 column = pa.concat_tables(parts, promote_options="permissive").column(0)
                 rows_by_file = [len(part) for part in parts]
                 if pa.types.is_struct(column.type) and column.type.get_field_index("bytes") >= 0 and images is None:
@@ -61,6 +73,8 @@ def read_arrow_tables(paths: Sequence[Path], options: ReadOptions, folders: Sequ
                     columns[name] = "it is the index of the table"
                 else:
                     columns[name] = _convert_column(column, layout, name, name in class_labels)
+                if layout.counts_people and isinstance(columns[name], str):
+                    hidden |= _hide_column(name, parts)
                 del parts, column
                 pa.default_memory_pool().release_unused()
             kept: dict[str, list[str]] = {name: [] for name in layout.kept}
@@ -71,7 +85,25 @@ def read_arrow_tables(paths: Sequence[Path], options: ReadOptions, folders: Sequ
         raise
     except (pa.ArrowException, OSError) as error:
         raise DataError(f"{path} cannot be read as a table: {format_error(error)}") from None
-    return Table(layout, columns, rows_by_file, Counter(), list(notes), images, kept)
+    return Table(layout, columns, rows_by_file, Counter(), list(notes), images, kept, hidden=hidden)
+
+
+def _hide_column(name: str, parts: Sequence[Any]) -> dict[str, Column]:
+    """Return a column that is no input, because it may tell the person; nothing for lists or images."""
+    import pyarrow as pa
+
+    if any(pa.types.is_nested(part.column(0).type) for part in parts):
+        return {}
+    builder = WordBuilder(20 * MAX_WORDS, keeps_hashes=True)
+    for batch in (batch for part in parts for batch in part.to_batches(1 << 16)):
+        try:
+            cells = batch.column(0).cast(pa.large_string()).fill_null("").to_pylist()
+        except pa.ArrowException:  # such as the bytes of a UUID
+            cells = ["" if cell is None else str(cell) for cell in batch.column(0).to_pylist()]
+        builder.add(cells)
+    if builder.has_overflowed:
+        return {name: builder.build_hashes()}
+    return {name: merge_words(builder.build_column(), {""}, ignore_case=True)}
 
 
 def _open_table(path: Path, stack: ExitStack) -> tuple[Any, Callable[[int], Any]]:
@@ -148,7 +180,7 @@ def _convert_column(column: Any, layout: Layout, name: str, class_label: bool) -
         column = column.cast(pa.large_string())
     if any(test(column.type) for test in (types.is_string, types.is_large_string, types.is_dictionary)):
         return _convert_words(column, layout, name, holds_classes)
-    reason = "it holds dates or times" if types.is_temporal(dtype) else f"it has the type {str(dtype)[:40]}"
+    reason = DATES_REASON if types.is_temporal(dtype) else f"it has the type {str(dtype)[:40]}"
     if kind is not None:
         raise DataError(f"{layout.path}: column {name} must hold a {kind} in each row, but {reason}: leave it out")
     return reason
@@ -161,7 +193,7 @@ def _convert_words(column: Any, layout: Layout, name: str, holds_classes: bool) 
     encoded = column if pa.types.is_dictionary(column.type) else column.dictionary_encode()
     encoded = encoded.unify_dictionaries().combine_chunks()
     if kind is None and not holds_classes and len(encoded.dictionary) > 20 * MAX_WORDS:
-        return f"it has more than {MAX_WORDS} different words"
+        return MANY_WORDS_REASON
     cells = [normalize_cell(cell) for cell in encoded.dictionary.to_pylist()]
     codes = encoded.indices.cast(pa.int32()).fill_null(-1).to_numpy()
     if kind == "number":
@@ -177,4 +209,4 @@ def _convert_words(column: Any, layout: Layout, name: str, holds_classes: bool) 
     missing = {cell for cell in cells if not cell or cell.casefold() in layout.get_missing(name)}
     ignore_case = not holds_classes and layout.options.trained_decimal is None
     words = merge_words(Words(codes, tuple(cells)), missing, ignore_case=ignore_case)
-    return words if holds_classes else as_input(words, kind)
+    return words if holds_classes else layout.as_input(name, words)

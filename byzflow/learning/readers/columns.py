@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 
 from byzflow.errors import DataError, suggest_names
 from byzflow.learning.readers.cells import is_date, normalize_cell
-from byzflow.learning.readers.personal_columns import explain_if_personal
 from byzflow.learning.samples import MAX_WORDS, Column, Kind, Numbers, ReadOptions, Samples, Words
 
 LABEL_NAMES = ("label", "labels", "target", "class", "y")
@@ -24,6 +23,9 @@ FILE_GROUP = "file"
 """The group that stands for the file of each row, unless a column has this name."""
 MAX_WORD_CHARS = 1000
 IDS_REASON, EXCLUDED_REASON = "it holds ids", "the settings leave it out"
+DATES_REASON = "it holds dates or times"
+MANY_WORDS_REASON = f"it has more than {MAX_WORDS} different words"
+PERSON_REASON = "it tells the person"
 INDEX_NAME = re.compile(r"|Unnamed: 0(\.\d+)?|__index_level_\d+__")  # as pandas saves its index
 ID_NAME = re.compile(
     r"(?i:(^|[\W_])(id|idx|uid|uuid|mrn|key)([\W_]|$)|(patient|subject|record|row|user)id$)|[a-z]I[dD]$"
@@ -54,11 +56,34 @@ class Layout:
             raise MissingLabels(self._format_unknown_column("data.label", options.label))
         if options.labelled and options.group and self.group is None and not self.groups_by_file:
             raise DataError(self._format_unknown_column("data.partition", options.group))
+        self.person = self._require_column("data.person", options.person) if options.person else None
+        if self.person is not None and self.person == self.label:
+            raise DataError(f"{path}: data.person and data.label both name {self.label}: choose another column")
+        self._inputs = {self._require_column("data.inputs", name) for name in options.inputs or ()}
+        for key, column in (("data.label", self.label), ("data.partition", self.group), ("data.person", self.person)):
+            if column in self._inputs:
+                raise DataError(f"{path}: {key} names {column}, so it is no input: remove it from data.inputs")
         self.used = [name for name in names if self.get_kind(name) != "unused" or name in (self.label, self.group)]
+        self.counts_people = options.labelled and (options.min_rows > 1 or self.person is not None)
+        """Whether the reader also returns the columns that are no inputs, in `Table.hidden`."""
         self.kept = [*dict.fromkeys(map(self._require_kept_column, options.keep))]
 
     def get_kind(self, name: str) -> Kind | None:
+        is_unlisted = self.options.inputs is not None and name not in self._inputs
+        if (is_unlisted or name == self.person) and name not in (self.label, self.group):
+            return "unused"
         return self._kinds.get(name) or self._kinds.get(name.casefold())
+
+    def is_chosen(self, name: str) -> bool:
+        """Return whether the options decide on a column, so that no guess may leave it out."""
+        return name in self._inputs or self.get_kind(name) is not None
+
+    def as_input(self, name: str, column: Words) -> Column | str:
+        """Return a column of words as an input, or the reason why it is none."""
+        is_listed = name in self._inputs and 0 < len(column.words) <= MAX_WORDS
+        if is_listed and max(map(len, column.words)) <= MAX_WORD_CHARS:
+            return column
+        return as_input(column, self.get_kind(name))
 
     def get_missing(self, name: str) -> frozenset[str]:
         """Return the further cells that are missing values in a column, in lower case."""
@@ -69,6 +94,11 @@ class Layout:
         similar = [other for other in self.names if other.casefold() == name.casefold()]
         matches = [name] if name in self.names else similar
         return matches[0] if name and len(matches) == 1 else None
+
+    def _require_column(self, key: str, name: str) -> str:
+        if (column := self._find_column(name)) is None:
+            raise DataError(self._format_unknown_column(key, name or '""'))
+        return column
 
     def _require_kept_column(self, name: str) -> str:
         if (column := self._find_column(name)) is None:
@@ -103,6 +133,8 @@ class Table:
     kept: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """The cells of each column of `layout.kept`, as text."""
     empty_rows: int = 0
+    hidden: Mapping[str, Column] = field(default_factory=dict)
+    """With `layout.counts_people`, the cells of unused columns."""
 
 
 def rename_duplicates(names: Sequence[str]) -> list[str]:
@@ -140,9 +172,9 @@ def as_input(column: Words, kind: Kind | None) -> Column | str:
     if not words:
         return Numbers(np.full(len(column), np.nan, np.float32))
     if sum(map(is_date, words[:200])) > len(words[:200]) / 2:
-        return "it holds dates or times"
+        return DATES_REASON
     if len(words) > MAX_WORDS:
-        return f"it has more than {MAX_WORDS} different words"
+        return MANY_WORDS_REASON
     if max(map(len, words)) > MAX_WORD_CHARS:
         return f"it has a text of more than {MAX_WORD_CHARS:,} characters"
     if len(words) >= max(10, 0.9 * np.count_nonzero(column.codes >= 0)):
@@ -158,9 +190,14 @@ def to_samples(table: Table, files: Sequence[Path]) -> Samples:
     groups = None if layout.group is None else _validate_classes(layout, layout.group, columns[layout.group])
     if layout.groups_by_file:
         groups = _make_file_column(files, table.rows_by_file)
+    hidden = dict(table.hidden)
+    if layout.group is not None and groups is not None:
+        hidden[layout.group] = groups
     for name in (layout.label, layout.group):
         columns.pop(name or "", None)
     unused = {name: EXCLUDED_REASON for name in layout.names if layout.get_kind(name) == "unused"}
+    if layout.person is not None:
+        unused[layout.person] = PERSON_REASON
     unused = {name: reason for name, reason in unused.items() if name not in (layout.label, layout.group)}
     unused |= {name: column for name, column in columns.items() if isinstance(column, str)}
     inputs = {name: column for name, column in columns.items() if not isinstance(column, str)}
@@ -170,13 +207,11 @@ def to_samples(table: Table, files: Sequence[Path]) -> Samples:
     ids = {
         name: reason
         for name, column in inputs.items()
-        if layout.get_kind(name) is None and (reason := _explain_if_identifier(name, column, len(files)))
+        if not layout.is_chosen(name) and (reason := _explain_if_identifier(name, column, len(files)))
     }
     if len(ids) < len(inputs) or unused:  # else there is nothing else to learn from
         unused |= ids
-    for name, column in inputs.items():
-        if name not in unused and layout.get_kind(name) is None and (reason := explain_if_personal(name, column)):
-            unused[name] = reason
+    hidden |= {name: column for name, column in inputs.items() if name in unused}
     inputs = {name: column for name, column in inputs.items() if name not in unused}
     if labels is not None and layout.options.labelled:
         labelled = labels.codes >= 0 if isinstance(labels, Words) else ~np.isnan(labels.values)
@@ -188,6 +223,7 @@ def to_samples(table: Table, files: Sequence[Path]) -> Samples:
         if not labelled.all():
             for name, column in inputs.items():
                 inputs[name] = select_rows(column, labelled)
+            hidden = {name: select_rows(column, labelled) for name, column in hidden.items()}
             labels, groups = select_rows(labels, labelled), None if groups is None else select_rows(groups, labelled)
             images = None if images is None else images[labelled]
     if images is None and not inputs:
@@ -206,6 +242,7 @@ def to_samples(table: Table, files: Sequence[Path]) -> Samples:
         notes=tuple(notes),
         kept=table.kept,
         empty_rows=table.empty_rows,
+        hidden=tuple(hidden.items()) if layout.counts_people and images is None else (),
     )
 
 

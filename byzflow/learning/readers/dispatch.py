@@ -72,6 +72,7 @@ def _require_format(path: Path) -> str:
 
 def _read_folder(root: Path, options: ReadOptions) -> tuple[Samples, Samples | None]:
     all_files = list_files(root)
+    _check_not_versioned(root, all_files)
     kind, files = _choose_files(root, all_files, options)
     sets = split_sets(files, by_file_name=kind != "image") if options.labelled else {}
     train = _read_files(root, sets.get(TRAIN) or {file: file for file in files}, kind, options)
@@ -88,6 +89,21 @@ def _read_folder(root: Path, options: ReadOptions) -> tuple[Samples, Samples | N
         others = Counter(suffix for suffix in map(_get_suffix, all_files) if suffix in OTHER_IMAGE_ENDINGS)
         notes += [f"{count:,} {ending} files are not used: convert them to PNG" for ending, count in others.items()]
     return replace(train, notes=(*train.notes, *notes)), test
+
+
+def _check_not_versioned(root: Path, files: Sequence[Path]) -> None:
+    """Raise DataError for a table whose folder also keeps the files of its earlier versions."""
+    for file in files:
+        if "_delta_log" in file.parts[:-1]:
+            kind = "Delta Lake"
+        elif file.parent.name == "metadata" and file.name.endswith(".metadata.json"):
+            kind = "Iceberg"
+        else:
+            continue
+        raise DataError(
+            f"{root} holds a table of {kind}, whose files include deleted and outdated rows: export the current table "
+            "as Parquet or CSV, and set data.name to that"
+        )
 
 
 def _get_suffix(path: Path) -> str:
@@ -141,6 +157,7 @@ def _read_test_set(
     kinds: dict[str, Kind] = dict.fromkeys(train.unused, "unused")
     kinds |= {name: "number" if isinstance(column, Numbers) else "word" for name, column in train.columns.items()}
     options = replace(options, label=train.label_name, kinds=(*options.kinds, *kinds.items()))
+    options = replace(options, person="", min_rows=1)  # only the people of the training set are counted
     if train.array is not None and train.images:
         channels, height, width = train.array.shape[1:]
         options = replace(options, image_shape=(channels, height, width))

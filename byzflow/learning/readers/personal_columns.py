@@ -1,4 +1,4 @@
-"""Columns that look like ids, names of people or free text. Their cells must not reach a description or a log."""
+"""Columns whose name or spelling suggests ids, names of people or free text. `description/screening` weighs that."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from byzflow.learning.samples import Column, Kind, Words
 
 NUMBER_IDS, WORD_IDS, FREE_TEXT = "its numbers look like ids", "it looks like ids or names", "it looks like free text"
+FOLLOWS_PERSON = "it follows the person one to one"
 PERSONAL_KINDS: dict[str, Kind] = {NUMBER_IDS: "number", WORD_IDS: "word", FREE_TEXT: "word"}
 """The kind of a column, by the reason for which it is not used."""
 MIN_LONG_ID = 10_000
@@ -19,6 +20,8 @@ MIN_LONG_ID = 10_000
 _ROLE = "(pat|patient|subject|person|participant|customer|client|user|member|employee|student|case|record|account)"
 _NUMBER = "(id|no|nr|num|number|code|key|ref)"
 _ID_NAME = re.compile(rf"\b(id|pid|uid|[ug]uid|identifier|mrn|ssn|iban|pseudonym)\b|\b{_ROLE}(en)? ?{_NUMBER}$")
+_PERSON_ROLE = "(pat|patient|subject|person|participant|customer|client|user|member|employee|student)"
+_PERSON_ID_NAME = re.compile(rf"^{_PERSON_ROLE}$|\b{_PERSON_ROLE}(en)? ?{_NUMBER}$|^(pid|mrn|ssn|pseudonym)$")
 _CATEGORY_NAME = re.compile(
     r"\b(type|category|class|group|status|source|disposition|diagnosis|drug|site|ward|hospital|clinic|cent(er|re)"
     r"|department|unit|region|state|country|county|city|district|store|school|year)\b"
@@ -44,11 +47,12 @@ _STORY = re.compile(r"(?i)\b(he|she|his|her|please|phoned|call(ed|s)?|asked|said
 
 def explain_if_personal(name: str, column: Column) -> str:
     """Return why a column looks like ids, names or free text, as a key of `PERSONAL_KINDS`; else ""."""
-    name = " ".join(re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()))
-    is_category, is_role = bool(_CATEGORY_NAME.search(name)), bool(re.fullmatch(_ROLE, name))
-    is_id = bool(_ID_NAME.search(name)) and (not is_category or bool(re.search(rf"\b{_ROLE} ?{_NUMBER}$", name)))
     if isinstance(column, Words):
-        return _explain_words(name, column, is_id, is_role, is_category)
+        return explain_by_name(name, column) or _explain_by_spelling(name, column)
+    is_id = is_id_name(name)
+    name = _split_name(name)
+    is_category = bool(_CATEGORY_NAME.search(name))
+    is_role = bool(re.fullmatch(_ROLE, name))
     if not (is_id or is_role or _PHONE_NAME.search(name) or (column.values[:100] >= MIN_LONG_ID).all()):
         return ""
     values, counts = np.unique(column.values[np.isfinite(column.values)].astype(np.float64), return_counts=True)
@@ -60,26 +64,92 @@ def explain_if_personal(name: str, column: Column) -> str:
     return NUMBER_IDS if is_id or is_series or (is_long and _PHONE_NAME.search(name)) else ""
 
 
-def _explain_words(name: str, column: Words, is_id: bool, is_role: bool, is_category: bool) -> str:
-    words, counts = column.words, np.array([*column.count_rows().values()])
-    lengths = np.array([len(word.split()) for word in words])
+def is_id_name(name: str) -> bool:
+    """Return whether a column is named as ids are, such as visit_id. Not so the codes of a category, as in ward_id."""
+    name = _split_name(name)
+    if _CATEGORY_NAME.search(name):
+        return bool(re.search(rf"\b{_ROLE} ?{_NUMBER}$", name))
+    return bool(_ID_NAME.search(name))
 
-    def match(pattern: re.Pattern[str] | str) -> NDArray[np.bool_]:
-        return np.array([re.search(pattern, word) is not None for word in words], bool)
 
-    def is_usual(hits: NDArray[np.bool_], share: float = 0.5) -> bool:
-        return bool(hits.mean() > share or counts[hits].sum() > share * counts.sum())
+def is_person_name(name: str) -> bool:
+    """Return whether a column is named after a person or a person's id, such as subject or patient_id."""
+    return bool(_PERSON_ID_NAME.search(_split_name(name)))
 
-    if match(_FLAG).all() and not is_id:
+
+def has_contacts(column: Words) -> bool:
+    """Return whether a column has an e-mail address or a phone number."""
+    return bool(_match(_CONTACT, column).any())
+
+
+def has_full_names(name: str, column: Words) -> bool:
+    """Return whether many cells have a title or a usual first name, and a further word."""
+    if not column.words or _CATEGORY_NAME.search(_split_name(name)):
+        return False
+    return _is_usual(_match(_PERSON, column) & _match(r"\S [^\W\d]", column), column, 0.2)
+
+
+def explain_by_name(name: str, column: Words) -> str:
+    """Return why the name of a column of words tells of ids, names or free text; else ""."""
+    if not column.words:
         return ""
-    has_number = is_usual(match(r"\d" if is_role else r"(\d\D{0,2}){6}")) and (is_role or _PHONE_NAME.search(name))
-    if is_id or has_number or _PERSON_NAME.search(name) or match(_CONTACT).any():
+    if is_id_name(name):
         return WORD_IDS
-    is_series = max(Counter(re.sub(r"\d+$", "0", word) for word in words).values()) >= 20
-    has_names = is_usual(match(_PERSON), 0.2) or (len(words) >= 10 and match(_TWO_NAMES).mean() > 0.9)
-    if not is_category and (is_series or has_names or is_usual(match(_CODE))):
+    if _match(_FLAG, column).all():
+        return ""
+    name = _split_name(name)
+    if _PERSON_NAME.search(name):
         return WORD_IDS
-    is_sparse, singles = 2 * counts.sum() < len(column), np.count_nonzero((counts == 1) & (lengths > 1))
-    is_long = not is_category and is_usual(lengths >= (4 if is_sparse else 8))
-    is_text = is_long or singles >= max(10, 0.7 * len(words)) or is_usual(match(_STORY) & (lengths >= 3))
-    return FREE_TEXT if is_text or _TEXT_NAME.search(name) else ""
+    if re.fullmatch(_ROLE, name) and _is_usual(_match(r"\d", column), column):
+        return WORD_IDS
+    if _PHONE_NAME.search(name) and _is_usual(_match(r"(\d\D{0,2}){6}", column), column):
+        return WORD_IDS
+    return FREE_TEXT if _TEXT_NAME.search(name) else ""
+
+
+def _explain_by_spelling(name: str, column: Words) -> str:
+    if _match(_FLAG, column).all():
+        return ""
+    if has_contacts(column):
+        return WORD_IDS
+    is_category = bool(_CATEGORY_NAME.search(_split_name(name)))
+    if not is_category and _is_spelt_like_ids(column):
+        return WORD_IDS
+    return FREE_TEXT if _is_spelt_like_text(column, is_category) else ""
+
+
+def _is_spelt_like_ids(column: Words) -> bool:
+    stems = Counter(re.sub(r"\d+$", "0", word) for word in column.words)
+    if max(stems.values()) >= 20:  # a series, such as A1 to A20
+        return True
+    if len(column.words) >= 10 and _match(_TWO_NAMES, column).mean() > 0.9:
+        return True
+    return _is_usual(_match(_PERSON, column), column, 0.2) or _is_usual(_match(_CODE, column), column)
+
+
+def _is_spelt_like_text(column: Words, is_category: bool) -> bool:
+    counts = np.array([*column.count_rows().values()])
+    lengths = np.array([len(word.split()) for word in column.words])
+    is_sparse = 2 * counts.sum() < len(column)
+    min_length = 4 if is_sparse else 8
+    if not is_category and _is_usual(lengths >= min_length, column):
+        return True
+    single_phrases = np.count_nonzero((counts == 1) & (lengths > 1))
+    if single_phrases >= max(10, 0.7 * len(column.words)):
+        return True
+    return _is_usual(_match(_STORY, column) & (lengths >= 3), column)
+
+
+def _split_name(name: str) -> str:
+    """Return the name of a column as words in lower case: PatientID is "patient id"."""
+    return " ".join(re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()))
+
+
+def _match(pattern: re.Pattern[str] | str, column: Words) -> NDArray[np.bool_]:
+    return np.array([re.search(pattern, word) is not None for word in column.words], bool)
+
+
+def _is_usual(hits: NDArray[np.bool_], column: Words, share: float = 0.5) -> bool:
+    """Return whether these words are more than a share of all words, or of all rows."""
+    counts = np.array([*column.count_rows().values()])
+    return bool(hits.mean() > share or counts[hits].sum() > share * counts.sum())

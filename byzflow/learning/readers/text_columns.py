@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.learning.readers.cells import BOOLEANS, CURRENCIES, MISSING, MISSING_NUMBERS, normalize_cell, parse_number
-from byzflow.learning.samples import Words
+from byzflow.learning.samples import Numbers, Words
 
 FLOAT64_CELLS = 1 << 18  # a table with more cells holds float32 wherever this loses nothing that matters
 MAX_FORMS = 64  # of cells that are counted for one column
@@ -193,12 +193,16 @@ class NumberBuilder:
 
 
 class WordBuilder:
-    """Numbers cells in the order of their first appearance. It gives up at more than `limit` different ones."""
+    """Numbers cells in the order of their first appearance. It gives up at more than `limit` different ones.
 
-    __slots__ = ("_codes", "limit", "spellings")
+    With `keeps_hashes`, it then keeps a hash of each cell, which still tells equal cells from different ones.
+    """
 
-    def __init__(self, limit: int) -> None:
+    __slots__ = ("_codes", "_hashes", "limit", "spellings")
+
+    def __init__(self, limit: int, keeps_hashes: bool = False) -> None:
         self.limit, self._codes = limit, array("b")
+        self._hashes = array("q") if keeps_hashes else None
         self.spellings: dict[str, int] = {}
 
     @property
@@ -210,8 +214,13 @@ class WordBuilder:
         for cell in () if self.has_overflowed else dict.fromkeys(cells):
             self.spellings.setdefault(cell, len(self.spellings))
             if self.has_overflowed:
+                if self._hashes is not None:
+                    hashes = [*map(_hash_cell, self.spellings)]
+                    self._hashes.extend(map(hashes.__getitem__, self._codes))
                 self._codes = array("b")
                 break
+        if self.has_overflowed and self._hashes is not None:
+            self._hashes.extend(map(_hash_cell, cells))
         if not self.has_overflowed:
             if len(self.spellings) >= 1 << (8 * self._codes.itemsize - 1):
                 self._codes = array("h" if len(self.spellings) < 1 << 15 else "i", self._codes)
@@ -219,6 +228,17 @@ class WordBuilder:
 
     def build_column(self) -> Words:
         return Words(np.frombuffer(self._codes, self._codes.typecode), tuple(self.spellings))
+
+    def build_hashes(self) -> Numbers:
+        """Return the hashes after the builder gave up. Empty cells are missing."""
+        hashes = np.array(self._hashes, np.float64)
+        hashes[hashes == _hash_cell("")] = nan
+        return Numbers(hashes)
+
+
+def _hash_cell(cell: str) -> int:
+    """Return a number of 15 digits, which float64 holds exactly."""
+    return 10**14 + hash(cell.strip().casefold()) % 10**14
 
 
 def align_names(names: Sequence[str], spellings: Sequence[str]) -> list[str]:

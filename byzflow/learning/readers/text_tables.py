@@ -11,12 +11,21 @@ import numpy as np
 
 from byzflow.errors import DataError
 from byzflow.learning.readers.cells import BOOLEANS, CURRENCIES, MISSING, MISSING_NUMBERS, is_date, normalize_cell
-from byzflow.learning.readers.columns import LABEL_NAMES, Layout, Table, as_input, check_same_names, rename_duplicates
+from byzflow.learning.readers.columns import (
+    DATES_REASON,
+    LABEL_NAMES,
+    MANY_WORDS_REASON,
+    Layout,
+    Table,
+    check_same_names,
+    rename_duplicates,
+)
 from byzflow.learning.readers.text_columns import FLOAT64_CELLS, NumberBuilder, WordBuilder, align_names, merge_words
 from byzflow.learning.readers.text_rows import SheetNumber, TextTable
 from byzflow.learning.samples import MAX_WORDS, Column, Numbers, ReadOptions, Words
 
 MAX_SPELLINGS = 20 * MAX_WORDS  # of a column whose kind is open; several spellings can be one word
+USUAL_SCALES, MAX_SCALES = 10, 100  # from a column's centre to its largest number: in most tables, and in nearly all
 NO_LIMIT = 2**31 - 2
 OTHER_MARK = {".": ",", ",": "."}
 NEVER_LABELS = MISSING - {"-", "None", "NA"}
@@ -33,6 +42,7 @@ class _TextReader:
 
     def __init__(self, paths: Sequence[Path], options: ReadOptions) -> None:
         expected_names = {*LABEL_NAMES, options.label, options.group, *(name for name, _ in options.kinds)}
+        expected_names |= {options.person, *(options.inputs or ())}
         self.files = [TextTable(path, options.header, {name.casefold() for name in expected_names}) for path in paths]
         names = [rename_duplicates(file.names) for file in self.files]
         self.names = [align_names(file_names, names[0]) for file_names in names]
@@ -45,6 +55,7 @@ class _TextReader:
         self.rows_by_file, self.unlabelled = list[int](), Counter[str]()
         self.numbers: dict[str, NumberBuilder] = {}
         self.words: dict[str, WordBuilder] = {}
+        self.hidden: dict[str, Column] = {}
         self.kept: dict[str, list[str]] = {name: [] for name in self.layout.kept}
 
     def read(self) -> tuple[Table, str]:
@@ -56,7 +67,11 @@ class _TextReader:
                 self.numbers[name].is_strict = self.is_prediction or bool(self.options.decimal)
             if layout.get_kind(name) == "word" or name in (layout.label, layout.group):
                 self.words[name] = WordBuilder(MAX_SPELLINGS if name == layout.label else NO_LIMIT)
+        hidden_names = [name for name in layout.names if layout.counts_people and name not in layout.used]
+        self.words |= {name: self._make_word_builder() for name in hidden_names}
         self._feed_builders(self.numbers, self.words, is_first=True)
+        for name in hidden_names:
+            self._hide_column(name, self.words.pop(name))
         if self.is_prediction:  # columns that the model lacks are ignored
             self.numbers = {n: column for n, column in self.numbers.items() if layout.get_kind(n) or n == layout.label}
         numeric = {name for name in self.numbers if self._is_numeric(name)}
@@ -71,7 +86,7 @@ class _TextReader:
             thousands = numbers[name].thousands if name in numbers else ""
             decimals |= {OTHER_MARK[mark] if mark in thousands else mark for mark in self.numbers[name].ambiguous}
         unread = [name for name in layout.used if name not in numeric and name not in self.words]
-        words = {name: WordBuilder(MAX_SPELLINGS) for name in unread}
+        words = {name: self._make_word_builder() for name in unread}
         if layout.label in self.words and layout.label not in numeric and self.words[layout.label].has_overflowed:
             words[layout.label] = WordBuilder(NO_LIMIT)
         if numbers or words:
@@ -83,7 +98,22 @@ class _TextReader:
         notes = [*dict.fromkeys(notes), *self._format_guess_notes()]
         empty_rows = sum(file.empty_rows for file in self.files)
         table = Table(layout, columns, self.rows_by_file, self.unlabelled, notes, kept=self.kept, empty_rows=empty_rows)
+        table.hidden = self.hidden
         return table, decimals.pop() if len(decimals) == 1 else ""
+
+    def _make_word_builder(self) -> WordBuilder:
+        return WordBuilder(MAX_SPELLINGS, keeps_hashes=self.layout.counts_people)
+
+    def _hide_column(self, name: str, words: WordBuilder) -> None:
+        """Keep a column that is no input, because it may tell the person."""
+        if self.layout.counts_people:
+            self.hidden[name] = words.build_hashes() if words.has_overflowed else self._merge_spellings(name, words)
+
+    def _merge_spellings(self, name: str, words: WordBuilder) -> Words:
+        missing = self.layout.get_missing(name)
+        cells = map(normalize_cell, words.spellings)
+        absent = {cell for cell in cells if cell in MISSING or cell.casefold() in missing}
+        return merge_words(words.build_column(), absent, ignore_case=not self.is_prediction)
 
     def _format_guess_notes(self) -> Iterator[str]:
         for examples in self.guesses.values():
@@ -119,7 +149,7 @@ class _TextReader:
                         typed = enumerate(cells if file.excel else ())
                         builder.add(cells, lines, {i: float(c) for i, c in typed if type(c) is SheetNumber})
                         if is_first_chunk and builder.forms:
-                            words.setdefault(name, WordBuilder(MAX_SPELLINGS))
+                            words.setdefault(name, self._make_word_builder())
                         only_words = builder.words > MAX_SPELLINGS and not builder.count
                         if only_words and self.layout.get_kind(name) != "number":
                             del numbers[name]
@@ -185,19 +215,63 @@ class _TextReader:
 
     def _apply_trained_mark(self, name: str, file_decimals: set[str]) -> str:
         """Return the mark that separates thousands in a prediction. Other cells can refute it, but never choose it."""
-        options, separator, builder = self.options, self.files[0].separator, self.numbers[name]
-        decimal = options.decimal or options.trained_decimal or "." * (separator == ",")
-        for mark, example in builder.ambiguous.items() if not options.decimal else ():
-            if not decimal or OTHER_MARK[decimal] in file_decimals:
+        options = self.options
+        builder = self.numbers[name]
+        if options.decimal:
+            return "".join(mark for mark in builder.ambiguous if mark != options.decimal)
+        thousands = ""
+        for mark, example in builder.ambiguous.items():
+            decimal = options.trained_decimal or self._guess_decimal(name, mark)
+            if self._is_refuted(name, mark, decimal, file_decimals):
                 raise DataError(
                     f"{self.path}, line {example.line}: column {name} has {example.cell!r}, which may be thousands or "
                     'a fraction: pass --decimal "." or ",", whichever marks fractions in this file (in Python, to read)'
                 )
-            is_proved = mark in file_decimals
-            if not is_proved and (mark != options.trained_decimal or (mark == ",") != (separator == ";")):
+            if mark != decimal:
+                thousands += mark
+            is_proved = mark == decimal and mark in file_decimals
+            is_as_trained = mark == options.trained_decimal == self._usual_decimal
+            if not is_proved and not is_as_trained:
                 value = "a fraction" if mark == decimal else example.cell.replace(mark, "")
                 self.guesses.setdefault(mark, {})[name] = f"{example.cell} is read as {value}: if not, pass --decimal"
-        return "".join(mark for mark in builder.ambiguous if mark != decimal)
+        return thousands
+
+    @property
+    def _usual_decimal(self) -> str:
+        return "," if self.files[0].separator == ";" else "."
+
+    def _guess_decimal(self, name: str, mark: str) -> str:
+        """Return the decimal mark for a cell such as 1,638, by the size of the column's numbers in the training."""
+        scales = self._count_scales_to_thousand(name)
+        if self.files[0].separator == "," or scales is None:
+            return self._usual_decimal
+        if scales <= 0:
+            return OTHER_MARK[mark]
+        if scales > USUAL_SCALES:
+            return mark
+        return self._usual_decimal
+
+    def _count_scales_to_thousand(self, name: str) -> float | None:
+        """Return how many scales 1000 lay above the column's centre in the training; None if it had no numbers."""
+        for trained_name, centre, scale in self.options.trained_moments:
+            if trained_name.casefold() == name.casefold():
+                return (1000 - abs(centre)) / scale
+        return None
+
+    def _is_refuted(self, name: str, mark: str, decimal: str, file_decimals: set[str]) -> bool:
+        """Return whether other cells speak against the decimal mark for the ambiguous cells with this `mark`."""
+        if self.options.trained_decimal:
+            return OTHER_MARK[decimal] in file_decimals
+        builder = self.numbers[name]
+        proved = set(builder.decimals) or file_decimals
+        if proved:
+            return decimal not in proved
+        if mark != decimal or self.files[0].separator == ",":
+            return False
+        scales = self._count_scales_to_thousand(name)
+        may_have_thousands = scales is None or scales <= MAX_SCALES
+        # Among whole numbers, fractions would also have one or two digits.
+        return may_have_thousands and builder.plain > 0 and builder.ambiguous[mark].count >= 3
 
     def _build_column(self, name: str, numeric: bool) -> Column | str:
         """Return a column, or the reason why it is not used."""
@@ -225,12 +299,12 @@ class _TextReader:
         assert words is not None
         if words.has_overflowed:
             dates = sum(is_date(cell.strip()) for cell in words.spellings) > MAX_SPELLINGS / 2
-            return "it holds dates or times" if dates else f"it has more than {MAX_WORDS} different words"
-        absent = {
-            cell for cell in map(normalize_cell, words.spellings) if cell in MISSING or cell.casefold() in missing
-        }
-        column = merge_words(words.build_column(), absent, ignore_case=not self.is_prediction)
-        return as_input(column, self.layout.get_kind(name))
+            column: Column | str = DATES_REASON if dates else MANY_WORDS_REASON
+        else:
+            column = self.layout.as_input(name, self._merge_spellings(name, words))
+        if isinstance(column, str) and name not in (self.layout.label, self.layout.group):
+            self._hide_column(name, words)
+        return column
 
 
 def _find_missing_markers(classes: set[str]) -> set[str]:

@@ -1,0 +1,345 @@
+"""Decide which values of a table may enter a description: those that enough different people share.
+
+If the person is known, people are counted, and the spelling of a cell does not matter. If not, rows are counted, and a
+column whose words may belong to single people needs more of them. `data.inputs` ends that doubt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from byzflow.learning.description.encoding import as_words
+from byzflow.learning.description.people import (
+    MAX_PERSON_ROWS,
+    MIN_PEOPLE,
+    Candidate,
+    Key,
+    has_long_numbers,
+    is_discrete,
+    list_candidates,
+)
+from byzflow.learning.description.schema import fold_name
+from byzflow.learning.readers.columns import DATES_REASON, IDS_REASON, MANY_WORDS_REASON, PERSON_REASON
+from byzflow.learning.readers.personal_columns import (
+    FOLLOWS_PERSON,
+    FREE_TEXT,
+    NUMBER_IDS,
+    WORD_IDS,
+    explain_by_name,
+    explain_if_personal,
+    has_contacts,
+    has_full_names,
+    is_id_name,
+    is_person_name,
+)
+from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words
+
+FEW_ROWS_REASON = "its values have fewer rows than data.min_rows"
+FEW_PEOPLE_REASON = "its values have fewer people than data.min_rows"
+DOUBT_REASON = "its words may belong to single people"
+MIN_VISITS = 4  # so many rows of a word seldom have one value of another column by chance
+_LIST_INPUTS = "if it is a category, list the columns to use in data.inputs"
+_STEPS = {
+    FEW_ROWS_REASON: "to use them, lower data.min_rows",
+    FEW_PEOPLE_REASON: "to use them, lower data.min_rows",
+    PERSON_REASON: "set data.person to it; or if it is a category, list the columns to use in data.inputs",
+    FOLLOWS_PERSON: "name the person's column in data.person",
+    MANY_WORDS_REASON: "to use it, list its words in data.description",
+    **dict.fromkeys((DOUBT_REASON, WORD_IDS, NUMBER_IDS, IDS_REASON, FREE_TEXT, DATES_REASON), _LIST_INPUTS),
+}
+"""The next step for a user, by the reason for which values that repeat are withheld."""
+
+
+class Screen:
+    """The decisions about one table. `is_site` is false for a table that is shared among simulated nodes.
+
+    `listed` are the columns that the user has chosen as inputs, beside those of `options`.
+    """
+
+    def __init__(self, samples: Samples, options: ReadOptions, is_site: bool, listed: Collection[str] = ()) -> None:
+        self._samples = samples
+        self._min_rows = options.min_rows
+        self._is_site = is_site
+        self._declared = fold_name(options.person)
+        self._group = fold_name(options.group)
+        self._listed = {fold_name(name) for name in (*listed, *(options.inputs or ()))}
+        self._listed |= {fold_name(name) for name, kind in options.kinds if kind != "unused"}
+        columns = {**samples.columns, **dict(samples.hidden)}
+        self._keys = {name: Key(name, column) for name, column in columns.items()}
+        self.reasons: dict[str, str] = dict(samples.unused)
+        """By column, why all or some of its values are withheld. The methods add to it."""
+        self.doubted: list[str] = []
+        """The columns that are used, although a site would withhold their words."""
+
+    def explain_if_unused(self, name: str) -> str:
+        """Return why an input column holds ids, names or free text; else ""."""
+        if reason := self._explain_if_unused(name):
+            self.reasons[name] = reason
+        return reason
+
+    def list_words(self, name: str, column: Words) -> tuple[str, ...]:
+        """Return the words of an input column that may enter a description, in the order of the column."""
+        rows = _count_rows(column)
+        has_rows = rows >= self._min_rows
+        is_shared = has_rows & self._has_people(column)
+        is_certain = is_shared & ~self._find_doubts(name, column, rows)
+        if (is_certain != is_shared).any():
+            self.reasons[name] = DOUBT_REASON
+        elif (is_shared != has_rows).any():
+            self.reasons[name] = FEW_PEOPLE_REASON
+        elif len(rows) and not has_rows.any():
+            self.reasons[name] = FEW_ROWS_REASON
+        return tuple(word for word, is_kept in zip(column.words, is_certain, strict=True) if is_kept)
+
+    def list_rare_classes(self, labels: Words) -> set[str]:
+        """Return the classes that too few people have."""
+        rows = _count_rows(labels)
+        is_shared = self._has_people(labels)
+        is_binding = self._is_site or bool(self._declared)
+        if not is_binding and not _holds_most_rows(is_shared, rows):  # the task may be to recognize the person
+            return set()
+        for key in self._guessed_ids:
+            is_spread = key.count_by_word(labels) >= self._min_rows
+            if _holds_most_rows(is_spread, rows):
+                is_shared &= is_spread
+        if self._is_site and not self.is_person_known:
+            is_spread = ~self._find_words_of_few_values("", labels, rows)
+            if _holds_most_rows(is_spread, rows):
+                is_shared &= is_spread
+        return {word for word, is_kept in zip(labels.words, is_shared, strict=True) if not is_kept}
+
+    def may_tell_mean(self, name: str, values: NDArray[Any]) -> bool:
+        """Return whether enough people have a value in a column of numbers."""
+        has_value = Words(np.where(np.isnan(values), -1, 0), ("",))
+        for key in self._ids:
+            if 0 < key.count_by_word(has_value)[0] < self._count_needed_people(key, Numbers(values)):
+                self.reasons[name] = FEW_PEOPLE_REASON
+                return False
+        return True
+
+    def list_shown_words(self, name: str) -> tuple[str, ...]:
+        """Return the words of an input column that a log may show. The name may have another letter case."""
+        for own_name, column in self._samples.columns.items():
+            if fold_name(own_name) == fold_name(name) and not self.explain_if_unused(own_name):
+                return self.list_words(own_name, as_words(column))
+        return ()
+
+    def list_shown_classes(self) -> list[str]:
+        """Return the classes that a log may show."""
+        assert self._samples.labels is not None
+        labels = as_words(self._samples.labels)
+        rare = self.list_rare_classes(labels)
+        if explain_if_personal("", labels):
+            return []
+        return [word for word, rows in labels.count_rows().items() if rows >= self._min_rows and word not in rare]
+
+    def list_warned(self) -> dict[str, str]:
+        """Return the reason for each withheld column that may be a category, because its values repeat."""
+        warned = {name: reason for name, reason in self.reasons.items() if self._may_be_category(name, reason)}
+        return warned | {key.name: PERSON_REASON for key in self._ids if key.name in warned}
+
+    def _may_be_category(self, name: str, reason: str) -> bool:
+        key = self._keys.get(name)
+        if reason not in _STEPS or key is None:
+            return False
+        if fold_name(name) in self._listed:
+            return True
+        if self._declared and reason in (PERSON_REASON, FOLLOWS_PERSON):
+            return False
+        if name in self._samples.columns and isinstance(key.column, Words) and reason != PERSON_REASON:
+            return True
+        return reason == FEW_PEOPLE_REASON or 0 < 2 * key.count <= key.sizes.sum()
+
+    @cached_property
+    def _ids(self) -> list[Key]:
+        """The columns that the settings or their own names declare to be the person."""
+        if self._declared:
+            return [key for name, key in self._keys.items() if fold_name(name) == self._declared]
+        return [key for key in self._keys.values() if self._is_named_id(key)]
+
+    def _is_named_id(self, key: Key) -> bool:
+        if not is_person_name(key.name) or fold_name(key.name) in self._listed or not is_discrete(key.column):
+            return False
+        if fold_name(key.name) == self._group and (self._is_site or "client" in self._group):  # it names the sites
+            return False
+        if not key.is_filled:
+            return False
+        if not is_id_name(key.name):  # "subject" may be maths or physics
+            return key.has_many_even_values and self._is_spelt_like_id(key)
+        return self._is_site or key.count >= self._min_rows
+
+    def _is_spelt_like_id(self, key: Key) -> bool:
+        return key.name not in self._samples.columns or bool(explain_if_personal(key.name, key.column))
+
+    @cached_property
+    def is_person_known(self) -> bool:
+        return bool(self._declared) or any(key.count >= self._min_rows for key in self._ids)
+
+    def _count_needed_people(self, key: Key, column: Column) -> int:
+        """Return `min_rows`. If a found id has fewer people, a value that changes between visits needs all of them."""
+        if self._declared or key.count >= self._min_rows or key.is_fixed(column):
+            return self._min_rows
+        return key.count
+
+    def _has_people(self, column: Words) -> NDArray[np.bool_]:
+        is_shared = np.ones(len(column.words), bool)
+        for key in self._ids:
+            is_shared &= key.count_by_word(column) >= self._count_needed_people(key, column)
+        return is_shared
+
+    @cached_property
+    def _candidates(self) -> list[Candidate]:
+        """The columns that may be the person, and that tell more people apart than the known ids."""
+        has_words = any(isinstance(column, Words) for column in self._samples.columns.values())
+        if self._declared or self._min_rows == 1 or not (has_words or self._samples.hidden):
+            return []
+        known_people = max((key.count for key in self._ids), default=0)
+        if known_people == len(self._samples):
+            return []
+        return [candidate for candidate in list_candidates(self._keys) if candidate.key.count > known_people]
+
+    @cached_property
+    def _guessed_ids(self) -> list[Key]:
+        """The columns that behave as the person does. The user has not listed them as inputs."""
+        unlisted = [candidate for candidate in self._candidates if fold_name(candidate.key.name) not in self._listed]
+        return [candidate.key for candidate in unlisted if self._behaves_like_id(candidate)]
+
+    def _behaves_like_id(self, candidate: Candidate) -> bool:
+        key = candidate.key
+        if not key.is_filled:
+            return False
+        if not key.has_many_even_values:
+            is_tiny_site = self._is_site and key.sizes.max() <= 2 * MAX_PERSON_ROWS
+            return bool(is_tiny_site and isinstance(key.column, Words) and len(candidate.twins) >= 2)
+        has_fine_follower = bool(candidate.twins) or any(other.count >= MIN_PEOPLE for other in candidate.followers)
+        if not has_fine_follower and len(candidate.followers) < 2:  # one is usual: a job title tells the department
+            return False
+        if self._is_site:
+            return True
+        # Nothing leaves a simulation but its model, so that needs more evidence.
+        if not _holds_codes(key):
+            return False
+        if key.has_few_rows and any(map(_holds_codes, candidate.twins)):
+            return True
+        return key.name in self._samples.columns and bool(explain_if_personal(key.name, key.column))
+
+    def _explain_if_unused(self, name: str) -> str:
+        key = self._keys[name]
+        is_listed = fold_name(name) in self._listed
+        if is_listed and isinstance(key.column, Numbers):
+            return ""
+        if key in self._ids:
+            return PERSON_REASON
+        if self._follows_person(key):
+            return FOLLOWS_PERSON
+        if is_listed:
+            return ""
+        if isinstance(key.column, Numbers):
+            return explain_if_personal(name, key.column)
+        if self.is_person_known and is_id_name(name):  # such as variant_id: the count of people decides
+            return ""
+        if not self.is_person_known and (has_contacts(key.column) or has_full_names(name, key.column)):
+            return WORD_IDS
+        return explain_by_name(name, key.column)
+
+    def _follows_person(self, key: Key) -> bool:
+        """Return whether a column follows the person one to one. A height may do so too, and is no id."""
+        if self._min_rows == 1 or not _holds_codes(key):
+            return False
+        people = [person for person in self._ids if person.count >= self._min_rows]
+        if isinstance(key.column, Numbers):
+            people += [person for person in self._guessed_ids if isinstance(person.column, Words)]
+        return any(person.is_twin(key) for person in people)
+
+    def _find_doubts(self, name: str, column: Words, rows: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Return for each word whether too few people may have it, although no known id shows that."""
+        is_listed = fold_name(name) in self._listed
+        doubts = np.zeros(len(rows), bool)
+        is_spread_over_people = False
+        for key in self._guessed_ids:
+            people = key.count_by_word(column)
+            is_usual = _holds_most_rows(people >= self._min_rows, rows)
+            if is_usual or not is_listed:
+                doubts |= self._find_words_of_few_people(key, people)
+            if is_usual and _holds_codes(key) and key.count >= max(MIN_PEOPLE, 2 * len(rows)):
+                is_spread_over_people = True
+        if self.is_person_known:
+            return doubts
+        if is_spread_over_people and not any(map(is_person_name, self._keys)):  # that name would refute the guess
+            return doubts
+        if self._is_site:
+            is_tied = self._find_words_of_few_values(name, column, rows)
+            if not is_listed or _holds_most_rows(~is_tied, rows):
+                doubts |= is_tied
+        if is_listed:
+            return doubts
+        return doubts | self._find_doubts_by_rows(name, column, rows)
+
+    def _find_words_of_few_people(self, key: Key, people: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Return for each word whether too few people have it, if this guessed id is the person."""
+        is_likely_person = self._is_site and key.has_few_rows
+        has_many_words = len(people) >= min(MIN_PEOPLE, key.count / 3)
+        if is_likely_person or has_many_words:
+            return (people > 0) & (people < self._min_rows)
+        return np.equal(people, 1)  # a word of a category may well belong to a few countries or products
+
+    def _find_doubts_by_rows(self, name: str, column: Words, rows: NDArray[np.int64]) -> NDArray[np.bool_]:
+        may_be_few_people = rows < self._min_rows * MAX_PERSON_ROWS
+        is_small = rows <= MAX_PERSON_ROWS
+        if 2 * is_small.sum() >= len(rows) and explain_if_personal(name, column):
+            return may_be_few_people
+        if self._min_rows == 1:
+            return np.zeros(len(rows), bool)
+        is_long_list = len(rows) >= MAX_PERSON_ROWS and bool(explain_if_personal(name, column))
+        is_doubted = is_small.sum() >= MIN_PEOPLE or is_long_list or (len(rows) == 1 and self._may_be_one_person)
+        if is_doubted and self._is_site:
+            return may_be_few_people | is_long_list
+        if is_doubted and (rows >= self._min_rows).any():
+            self.doubted.append(name)
+        return np.zeros(len(rows), bool)
+
+    @cached_property
+    def _may_be_one_person(self) -> bool:
+        """Whether the table has few rows, and several columns with one word."""
+        words = [column.words for column in self._samples.columns.values() if isinstance(column, Words)]
+        return len(self._samples) <= MAX_PERSON_ROWS and [*map(len, words)].count(1) >= 2
+
+    def _find_words_of_few_values(self, name: str, column: Words, rows: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Return for each word whether its few rows have only a few values of a column that may be the person."""
+        is_tied = np.zeros(len(rows), bool)
+        for candidate in self._candidates:
+            key = candidate.key
+            if key.name == name or fold_name(key.name) in self._listed or not key.has_many_even_values:
+                continue
+            if not key.is_filled:
+                continue
+            values = key.count_by_word(column)
+            max_values = self._min_rows - 1 if _holds_codes(key) else 1  # an age group has few ages
+            has_rows_of_people = (rows >= MIN_VISITS * values) & (rows <= MAX_PERSON_ROWS * values)
+            is_tied |= has_rows_of_people & (values <= max_values)
+        return is_tied
+
+
+def format_warnings(reasons: Mapping[str, str]) -> Iterator[str]:
+    """Yield a line for each reason of `Screen.list_warned`, with its columns and the key that keeps them."""
+    for reason in dict.fromkeys(reasons.values()):
+        names = [f"{name:.80}" for name in reasons if reasons[name] == reason]
+        columns = "column" if len(names) == 1 else "each of the columns"
+        yield f"{columns} {', '.join(names)} is withheld, wholly or in part, as {reason}: {_STEPS[reason]}"
+
+
+def _count_rows(column: Words) -> NDArray[np.int64]:
+    return np.bincount(column.codes[column.codes >= 0], minlength=len(column.words))
+
+
+def _holds_most_rows(is_chosen: NDArray[np.bool_], rows: NDArray[np.int64]) -> bool:
+    return bool(2 * rows[is_chosen].sum() > rows.sum())
+
+
+def _holds_codes(key: Key) -> bool:
+    return isinstance(key.column, Words) or has_long_numbers(key.column)

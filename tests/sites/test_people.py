@@ -1,0 +1,307 @@
+"""A word needs different people to leave a site. Categories stay, however they are spelt, or a warning names them."""
+
+from __future__ import annotations
+
+import csv
+import json
+import logging
+import random
+from collections.abc import Callable, Sequence
+from itertools import cycle
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+from pyarrow import csv as arrow_csv
+from pyarrow import parquet
+
+from byzflow.config.data import load_split, make_claim
+from byzflow.errors import ByzflowError
+from byzflow.learning import load_model
+from byzflow.learning.description.claims import merge_claims
+from byzflow.learning.description.schema import Description
+from tests.sites.runs import Sites
+from tests.sites.test_private_cells import configure, find_markers, invoke, read_files, write_site
+
+HEADERS = {
+    "English": ("patient_id", "pt_name", "NHS number", "BRTHDT", "postcode", "job"),
+    "German": ("Patientennummer", "Versicherter", "KVNR", "Geburtstag", "Wohnort", "Beruf"),
+    "Spanish": ("n_historia", "apellidos", "tarjeta", "nacimiento", "barrio", "oficio"),
+    "Russian": ("карта", "ФИО", "полис", "рождение", "индекс", "профессия"),
+    "Japanese": ("患者番号", "氏名", "保険証", "生年月日", "郵便番号", "職業"),
+}
+MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
+SITES_BY_FILE = ("data.partition=column:file", "model.name=linear")
+
+
+def spell(number: int) -> str:
+    return "".join("abcdefghij"[int(digit)] for digit in str(number))
+
+
+def write_visits(path: Path, header: Sequence[str], visits: int, people: int = 30, columns: slice = slice(6)) -> Path:
+    """Write the visits of some people. `columns` chooses among those of `header`, whose private cells have a marker."""
+    draw = random.Random(path.name)
+    rows = []
+    for person in range(people):
+        tag = path.stem + spell(person)
+        job = f"zqzq{tag}" if person == 0 else ("cook", "clerk")[person % 2]
+        cells = [f"zqzq-{tag}", f"Zqzq{tag}", f"{tag} zqzq", f"{tag}JULzqzq", f"zqzq {path.stem}{person // 2}", job]
+        for _ in range(visits):
+            rows.append([*cells[columns], draw.randint(900, 1800) / 10, draw.choice(["no", "yes"])])
+    draw.shuffle(rows)
+    path.parent.mkdir(exist_ok=True)
+    with path.open("w", newline="", encoding="utf-8") as file:
+        csv.writer(file).writerows([[*header[columns], "pressure", "outcome"], *rows])
+    return path
+
+
+def get_words(description: Description) -> dict[str, tuple[str, ...]]:
+    return {column.name: column.words for column in description.columns if column.words}
+
+
+def claim(file: Path, *overrides: str) -> Description:
+    return make_claim(configure(file, *overrides), str(file))
+
+
+def describe_run(path: Path, *overrides: str) -> Description:
+    return load_split(configure(path, "data.partition=iid", *overrides)).description
+
+
+@pytest.mark.parametrize("columns", [slice(6), slice(1, 6)], ids=["id", "no id"])
+@pytest.mark.parametrize(("visits", "language"), [*zip(range(1, 21), cycle(HEADERS))])
+def test_no_marker_enters_a_description(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, language: str, columns: slice, visits: int
+) -> None:
+    header = HEADERS[language]
+    files = [write_visits(tmp_path / f"{site}.csv", header, visits, 16, columns) for site in "ab"]
+    agreed = merge_claims([claim(file) for file in files], 0)
+    rehearsed = describe_run(tmp_path, *SITES_BY_FILE)
+    pooled = describe_run(files[0])
+    assert find_markers(agreed.to_json(), rehearsed.to_json(), pooled.to_json(), caplog.text) == []
+    assert get_words(agreed) == get_words(rehearsed) == {header[5]: ("clerk", "cook")}
+
+
+@pytest.mark.parametrize(
+    ("people", "visits", "columns"),
+    [
+        *((people, 20, slice(1, 2)) for people in (8, 30, 50)),  # only names
+        *((people, 20, columns) for people in (1, 2, 4, 7) for columns in (slice(6), slice(1, 6))),
+        (12, 150, slice(1, 6)),
+        (120, 6, slice(6)),
+        (1100, 5, slice(6)),  # the reader keeps only hashes of so many ids
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("language", ["English", "Japanese"])
+def test_no_marker_enters_the_claim_of_an_unusual_site(
+    tmp_path: Path, language: str, people: int, visits: int, columns: slice
+) -> None:
+    file = write_visits(tmp_path / "a.csv", HEADERS[language], visits, people, columns)
+    assert find_markers(claim(file).to_json()) == []
+
+
+@pytest.mark.parametrize(("language", "columns"), [("English", slice(6)), ("Russian", slice(1, 6))], ids=str)
+def test_no_marker_leaves_by_node_or_run(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, language: str, columns: slice
+) -> None:
+    caplog.set_level(logging.INFO, "byzflow")
+    files = [write_visits(tmp_path / "data" / f"{site}.csv", HEADERS[language], 5, 30, columns) for site in "abc"]
+    (out := tmp_path / "out").mkdir()
+    settings = ["federation.rounds=2", "model.name=softmax", "nodes.count=3"]
+    sites = Sites(out, *settings, f"federation.checkpoint={out / 'saved'}")
+    sites.run({"server": "nowhere.csv", **dict(enumerate(files))})
+    settings += [f"data.name={files[0].parent}", "data.partition=column:file", f"model.file={out / 'run.safetensors'}"]
+    result = invoke("run", settings=settings)
+    assert result.exit_code == 0, result.output
+    said = [line for lines in sites.lines.values() for line in lines]
+    assert find_markers(result.output, caplog.text, *said, *read_files(out)) == []
+    assert get_words(load_model(sites.model).description) == {HEADERS[language][5]: ("clerk", "cook")}
+    if columns.start:
+        assert any("withhold" in line and HEADERS[language][1] in line for line in sites.lines["server"])
+    assert any(HEADERS[language][1] in message for message in caplog.messages if "withheld" in message)
+
+
+@pytest.mark.parametrize("ending", ["csv", "parquet"])
+@pytest.mark.parametrize(
+    ("id_name", "setting"),
+    [
+        ("patient_id", 'data.exclude=["patient_id"]'),
+        ("patient_id", 'data.inputs=["job"]'),
+        ("карта", "data.person=карта"),
+    ],
+)
+def test_an_unused_id_counts_the_people(tmp_path: Path, ending: str, id_name: str, setting: str) -> None:
+    jobs = ["zqzq"] * 4 + ["pilot"] * 5 + ["cook"] * 1100
+    columns = {id_name: lambda row: f"p{row // 3}", "job": lambda row: jobs[row // 3]}
+    file = write_site(tmp_path / "a.csv", 3 * len(jobs), **columns)
+    if ending == "parquet":
+        parquet.write_table(arrow_csv.read_csv(file), file := tmp_path / "a.parquet")
+    assert get_words(claim(file, setting))["job"] == ("cook", "pilot")
+    assert get_words(describe_run(file, setting))["job"] == ("pilot", "cook")
+
+
+def test_classes_and_means_need_people_too(tmp_path: Path) -> None:
+    file = write_site(
+        tmp_path / "a.csv",
+        300,
+        patient_id=lambda row: row // 10,
+        card=lambda row: 4_000_000 + (row // 10) ** 3,
+        height=lambda row: 150.5 + row // 10,
+        dose=lambda row: 7654.25 if row < 20 else "",
+        outcome=lambda row: "zqzq" if row < 20 else ("no", "yes")[row % 2],
+    )
+    for description in (claim(file), describe_run(file)):
+        assert description.label.classes == ("no", "yes", "(rare)")
+        assert {column.name for column in description.columns if column.centre} == {"age", "height"}
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("placebo", "XY-1020", "XY-3475"),
+        ("rs1801133", "rs4680", "rs429358"),
+        MONTHS,
+        ("Lives alone", "Lives with partner", "Lives with family"),
+        tuple(
+            f"{field} {role}"
+            for field in ("Sales", "Data", "Software", "Project")
+            for role in ("Chief", "Clerk", "Aide")
+        ),
+    ],
+    ids=lambda words: words[0],
+)
+def test_a_word_of_many_people_is_a_category(tmp_path: Path, caplog: pytest.LogCaptureFixture, words: Any) -> None:
+    def choose(row: int) -> str:
+        return words[row % len(words)]
+
+    large = write_site(tmp_path / "large.csv", 50 * len(words), x=choose)
+    small = write_site(tmp_path / "small.csv", 5 * len(words), x=choose, patient_id=lambda row: f"P{row:04}")
+    for file in (large, small):
+        assert set(get_words(claim(file))["x"]) == set(get_words(describe_run(file))["x"]) == set(words)
+    assert not caplog.text
+
+
+def test_a_site_withholds_what_it_cannot_tell_and_a_key_keeps_it(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = write_site(tmp_path / "a.csv", 120, town=lambda row: f"town {spell(row % 12)}", visit_id=lambda row: row)
+    assert "town" not in get_words(claim(file))
+    (warning,) = caplog.messages
+    assert "column town" in warning
+    assert "data.inputs" in warning
+    assert len(get_words(describe_run(file))["town"]) == 12  # no site is simulated
+    assert "column town" in caplog.messages[-1]
+    caplog.clear()
+    listed = claim(file, 'data.inputs=["Town", "age"]')
+    assert {column.name: column.width for column in listed.columns} == {"age": 1, "town": 12, "visit_id": 0, "ward": 0}
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("name", "cell"),
+    [
+        ("state", lambda row: spell(row % 60)),
+        ("slot", lambda row: f"0{row % 4}:15"),
+        ("notes", lambda row: ("urgent", "stable")[row % 2]),
+        ("x", lambda row: ("Anna Miller", "Okon Udo")[row % 2]),
+        ("arm_id", lambda row: row % 3 + 1),
+        ("subject", lambda row: f"S{row % 20}"),
+    ],
+)
+def test_a_dropped_category_gives_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, name: str, cell: Callable[[int], Any]
+) -> None:
+    file = write_site(tmp_path / "a.csv", 600, **{name: cell})
+    for describe in (claim, describe_run):
+        caplog.clear()
+        assert not {column.name: column.width for column in describe(file).columns}[name]
+        assert f"column {name} is withheld" in caplog.text
+        listed = describe(file, f'data.inputs=["age", "{name}"]')
+        assert bool({column.name: column.width for column in listed.columns}[name]) is (name != "state")
+
+
+@pytest.mark.parametrize("people", [1, 3])
+def test_a_site_of_few_clients_still_describes_their_visits(tmp_path: Path, people: int) -> None:
+    description = claim(write_site(tmp_path / "a.csv", 60, client_id=lambda row: 1 + row * people // 60))
+    assert description.label.classes == ("no", "yes")
+    assert [column.name for column in description.columns if column.centre or column.words] == ["age", "ward"]
+
+
+def test_run_takes_the_words_and_the_reference_of_the_nodes(tmp_path: Path) -> None:
+    def write(site: str, start: int) -> Path:
+        arms = ["zqzq"] * 3 + ["placebo", "drug"] * 600
+        columns = {"arm": arms.__getitem__, "town": lambda row: spell(start + row % 30)}
+        return write_site(tmp_path / f"{site}.csv", len(arms), **columns)
+
+    agreed = get_words(merge_claims([claim(write("a", 0)), claim(write("b", 25))], 0))
+    assert get_words(describe_run(tmp_path, *SITES_BY_FILE)) == agreed
+    assert (agreed["arm"], len(agreed["town"])) == (("drug", "placebo"), 50)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        (['data.inputs=["aeg"]'], "'aeg', which data.inputs names"),
+        (["data.person=nobody"], "'nobody', which data.person names"),
+        (["data.person=outcome"], "data.person and data.label"),
+        (['data.inputs=["age", "outcome"]'], "data.label names outcome"),
+        (['data.inputs=["age", "ward"]', "data.person=ward"], "data.person names ward"),
+        (['data.inputs=["age"]', 'data.exclude=["AGE"]'], "data.exclude also names"),
+        (["data.inputs=[]"], "data.inputs"),
+    ],
+)
+def test_a_wrong_column_is_an_error(tmp_path: Path, settings: list[str], message: str) -> None:
+    with pytest.raises(ByzflowError, match=message):
+        claim(write_site(tmp_path / "a.csv", 40), *settings)
+
+
+@pytest.mark.parametrize(
+    ("column", "cells", "is_renamed"),
+    [
+        ("client_id", ["1", "2", "3", "4"], False),
+        ("client", ["client_01", "client_02"], False),
+        ("org_id", ["H0017", "H0230"], False),
+        ("patient_id", ["P0017", "P0230"], True),
+    ],
+)
+def test_sites_keep_their_names_or_a_warning_says_why(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, column: str, cells: list[str], is_renamed: bool
+) -> None:
+    file = write_site(tmp_path / "a.csv", 200, **{column: lambda row: cells[row // 4 % len(cells)]})
+    names = load_split(configure(file, f"data.partition=column:{column}")).group_names
+    assert names == (("part-0", "part-1") if is_renamed else tuple(cells))
+    assert ("part-0" in caplog.text) is is_renamed
+
+
+def test_a_resumed_table_of_metrics_gets_columns_for_renamed_sites(tmp_path: Path) -> None:
+    file, metrics = write_site(tmp_path / "a.csv", 200, client_id=lambda row: 1 + row // 100), tmp_path / "m.csv"
+    settings = [f"data.name={file}", "data.partition=column:client_id", "nodes.count=2", "model.name=softmax"]
+    settings += [
+        f"metrics.file={metrics}",
+        f"federation.checkpoint={tmp_path / 's'}",
+        f"model.file={tmp_path / 'm.safetensors'}",
+    ]
+    assert invoke("run", settings=[*settings, "federation.rounds=1"]).exit_code == 0
+    metrics.write_text(metrics.read_text().replace("site/2/", "site/part-1/"))
+    assert invoke("run", "--resume", settings=[*settings, "federation.rounds=2"]).exit_code == 0
+    first, second = csv.DictReader(metrics.read_text().splitlines())
+    assert all([first["site/part-1/accuracy"], second["site/1/accuracy"], second["site/2/accuracy"]])
+
+
+def test_a_tiny_site_always_has_rows_to_train_on(tmp_path: Path) -> None:
+    for site, rows in (("a", 40), ("b", 40), ("c", 1)):
+        write_site(tmp_path / f"{site}.csv", rows)
+    for seed in range(12):
+        split = load_split(configure(tmp_path, "data.partition=column:file", f"federation.seed={seed}"))
+        assert split.group_names == ("a", "b", "c")
+        assert len(split.train_y) + len(split.test_y) == 81
+
+
+@pytest.mark.parametrize("log_file", ["_delta_log/00000000000000000000.json", "metadata/v1.metadata.json"])
+def test_a_table_with_outdated_files_is_refused(tmp_path: Path, log_file: str) -> None:
+    parquet.write_table(pa.table({"x": [1.5, 2.5], "outcome": ["a", "b"]}), tmp_path / "part-0.parquet")
+    (tmp_path / log_file).parent.mkdir()
+    (tmp_path / log_file).write_text(json.dumps({}))
+    with pytest.raises(ByzflowError, match="outdated rows"):
+        describe_run(tmp_path)
