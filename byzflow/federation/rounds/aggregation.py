@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, partial
 from logging import getLogger
 from typing import Any
 
@@ -19,6 +19,7 @@ from torch import Tensor
 from byzflow.actors.subtask import Pool, SubTask
 from byzflow.aggregation import state as memory
 from byzflow.aggregation import suspects
+from byzflow.aggregation.concentration import ConcentrationMonitor
 from byzflow.aggregation.layers import Layers, count_coordinates, join_layers, needs_layers, split_extras, split_layers
 from byzflow.aggregation.participation import (
     NOTHING_USABLE,
@@ -94,6 +95,8 @@ class NodeAggregator:
     another floating dtype, or on another device, is converted.
     """
 
+    _concentration: ConcentrationMonitor | None = None
+
     def __init__(self, operator: Operator, f: int = 0, neutral: Neutral = "zero", audit: bool = True) -> None:
         self.operator, self.f, self.neutral, self.audit = operator, f, neutral, audit
         self.needs_layers = needs_layers(operator)
@@ -103,6 +106,7 @@ class NodeAggregator:
         self.recorded = False
         """Whether outcomes contain their inputs."""
         self._disagreement = DisagreementMonitor()
+        self._concentration = ConcentrationMonitor()
         self._last_result: Tensor | None = None  # the last result, which sets the length for later rounds
         self.members: Collection[NodeId] | None = None
         """The current nodes, if nodes join and leave: the memory then drops those that left long ago."""
@@ -150,6 +154,7 @@ class NodeAggregator:
         """Return the outcome that `aggregate` would have, with weights. The memory does not change."""
         trial = copy(self)
         trial.audit, trial.recorded, trial._disagreement = True, False, DisagreementMonitor()
+        trial._concentration = None
         return trial.aggregate(heard, server=server)
 
     def _get_bfloat16_vectors(self, heard: Heard, reference: Any) -> dict[NodeId, Tensor] | None:
@@ -218,12 +223,20 @@ class NodeAggregator:
             evidence = suspects.judge_updates(sample, list(usable), evidence, self.members)
             if text := self._disagreement.warning(result, self.f, float(compute_norm(value)), sample):
                 log.warning(text)
+            self._warn_of_concentration(usable)
         if evidence:
             self.state[suspects.STATE_KEY] = evidence
         if self.solver is not None:
             senders = str(sorted(str(node) for node in call.senders if node not in rejected))
             value, self.state[SOLVER_STATE] = self.solver.compute_step(value, senders, solver_state)
         return self._make_outcome(value, result.operator, call, rejected, shares, votes=result.votes, record=record)
+
+    def _warn_of_concentration(self, updates: Mapping[NodeId, Tensor]) -> None:
+        if self._concentration is None:
+            return
+        view_rows = partial(Rows.of, list(updates.values()))
+        if text := self._concentration.check_round(self.operator, self.f, list(updates), view_rows):
+            log.warning("%s", text)
 
     def _make_outcome(
         self, value: Any, name: str, call: _Call, rejected: Any, weights: Mapping[NodeId, float], **more: Any

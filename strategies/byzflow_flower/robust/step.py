@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
+from logging import getLogger
 from random import SystemRandom
 from typing import Any, Literal, Protocol
 
@@ -22,6 +24,7 @@ from torch import Tensor
 import byzflow
 from byzflow.aggregation import state as memory
 from byzflow.aggregation import suspects
+from byzflow.aggregation.concentration import ConcentrationMonitor
 from byzflow.aggregation.participation import DisagreementMonitor, aggregate_round, find_common_rejection
 from byzflow.aggregation.server_loss import SERVER_LOSS
 from byzflow.engine.extras import select_extras_with_votes
@@ -41,6 +44,7 @@ from byzflow_flower.robust.replies import NO_REPLY, Reply
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.update_loss import ServerLoss, choose_array_f, make_update_loss
 
+logger = getLogger("flwr")  # Flower's own
 SERVER = "server"
 """The argument of aggregators for the server's own update."""
 SAMPLED_SPANS, SPAN_WIDTH = 64, 1 << 11  # coordinates from which the distances in a large model are estimated
@@ -87,9 +91,11 @@ class RoundAggregator:
 
     def __post_init__(self) -> None:
         self._disagreement = DisagreementMonitor()
+        self._concentration = ConcentrationMonitor()
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"reader": ReplyReader(None)} | state)  # earlier releases had none
+        later = {"reader": ReplyReader(None), "_concentration": ConcentrationMonitor()}  # earlier releases had neither
+        vars(self).update(later | state)
 
     def aggregate_replies(
         self,
@@ -120,7 +126,14 @@ class RoundAggregator:
         accepted = [reply for index, reply in enumerate(replies) if index not in step.rejected]
         if not self.needs_audit:
             return RoundResult(accepted, dict(step.value), state, audit)
-        senders, sample = self._sample_updates(accepted, number)
+        compared, names = self._select_compared_part(accepted)
+        senders, models = [reply.node_id for reply in compared], [reply.arrays for reply in compared]
+        origin = self.model.origin
+        chosen = suspects.choose_coordinates(sum(origin.arrays[name].size for name in names), number)
+        sample = origin.sample_updates(models, names, chosen.start, chosen.step)
+        view_rows = partial(origin.view_updates, models, names)
+        if text := self._concentration.check_round(settings.operator, settings.f, senders, view_rows):
+            logger.warning("aggregate_train: %s", text)
         evidence = suspects.judge_updates(sample, senders, evidence, self.participants.connected)
         warning = self._disagreement.warning(step, settings.f, compute_norm(step.value), sample)
         audit = replace(audit, sizes=self._find_sizes(accepted, settings.examples_cap))
@@ -129,13 +142,11 @@ class RoundAggregator:
     def _describe_fault(self, arrays: Arrays) -> str:
         return self.model.origin.describe_non_finite_update(arrays)
 
-    def _sample_updates(self, replies: Sequence[Reply], number: int) -> tuple[list[int], NDArray[Any]]:
-        """Return the nodes that sent the part with the most senders, and some coordinates of their updates."""
+    def _select_compared_part(self, replies: Sequence[Reply]) -> tuple[list[Reply], list[str]]:
+        """Return one reply of each node that sent the part with the most senders, and the arrays of that part."""
         sent, once = self.model.origin, list({reply.node_id: reply for reply in replies}.values())
         indices, names = max(_group_weights_by_senders(sent, once).items(), key=lambda part: len(part[0]))
-        chosen = suspects.choose_coordinates(sum(sent.arrays[name].size for name in names), number)
-        sample = sent.sample_updates([once[index].arrays for index in indices], names, chosen.start, chosen.step)
-        return [once[index].node_id for index in indices], sample
+        return [once[index] for index in indices], names
 
     def _find_sizes(self, replies: Sequence[Reply], examples_cap: float | None) -> dict[int, float]:
         nodes = [reply.node_id for reply in replies]
