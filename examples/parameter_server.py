@@ -57,7 +57,7 @@ def main() -> None:
     parser.add_argument("--honest", type=int, default=8)
     parser.add_argument("--byzantine", type=int, default=2)
     parser.add_argument("--attack", default="sign_flip(scale=4)")
-    parser.add_argument("--aggregator", default="arc | caf")
+    parser.add_argument("--aggregator", default="auto")
     parser.add_argument("--backend", default="thread", help="of the workers: thread or process")
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()

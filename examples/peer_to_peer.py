@@ -54,7 +54,7 @@ def main() -> None:
     parser.add_argument("--byzantine", type=int, default=2)
     parser.add_argument("--topology", default="k_regular:6", help="full, ring, k_regular:6, torus, ...")
     parser.add_argument("--attack", default="sign_flip(scale=4)")
-    parser.add_argument("--aggregator", default="arc | caf")
+    parser.add_argument("--aggregator", default="auto")
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     if options.rounds < 10 or options.rounds % 10:

@@ -57,7 +57,7 @@ MAX_WORKER_LAG_ROUNDS = 16  # a worker of a star that is later than this is lost
 class Federation(deprecated.Federation):
     """Nodes that train one model together, or one model each, round by round.
 
-        async with Federation(nodes, "star", f=2) as federation:
+        async with Federation(nodes, "star", "auto", f=2) as federation:
             history = await federation.run(rounds=10)
 
     In a star, a server aggregates the updates of the nodes, and gives all of them the same step. In any other graph,

@@ -18,7 +18,7 @@ from byzflow.registry.plugins import AUTO, GROUP, Registry, installed, normalize
 Spec = TypeVar("Spec")
 RunKind = Literal["server", "ddp", "gossip", "linear"]
 ADVISED: dict[RunKind, str] = {
-    "server": "bounded_mean",
+    "server": "clamped_mean",
     "ddp": "arc | caf",
     "gossip": "ios",
     "linear": "arc | bounded_mean",

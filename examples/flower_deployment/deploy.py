@@ -218,7 +218,7 @@ def deploy(folder: Path, *, rounds: int, kill: bool) -> None:
         deployment.wait(lambda: deployment.online() == len(NODES), f"{len(NODES)} SuperNodes are online", "superlink")
 
         log = []
-        config = f"aggregator='nnm | trimmed_mean' f=1 attack='wrong_keys' malicious=1 num-server-rounds={rounds}"
+        config = f"aggregator='auto' f=1 attack='wrong_keys' malicious=1 num-server-rounds={rounds}"
         for line in deployment.run(EXAMPLES / "flower_digits", config):
             print(line, flush=True)
             log.append(line)

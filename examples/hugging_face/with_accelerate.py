@@ -18,7 +18,7 @@ def main(steps: int = 100, fault: str = "garbage") -> tuple[float, str]:
         spoil(net, fault)
     optimizer = torch.optim.AdamW(net.parameters(), lr=3e-3)
     net, optimizer, loader = accelerator.prepare(net, optimizer, DataLoader(Text(), batch_size=8, shuffle=True))
-    reducer = RobustReducer(f=1)
+    reducer = RobustReducer("auto", f=1)
     reducer.attach(net)
     watch = RankWatch(every=1)
     watch.attach(net)

@@ -16,7 +16,7 @@ class Robust(TrainerCallback):
     """Makes a Trainer's gradients robust against f ranks, and names them."""
 
     def __init__(self, trainer: Trainer, f: int):
-        self.trainer, self.reducer, self.watch = trainer, RobustReducer(f=f), RankWatch(every=1)
+        self.trainer, self.reducer, self.watch = trainer, RobustReducer("auto", f=f), RankWatch(every=1)
 
     def on_train_begin(self, args, state, control, **kwargs):
         self.reducer.attach(self.trainer.model_wrapped, overlap=True)

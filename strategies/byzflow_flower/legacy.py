@@ -50,7 +50,7 @@ OK = common.Status(common.Code.OK, "")
 class Robust(LegacyStrategy):
     """Robust wrapper for a strategy of the deprecated API `flwr.server.strategy`.
 
-        strategy = legacy.Robust(FedAdam(initial_parameters=parameters), "nnm | trimmed_mean", f=2)
+        strategy = legacy.Robust(FedAdam(initial_parameters=parameters), "auto", f=2)
 
     Options, guarantees and errors are those of `byzflow_flower.Robust`, with these differences:
 

@@ -82,7 +82,7 @@ def test_model_and_training_follow_the_seed_and_leave_torch_alone() -> None:
 
 def test_the_example_has_the_demos_settings() -> None:
     config = tomllib.loads(EXAMPLE.read_text())["tool"]["flwr"]["app"]["config"]
-    assert config == Settings().run_config()
+    assert config == Settings(aggregator="auto").run_config()
 
 
 def test_settings_survive_the_run_config() -> None:

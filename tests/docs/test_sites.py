@@ -168,7 +168,7 @@ def test_sites_with_their_own_code_train_a_model_that_plain_pytorch_loads(
     keys = dict.fromkeys(("data.train", "data.test", "data.features", "data.classes"))
     keys |= {"data.name": "my_project_of_sites:load", "data.partition": "own", "federation.rounds": 8}
     keys |= {"model.name": "my_project_of_sites:net", "model.file": "model.safetensors", "federation.quorum": 4}
-    keys |= {"aggregation.aggregator": "bounded_mean", "aggregation.f": 1, "nodes.byzantine": [3]}
+    keys |= {"aggregation.aggregator": "auto", "aggregation.f": 1, "nodes.byzantine": [3]}
     settings, processes = make_config(keys | {"training.batch_size": 32}), []
     sites = {0: (300, (0.6, 0.3, 0.1)), 1: (90, (0.1, 0.4, 0.5)), 2: (150, (0.3, 0.5, 0.2)), 3: (200, (0.2, 0.2, 0.6))}
     for seed, (id, site) in enumerate(({"server": (0, (0.2, 0.3, 0.5))} | sites).items()):

@@ -114,4 +114,4 @@ def test_flwr_run_runs_it(tmp_path: Path) -> None:
         )
         assert last_run(home, app)["status"] == "finished:completed", log
     assert log.count("rejected: other keys than sent") == 4
-    assert "bounded_mean(f=2) over 3 replies" in log
+    assert "clamped_mean(f=2) over 3 replies" in log

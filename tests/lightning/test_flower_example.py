@@ -39,7 +39,7 @@ def test_it_learns_with_three_of_ten_clients_malicious(monkeypatch: pytest.Monke
         result = Robust(FedAvg(), spec, f=f).start(grid=grid, initial_arrays=initial, num_rounds=6)
         return float(result.evaluate_metrics_clientapp[6]["accuracy"])  # type: ignore[arg-type]
 
-    found = {attack: accuracy("nnm | trimmed_mean", 3, attack) for attack in ("sign_flip", "label-flip", "gaussian")}
+    found = {attack: accuracy(config["aggregator"], 3, attack) for attack in ("sign_flip", "label-flip", "gaussian")}
     undefended = accuracy("mean", 0, "gaussian")
     print(found, undefended)
     assert min(found.values()) > 0.7
@@ -61,6 +61,6 @@ def test_it_runs_in_flowers_simulation() -> None:
         )
         assert last_run(home, copy)["status"] == "finished:completed", log
         for server_round in (1, 2):
-            assert f"aggregate_train: round {server_round}: nnm(f=1) | trimmed_mean(f=1) over 5 replies" in log
+            assert f"aggregate_train: round {server_round}: clamped_mean(f=1) over 5 replies" in log
         assert "rejected:" not in log
         assert "lightning_logs" not in {each.name for each in copy.rglob("*")}

@@ -3,7 +3,6 @@
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
-import byzflow
 from byzflow_flower import byzantine, mix
 from byzflow_flower.digits import client_app as digits
 from byzflow_flower.mods import ClientAppCallable, send
@@ -22,5 +21,5 @@ app.train(mods=[byzantine(attack, f="f")])(digits.train)
 
 @app.query("mix")
 def mix_neighbours(message: Message, context: Context) -> Message:
-    """Mix with the run-config's aggregator. For a fixed one, use `gossip_client(app, "trimmed_mean", f=1)`."""
-    return mix(message, byzflow.parse(str(context.run_config["aggregator"]), f=int(context.run_config["f"])))
+    """Mix with the run-config's aggregator. For a fixed one, use `gossip_client(app, "auto", f=1)`."""
+    return mix(message, str(context.run_config["aggregator"]), f=int(context.run_config["f"]))

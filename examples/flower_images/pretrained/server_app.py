@@ -22,7 +22,7 @@ def main(grid: Grid, context: Context) -> None:
         layer.load_state_dict(arrays.to_torch_state_dict())
         return MetricRecord(test(layer, name))
 
-    strategy = Robust(FedAvg(fraction_evaluate=0.0), f=int(run["f"]))
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), "auto", f=int(run["f"]))
     strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(layer.state_dict()),

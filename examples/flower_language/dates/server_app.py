@@ -22,7 +22,7 @@ def main(grid: Grid, context: Context) -> None:
         set_adapters(model, arrays.to_torch_state_dict())
         return MetricRecord(test(model, tokenizer, unseen))
 
-    strategy = Robust(FedAvg(fraction_evaluate=0.0), f=int(run["f"]))
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), "auto", f=int(run["f"]))
     strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(start),

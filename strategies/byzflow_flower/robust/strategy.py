@@ -116,7 +116,7 @@ def _guard_share_of_nodes(
 class Robust(Strategy):
     """Wraps a Flower strategy so that malicious, broken and silent clients cannot take over the training.
 
-        Robust(FedAdam(eta=0.01), f=3)
+        Robust(FedAdam(eta=0.01), "auto", f=3)
 
     Each round the clients' updates are aggregated once, by `aggregator`. An update is a reply minus the model that was
     sent. The wrapped strategy gets that one result and the median of each metric in every reply. Its server optimiser,
@@ -137,15 +137,15 @@ class Robust(Strategy):
       mean by their numbers of examples, and a warning names a client whose values alone change it much.
 
     Flower's differential privacy holds only with fixed clipping and an accountant inside `Robust`, and the aggregator
-    "clipping(c=clipping_norm) | mean". Other combinations are refused or warned of. Secure aggregation cannot be used,
-    because it hides the updates that must be compared.
+    "clipping(c=clipping_norm) | mean", which "auto" then takes. Other combinations are refused or warned of. Secure
+    aggregation cannot be used, because it hides the updates that must be compared.
 
     Parameters
     ----------
     strategy : the Flower strategy to wrap.
-    aggregator : such as "bounded_mean", "krum" or "arc | nnm | trimmed_mean", or an operator; by default "arc | caf",
-        or the mean for f = 0. If the clients train with Adam, take "trimmed_mean": under "bounded_mean" and the
-        default, one client can take over a large model.
+    aggregator : "auto" takes the advised one, which the log names and a checkpoint keeps. Or a name such as "krum", a
+        chain such as "direction_filter | auto", or an operator. The default is "arc | caf", or the mean for f = 0.
+        Under it and "bounded_mean", one client can take over a large model that is trained with Adam.
     f : malicious clients of a round to withstand. If you are unsure, take a fifth, rounded up. "auto" takes the
         smallest f that no round's sample exceeds, with a probability of 99 %. If the samples are too small for that, an
         error names the smallest size that works.

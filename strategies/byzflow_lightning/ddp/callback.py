@@ -26,7 +26,7 @@ from byzflow_lightning.reducer.robust_reducer import RobustReducer
 class RobustDDP(Callback):
     """Callback for DDP training with up to f malicious or broken ranks, or FSDP training with f broken ones.
 
-        Trainer(strategy="ddp", devices=4, callbacks=[RobustDDP(f=1)])     # or "fsdp", or ModelParallelStrategy()
+        Trainer(strategy="ddp", devices=4, callbacks=[RobustDDP("auto", f=1)])  # or "fsdp", or ModelParallelStrategy()
 
     It turns a DDPStrategy into a `RobustDDPStrategy`, and others alike. See there for parameters and errors.
     """

@@ -14,7 +14,7 @@ app = ServerApp()
 def main(grid: Grid, context: Context) -> None:
     """Train with a strategy that withstands up to f malicious clients per round."""
     config = context.run_config
-    strategy = Robust(FedAvg(fraction_evaluate=config["fraction-evaluate"]), "bounded_mean", f=config["f"])
+    strategy = Robust(FedAvg(fraction_evaluate=config["fraction-evaluate"]), "auto", f=config["f"])
     strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(Net().state_dict()),
