@@ -70,7 +70,7 @@ class ReplyReader:
         return frozenset(names)
 
     def read_replies(self, sent: SentModel, replies: Sequence[Reply], f: int) -> Reading:
-        """Return what the replies of a round hold, by the signs. With the option, the signs do not count."""
+        """Return the reading of a round's replies, by the signs. With the option, the signs do not count."""
         if not self._looks_for_signs:
             return "weights"
         if self._last_round:
