@@ -16,6 +16,7 @@ from byzflow.errors import FederationError, SpecError
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.registry.auto import ADVISED
+from byzflow_compat.byzpy.runners import ParameterServer, PeerToPeer
 from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
 from tests.federation.test_server_update import learners
 
@@ -79,6 +80,18 @@ def test_a_resumed_federation_keeps_its_rule(
     with pytest.raises(FederationError, match="aggregator"):
         make(2, resume=True).train(1)
     assert make(1, resume=False).aggregator == "trimmed_mean(f=1)"
+
+
+def test_the_runners_of_byzpy_take_and_keep_their_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def make(resume: bool) -> Federation:
+        return PeerToPeer(
+            learners(5), [], "complete", "auto", f=1, checkpoint=Checkpoint(tmp_path, 1, resume)
+        ).federation
+
+    assert ParameterServer(learners(5), [], "auto", f=1).federation.aggregator == f"{SERVER}(f=1)"
+    make(resume=False).train(1)
+    monkeypatch.setitem(ADVISED, "gossip", "median")
+    assert make(resume=True).aggregator == "ios(f=1)"
 
 
 def test_byzflow_run_resumes_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

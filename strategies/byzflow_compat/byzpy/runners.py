@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from logging import getLogger
 from typing import Any, Self
 
 from rich.console import Console
@@ -21,7 +22,9 @@ from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import History, RoundReport
 from byzflow.federation.rounds.adversary import Adversary
 from byzflow.federation.rounds.node_context import call_node, has_method
+from byzflow.federation.runtime.checkpoint import Checkpoint, choose_run_rule
 from byzflow.federation.runtime.supervision import Supervision
+from byzflow.registry.auto import describe_choice, replace_auto
 from byzflow.topology import topology as graphs
 from byzflow.topology.topology import Source
 from byzflow_compat.byzpy.custom import Stage, compose_stages
@@ -59,11 +62,19 @@ class _Runner:
         if duplicates := honest.keys() & byzantine.keys():
             raise FederationError(f"two nodes have the id {', '.join(map(str, duplicates))}")
         begin = "copy" if all(has_method(node, "digest") for node in honest.values()) else "check"
-        operator = compose_stages(pre_aggregator, aggregator, f)
+        is_star = isinstance(topology, str) and topology == "star"
+        checkpoint = settings.get("checkpoint")
+        if not isinstance(checkpoint, Checkpoint):
+            checkpoint = Checkpoint()
+        auto_rule = choose_run_rule(aggregator, "server" if is_star else "gossip", checkpoint)
+        operator = compose_stages(pre_aggregator, replace_auto(aggregator, auto_rule, f), f)
         f = operator.declared if f is None else f
         adversary = replace(settings.pop("adversary", Adversary()), nodes=tuple(byzantine))
         settings = {"begin": begin, "adversary": adversary, **settings}
         self.federation = Federation(honest | byzantine, topology, operator, f, **settings)
+        self.federation.state.run.auto_rule = auto_rule
+        if auto_rule:
+            getLogger("byzflow").info("%s", describe_choice(operator, auto_rule))
 
     @property
     def history(self) -> History:
