@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar, Self
+from typing import ClassVar, NamedTuple, Self
 
 import numpy as np
 from torch import Tensor
@@ -18,6 +18,9 @@ from byzflow_aggregators.claims import cap_at_twice_median, check_heaviest_weigh
 
 FADING_NORM_RATIO = 20.0  # to the (f + 1)-th largest norm: no honest update is longer
 SMALL_SUPPORT = 3_000  # coordinates; with fewer, the norm limits attackers, and one site's class would be cut
+LOW_EVENNESS = 0.3  # the same holds below it, as with SGD: few coordinates have most of the length
+MIN_EVENNESS = 1e-6  # so that the slack is finite
+SPARSE_OPPOSITION = 0.8  # that of bounded_mean: in few coordinates, honest updates often point against each other
 MIN_TELLING_SIZE_RATIO = 1.5  # to the median size: the norms of more equal sites differ by chance
 
 
@@ -37,9 +40,11 @@ class ClampedMean(ClampedMixing):
     3. In each coordinate, take the values without the f lowest and the f highest. The fences lie `margin` times
        their range beyond them, and one slack farther. Each value is cut to the fences, and the values are summed.
 
-    Each update x asks for a slack, and the (f + 1)-th largest counts. Its usual magnitude is m = sum x^2 / sum |x|,
-    and its support is k = sum |x| / m. Its evenness e is m over sqrt(sum x^4 / sum x^2): about 0.8 with Adam, and 0.1
-    with SGD. It asks for m times the larger of `slack` e and (3000 / k)^2. So a small model is hardly cut.
+    The limits follow the shape of each update x, and the (f + 1)-th widest counts. Its usual magnitude is
+    m = sum x^2 / sum |x|. Its evenness is e = m / sqrt(sum x^4 / sum x^2): about 0.8 with Adam, and 0.1 with SGD. Its
+    sparseness s is the larger of 3000 m / sum |x| and (0.3 / e)^2. The slack is m max(`slack` e, s^2). The limit of the
+    opposition is at least 0.8 min(s, 1). So small models and SGD are treated nearly as by bounded_mean. There, the norm
+    limits attackers, and narrow fences would cut the classes that only one site has.
 
     Two bounds are proven, where B is the longest honest norm:
 
@@ -57,7 +62,7 @@ class ClampedMean(ClampedMixing):
     per_row: ClassVar[tuple[str, ...]] = ("declared_sizes",)
     f: int = faults()
     max_pull: float = param("longest sum of f deviations from the mean, in usual norms times sqrt(f)", 1.4, gt=0)
-    max_opposition: float = param("longest part of a sum of f updates against the others, in the same unit", 0.8, gt=0)
+    max_opposition: float = param("longest part of a sum of f updates against the others, in the same unit", 0.25, gt=0)
     margin: float = param("distance of the fences from the middle values of a coordinate, in their range", 0.5, gt=0)
     slack: float = param("further distance of the fences, in usual magnitudes times their evenness", 0.8, gt=0)
 
@@ -95,17 +100,20 @@ class ClampedMean(ClampedMixing):
             return ClampedSum(np.zeros(gram.n), np.zeros(gram.n), self.f, self.margin, math.inf)
 
         work = np.ones(gram.n) if declared_sizes is None else _estimate_work(shares, squares)
-        slacks = self._compute_slacks(squares, powers) / work
+        shapes = _measure_shapes(squares, powers)
         squares = squares / work**2
         edge = np.sort(squares)[-1 - self.f, None]
         cuts = np.sqrt(np.minimum(MAX_NORM_RATIO**2 * edge, squares)) / np.sqrt(squares)
         fadings = np.minimum(FADING_NORM_RATIO**2 * edge, squares) / squares
 
+        sparseness = min(1.0, float(np.sort(shapes.sparseness)[-1 - self.f]))
+        max_opposition = max(self.max_opposition, SPARSE_OPPOSITION * sparseness)
         scales = cuts / work
         to_usual_norms = scales * fadings / compute_usual_norm(squares, edge)
-        weights = shares * fadings * limit_groups(products, to_usual_norms, self.f, self.max_pull, self.max_opposition)
+        weights = shares * fadings * limit_groups(products, to_usual_norms, self.f, self.max_pull, max_opposition)
         absent_share = 0.0 if declared_sizes is None else absent_size / float(declared_sizes.max())
         weights /= max(weights.sum(), min_total) + absent_share
+        slacks = shapes.magnitudes / work * np.maximum(self.slack * shapes.evenness, shapes.sparseness**2)
         slack = float(np.sort(slacks)[-1 - self.f])
         return ClampedSum(scales, weights * work, self.f, self.margin, slack)
 
@@ -123,17 +131,26 @@ class ClampedMean(ClampedMixing):
             shares = np.ones(n)
         return shares, float(np.sort(shares)[: n - self.f].sum())
 
-    def _compute_slacks(self, squares: Floats, powers: Floats) -> Floats:
-        """Return the slack that each row asks for, (n,). A row of zeros, or with NaN or Inf, asks for none."""
-        has_values = np.isfinite(squares) & (powers[:, 0] > 0)
-        norms, (sums, fourths) = np.sqrt(squares[has_values]), powers[has_values].T
-        inverse_roots = np.minimum(norms / sums, 1)  # of the supports
-        magnitudes = norms * inverse_roots
-        large_magnitudes = np.maximum(np.sqrt(fourths) / norms, magnitudes)
-        evenness = magnitudes / large_magnitudes
-        slacks = np.zeros(len(squares))
-        slacks[has_values] = magnitudes * np.maximum(self.slack * evenness, (SMALL_SUPPORT * inverse_roots**2) ** 2)
-        return slacks
+
+class _Shapes(NamedTuple):
+    """How each update spreads over the coordinates, (n,) each. A row of zeros, or with NaN or Inf, has 0 in all."""
+
+    magnitudes: Floats
+    evenness: Floats
+    sparseness: Floats
+
+
+def _measure_shapes(squares: Floats, powers: Floats) -> _Shapes:
+    has_values = np.isfinite(squares) & (powers[:, 0] > 0)
+    norms, (sums, fourths) = np.sqrt(squares[has_values]), powers[has_values].T
+    inverse_roots = np.minimum(norms / sums, 1)  # of the supports
+    magnitudes = norms * inverse_roots
+    large_magnitudes = np.maximum(np.sqrt(fourths) / norms, magnitudes)
+    shapes = np.zeros((3, len(squares)))
+    evenness = np.maximum(magnitudes / large_magnitudes, MIN_EVENNESS)
+    sparseness = np.maximum(SMALL_SUPPORT * inverse_roots**2, (LOW_EVENNESS / evenness) ** 2)
+    shapes[:, has_values] = magnitudes, evenness, sparseness
+    return _Shapes(*shapes)
 
 
 def _normalize_sizes(sizes: Floats) -> Floats:
