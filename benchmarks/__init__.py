@@ -7,6 +7,7 @@
     bad_gpu     `python -m benchmarks.bad_gpu`: the cost of an aggregator in loss, with and without a faulty rank
     rare_signals  `python -m benchmarks.rare_signals`: the recall of rare samples in DDP
     federations   `python -m benchmarks.federations`: each rule's price in peace, and its worst case under attack
+    large       `python -m benchmarks.large`: the same with large and pretrained models, and with Adam
     site_tables   `python -m benchmarks.site_tables`: the model "linear" beside pooled scikit-learn
     small_gpt   a small transformer, its text, and the gradients of simulated ranks
     peak        the most multiply-adds that this processor can do

@@ -15,7 +15,14 @@ from pathlib import Path
 
 from benchmarks.experiments import written
 from benchmarks.federations.results import Results, measure_rules, read_results, write_results
-from benchmarks.federations.tables import COMPARED, PARTS, draw_picture, format_federations, format_summary
+from benchmarks.federations.tables import (
+    COMPARED,
+    PARTS,
+    draw_picture,
+    format_federations,
+    format_long_runs,
+    format_summary,
+)
 from byzflow.errors import ByzflowError
 
 ROOT = Path(__file__).parents[2]
@@ -30,6 +37,8 @@ def format_page(page: str, results: Results) -> str:
         if f"<!-- {part} -->" in page:
             complete = {rule: runs for rule, runs in results.items() if runs.keys() >= {*names}}
             page = written(page, part, format_summary(complete, names))
+    if "<!-- long -->" in page:
+        page = written(page, "long", format_long_runs(results, PARTS["unused"]))
     if "<!-- federations -->" in page:
         page = written(page, "federations", format_federations(results, PARTS["all"]))
     return page
@@ -40,14 +49,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("rules", nargs="*", metavar="RULE", help="the rules to train; without any, nothing is trained")
     parser.add_argument("--part", choices=PARTS, default="all", help="the federations to train and to show")
     parser.add_argument("--jobs", type=int, choices=range(1, 65), default=1, metavar="N", help="processes that train")
+    parser.add_argument("--long", action="store_true", help="also train 300 rounds in peace")
+    parser.add_argument("--missing", action="store_true", help="train only the runs that are not stored")
     parser.add_argument("--picture", type=Path, metavar="FILE", help="draw price against protection into this file")
     parser.add_argument("--write", action="store_true", help="store the results, and write them into the manual")
     parser.add_argument("--json", action="store_true", help="print the accuracy of each run")
     options = parser.parse_args(arguments)
     names, results = PARTS[options.part], read_results(STORED)
+    finished = results if options.missing else {}
     try:
-        for rule, name, runs in measure_rules(options.rules, names, options.jobs):
-            results.setdefault(rule, {})[name] = runs
+        for rule, name, runs in measure_rules(options.rules, names, finished, options.jobs, options.long):
+            results.setdefault(rule, {}).setdefault(name, {}).update(runs)
             print(f"{rule}: {name} is done", file=sys.stderr)
     except ByzflowError as error:
         parser.exit(1, f"{error}\n")

@@ -19,10 +19,17 @@ from flwr.serverapp.strategy import FedAvg, Strategy
 from torch import nn
 
 from benchmarks.federations.models import Dense
-from benchmarks.federations.results import PEACE, Results
+from benchmarks.federations.results import Results
 from benchmarks.federations.tables import COMPARED, format_federations
-from benchmarks.federations.tasks import ATTACKS, FEDAVG, ROUNDS, SEEDS, TASKS, Task
-from benchmarks.federations.training import NO_SAMPLE, TESTED_ROUNDS, Accuracy, Run, plan_round, summarize_sites
+from benchmarks.federations.tasks import ATTACKS, FEDAVG, PEACE, ROUNDS, SEEDS, TASKS, WRONG_LABELS, Task
+from benchmarks.federations.training import (
+    NO_SAMPLE,
+    TESTED_ROUNDS_BEFORE_END,
+    Accuracy,
+    Run,
+    plan_round,
+    summarize_sites,
+)
 from byzflow_flower import AttackedGrid, LocalGrid, Robust
 
 
@@ -62,12 +69,14 @@ def train_in_flower(task: Task, rule: str, attack: str, seed: int) -> Accuracy:
     if rule != FEDAVG:
         strategy = Robust(strategy, rule, f=0 if rule == "mean" else task.f)
     grid: Grid = LocalGrid({site + 1: make_client(run, site) for site in range(task.n)})
-    if attack:
+    if attack == WRONG_LABELS:
+        run.shift_attackers_labels()
+    elif attack:
         assert isinstance(strategy, Robust)
         grid = AttackedGrid(grid, attack, nodes=[site + 1 for site in run.attackers], against=strategy)
 
     def test(round: int, arrays: ArrayRecord) -> None:
-        if round - 1 in TESTED_ROUNDS:
+        if ROUNDS - (round - 1) in TESTED_ROUNDS_BEFORE_END:
             run.model = torch.cat([array.t().flatten() for array in arrays.to_torch_state_dict().values()])
             tests.append(run.measure_accuracy())
 

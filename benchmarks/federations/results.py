@@ -11,32 +11,47 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from benchmarks.federations.tasks import ATTACKS, FEDAVG, SEEDS, TASKS
+from benchmarks.federations.tasks import ATTACKS, FEDAVG, LONG_PEACE, ORACLE, PEACE, SEEDS, TASKS
 from benchmarks.federations.training import Accuracy, make_operator, train_runs
 from byzflow.aggregation.participation import count_required_participants
 
-PEACE = ""
 Runs = dict[str, list[Accuracy]]
 """The accuracy for each seed, by attack."""
 Results = dict[str, dict[str, Runs]]
 """By rule, and then by federation. A federation with too few sites for the rule is missing."""
 
 
-def measure_rule(rule: str, name: str) -> Runs:
-    """Return the runs of a rule on one federation, in peace and under each attack."""
+def list_cases(rule: str, has_long_runs: bool = False) -> list[str]:
+    """Return the runs of a rule on one federation: in peace and under each attack. The mean also gives the oracle."""
+    cases = [PEACE] if rule == FEDAVG else [PEACE, *ATTACKS]
+    if rule == "mean":
+        cases.append(ORACLE)
+    if has_long_runs:
+        cases.append(LONG_PEACE)
+    return cases
+
+
+def measure_rule(rule: str, name: str, cases: Sequence[str]) -> Runs:
+    """Return these runs of a rule on one federation."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    attacks = (PEACE,) if rule == FEDAVG else (PEACE, *ATTACKS)
-    return {attack: train_runs(TASKS[name], rule, attack, SEEDS) for attack in attacks}
+    return {case: train_runs(TASKS[name], rule, case, SEEDS) for case in cases}
 
 
-def measure_rules(rules: Iterable[str], names: Sequence[str], jobs: int) -> Iterator[tuple[str, str, Runs]]:
-    """Yield rule, federation and runs for each federation that has enough sites for the rule."""
+def measure_rules(
+    rules: Iterable[str], names: Sequence[str], finished: Results, jobs: int, has_long_runs: bool = False
+) -> Iterator[tuple[str, str, Runs]]:
+    """Yield rule, federation and the runs that are not finished, for each federation with enough sites for the rule."""
     pairs = [(rule, name) for rule in rules for name in names if _has_enough_sites(rule, name)]
+    cases = []
+    for rule, name in pairs:
+        runs = finished.get(rule, {}).get(name, {})
+        cases.append([case for case in list_cases(rule, has_long_runs) if case not in runs])
     pool = ProcessPoolExecutor(jobs, get_context("spawn"))
     try:
-        runs = (pool.map if jobs > 1 else map)(measure_rule, [rule for rule, _ in pairs], [name for _, name in pairs])
-        yield from ((*pair, result) for pair, result in zip(pairs, runs, strict=True))
+        run_all = pool.map if jobs > 1 else map
+        results = run_all(measure_rule, [rule for rule, _ in pairs], [name for _, name in pairs], cases)
+        yield from ((*pair, result) for pair, result in zip(pairs, results, strict=True))
     finally:
         pool.shutdown(cancel_futures=True)
 
@@ -58,9 +73,11 @@ def write_results(file: Path, results: Results) -> None:
     file.write_text("".join(json.dumps(line, separators=(",", ":")) + "\n" for line in lines), encoding="utf-8")
 
 
-def compute_price(results: Results, rule: str, names: Sequence[str], baseline: str = FEDAVG) -> np.ndarray:
+def compute_price(
+    results: Results, rule: str, names: Sequence[str], baseline: str = FEDAVG, case: str = PEACE
+) -> np.ndarray:
     """Return the points that a rule loses in peace, (seeds, 2): overall and at the worst site, as means over names."""
-    prices = [np.subtract(results[baseline][name][PEACE], results[rule][name][PEACE]) for name in names]
+    prices = [np.subtract(results[baseline][name][case], results[rule][name][case]) for name in names]
     return np.array(prices).mean(0)
 
 

@@ -9,8 +9,18 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.federations.results import PEACE, Results, compute_price, compute_worst_case
-from benchmarks.federations.tasks import FEDAVG, FIXED_ATTACKS, FOR_CHOICE, TASKS, UNUSED, Task
+from benchmarks.federations.results import Results, compute_price, compute_worst_case
+from benchmarks.federations.tasks import (
+    FEDAVG,
+    FIXED_ATTACKS,
+    FOR_CHOICE,
+    LONG_PEACE,
+    ORACLE,
+    PEACE,
+    TASKS,
+    UNUSED,
+    Task,
+)
 from byzflow.aggregation.participation import DEFAULT
 
 PARTS = {
@@ -19,9 +29,9 @@ PARTS = {
     "unused": [*UNUSED],
     "near-third": [name for name, task in TASKS.items() if task.f / task.n > 0.28],
 }
-COMPARED = ("mean", DEFAULT, "bounded_mean")
+COMPARED = ("mean", DEFAULT, "bounded_mean", "clamped_mean")
 """The rules with a column in the table of federations."""
-HIGHLIGHTS = {DEFAULT: "#d55e00", "bounded_mean": "#0072b2"}
+HIGHLIGHTS = {DEFAULT: "#d55e00", "clamped_mean": "#0072b2"}
 
 
 def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -52,7 +62,23 @@ def format_summary(results: Results, names: Sequence[str]) -> str:
         fixed = compute_worst_case(results, rule, present, FIXED_ATTACKS)[:, 0]
         note = "" if len(present) == len(names) else f" (only {len(present)} of {len(names)} federations)"
         rows.append([f"`{rule}`{note}", *map(_format_spread, [*price.T, fixed, *worst.T])])
+    oracle = compute_worst_case(results, "mean", names, [ORACLE])
+    rows.append(["oracle", "", "", "", *map(_format_spread, oracle.T)])
     return format_table(header, rows)
+
+
+def format_long_runs(results: Results, names: Sequence[str]) -> str:
+    """Return the points that each rule with long runs loses against the mean in peace: on average, and at most."""
+    rows = []
+    for rule, by_name in results.items():
+        if rule == "mean" or not all(LONG_PEACE in by_name.get(name, {}) for name in names):
+            continue
+        row = [f"`{rule}`"]
+        for case in PEACE, LONG_PEACE:
+            prices = [compute_price(results, rule, [name], "mean", case)[:, 0].mean() for name in names]
+            row += [f"{np.mean(prices):z.1f}", f"{max(prices):z.1f}"]
+        rows.append(row)
+    return format_table(["aggregator", "30 rounds", "at most", "300 rounds", "at most"], rows)
 
 
 def _describe_task(name: str, task: Task) -> list[str]:
@@ -72,8 +98,9 @@ def format_federations(results: Results, names: Sequence[str], rules: Sequence[s
             for rule in columns:
                 is_measured = name in results.get(rule, {})
                 row.append(_format_pair(compute(results, rule, [name]), digits) if is_measured else "too few sites")
-        rows.append(row)
-    return format_table(["data", "sites, f", "model, round", "FedAvg", *prices, *attacks], rows)
+        oracle = results["mean"][name].get(ORACLE)
+        rows.append([*row, "" if oracle is None else _format_pair(np.array(oracle), 0)])
+    return format_table(["data", "sites, f", "model, round", "FedAvg", *prices, *attacks, "oracle"], rows)
 
 
 def draw_picture(results: Results, names: Sequence[str], file: Path) -> None:

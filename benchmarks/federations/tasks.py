@@ -7,18 +7,24 @@ from dataclasses import dataclass
 from benchmarks.federations.models import Convolutional, Dense, LowRank
 from benchmarks.federations.sites import ImageSplit, TableSplit, add_sensor_pattern, turn_images
 
-ROUNDS, BATCH_SIZE = 30, 32
+ROUNDS, LONG_ROUNDS, BATCH_SIZE = 30, 300, 32
 SEEDS = range(100, 105)  # the rules were chosen with lower ones
 FEDAVG = "fedavg"
 """The mean with weights by size: the baseline of the price."""
 FIXED_ATTACKS = ("sign_flip", "ipm", "mimic")
-ATTACKS = (
+STATELESS_ATTACKS = (
     *FIXED_ATTACKS,
     "opt_alie(evaluations=20)",
     "opt_ipm(evaluations=20)",
     "opt_mixture(evaluations=100)",
     "opt_mixture(evaluations=100, target=1)",
 )
+WRONG_LABELS = "wrong labels"
+"""The attackers train honestly, but each label is the next class."""
+ATTACKS = (*STATELESS_ATTACKS, "undo_progress(evaluations=20)", "undo_site(evaluations=20)", WRONG_LABELS)
+PEACE, LONG_PEACE = "", "long peace"
+ORACLE = "oracle"
+"""The attackers send nothing. With the mean, this is the limit of each defence."""
 
 
 @dataclass(frozen=True)

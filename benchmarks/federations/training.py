@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Any, NamedTuple
 
@@ -12,14 +12,25 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.federations.sites import Sites
-from benchmarks.federations.tasks import BATCH_SIZE, FEDAVG, ROUNDS, Task
+from benchmarks.federations.tasks import (
+    BATCH_SIZE,
+    FEDAVG,
+    LONG_PEACE,
+    LONG_ROUNDS,
+    ORACLE,
+    PEACE,
+    ROUNDS,
+    WRONG_LABELS,
+    Task,
+)
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
+from byzflow.engine.walk import has_state
 from byzflow.errors import RowsError, SpecError
 from byzflow.operators import Operator
 from byzflow.registry.spec import parse_aggregator, parse_attack
 
-TESTED_ROUNDS = (ROUNDS - 5, ROUNDS - 3, ROUNDS - 1)  # one round alone varies much
+TESTED_ROUNDS_BEFORE_END = (1, 3, 5)  # one round alone varies much
 SERVER_SAMPLES = 100
 NO_SAMPLE = -1
 
@@ -63,6 +74,7 @@ class Run:
     seed: int
     is_attacked: bool
     state: dict[str, Any] = field(default_factory=dict)
+    attack_state: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.sites = make_sites(self.task, self.seed)
@@ -73,6 +85,12 @@ class Run:
         parameters = self.task.model.draw_parameters(inputs, classes, torch.Generator().manual_seed(self.seed))
         self.shapes = [parameter.shape for parameter in parameters]
         self.model = torch.cat([parameter.flatten() for parameter in parameters])
+
+    def shift_attackers_labels(self) -> None:
+        """Give each sample of the attackers the next class."""
+        labels, samples = self.sites.y.clone(), np.concatenate([self.sites.indices[site] for site in self.attackers])
+        labels[samples] = (labels[samples] + 1) % (labels.max() + 1)
+        self.sites = replace(self.sites, y=labels)
 
     def draw_honest_sites(self, round: int) -> list[int]:
         order = [site for site in plan_round(self.task, self.seed, round).order if site not in self.attackers]
@@ -132,12 +150,20 @@ def make_operator(rule: str | Operator, f: int) -> Operator:
     return operator
 
 
-def append_attacks(attack: str, operator: Operator, updates: Sequence[Tensor], f: int) -> Iterator[Tensor]:
+def append_attacks(attack: str, operator: Operator, updates: Sequence[Tensor], runs: Sequence[Run]) -> Iterator[Tensor]:
     """Yield the updates of each run, with those of its attackers behind them."""
-    attacker = parse_attack(attack, f=f)
+    attacker = parse_attack(attack, f=runs[0].task.f)
     extras = {"against": operator} if "against" in attacker.accepts else {}
     finite = [honest.nan_to_num(0, 0, 0) for honest in updates]
-    for honest, malicious in zip(updates, attacker.each(finite, **extras), strict=True):
+    if has_state(attacker):
+        sent = []
+        for run, honest in zip(runs, finite, strict=True):
+            result = attacker.run(honest, nonfinite="raise", **extras, **run.attack_state)
+            run.attack_state = result.state
+            sent.append(result.value)
+    else:
+        sent = attacker.each(finite, **extras)
+    for honest, malicious in zip(updates, sent, strict=True):
         yield torch.cat([honest, malicious])
 
 
@@ -162,22 +188,30 @@ def apply_updates(run: Run, operator: Operator, updates: Tensor, senders: list[i
 def train_runs(
     task: Task, rule: str | Operator, attack: str, seeds: Sequence[int], observe: Callable[..., None] | None = None
 ) -> list[Accuracy]:
-    """Return the accuracy for each seed. `attack` is empty if nobody attacks.
+    """Return the accuracy for each seed. `attack` may also be `PEACE`, `LONG_PEACE` or `ORACLE`.
 
     `observe` gets the run, the updates, their senders and the round, before each aggregation.
     """
-    operator, runs = make_operator(rule, task.f), [Run(task, seed, bool(attack)) for seed in seeds]
+    operator, is_attacked = make_operator(rule, task.f), attack not in (PEACE, LONG_PEACE)
+    runs = [Run(task, seed, is_attacked) for seed in seeds]
+    rounds = LONG_ROUNDS if attack == LONG_PEACE else ROUNDS
+    if attack == WRONG_LABELS:
+        for run in runs:
+            run.shift_attackers_labels()
     tests = []
-    for round in range(ROUNDS):
+    for round in range(rounds):
         honest = [run.draw_honest_sites(round) for run in runs]
-        updates = train_clients(runs, honest, round)
-        if attack:
-            updates = list(append_attacks(attack, operator, updates, task.f))
-        for run, rows, sites in zip(runs, updates, honest, strict=True):
+        senders = honest
+        if attack != ORACLE:
+            senders = [sites + run.attackers for run, sites in zip(runs, honest, strict=True)]
+        updates = train_clients(runs, senders if attack == WRONG_LABELS else honest, round)
+        if is_attacked and attack not in (ORACLE, WRONG_LABELS):
+            updates = list(append_attacks(attack, operator, updates, runs))
+        for run, rows, sites in zip(runs, updates, senders, strict=True):
             if observe is not None:
-                observe(run, rows, sites + run.attackers, round)
-            apply_updates(run, operator, rows, sites + run.attackers, round, by_size=rule == FEDAVG)
-        if round in TESTED_ROUNDS:
+                observe(run, rows, sites, round)
+            apply_updates(run, operator, rows, sites, round, by_size=rule == FEDAVG)
+        if rounds - round in TESTED_ROUNDS_BEFORE_END:
             tests.append(torch.stack([run.measure_accuracy() for run in runs]))
     return [summarize_sites(run, by_site) for run, by_site in zip(runs, torch.stack(tests).mean(0), strict=True)]
 

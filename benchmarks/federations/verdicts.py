@@ -20,8 +20,8 @@ from torch import Tensor
 
 from benchmarks.experiments import written
 from benchmarks.federations.__main__ import LONG_TABLES, STORED
-from benchmarks.federations.results import PEACE, read_results
-from benchmarks.federations.tasks import ATTACKS, SEEDS, TASKS, UNUSED
+from benchmarks.federations.results import read_results
+from benchmarks.federations.tasks import PEACE, SEEDS, STATELESS_ATTACKS, TASKS, UNUSED
 from benchmarks.federations.training import Run, train_runs
 from byzflow.aggregation.suspects import choose_coordinates, judge_updates, list_suspects
 
@@ -83,7 +83,7 @@ def format_table(counts: dict[tuple[str, str, str], Counter[str]], rules: Sequen
         return f"| {title} | {' | '.join(cells)} |"
 
     heads = [head for rule in rules for head in (f"`{rule}`".replace("|", "\\|"), "unused six")]
-    harmful = [attack for attack in ATTACKS if any(key[2] == attack for key in counts)]
+    harmful = [attack for attack in STATELESS_ATTACKS if any(key[2] == attack for key in counts)]
     return "\n".join([
         f"| named as suspect, in per cent | {' | '.join(heads)} |",
         "| --- " * (len(heads) + 1) + "|",
