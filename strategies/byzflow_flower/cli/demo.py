@@ -44,8 +44,8 @@ def command(
 ) -> None:
     """Train a small network on handwritten digits with Flower, under several attacks and with several aggregators.
 
-    Without options, a table compares the default aggregator with three others, without an attack and under five.
-    Further runs show the default with more malicious clients. --aggregator and --attack choose a column, a row or one
+    Without options, a table compares the advised aggregator, auto, with four others, without an attack and under five.
+    Further runs show auto with more malicious clients. --aggregator and --attack choose a column, a row or one
     cell of the table. Both can be given more than once:
 
     \b

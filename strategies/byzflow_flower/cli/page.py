@@ -46,7 +46,7 @@ def save_page(outcome: Outcome, folder: Path, context: click.Context | None = No
 
 def _render_limits(outcome: Outcome) -> str:
     items = "".join(f"<li>{escape(line)}</li>" for line in describe_limits(outcome))
-    return f"<h2>Limits of the default</h2><ul>{items}</ul>" if items else ""
+    return f"<h2>Limits of auto</h2><ul>{items}</ul>" if items else ""
 
 
 def _render_weights(outcome: Outcome) -> str:

@@ -14,22 +14,23 @@ import torch
 
 from byzflow.aggregation.participation import DEFAULT
 from byzflow.errors import SpecError
+from byzflow.registry.plugins import AUTO
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.digits.client_app import app
 from byzflow_flower.digits.server_app import run_federation
 from byzflow_flower.digits.settings import Settings
 from byzflow_flower.grids.local import LocalGrid
 
-ADAPTIVE_ATTACK = "opt_ipm(evaluations=20)"  # tries its updates on a copy of the aggregator
+ADAPTIVE_ATTACK = "undo_progress"  # tries its updates on a copy of the aggregator
 # Some strengths are set, because their defaults are too weak for a few attackers among ten clients.
 ATTACKS = ("none", "sign_flip(scale=4)", "ipm", "alie(z=1.5)", "label_flip", ADAPTIVE_ATTACK)
-AGGREGATORS = ("mean", DEFAULT, "median", "nnm | trimmed_mean")
+AGGREGATORS = ("mean", AUTO, DEFAULT, "median", "nnm | trimmed_mean")
 MAX_CLIENTS = 200  # each needs some of the 1,348 training digits
 
 
 @dataclass(frozen=True)
 class Limit:
-    """A run of the default aggregator with more malicious clients than the table has."""
+    """A run of "auto" with more malicious clients than the table has."""
 
     malicious: int
     f: int
@@ -51,11 +52,15 @@ class Plan:
     is_accuracy: bool = True
     """Whether results are accuracies from 0 to 1. Others are printed as they are and not judged."""
     features_default: bool = False
-    """Whether the audit is that of the default aggregator, and not of the last one."""
+    """Whether the audit is that of "auto", and not of the last aggregator."""
     limits: tuple[Limit, ...] = ()
     """The runs after the table, each under the adaptive attack."""
     metric: str = "test accuracy"
     """The name of the results, for the axis of their curves."""
+    optional_attacks: tuple[str, ...] = ()
+    """The attacks that nobody asked for, and that are left out if the app cannot run them."""
+    notes: tuple[str, ...] = ()
+    """A line for each attack that was left out."""
 
     def make_settings(self, attack: str, aggregator: str) -> Settings:
         """Return the settings of one run: those of the example app, with the values of this plan."""
@@ -76,6 +81,11 @@ class Plan:
         third = (self.clients - 1) // 3
         limits = (Limit(third, third), Limit(self.f + 1, self.f))
         return replace(self, limits=tuple(limit for limit in limits if 0 < self.f < limit.malicious < self.clients))
+
+    def drop_attack(self, attack: str, reason: str) -> Plan:
+        """Return the plan without an attack, and with a note that gives the reason."""
+        attacks = tuple(other for other in self.attacks if other != attack)
+        return replace(self, attacks=attacks, notes=(*self.notes, f"{attack} was left out. {reason}"))
 
     def check(self) -> None:
         """Raise SpecError for settings that cannot run, before the first run."""
@@ -131,8 +141,8 @@ class Outcome:
 
     @property
     def notes(self) -> list[str]:
-        """The different notes of the runs."""
-        return list(dict.fromkeys(cell.note for cell in self.cells if cell.note))
+        """The different notes of the runs, and those of the plan."""
+        return [*dict.fromkeys(cell.note for cell in self.cells if cell.note), *self.plan.notes]
 
     def find_cell(self, attack: str, aggregator: str) -> Cell | None:
         return next((cell for cell in self.cells if (cell.attack, cell.aggregator) == (attack, aggregator)), None)
@@ -150,12 +160,12 @@ class Outcome:
 
     @property
     def audited_cell(self) -> Cell:
-        """The run whose audit is shown: the default or the last aggregator, where it differs most from the first one.
+        """The run whose audit is shown: "auto" or the last aggregator, where it differs most from the first one.
 
         So it does not matter whether the metric rises or falls in training.
         """
         first = self.plan.aggregators[0]
-        shown = DEFAULT if self.plan.features_default else self.plan.aggregators[-1]
+        shown = AUTO if self.plan.features_default else self.plan.aggregators[-1]
 
         def measure_gap(attack: str) -> float:
             gap = abs(self.get_cell(attack, first).final - self.get_cell(attack, shown).final)
@@ -184,7 +194,7 @@ def run_demo(plan: Plan, listener: ProgressListener) -> Outcome:
                 outcome = Outcome.from_cells(plan, (*outcome.cells, cell), started)
                 listener.on_result(outcome, cell)
         for limit in plan.limits:
-            settings = replace(plan.make_settings(ADAPTIVE_ATTACK, DEFAULT), malicious=limit.malicious, f=limit.f)
+            settings = replace(plan.make_settings(ADAPTIVE_ATTACK, AUTO), malicious=limit.malicious, f=limit.f)
             cell = _run_cell(settings, plan.clients, listener)
             outcome = replace(outcome, limits=(*outcome.limits, (limit, cell)), seconds=time.perf_counter() - started)
             listener.on_result(outcome, cell)

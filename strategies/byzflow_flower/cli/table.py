@@ -26,7 +26,7 @@ SURVIVED, HURT, RUINED = ("bold white on #0b5394", "+"), ("black on #f6d58a", " 
 
 
 def print_results(outcome: Outcome, page: Path) -> None:
-    """Print the accuracies, a verdict, the audit of one round, the default's limits and the path of the page."""
+    """Print the accuracies, a verdict, the audit of one round, the limits of "auto" and the path of the page."""
     console = Console(highlight=False)
     plan, cell = outcome.plan, outcome.audited_cell
     clients = f"{plan.clients} clients, {plan.f} of them Byzantine"
@@ -48,7 +48,7 @@ def print_results(outcome: Outcome, page: Path) -> None:
     console.print(Text(f"\nClient weights in round {cell.audit[-1].server_round}: {title}", style="bold"))
     console.print(_build_weight_table(outcome))
     if limits := describe_limits(outcome):
-        console.print(Text("Limits of the default", style="bold"))
+        console.print(Text("Limits of auto", style="bold"))
         console.print(Text("\n".join(limits) + "\n"))
     console.print(Text(f"Table and curves: {page}  {outcome.seconds:.0f} s, seed {outcome.plan.seed}."), soft_wrap=True)
 
@@ -187,6 +187,7 @@ def format_json(outcome: Outcome, page: Path) -> str:
             "rejected": {str(entry.node_id): entry.reason for entry in record.rejected},
             "kept_model": record.kept_model,
         },
+        "notes": outcome.notes,
         "page": str(page),
         "seconds": round(outcome.seconds, 2),
     }

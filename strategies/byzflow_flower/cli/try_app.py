@@ -102,33 +102,48 @@ def run_trials(app: App, plan: Plan, metric: str | None, listener: ProgressListe
             try:
                 result, audit, note = _run_trial(app, plan, attack, aggregator, listener)
             except ByzflowError as error:
+                if attack in plan.optional_attacks and aggregator != PLAIN:
+                    plan = plan.drop_attack(attack, str(error))
+                    kept = [cell for cell in outcome.cells if cell.attack != attack]
+                    outcome = _build_outcome(plan, str(metric), kept, started)
+                    break
                 if attack == "none" or aggregator != PLAIN:
                     raise
                 reason = format_error(error.__cause__ or error)
                 cell = Cell(attack, aggregator, (math.nan,), (), reason)  # it ran well with `Robust`
             else:
                 curves = _extract_curves(result)
-                if metric is None:
-                    metric = next((name for word in ("acc", "loss") for name in curves if word in name.lower()), None)
-                if metric not in curves:
-                    raise ByzflowError(_describe_missing_metric(metric, curves))
-                if len(curves[metric]) < 2:
-                    raise ByzflowError("the app trained for no round: set more in its run-config")
+                metric = _choose_metric(metric, curves)
                 poisons = attack != "none" and parse_attack(attack).poisons
                 success = curves[SUCCESS_METRIC][-1] if poisons and SUCCESS_METRIC in curves else math.nan
                 cell = Cell(attack, aggregator, curves[metric], audit, success=success, note=note)
-            cells = (*outcome.cells, cell)
-            best = max((value for run in cells for value in run.accuracies[1:] if not math.isnan(value)), default=0.0)
-            shown_plan = replace(
-                plan,
-                title=f"{plan.title}: {metric}",
-                metric=str(metric),
-                rounds=max(len(run.accuracies) for run in cells) - 1,
-                is_accuracy="loss" not in str(metric) and best <= 1,
-            )
-            outcome = Outcome.from_cells(shown_plan, cells, started)
+            outcome = _build_outcome(plan, str(metric), [*outcome.cells, cell], started)
             listener.on_result(outcome, cell)
     return outcome
+
+
+def _choose_metric(metric: str | None, curves: Mapping[str, Sequence[float]]) -> str:
+    """Return the metric to show. Raises ByzflowError if the app did not report it after a round."""
+    if metric is None:
+        metric = next((name for word in ("acc", "loss") for name in curves if word in name.lower()), None)
+    if metric is None or metric not in curves:
+        raise ByzflowError(_describe_missing_metric(metric, curves))
+    if len(curves[metric]) < 2:
+        raise ByzflowError("the app trained for no round: set more in its run-config")
+    return metric
+
+
+def _build_outcome(plan: Plan, metric: str, cells: Sequence[Cell], started: float) -> Outcome:
+    """Return the results so far, with the metric and the number of rounds that the app has shown."""
+    best = max((value for run in cells for value in run.accuracies[1:] if not math.isnan(value)), default=0.0)
+    shown_plan = replace(
+        plan,
+        title=f"{plan.title}: {metric}",
+        metric=metric,
+        rounds=max(len(run.accuracies) for run in cells) - 1,
+        is_accuracy="loss" not in metric and best <= 1,
+    )
+    return Outcome.from_cells(shown_plan, cells, started)
 
 
 def _describe_missing_metric(metric: str | None, reported: Iterable[str]) -> str:

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import click
 
-ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5)")
+GRADIENT_ATTACK = "one_answer"  # needs clients that train a classifier with torch
+ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5)", GRADIENT_ATTACK)
 
 
 @click.command(
@@ -47,13 +48,13 @@ def command(
     out: Path,
     as_json: bool,
 ) -> None:
-    """Attack the Flower app in the folder APP (default: this one), unprotected and with a robust aggregator.
+    """Attack the Flower app in the folder APP (default: this one): unprotected, with the default and with auto.
 
     The app's own ServerApp and ClientApp run in this process, without a simulation, in a copy of their folder that is
     deleted in the end. A folder of more than 500 MB is not copied: the app then starts in an empty one. Files with an
     absolute path, such as checkpoints, are written as usual, so do not let it overwrite good ones. If the app has
     `Robust` already, the options here replace its own. The aggregator loss_selection uses the app's `server_loss`, or
-    else its `evaluate_fn`. For example:
+    else its `evaluate_fn`. The attack one_answer needs clients that compute a cross-entropy with torch. For example:
 
     \b
         byzflow try . --clients 20 --f 4 --attack "ipm(tau=3)" --run-config "num-server-rounds=5"
@@ -61,6 +62,7 @@ def command(
     if sys.stderr.isatty():
         click.echo(f"Loading the app in {app.absolute()}", err=True)  # which may take long
     from byzflow.aggregation.participation import DEFAULT
+    from byzflow.registry.plugins import AUTO
     from byzflow_flower.cli import try_app
     from byzflow_flower.cli.report import run_and_report
     from byzflow_flower.cli.runs import Plan
@@ -68,12 +70,13 @@ def command(
     flower_app = try_app.load_app(app, run_config)
     plan = Plan(
         attacks=tuple(dict.fromkeys(attacks)) or ATTACKS,
-        aggregators=(try_app.PLAIN, *(dict.fromkeys(aggregators) or (DEFAULT,))),
+        aggregators=(try_app.PLAIN, *(dict.fromkeys(aggregators) or (DEFAULT, AUTO))),
         f=f,
         rounds=0,  # as many as the app runs
         clients=clients,
         seed=seed,
         title=flower_app.name,
         undefended=try_app.PLAIN,
+        optional_attacks=() if attacks else (GRADIENT_ATTACK,),
     )
     run_and_report(plan, lambda progress: try_app.run_trials(flower_app, plan, metric, progress), out, as_json)
