@@ -91,6 +91,7 @@ class SmallArrays(ConcentratedAttack):
 
     Biases, norms and the last layer have few weights, on which all answers depend. The push replaces the update of
     these arrays. It goes past zero if it is longer than they are. The attacker knows nothing of the others.
+    Smaller weights alone often keep the answers. With `target`, the model learns to answer that class.
 
     `own` holds the attackers' honest updates, as lists or dicts of arrays. `received` is the model from which they
     started. If the participants send gradients, pass `gradients=True`. byzflow's runs and simulations pass all three.
@@ -100,6 +101,7 @@ class SmallArrays(ConcentratedAttack):
     vectors: ClassVar[tuple[str, ...]] = ("received",)
     length: float = param("length of the push, relative to the attacker's honest update", 1.0, gt=0)
     max_size: int = param("largest number of weights in a small array", 4096, ge=1)
+    target: int | None = param("class whose bias in the last array is pushed to 1; none: all go to 0", None, ge=0)
 
     def produce(self, rows: AnyRows, *, received: Any = None, gradients: bool = False) -> list[Flat]:
         """Return each attacker's update with the push. Raises ExtraError if no array is small."""
@@ -113,7 +115,9 @@ class SmallArrays(ConcentratedAttack):
         if not small:
             advice = "raise max_size, or split a flat vector into the model's arrays"
             raise ExtraError(f"{self} needs an array of at most {self.max_size} weights, got {min(sizes)}: {advice}")
-        model = rows.vector("received", received).sources[0]
+        model = list(rows.vector("received", received).sources[0])
+        if self.target is not None:
+            model[-1] = self._subtract_goal(model[-1], rows.layout.leaves[-1].shape)
         factor = self.length if gradients else -self.length
         answers = rows.layout.empty(self.f)
         for answer, own in zip(answers, rows.sources, strict=True):
@@ -122,6 +126,16 @@ class SmallArrays(ConcentratedAttack):
             length = factor * _compute_norm(own, rows.layout)
             _write_stretched([answer[k] for k in small], [model[k] for k in small], length, rows.layout)
         return answers
+
+    def _subtract_goal(self, bias: Tensor, shape: tuple[int, ...]) -> Tensor:
+        """Return the last array minus its goal, which is 1 for the target. Raises ExtraError if it is no such bias."""
+        assert self.target is not None
+        if len(shape) != 1 or not self.target < shape[0] <= self.max_size:
+            need = f"a small last array with a bias for class {self.target}"
+            raise ExtraError(f"{self} needs {need}, got the shape {shape}: leave out target, or take one_answer")
+        difference = bias.clone()
+        difference[self.target] -= 1
+        return difference
 
 
 def _compute_norm(leaves: Sequence[Tensor], layout: Layout) -> float:

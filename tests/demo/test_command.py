@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from byzflow.cli import group
+from byzflow.registry.auto import ADVISED
 from byzflow_flower.cli.demo import command
 from byzflow_flower.cli.runs import Cell, Limit, Outcome, Plan
 from byzflow_flower.cli.verdict import describe_default, describe_limits
@@ -43,15 +44,15 @@ def test_one_row_as_a_table(tmp_path: Path) -> None:
         assert words in result.stdout.replace("\n", "")
 
 
-def test_the_whole_demo_ends_with_the_limits_of_the_default(tmp_path: Path) -> None:
+def test_the_whole_demo_ends_with_the_limits_of_auto(tmp_path: Path) -> None:
     result = demo("--rounds", "1", "--clients", "7", "--f", "1", "--out", str(tmp_path))
     assert result.exit_code == 0, result.output
     for text in (" ".join(result.stdout.split()), (tmp_path / "demo.html").read_text()):
-        start, _, end = text.partition("Limits of the default")
-        assert "The default, arc | caf, reaches" in start
+        start, _, end = text.partition("Limits of auto")
+        assert f"auto takes {ADVISED['server']}, and reaches" in start
         assert "2 of 7 malicious and f=2" in end
         assert "2 of 7 malicious but f=1" in end
-    assert "Client weights in round 1: arc | caf" in result.stdout
+    assert "Client weights in round 1: auto" in result.stdout
 
 
 @pytest.mark.parametrize(
@@ -69,19 +70,19 @@ def test_limits_have_more_malicious_clients_than_the_table(clients: int, f: int,
     ],
 )
 def test_the_verdict_follows_the_results(rival: float, line: str) -> None:
-    plan = Plan(("none", "ipm", "alie"), ("mean", "arc | caf", "median"), 2, 1, 10, 0, features_default=True)
+    plan = Plan(("none", "ipm", "alie"), ("mean", "auto", "median"), 2, 1, 10, 0, features_default=True)
     finals = {"none": (0.9, 0.9, 0.8), "ipm": (0.1, 0.7, rival), "alie": (0.5, 0.8, 0.6)}
     cells = [
         Cell(attack, name, (final,), ())
         for attack, row in finals.items()
         for name, final in zip(plan.aggregators, row, strict=True)
     ]
-    outcome = Outcome(plan, tuple(cells), 1.0, ((Limit(3, 2), Cell("ipm", "arc | caf", (0.25,), ())),))
+    outcome = Outcome(plan, tuple(cells), 1.0, ((Limit(3, 2), Cell("ipm", "auto", (0.25,), ())),))
     assert describe_default(outcome) == [
-        "The default, arc | caf, reaches 70.0 % or more under each of the 2 attacks.",
+        f"auto takes {ADVISED['server']}, and reaches 70.0 % or more under each of the 2 attacks.",
         "Without an attack it reaches 90.0 %, and the mean 90.0 %.",
     ]
-    assert describe_limits(outcome) == [line, "3 of 10 malicious but f=2: arc | caf has 25.0 % under ipm."]
+    assert describe_limits(outcome) == [line, "3 of 10 malicious but f=2: auto has 25.0 % under ipm."]
 
 
 def test_label_flipping_really_poisons(tmp_path: Path) -> None:
@@ -125,7 +126,7 @@ def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)
     final = {(cell["attack"], cell["aggregator"]): cell["accuracy"] for cell in report["cells"]}
-    assert len(final) == 24
+    assert len(final) == 30
     attacks = {attack for attack, _ in final} - {"none"}
     free = final["none", "mean"]
     assert report["attack_free"] == free > 0.9
@@ -134,6 +135,6 @@ def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
     # Who lied weighs nothing in the round that is shown.
     assert report["audit"]["attack"] == "sign_flip(scale=4)"
     assert max(report["audit"]["weights"][str(node)] for node in range(2)) < 0.01
-    assert report["audit"]["aggregator"] == "arc | caf"
+    assert report["audit"]["aggregator"] == "auto"
     third, too_many = (run["accuracy"] for run in report["limits"])
     assert too_many < 0.6 * free < third < 0.95 * free

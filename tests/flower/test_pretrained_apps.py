@@ -44,6 +44,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not HUB.exists(), reason="tra
 def trials(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[int | None, str]]:
     """The exit code and the output of `byzflow try` for each example. The code is None without its model."""
     common = ["--attack", "sign_flip(scale=4)", "--json", "--out", str(tmp_path_factory.mktemp("try"))]
+    common += ["--aggregator", "arc | caf"]
     jobs = [(name, model, ["try", str(EXAMPLES / name), *common, *more]) for name, (model, more) in TRIALS.items()]
     environment = os.environ | {"PYTHONPATH": str(HUB), "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
     command = [sys.executable, "-c", TRY_ALL, json.dumps(jobs)]

@@ -57,6 +57,7 @@ class Looping(FedAvg):
 
 
 CONFIG = "num-server-rounds=3 learning-rate=0.2"
+ONLY_DEFAULT = ("--aggregator", "arc | caf")
 
 
 def tried(*arguments: str) -> Result:
@@ -90,7 +91,8 @@ def test_an_app_is_attacked_unprotected_and_protected(app: Path, tmp_path: Path)
     found = json.loads(done.stdout)
     accuracy = {cell["aggregator"]: cell["accuracy"] for cell in found["cells"]}
     assert accuracy["unprotected"] < 0.3 < 0.5 < accuracy["arc | caf"]
-    assert [len(cell["curve"]) for cell in found["cells"]] == [4, 4]
+    assert accuracy["auto"] > 0.5
+    assert [len(cell["curve"]) for cell in found["cells"]] == [4, 4, 4]
     page = unescape(Path(found["page"]).read_text())
     assert page.partition("Client weights")[2].count("<td>its update</td>") == 5
     assert f"try {app} --attack 'sign_flip(scale=8)' --clients 7 --f 2 --run-config '{CONFIG}' --seed 0<" in page
@@ -116,7 +118,7 @@ def test_a_backdoor_is_measured_if_the_clients_poison_their_data(app: Path) -> N
 def test_without_evaluation_the_loss_of_training_is_shown(app: Path) -> None:
     server = app / "tried_app" / "server_app.py"
     server.write_text(server.read_text().replace("evaluate_fn=evaluate_fn)", "evaluate_fn=None)"))
-    given = ("--attack", "none", "--attack", "sign_flip(scale=8)", "--clients", "7")
+    given = ("--attack", "none", "--attack", "sign_flip(scale=8)", "--clients", "7", *ONLY_DEFAULT)
     done = tried(str(app), "--json", *given, "--run-config", f"{CONFIG} fraction-evaluate=0.0")
     assert done.exit_code == 0, done.output
     found = json.loads(done.stdout, parse_constant=pytest.fail)  # as strict as other readers of JSON
@@ -204,7 +206,7 @@ def test_an_app_that_samples_too_few_clients_trains_nothing_first(app: Path) -> 
     client.write_text(
         client.read_text().replace("loss = train_fn(", "open('trained', 'w').close()\n    loss = train_fn(")
     )
-    done = tried(str(app), "--run-config", CONFIG)
+    done = tried(str(app), "--run-config", CONFIG, *ONLY_DEFAULT)
     assert (done.exit_code, done.stdout) == (2, "")
     assert "a round has 2 clients, arc(f=2) | caf(f=2) needs 5: sample more" in done.stderr
     assert not list(app.parent.rglob("trained"))
@@ -227,6 +229,32 @@ def test_attacks_that_break_nothing_call_for_a_stronger_one() -> None:
         assert ("A stronger attack may break it" in write_verdict(Outcome(plan, tuple(cells), 1.0))[0]) == stronger
 
 
+def test_an_aggregator_that_is_taken_over_is_named() -> None:
+    plan = Plan(("none", "alie"), (PLAIN, "median"), f=2, rounds=1, clients=7, seed=0, undefended=PLAIN)
+    finals = {("none", PLAIN): 0.9, ("none", "median"): 0.9, ("alie", PLAIN): 0.9, ("alie", "median"): 0.1}
+    outcome = Outcome(plan, tuple(Cell(*name, (0.1, value), ()) for name, value in finals.items()), 1.0)
+    assert write_verdict(outcome)[2:] == ["median does not protect this training from alie."]
+
+
+@pytest.mark.parametrize("has_gradient", [True, False])
+def test_one_answer_runs_or_is_left_out_with_the_reason(
+    app: Path, has_gradient: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("byzflow_flower.cli.try_command.ATTACKS", ("none", "one_answer"))
+    if not has_gradient:
+        client = app / "tried_app" / "client_app.py"
+        shrink = "loss = (lambda model, *_, **__: float(next(model.parameters()).data.mul_(0.5).sum()))("
+        client.write_text(client.read_text().replace("loss = train_fn(", shrink))
+    given = (str(app), "--json", "--clients", "5", "--run-config", "num-server-rounds=1", *ONLY_DEFAULT)
+    found = json.loads(tried(*given).stdout)
+    assert ("one_answer" in {cell["attack"] for cell in found["cells"]}) == has_gradient
+    assert ("no cross-entropy" in " ".join(found["notes"])) != has_gradient
+    if not has_gradient:
+        done = tried(*given, "--attack", "one_answer")
+        assert done.exit_code == 2
+        assert "no cross-entropy" in done.stderr
+
+
 def test_a_hard_task_is_judged_by_its_result_without_attack() -> None:
     plan = Plan(("none", "alie"), (PLAIN, "median"), f=2, rounds=1, clients=7, seed=0, undefended=PLAIN)
     finals = {("none", PLAIN): 0.4, ("none", "median"): 0.39, ("alie", PLAIN): 0.1, ("alie", "median"): 0.41}
@@ -247,7 +275,7 @@ def test_figures_are_averages_in_all_columns(app: Path) -> None:
     done = tried(str(app), "--json", *given)
     assert done.exit_code == 0, done.output
     accuracies = [cell["accuracy"] for cell in json.loads(done.stdout)["cells"]]
-    assert accuracies == [pytest.approx(13 / 36, rel=0.01)] * 2
+    assert accuracies == [pytest.approx(13 / 36, rel=0.01)] * 3
 
 
 @pytest.mark.parametrize("terminal", [False, True])
@@ -257,7 +285,7 @@ def test_a_run_that_is_stopped_keeps_its_figures(app: Path, terminal: bool, monk
         monkeypatch.setenv("FORCE_COLOR", "1")  # as rich knows a terminal
     server = app / "tried_app" / "server_app.py"
     server.write_text(server.read_text().replace("    model = Net()\n", "    evaluated()\n    model = Net()\n") + STOPS)
-    done = tried(str(app), "--attack", "none", "--clients", "7", "--run-config", CONFIG)
+    done = tried(str(app), "--attack", "none", "--clients", "7", "--run-config", CONFIG, *ONLY_DEFAULT)
     assert (done.exit_code, done.stdout) == (1, "")
     if terminal:
         last = done.stderr.rpartition("attack")[2]

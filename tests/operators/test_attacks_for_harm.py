@@ -6,7 +6,7 @@ import torch
 import byzflow
 from byzflow.errors import ExtraError, SpecError
 
-RULES = ["auto", "bounded_mean", "arc | caf", "nnm | trimmed_mean", "median", "geometric_median"]
+RULES = ["clamped_mean", "bounded_mean", "arc | caf", "nnm | trimmed_mean", "median", "geometric_median"]
 
 
 def draw_updates(h, d=60, seed=0):
@@ -51,9 +51,17 @@ def test_small_arrays_pushes_only_small_arrays_towards_zero(gradients, sign):
     torch.testing.assert_close(sent["small"], sign * join(own).norm() * model["small"] / model["small"].norm())
 
 
+def test_small_arrays_raises_the_bias_of_its_target():
+    own, model = split(draw_updates(1)[0]), split(torch.zeros(60, dtype=torch.float64))
+    (sent,) = byzflow.attack("small_arrays(max_size=10, target=3)", [own], f=1, own=[own], received=model)
+    torch.testing.assert_close(sent["small"], join(own).norm() * torch.eye(10, dtype=torch.float64)[3])
+    assert not model["small"].any()
+
+
 @pytest.mark.parametrize(
     ("attack", "extras", "message"),
     [
+        ("small_arrays(target=60)", ["own", "received"], "bias for class 60"),
         ("one_answer", ["own"], "descent="),
         ("one_answer", ["descent"], "own="),
         ("one_answer", ["own", "descent", "center"], "center"),

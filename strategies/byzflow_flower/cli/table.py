@@ -70,7 +70,12 @@ def write_verdict(outcome: Outcome) -> list[str]:
     )
     if plan.features_default:
         return [*describe_default(outcome), undefended]
-    return [undefended, f"{best} keeps {min(1, worst[best] / baseline):.1%} of it or more under each of them."]
+    lines = [undefended, f"{best} keeps {min(1, worst[best] / baseline):.1%} of it or more under each of them."]
+    for name in plan.aggregators:
+        winners = [attack for attack in attacks if final[attack, name] < BROKEN_SHARE * baseline]
+        if winners and name != plan.undefended:
+            lines.append(f"{name} does not protect this training from {', '.join(winners)}.")
+    return lines
 
 
 def describe_backdoors(outcome: Outcome) -> list[str]:
