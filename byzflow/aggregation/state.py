@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from byzflow.common import formats
+from byzflow.common.output_files import copy_mode, set_mode
 from byzflow.common.system import sync_folder
 from byzflow.engine.extras import PerRow
 from byzflow.errors import ByzflowError, CheckpointError, NewerFormat, NotWritten, format_error
@@ -104,7 +105,7 @@ def write_tensors(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], 
         mode = temporary.stat().st_mode  # as the umask has it; safetensors makes files that only their owner reads
         save_file(tensors, temporary, meta)
         if not keep:  # checkpoints stay private
-            temporary.chmod(mode)
+            set_mode(temporary, mode)
         with temporary.open("rb+") as handle:  # Windows syncs only what may be written
             os.fsync(handle.fileno())
         backup = _link_backup(path) if keep else None
@@ -260,7 +261,21 @@ def link_or_copy(path: Path, name: Path) -> bool:
     except FileNotFoundError:
         return False
     except OSError:  # a file system without links
-        shutil.copy(path, name)
+        return _copy_file(path, name)
+    return True
+
+
+def _copy_file(path: Path, name: Path) -> bool:
+    """Copy a file with its permissions, or leave no copy. Return False if there is no file at `path`."""
+    if not path.exists():  # a system may refuse a link before it looks for the file
+        return False
+    try:
+        with path.open("rb") as source, name.open("wb") as target:
+            copy_mode(path, name)  # first, because a checkpoint is private
+            shutil.copyfileobj(source, target)
+    except OSError:
+        name.unlink(missing_ok=True)
+        raise
     return True
 
 

@@ -6,7 +6,7 @@ import re
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
-from shutil import copymode
+from stat import S_IMODE
 
 from byzflow.errors import SpecError
 
@@ -45,11 +45,21 @@ def replace_file(path: Path, content: str | bytes, temporary_name: str = "") -> 
     try:
         with temporary.open("wb", buffering=0) as file:
             if path.exists():
-                copymode(path, temporary)
+                copy_mode(path, temporary)
             append_bytes(file, data)
         temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)
+
+
+def set_mode(path: Path, mode: int) -> None:
+    """Set the permissions of a file. A drive that refuses it, such as a Windows share, has its own for all files."""
+    with suppress(OSError):
+        path.chmod(S_IMODE(mode))
+
+
+def copy_mode(source: Path, target: Path) -> None:
+    set_mode(target, source.stat().st_mode)
 
 
 def append_bytes(file: FileIO, data: bytes) -> None:

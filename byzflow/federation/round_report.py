@@ -12,7 +12,6 @@ from io import SEEK_END, FileIO, StringIO
 from itertools import chain, islice, takewhile
 from logging import getLogger
 from pathlib import Path
-from shutil import copymode
 from statistics import fmean
 from typing import Any, Self
 from urllib.parse import quote
@@ -24,7 +23,7 @@ from byzflow.common import formats
 from byzflow.common.metric_names import add_site_prefix, drop_recalls
 from byzflow.common.name_lists import join_names
 from byzflow.common.old_pickles import make_setstate
-from byzflow.common.output_files import check_kind
+from byzflow.common.output_files import check_kind, copy_mode
 from byzflow.engine.walk import has_state
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.network.messages import NodeId
@@ -429,7 +428,7 @@ class RoundFile:
             with path.open(encoding="utf-8", newline="") as old, wider.open("w", encoding="utf-8", newline="") as new:
                 rows = (row + [""] * len(names) for row in islice(csv.reader(old), 1, None))
                 csv.writer(new, lineterminator="\n").writerows(chain([[*self._columns, *names]], rows))
-            copymode(path, wider)
+            copy_mode(path, wider)
             self._file.close()  # Windows replaces no open file
             try:
                 wider.replace(path)

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from logging import getLogger
 from pathlib import Path
 
-from byzflow.common.output_files import replace_file
+from byzflow.common.output_files import replace_file, set_mode
 from byzflow.errors import ActorError
 
 log = getLogger("byzflow")
@@ -186,7 +186,7 @@ def _read_certificate(file: str | Path) -> tuple[str, str]:
 
 def _write_public_file(file: Path, data: bytes) -> None:
     replace_file(file, data)
-    file.chmod(0o644)
+    set_mode(file, 0o644)
 
 
 def compute_fingerprint(certificate: bytes) -> str:

@@ -63,6 +63,20 @@ def test_a_resumed_run_has_its_reports_or_says_that_it_lacks_them(tmp_path, capl
     assert caplog.text.count("has no metrics of its first 6 rounds") == ("history" in damage)
 
 
+@pytest.mark.parametrize(("lost_bytes", "lost_rounds"), [(1, []), (10, [5])])
+def test_a_history_that_is_cut_short_gives_its_whole_reports_and_is_kept(tmp_path, caplog, lost_bytes, lost_rounds):
+    whole = train(10, None).metric("loss")
+    train(6, tmp_path)
+    history = tmp_path / f"{FILE_NAME}.history"
+    history.write_bytes(damaged := history.read_bytes()[:-lost_bytes])
+    (tmp_path / f"{history.name}.damaged").write_bytes(b"of an earlier accident")
+    train(1, tmp_path, resume=True)
+    later = train(3, tmp_path, resume=True)
+    assert later.metric("loss") == [loss for round, loss in enumerate(whole) if round not in lost_rounds]
+    assert {file.read_bytes() for file in tmp_path.glob("*.damaged*")} == {damaged, b"of an earlier accident"}
+    assert caplog.text.count("rounds 6 to 6") == len(lost_rounds)
+
+
 def test_a_run_that_starts_anew_keeps_the_earlier_checkpoint(tmp_path, caplog):
     whole = train(9, None).metric("loss")
     train(7, tmp_path)
