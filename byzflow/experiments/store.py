@@ -25,6 +25,7 @@ from byzflow.experiments.plan import PlannedRun
 T = TypeVar("T")
 RETRY_TIMEOUT_S = 60.0  # for a locked file or a full disk
 BUSY_TIMEOUT_S = 1.0  # of one attempt
+DATA_DIGEST = "data_digest"  # a key of the column `config`
 SCHEMA_SQL = f"""
 BEGIN IMMEDIATE;
 CREATE TABLE IF NOT EXISTS run (id TEXT PRIMARY KEY, config TEXT NOT NULL, seconds REAL, error TEXT, version TEXT,
@@ -65,6 +66,8 @@ class Result:
     error: str = ""
     version: str = field(default=__version__, compare=False, repr=False)
     """The version of byzflow that trained the run."""
+    data_digest: str = field(default="", compare=False, repr=False)
+    """The digest of the run's encoded data, if they come from files. Runs before version 0.4 have none."""
 
 
 Run = tuple[str, Mapping[str, Any], Result]
@@ -130,9 +133,10 @@ class Store:
         if self._has_table("run"):
             for id, *value in self._query("SELECT run, round, name, value FROM metric"):
                 values.setdefault(id, []).append(tuple(value))
-        runs = self._query("SELECT id, seconds, error, version FROM run") if self._has_table("run") else ()
+        runs = self._query("SELECT id, seconds, error, version, config FROM run") if self._has_table("run") else ()
         results = {
-            id: Result(values.get(id, []), seconds, error or "", version or "") for id, seconds, error, version in runs
+            id: Result(values.get(id, []), seconds, error or "", version or "", _read_data_digest(config))
+            for id, seconds, error, version, config in runs
         }
         for other in find_overflow_files(self.path):
             with Store(other, self._note) as overflow:
@@ -266,11 +270,19 @@ def _insert_runs(connection: sqlite3.Connection, runs: Iterable[Run]) -> None:
     _create_tables(connection)
     with connection:
         for id, config, result in runs:
+            if result.data_digest:
+                config = {**config, DATA_DIGEST: result.data_digest}
             fields = json.dumps(config), result.seconds, result.error or None, __version__
             connection.execute("DELETE FROM metric WHERE run = ?", (id,))
             columns = "id, config, seconds, error, version"
             connection.execute(f"INSERT OR REPLACE INTO run ({columns}) VALUES (?, ?, ?, ?, ?)", (id, *fields))
             connection.executemany("INSERT INTO metric VALUES (?, ?, ?, ?)", [(id, *value) for value in result.metrics])
+
+
+def _read_data_digest(config: str) -> str:
+    if DATA_DIGEST not in config:  # most runs need no parsing
+        return ""
+    return str(json.loads(config).get(DATA_DIGEST, ""))
 
 
 def _get_error_code(error: sqlite3.Error) -> int:

@@ -30,6 +30,7 @@ from byzflow.config.device import KEY, choose_configured_device, describe_choice
 from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import ActorError, SpecError, WorkerDied, format_error
 from byzflow.experiments import fleet
+from byzflow.experiments.data_digests import DataDigests
 from byzflow.experiments.identity import build_stored_config, extract_settings
 from byzflow.experiments.plan import PlannedRun
 from byzflow.experiments.recording import record_rounds
@@ -62,15 +63,23 @@ async def run_sweep(
     Raises SpecError before any run if the workers do not have it.
     """
     job = train_for_peer if on.startswith("tcp:") else train
+    data_digests = DataDigests()
+
+    def compute_digests(batch: Sequence[PlannedRun]) -> dict[str, str]:
+        return {run.id: data_digests.compute(run.config) for run in batch}
 
     async def train_and_store(pool: Pool, batch: Sequence[PlannedRun], alone: bool = False) -> Sequence[PlannedRun]:
         """Train these runs, and write them. Return those that have to train alone."""
+        digests = await asyncio.to_thread(compute_digests, batch)  # first, so that no finished run waits for them
         call = SubTask(job, ([run.config.on_device(device).as_dict() for run in batch], alone), max_retries=1)
         try:
             replies: list[PlainResult | None] = await pool.run_subtask(call)
         except WorkerDied as error:
             replies = [([], 0.0, format_error(error))] * len(batch)
-        results = [(run, Result(*reply)) for run, reply in zip(batch, replies, strict=True) if reply is not None]
+        results = []
+        for run, reply in zip(batch, replies, strict=True):
+            if reply is not None:
+                results.append((run, Result(*reply, data_digest=digests[run.id])))
         rows = [(run.id, build_stored_config(run.config), result) for run, result in results]
         await asyncio.to_thread(store.add, rows)  # it may wait for a lock, and an interrupt does not reach it there
         for run, result in results:
