@@ -185,6 +185,12 @@ class NodeProcess:
             if not is_loopback(host):
                 self.say(f"no keys: listening at {own.host} alone, not at {host}")
             host = own.host
+        elif is_loopback(own.host) and not is_loopback(host):
+            section = "server" if self.id == self.common.centre else f"nodes.addresses.{self.id}"
+            self.warn(
+                f"{section}.host is {own.host}, but this node listens at {host}, where other machines can reach it: "
+                f'set {section}.bind_host = "{own.host}" for this machine alone'
+            )
         return format_url(host, own.port)
 
     def _on_connect(self, node: NodeId) -> None:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from html import escape
 from pathlib import Path
 
 import click
 
 from byzflow.aggregation.participation import DEFAULT
-from byzflow.common.output_files import replace_file
-from byzflow.errors import ByzflowError
+from byzflow.common.output_files import check_kind, replace_file
+from byzflow.errors import ByzflowError, SpecError
 from byzflow.experiments.page import render_repeat_section, render_sweep_page
 from byzflow.experiments.report import Cell, Mean, Table
 from byzflow_flower.cli.runs import Outcome
@@ -41,7 +42,17 @@ def save_page(outcome: Outcome, folder: Path, context: click.Context | None = No
         replace_file(path, page)
     except OSError as error:
         raise ByzflowError(f"{path} cannot be written: {error.strerror}; make room, or take another --out") from None
+    if context is not None and context.command.name == "try":
+        _replace_old_page(page, get_page_path(folder, None))
     return path
+
+
+def _replace_old_page(page: str, path: Path) -> None:
+    """Replace a page that `byzflow try` of version 0.2 left under the demo's name. A page of the demo stays."""
+    with suppress(OSError, SpecError):
+        check_kind(path, "a page of byzflow")
+        if path.is_file() and b"<h2>Repeat it</h2><p><code>byzflow try " in path.read_bytes():
+            replace_file(path, page)
 
 
 def _render_limits(outcome: Outcome) -> str:
