@@ -9,6 +9,7 @@
     federations   `python -m benchmarks.federations`: each rule's price in peace, and its worst case under attack
     large       `python -m benchmarks.large`: the same with large and pretrained models, and with Adam
     site_tables   `python -m benchmarks.site_tables`: the model "linear" beside pooled scikit-learn
+    site_coefficients  `python -m benchmarks.site_coefficients`: its coefficients beside pooled statsmodels
     small_gpt   a small transformer, its text, and the gradients of simulated ranks
     peak        the most multiply-adds that this processor can do
     workloads   what is measured: rules, shapes, data

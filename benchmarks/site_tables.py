@@ -41,6 +41,7 @@ from byzflow.federation.processes.description_agreement import Agreement
 from byzflow.federation.processes.process_roles import make_process
 from byzflow.learning import load_model
 from byzflow.learning.data_files import _split_train_test
+from byzflow.learning.robust_fit import SHORT_STEP_ROUNDS
 
 PAGE = Path(__file__).parent / "results" / "site_tables.md"
 MAX_SITES, MIN_SITE_ROWS = 12, 4
@@ -173,9 +174,11 @@ def train_by_nodes(
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     settings = make_settings(table, len(sites), folder) | {"aggregation": {"f": f}}
-    settings |= {"server": {"host": "127.0.0.1", "port": port}, "federation": {"patience": 600.0}}
+    settings |= {"server": {"host": "127.0.0.1", "bind_host": "127.0.0.1", "port": port}}
+    settings["federation"] = {"patience": 600.0}
     if f:
         settings["federation"]["quorum"] = len(sites)  # so that no site misses the first rounds
+        settings["federation"]["rounds"] = SHORT_STEP_ROUNDS  # `site_coefficients` measures the rounds after them
     if attack not in ("", "labels"):
         settings["nodes"]["byzantine"], settings["attack"] = [attacker], {"name": attack, "knowledge": "own"}
 

@@ -85,6 +85,7 @@ def run_node(
     from byzflow.federation.processes.description_agreement import Agreement
     from byzflow.federation.processes.process_roles import Server, make_process
     from byzflow.federation.round_report import RoundFile, has_failed_with_all_vectors
+    from byzflow.federation.rounds.aggregation import SOLVER_STATE
     from byzflow.learning.coefficients import format_coefficients
     from byzflow.registry import auto
     from byzflow.verdicts.files import make_verdict
@@ -153,7 +154,9 @@ def run_node(
             sys.exit(EXIT_RETRY)
     coefficients = None
     if isinstance(process, Server) and process.common.solver is not None:
-        coefficients = find_coefficients(run_config, process.deployment.description, process.model.trained())
+        solver_state = process.aggregator.state.get(SOLVER_STATE, {})
+        arrays = process.model.trained()
+        coefficients = find_coefficients(run_config, process.common, arrays, solver_state, process.history)
     if as_json:
         result = {"end": True, "rounds": outcome.rounds, "digest": outcome.digest, "metrics": outcome.metrics}
         result["verdict"] = verdict.as_dict() if (verdict := judge_run()) else None

@@ -21,8 +21,9 @@ from byzflow.errors import SpecError, suggest_names
 DATA_SETS = ("digits", "synthetic", "mnist1d", "mnist", "fashion_mnist", "cifar10")
 """The names of data sets, which no file or folder can have."""
 DEFAULT_LR, REGRESSION_LR = 0.1, 0.01  # the squared error has unbounded gradients, and often diverges with 0.1
-MAX_LINEAR_ROUNDS, ROBUST_LINEAR_ROUNDS = 500, 60  # with the mean, the model "linear" ends when it has converged
-_LINEAR_ROUNDS = f"If unset, the model linear takes {ROBUST_LINEAR_ROUNDS} with f > 0, else up to {MAX_LINEAR_ROUNDS}."
+MAX_LINEAR_ROUNDS = 500  # the model "linear" ends when it has converged
+ROBUST_LINEAR_ROUNDS = 60  # its short steps with f > 0, which were all its rounds in version 0.3
+_LINEAR_ROUNDS = f"If unset, the model linear runs until it has settled, for {MAX_LINEAR_ROUNDS} at most."
 
 
 class Section(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -224,7 +225,7 @@ class ModelSection(Section, frozen=True):
             Literal["last", "best"],
             Meta(
                 description="The round that the file keeps: the last, or the best by metrics.score. "
-                "Default: last, unless a protected linear model was clearly better before."
+                "Default: last, unless a linear model has not settled and was clearly better before."
             ),
         ]
         | None
@@ -389,21 +390,11 @@ def parse_config(data: Mapping[str, Any], source: str) -> Config:
         raise SpecError(f"{source}: nodes.count: set nodes.count or nodes.honest, not both")
     config = convert_to_struct(data, Config, source)
     if config.model.name == "linear" and "rounds" not in data.get("federation", {}):
-        rule = config.aggregation
-        is_robust = rule.f or config.nodes.byzantine or not _is_mean_without_f(rule.aggregator)
-        rounds = ROBUST_LINEAR_ROUNDS if is_robust else MAX_LINEAR_ROUNDS
-        config = msgspec.structs.replace(config, federation=msgspec.structs.replace(config.federation, rounds=rounds))
+        federation = msgspec.structs.replace(config.federation, rounds=MAX_LINEAR_ROUNDS)
+        config = msgspec.structs.replace(config, federation=federation)
     if config.data.task == "regression" and "lr" not in data.get("training", {}):
         return msgspec.structs.replace(config, training=msgspec.structs.replace(config.training, lr=REGRESSION_LR))
     return config
-
-
-def _is_mean_without_f(aggregator: str | None) -> bool:
-    if aggregator == "auto":  # a plugin may have this name, and plugins load torch
-        from byzflow.registry.auto import names_auto
-
-        return names_auto(aggregator)
-    return aggregator in (None, "mean")
 
 
 def load_raw(path: str | Path, overrides: Iterable[str] = (), note: Note = warnings.warn) -> dict[str, Any]:

@@ -61,6 +61,7 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
     operator, has_samples = resolved.aggregator, bool(len(split.train_y))
     run = _make_run(resolved, _make_graph(resolved), run_plan.rounds)
     run.server_trains = resolved.trains_server and (has_samples or operator.needs_server_update)
+    run.description = split.description
     vector = ModelVector(build_model(config, split))
 
     def make_node(id: NodeId) -> Any:

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import median
 
 from torch import Tensor
 
 from byzflow.config.config import REGRESSION_LR, Config, flatten_keys
 from byzflow.config.resolved import Resolved
 from byzflow.errors import SpecError
-from byzflow.federation.federation import Federation
+from byzflow.federation.federation import Federation, get_solver_state
+from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.node_context import call_node
-from byzflow.learning.coefficients import Coefficients, compute_coefficients
-from byzflow.learning.description.schema import Description
+from byzflow.federation.rounds.schedule import Run
+from byzflow.learning.coefficient_marks import mark_lines
+from byzflow.learning.coefficients import Coefficients, compute_coefficients, join_arrays
+from byzflow.learning.linear_rounds import MISSING_LEVELS
+from byzflow.learning.linear_solver import State
+from byzflow.learning.missing_levels import name_missing_levels
 from byzflow.learning.trained_model import read_model_file
 
 UNUSED_KEYS = ("training.", "federation.fraction", "federation.bits", "nodes.sizes", "aggregation.sample_weights")
@@ -38,13 +44,34 @@ def check_linear_model(resolved: Resolved) -> None:
 
 
 def find_coefficients(
-    config: Config, description: Description | None, last_arrays: Mapping[str, Tensor]
+    config: Config,
+    run: Run,
+    last_arrays: Mapping[str, Tensor],
+    solver_state: State,
+    history: Sequence[RoundReport],
 ) -> Coefficients | None:
     """Return the coefficients of the model's file, or else of the last round; None unless the data are a table."""
-    if description is None or not description.columns:
+    description = run.description
+    if run.solver is None or description is None or not description.columns:
         return None
     arrays = last_arrays if config.model.file is None else read_model_file(Path(config.model.file))[0]
-    return compute_coefficients(arrays, description)
+    with_missing = name_missing_levels(description, solver_state.get(MISSING_LEVELS, {}))
+    kept, last = join_arrays(arrays), join_arrays(last_arrays)
+    marks = mark_lines(description, with_missing, kept, last, run.solver, solver_state, _find_test_loss(history))
+    coefficients = compute_coefficients(arrays, description, with_missing)
+    return {name: output | {"marks": marks} for name, output in coefficients.items()}
+
+
+def _find_test_loss(history: Sequence[RoundReport]) -> float | None:
+    """Return the last test loss. One wrong cell or site can raise the pooled one, so the sites' median limits it."""
+    for report in reversed(history):
+        at_sites = [metrics["loss"] for metrics in report.sites.values() if "loss" in metrics]
+        losses = [median(at_sites)] if at_sites else []
+        if "loss" in report.metrics:
+            losses.append(report.metrics["loss"])
+        if losses:
+            return min(losses)
+    return None
 
 
 async def fetch_coefficients(config: Config, federation: Federation) -> Coefficients | None:
@@ -52,4 +79,5 @@ async def fetch_coefficients(config: Config, federation: Federation) -> Coeffici
     if (run := federation.state.run).solver is None:
         return None
     member = next(member for member in federation.members.values() if member.is_present and not member.byzantine)
-    return find_coefficients(config, run.description, await call_node(member.node, "trained"))
+    arrays = await call_node(member.node, "trained")
+    return find_coefficients(config, run, arrays, get_solver_state(federation), federation.history)

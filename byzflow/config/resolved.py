@@ -165,7 +165,11 @@ class Resolved:
     @property
     def solver(self) -> LinearSolver | None:
         """The server's steps for the model "linear"; None for another model."""
-        return LinearSolver(self.aggregator.name != "mean") if self.config.model.name == LINEAR else None
+        model = self.config.model
+        if model.name != LINEAR:
+            return None
+        is_robust = self.aggregator.name != "mean"
+        return LinearSolver(is_robust, len(self.trainers), self.config.federation.rounds, model.keep is None)
 
     @property
     def trains_server(self) -> bool:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from byzflow.config.config import Config, is_data_path
+from byzflow.config.config import MAX_LINEAR_ROUNDS, ROBUST_LINEAR_ROUNDS, Config, is_data_path
 from byzflow.errors import SpecError
 from byzflow.parameters import load_first_defaults
 from byzflow.topology.topology import fingerprint_graph_spec as graph_content
@@ -42,6 +42,7 @@ RESULT_NEUTRAL_KEYS = {
 CORRECTIONS = {
     "layers": "layerwise took the whole model as one layer",
     "server schedule": "the server ignored training.milestones",
+    "settled fit": "the model linear did not settle with f > 0",
 }
 """Entries that give a run with a corrected result another id, each with the fault of earlier releases."""
 
@@ -61,6 +62,9 @@ def compute_outdated_ids(config: Config) -> dict[str, str]:
         if faults := [fault for key, fault in CORRECTIONS.items() if key in settings]:
             old_settings = {key: value for key, value in settings.items() if key not in CORRECTIONS}
             outdated[hash_settings(old_settings)] = ", and ".join(faults)
+            if "settled fit" in settings and config.federation.rounds == MAX_LINEAR_ROUNDS:  # the default has changed
+                old_settings["federation"] = old_settings["federation"] | {"rounds": ROBUST_LINEAR_ROUNDS}
+                outdated[hash_settings(old_settings)] = ", and ".join(faults)
     return outdated
 
 
@@ -162,6 +166,8 @@ def _resolve_settings(config: Config, graph: str, topology_id: str) -> dict[str,
         settings["layers"] = True
     if config.training.milestones and resolved.trains_server:
         settings["server schedule"] = True
+    if resolved.solver is not None and resolved.solver.is_robust and config.federation.rounds > ROBUST_LINEAR_ROUNDS:
+        settings["settled fit"] = True
     others = {type(operator).__module__ for operator in operators if installed().find(operator.name).package != GROUP}
     if others:
         settings["plugins"] = sorted(map(hash_module_source, others))

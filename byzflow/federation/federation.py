@@ -19,7 +19,7 @@ from byzflow.federation.network.local import MAX_ROUNDS_AHEAD, LocalNetwork
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.round_report import History, Ledgers, Reports, RoundReport, check_recordable
 from byzflow.federation.rounds.adversary import Adversary, check_misconduct
-from byzflow.federation.rounds.aggregation import has_solver_converged
+from byzflow.federation.rounds.aggregation import SOLVER_STATE, has_solver_converged
 from byzflow.federation.rounds.node_context import STEPS, NodeContext, Participant, has_method
 from byzflow.federation.rounds.schedule import Rounds, Run
 from byzflow.federation.runtime.checkpoint import (
@@ -354,7 +354,7 @@ class Federation(deprecated.Federation):
             self.observer.warn_of_missing_nodes(report)
             self._update_clusters(number)
             if self._writer is not None:
-                await self._writer.add_round(report)
+                await self._writer.add_round(report, solver_state=get_solver_state(self))
             if self._checkpoint.due(number + 1) is not None:
                 await self._save_or_warn()
         for sink in self.sinks:
@@ -487,6 +487,13 @@ class Federation(deprecated.Federation):
 def get_kept_round(federation: Federation) -> int | None:
     """Return the round that `save_model` has written, counted from 1; None without a model's file."""
     return None if federation._writer is None else federation._writer.get_kept_round(len(federation.history))
+
+
+def get_solver_state(federation: Federation) -> Mapping[str, Any]:
+    """Return the state of the server of the model "linear"; it is empty for another model."""
+    memory = federation._lifecycle.get_aggregator_states().get(SERVER, {})
+    state: Mapping[str, Any] = memory.get(SOLVER_STATE, {})
+    return state
 
 
 def has_converged(federation: Federation) -> bool:

@@ -7,6 +7,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from byzflow.federation.nodes import LearnerNode
+from byzflow.learning.linear_solver import compute_ridge
 
 
 class LinearNode(LearnerNode):
@@ -15,7 +16,7 @@ class LinearNode(LearnerNode):
     def __init__(self, module: nn.Module, data: tuple[Tensor, Tensor], *, num_sites: int, **settings: Any) -> None:
         super().__init__(module, data, **settings)
         self._table, self._outputs = data, len([*module.parameters()][-1])
-        self._ridge = (2 if self._outputs == 2 else 1) / num_sites  # each of two outputs holds half of a coefficient
+        self._ridge = compute_ridge(self._outputs, num_sites)
 
     def honest_gradient_for_next_batch(self) -> Tensor:
         """Return the gradient (d,) of the loss summed over all rows, and of this site's share of the ridge term."""

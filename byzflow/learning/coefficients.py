@@ -3,67 +3,141 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor
 
-from byzflow.learning.description.schema import Description
+from byzflow.learning.description.schema import Description, Input
 
 MAX_LINES, MAX_OUTPUTS = 60, 8
+MISSING_WORD = "(missing)"
+UNFINISHED, MOVED, SHRUNK, EARLY = "unfinished", "moved", "shrunk", "early"
+EXPLANATION_BY_MARK = {
+    UNFINISHED: "the run ended before the coefficients had settled; raise federation.rounds, or leave it out",
+    MOVED: "the sites disagree, so the protection moved it, perhaps by over a standard error from the pooled fit; "
+    "check the sites, or trust all by aggregation.f = 0",
+    SHRUNK: "the ridge term moved it by about a standard error or more; it has few rows, or a similar column",
+    EARLY: "the model's file has an earlier round, which tested better and is no settled fit; "
+    'model.keep = "last" takes the last round',
+}
 Coefficients = dict[str, dict[str, Any]]
 """By target or class: the "intercept", and under "columns" a number for each column, or for each of its words.
 
-The first word of a column is the reference, and has 0.
+The first word of a column is the reference, and has 0. "marks" has a key of `EXPLANATION_BY_MARK` for each line of
+the table that needs one.
 """
 
 
-def compute_coefficients(arrays: Mapping[str, Tensor], description: Description) -> Coefficients:
-    """Return the coefficients of one linear layer. Of two classes, they are the log odds of the second."""
-    weights, intercepts = (array.double() for array in sorted(arrays.values(), key=lambda array: -array.ndim))
+def compute_coefficients(
+    arrays: Mapping[str, Tensor], description: Description, with_missing: Collection[str] = ()
+) -> Coefficients:
+    """Return the coefficients of one linear layer. Of two classes, they are the log odds of the second.
+
+    The columns of words in `with_missing` get the level `MISSING_WORD`.
+    """
+    model = join_arrays(arrays)
     names = description.label.classes or (description.label.name,)
     if (target := description.target_scale) is not None:
-        weights, intercepts = weights * target[1], intercepts * target[1] + target[0]
+        model = model * target[1]
+        model[:, -1] += target[0]
     elif len(names) == 2:
-        names, weights, intercepts = names[1:], weights.diff(dim=0), intercepts.diff()
-    rows = zip(names, weights.tolist(), intercepts.tolist(), strict=True)
-    return {name: _convert_to_columns(row, intercept, description) for name, row, intercept in rows}
+        names = names[1:]
+        model = model.diff(dim=0)
+    rows = zip(names, model.tolist(), strict=True)
+    return {name: _convert_to_columns(row, description, with_missing) for name, row in rows}
 
 
-def _convert_to_columns(weights: list[float], intercept: float, description: Description) -> dict[str, Any]:
+def join_arrays(arrays: Mapping[str, Tensor]) -> Tensor:
+    """Return a linear layer as a matrix (outputs, inputs + 1) in float64, with the intercepts in its last column."""
+    weights, intercepts = sorted(arrays.values(), key=lambda array: -array.ndim)
+    return torch.cat([weights, intercepts[:, None]], dim=1).cpu().double()
+
+
+def name_estimates(description: Description, with_missing: Collection[str]) -> list[str]:
+    """Return the lines of the table, but for those of the references."""
+    output = _convert_to_columns([0.0] * (description.shape[0] + 1), description, with_missing)
+    return [name for name, _, _ in _flatten_output(_drop_references(output))]
+
+
+def compute_contrasts(description: Description, with_missing: Collection[str]) -> Tensor:
+    """Return the lines of `name_estimates` as linear functions (lines, inputs + 1) of one output."""
+    basis = torch.eye(description.shape[0] + 1, dtype=torch.float64, device="cpu")
+    output = _convert_to_columns([*basis], description, with_missing)
+    return torch.stack([contrast for _, contrast, _ in _flatten_output(_drop_references(output))])
+
+
+def _drop_references(output: Mapping[str, Any]) -> dict[str, Any]:
+    columns = dict(output["columns"])
+    for name, value in columns.items():
+        if isinstance(value, dict):
+            columns[name] = dict([*value.items()][1:])
+    return {"intercept": output["intercept"], "columns": columns}
+
+
+def _convert_to_columns(row: list[Any], description: Description, with_missing: Collection[str]) -> dict[str, Any]:
+    """Return the coefficients of the weights and the intercept of one output. These may be numbers or vectors."""
     columns: dict[str, Any] = {}
-    remaining = iter(weights)
+    remaining, intercept = iter(row), row[-1]
     for column in description.columns:
         if column.kind == "number" and column.centre is not None and column.scale:
             columns[column.name] = next(remaining) / column.scale
-            intercept -= columns[column.name] * column.centre
+            intercept = intercept - columns[column.name] * column.centre
         elif column.kind == "word":
             shares = column.shares or [0.0] * column.width
             effects = [next(remaining) / (math.sqrt(share * (1 - share)) or 1) for share in shares]
-            columns[column.name] = {
-                word: effect - effects[0] for word, effect in zip(column.words, effects, strict=True)
-            }
-            intercept += effects[0] - sum(effect * share for effect, share in zip(effects, shares, strict=True))
+            levels = _name_levels(column, effects, column.name in with_missing)
+            reference = next(iter(levels.values()))
+            columns[column.name] = {word: effect - reference for word, effect in levels.items()}
+            mean_effect = sum(effect * share for effect, share in zip(effects, shares, strict=True))
+            intercept = intercept + (reference - mean_effect)
     return {"intercept": intercept, "columns": columns}
 
 
+def _name_levels(column: Input, effects: list[Any], has_missing: bool) -> dict[str, Any]:
+    """Return the effect of each level, with the reference first. A missing cell has no input, and so the effect 0."""
+    levels = dict(zip(column.words, effects, strict=True))
+    if not has_missing:
+        return levels
+    name = MISSING_WORD
+    while name in levels:
+        name = f"({name})"
+    missing = {name: effects[0] - effects[0]}
+    if len(levels) == 1:  # a ticked column: its word is compared with the empty cells
+        return missing | levels
+    return levels | missing
+
+
 def format_coefficients(coefficients: Coefficients | None, is_regression: bool) -> list[str]:
-    """Return a table with one line for each column or word. Two classes also get odds ratios."""
+    """Return a table with one line for each column or word, and the meaning of its marks.
+
+    Two classes also get odds ratios.
+    """
     if not coefficients:
         return []
     outputs = [*coefficients.items()][:MAX_OUTPUTS]
     by_output = [_flatten_output(output) for _, output in outputs]
+    marks = outputs[0][1].get("marks", {})
     has_odds = len(outputs) == 1 and not is_regression
-    rows = [["column", *(name for name, _ in outputs), *(["odds ratio"] if has_odds else [])]]
+    rows = [["column", *(name for name, _ in outputs)]]
+    if has_odds:
+        rows[0].append("odds ratio")
+    rows[0].append("mark" if marks else "")
     for entries in [*zip(*by_output, strict=True)][:MAX_LINES]:
-        odds = [_format_odds_ratio(*entries[0][1:])] if has_odds and len(rows) > 1 else []
-        rows.append([entries[0][0], *(f"{value:+.4g}" for _, value, _ in entries), *odds])
-    widths = [max(len(row[index]) for row in rows if index < len(row)) for index in range(len(rows[0]))]
+        name, coefficient, is_word = entries[0]
+        row = [name, *(f"{value:+.4g}" for _, value, _ in entries)]
+        if has_odds:
+            is_intercept = len(rows) == 1
+            row.append("" if is_intercept else _format_odds_ratio(coefficient, is_word))
+        rows.append([*row, marks.get(name, "")])
+    widths = [max(map(len, cells)) for cells in zip(*rows, strict=True)]
     meaning = "the prediction" if is_regression else "the log odds" if has_odds else "the score of each class"
     lines = [f"coefficients: the change of {meaning} for one unit of a column, or for a word against the first one"]
     lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
-    is_cut = len(by_output[0]) > MAX_LINES or len(coefficients) > MAX_OUTPUTS
-    return [*lines, "--json has all coefficients"] if is_cut else lines
+    if len(by_output[0]) > MAX_LINES or len(coefficients) > MAX_OUTPUTS:
+        lines.append("--json has all coefficients")
+    return lines + [f"{mark}: {text}" for mark, text in EXPLANATION_BY_MARK.items() if mark in marks.values()]
 
 
 def _format_odds_ratio(coefficient: float, is_word: bool) -> str:
@@ -76,7 +150,7 @@ def _format_odds_ratio(coefficient: float, is_word: bool) -> str:
     return f"{math.exp(coefficient * 0.1**digits):.4g} per {0.1**digits:.{digits}f}"
 
 
-def _flatten_output(output: Mapping[str, Any]) -> list[tuple[str, float, bool]]:
+def _flatten_output(output: Mapping[str, Any]) -> list[tuple[str, Any, bool]]:
     entries = [("(intercept)", output["intercept"], False)]
     for name, value in output["columns"].items():
         by_name = {f"{name} = {word}": value[word] for word in value} if isinstance(value, dict) else {name: value}

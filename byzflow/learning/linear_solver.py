@@ -6,6 +6,7 @@ gradient of the pooled fit, whatever the sites' sizes.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -28,9 +29,16 @@ class LinearSolver:
 
     With the plain mean it is L-BFGS, which converges to the pooled fit. An attacker could fake the curvature that
     L-BFGS relies on. So with `is_robust` it takes short steps with momentum, divided by the norm of all gradients.
+    `byzflow.learning.robust_fit` has the rounds after these steps.
     """
 
     is_robust: bool
+    sites: int = 1
+    """The number of sites that share the ridge term."""
+    rounds: int | None = None
+    """The most rounds of the run."""
+    prefers_fit: bool = True
+    """Whether the model's file takes a settled fit, also if an earlier round tested better."""
 
     def compute_step(self, gradient: Tensor, senders: str, state: State) -> tuple[Tensor, State]:
         """Return the step (d,) and the next state. Other `senders` than before have another optimum."""
@@ -38,8 +46,13 @@ class LinearSolver:
         if self.is_robust:
             step, state = _take_short_step(exact, state)
         else:
-            step, state = _take_quasi_newton_step(exact, state if state.get("senders") == senders else {})
+            step, state = take_quasi_newton_step(exact, state if state.get("senders") == senders else {})
         return step.to(gradient), {**state, "senders": senders}
+
+
+def compute_ridge(outputs: int, sites: int) -> float:
+    """Return the factor of one site's share of the ridge term. Each of two outputs holds half of a coefficient."""
+    return (2 if outputs == 2 else 1) / sites
 
 
 def _take_short_step(gradient: Tensor, state: State) -> tuple[Tensor, State]:
@@ -48,7 +61,7 @@ def _take_short_step(gradient: Tensor, state: State) -> tuple[Tensor, State]:
     return ROBUST_STEP / (squares**0.5 or 1.0) * momentum, {"squares": squares, "momentum": momentum}
 
 
-def _take_quasi_newton_step(gradient: Tensor, state: State) -> tuple[Tensor, State]:
+def take_quasi_newton_step(gradient: Tensor, state: State, max_norm: float = math.inf) -> tuple[Tensor, State]:
     """Return a step of L-BFGS. The loss is convex, so slopes alone show that a move was too long."""
     if CONVERGED in state or not gradient.any():
         return torch.zeros_like(gradient), {CONVERGED: True}
@@ -66,6 +79,8 @@ def _take_quasi_newton_step(gradient: Tensor, state: State) -> tuple[Tensor, Sta
     step = _divide_by_curvature(gradient, pairs)
     if float(gradient @ step) <= TOLERANCE * gain:
         return step, {CONVERGED: True}
+    if step.norm() > max_norm:
+        step = step * (max_norm / step.norm())
     return step, {"gradient": gradient, "move": -step, "pairs": pairs, "gain": gain}
 
 

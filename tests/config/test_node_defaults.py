@@ -11,6 +11,7 @@ import pytest
 from byzflow.config import key_table, schemas
 from byzflow.config.resolved import Resolved
 from byzflow.errors import SpecError
+from byzflow.federation.processes.process_roles import make_process
 from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
 
 UNSET = dict.fromkeys(("federation.deadline", "federation.patience", "attack.knowledge"))
@@ -61,5 +62,14 @@ def test_the_defaults_of_the_model_linear_are_told(f: int) -> None:
     rounds = config.federation.rounds
     name = " | ".join(stage.name for stage in Resolved(config, "star").aggregator.parts)
 
-    assert (f"takes {rounds} with f > 0" if f else f"else up to {rounds}.") in MEANINGS["federation.rounds"]
+    assert f"for {rounds} at most." in MEANINGS["federation.rounds"]
     assert (f"or {name} for the model linear" if f else f"{name} with f = 0") in DEFAULTS["aggregation.aggregator"]
+
+
+@pytest.mark.filterwarnings("ignore:the link to")
+@pytest.mark.parametrize(("bind_host", "is_told"), [("0.0.0.0", True), ("127.0.0.1", False)])
+def test_a_server_with_a_local_host_says_that_others_can_reach_it(bind_host: str, is_told: bool) -> None:
+    warnings: list[str] = []
+    deployment = make_deployment(make_config({"server.bind_host": bind_host}))
+    make_process(deployment, "server", plain=True, warn=warnings.append)  # it is not started, so it opens no port
+    assert any('server.bind_host = "127.0.0.1"' in line for line in warnings) == is_told

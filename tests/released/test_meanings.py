@@ -29,12 +29,19 @@ ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
         {"intercept": -6.17, "columns": {"dose": 2.6, "diet": {"fish": 0.0, "meat": 1.58, "plants": -0.44}}},
         "the same fit: the reference is the first word in the alphabet, as for nodes, and no longer that of the file",
     ),
-    ("0.3.0", "stored_tables", "linear_withstands_a_site", "coefficients", "yes"): (
+    ("0.3.0", "stored_tables", "linear_withstands_a_site"): (
         {
-            "intercept": -6.127657,
-            "columns": {"dose": 2.578638, "diet": {"fish": 0.0, "meat": 1.581311, "plants": -0.4071456}},
+            "coefficients": {
+                "yes": {
+                    "intercept": pytest.approx(-6.17, abs=0.01),  # the solver's tolerance leaves later digits open
+                    "columns": {
+                        "dose": pytest.approx(2.6, abs=0.01),
+                        "diet": pytest.approx({"fish": 0.0, "meat": 1.58, "plants": -0.44}, abs=0.01),
+                    },
+                }
+            }
         },
-        "the same fit, with the reference word of nodes",
+        "it now settles at the pooled fit, with the reference word of nodes; federation.rounds = 60 stops as before",
     ),
 }
 """(release, group, program, key, ...) -> today's figure, and the reason. CHANGELOG.md tells each of them."""

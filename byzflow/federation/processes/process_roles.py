@@ -40,7 +40,7 @@ from byzflow.federation.processes.server_model import ServerModel
 from byzflow.federation.processes.site_waits import WaitBudget
 from byzflow.federation.processes.worker_process import LAST_STEPS_TIMEOUT_S, Worker
 from byzflow.federation.result_text import format_kept_round, format_metrics, get_kept_results, get_site_results
-from byzflow.federation.rounds.aggregation import has_solver_converged
+from byzflow.federation.rounds.aggregation import SOLVER_STATE, has_solver_converged
 from byzflow.federation.rounds.node_context import NodeContext, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime import checkpoint
@@ -199,7 +199,8 @@ class Server(NodeProcess):
         sites = await self._collect_site_metrics()
         await self._publish_report(number, time.perf_counter() - began, digests=digests, sites=sites, names=self._names)
         if self._writer is not None:
-            await self._writer.add_round(self.history[-1], self.deployment.should_evaluate(self.next))
+            is_evaluated = self.deployment.should_evaluate(self.next)
+            await self._writer.add_round(self.history[-1], is_evaluated, self._memory.get(SOLVER_STATE))
             if self.next < self.deployment.total and self.deployment.checkpoint.due(self.next) is not None:
                 await self._writer.save_or_warn(self.next)
         for by_round in (self._digests, self._own_digests):

@@ -35,7 +35,10 @@ from byzflow.engine.result import Aggregation
 from byzflow.errors import FederationError, NotEnoughSenders, RowsError, SpecError
 from byzflow.federation.network.messages import SERVER, Heard, NodeId
 from byzflow.federation.network.quantized import QuantizedValues
+from byzflow.learning.description.schema import Description
+from byzflow.learning.linear_rounds import take_server_step
 from byzflow.learning.linear_solver import CONVERGED, LinearSolver
+from byzflow.learning.robust_fit import FIT
 from byzflow.operators import Operator, RowsOperator
 from byzflow.rows import Rows
 from byzflow.verdicts.rounds import SOLVER_CONVERGED, SOLVER_RUNNING
@@ -118,6 +121,9 @@ class NodeAggregator:
         """The server's loss after a step (d,), for an aggregator such as `loss_selection`."""
         self.solver: LinearSolver | None = None
         """Turns each aggregate into the step of the model "linear"."""
+        self.description: Description | None = None
+        self.round_index = 0
+        """The solver needs these two: the description of the data, and the current round, from 0."""
 
     def aggregate(
         self, heard: Heard, own: OwnRow = None, weights: PerNode = None, losses: PerNode = None, server: Any = None
@@ -227,8 +233,12 @@ class NodeAggregator:
         if evidence:
             self.state[suspects.STATE_KEY] = evidence
         if self.solver is not None:
-            senders = str(sorted(str(node) for node in call.senders if node not in rejected))
-            value, self.state[SOLVER_STATE] = self.solver.compute_step(value, senders, solver_state)
+            gradients = {str(node): vector for node, vector in call.vectors.items() if node not in rejected}
+            value, self.state[SOLVER_STATE] = take_server_step(
+                self.solver, value, gradients, solver_state, self.f, self.round_index, self.description
+            )
+            if FIT in self.state[SOLVER_STATE]:  # the step no longer comes from the aggregate
+                shares = {}
         return self._make_outcome(value, result.operator, call, rejected, shares, votes=result.votes, record=record)
 
     def _warn_of_concentration(self, updates: Mapping[NodeId, Tensor]) -> None:

@@ -258,6 +258,7 @@ class NodeContext:
         if aggregator is None:
             raise FederationError(f"node {self.id} has no aggregator")
         aggregator.audit = self.audits(t)
+        aggregator.round_index = t
         key = (f"aggregated {stage}", t)
         if key in self._results:  # the aggregator's memory contains this round already
             return self._extract_aggregate(self._results[key])

@@ -20,7 +20,9 @@ from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.federation.site_metrics import compute_robust_gain, median_over_sites
+from byzflow.learning.linear_solver import State
 from byzflow.learning.model_file import format_load_hint, save_model
+from byzflow.learning.robust_fit import RobustFit, read_fit
 from byzflow.learning.trained_model import DESCRIPTION, read_model_file
 
 BEST_KEY = "best"
@@ -48,7 +50,8 @@ class ModelWriter:
         self, file: str | Path, checkpoint: Checkpoint, run: Run, fetch_arrays: FetchArrays, warn: Callable[[str], None]
     ) -> None:
         self.file, self._metric, self._metadata, self._run = file, checkpoint.best, dict(checkpoint.metadata), run
-        self._fetch_arrays, self._warn = fetch_arrays, warn
+        self._fetch_current_arrays, self._warn = fetch_arrays, warn
+        self._fit: RobustFit | None = None
         self._best: _Best | None = None
         self._unwritten: Mapping[str, Tensor] | None = None  # the arrays of the best round
         self._last: tuple[_Best | None, float] = None, 0.0  # the last round, and its gain over the best one
@@ -63,6 +66,20 @@ class ModelWriter:
         """Whether a later round is better than the file's, or may be."""
         return self._unwritten is not None or self._cannot_compare
 
+    @property
+    def _is_default_of_linear(self) -> bool:
+        return self._run.solver is not None and self._run.solver.prefers_fit
+
+    @property
+    def _keeps_fit(self) -> bool:
+        """Whether the last round is a settled fit, which an earlier round's test loss does not replace."""
+        return self._is_default_of_linear and self._fit is not None and self._fit.has_accepted_fit
+
+    async def _fetch_arrays(self) -> Mapping[str, Tensor]:
+        """Return the model's arrays. An attacker may have chosen a model on trial, so the last accepted one counts."""
+        arrays = await self._fetch_current_arrays()
+        return arrays if self._fit is None else self._fit.move_to_result(arrays)
+
     def get_kept_round(self, rounds_done: int) -> int:
         return rounds_done if self._best is None else self._best.rounds
 
@@ -75,11 +92,22 @@ class ModelWriter:
                 if best.metric in (self._metric, VALIDATION) and self._metadata.items() <= metadata.items():
                     self._best, self._cannot_compare = best, was_outdated
 
-    async def add_round(self, report: RoundReport, is_evaluated: bool = False) -> None:
+    async def add_round(
+        self, report: RoundReport, is_evaluated: bool = False, solver_state: State | None = None
+    ) -> None:
         """Write the model, if its round is the best so far. Of equal rounds the file keeps the first.
 
-        With `is_evaluated`, the sites were asked for their metrics in this round.
+        With `is_evaluated`, the sites were asked for their metrics in this round. `solver_state` is that of the model
+        "linear" after the round.
         """
+        self._fit = read_fit(solver_state or {})
+        if self._keeps_fit:
+            self._best = self._unwritten = None
+            self._last = None, 0.0
+            self._cannot_compare = False
+            return
+        if self._fit is not None and self._fit.is_on_trial:
+            return
         candidate, gain = self._score_round(report), None
         if candidate is not None:
             gain = math.inf if self._best is None else self._compare_with_best(candidate, self._best)
@@ -142,8 +170,11 @@ class ModelWriter:
         line = format_load_hint(self.file, node, described=DESCRIPTION in self._metadata)
         if (best := self._best) is not None:
             origin = " (the median of the sites)" if best.sites else ""
-            return f"round {best.rounds} is the best, with {best.metric} {best.value:.4f}{origin}; {line}"
-        if self._metric is None or self._cannot_compare:
+            reason = ""
+            if self._is_default_of_linear and best is not self._last[0]:
+                reason = ", and it is kept because no fit of the sites has settled and passed the check"
+            return f"round {best.rounds} is the best, with {best.metric} {best.value:.4f}{origin}{reason}; {line}"
+        if self._metric is None or self._cannot_compare or self._is_default_of_linear:
             return line
         return f"no round measured {self._metric}, so the last one is kept; {line}"
 

@@ -49,7 +49,13 @@ def linear_is_the_pooled_fit():
 
 @program
 def linear_withstands_a_site():
-    result = run("aggregation.f=1")
+    coefficients = json.dumps(run("aggregation.f=1")["coefficients"])
+    return json.loads(coefficients, parse_float=lambda text: round(float(text), 2))
+
+
+@program
+def linear_takes_short_steps_first():
+    result = run("aggregation.f=1", "federation.rounds=60")
     return {"rounds": result["rounds"], "coefficients": result["coefficients"]}
 
 
