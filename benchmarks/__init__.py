@@ -8,6 +8,8 @@
     rare_signals  `python -m benchmarks.rare_signals`: the recall of rare samples in DDP
     federations   `python -m benchmarks.federations`: each rule's price in peace, and its worst case under attack
     large       `python -m benchmarks.large`: the same with large and pretrained models, and with Adam
+    rule_cost   `python -m benchmarks.rule_cost`: the time and memory of the advised rule
+    ddp_attacks   `python -m benchmarks.ddp_attacks`: attacks that search for harm, against `RobustDDP`
     site_tables   `python -m benchmarks.site_tables`: the model "linear" beside pooled scikit-learn
     site_coefficients  `python -m benchmarks.site_coefficients`: its coefficients beside pooled statsmodels
     small_gpt   a small transformer, its text, and the gradients of simulated ranks
