@@ -13,7 +13,7 @@ from benchmarks.federations import __main__ as command
 from benchmarks.federations import results as measured
 from benchmarks.federations.flower import train_in_flower
 from benchmarks.federations.tables import PARTS
-from benchmarks.federations.tasks import ATTACKS, CNN, FEDAVG, FOR_CHOICE, SEEDS, TASKS, UNUSED
+from benchmarks.federations.tasks import CNN, FEDAVG, FOR_CHOICE, SEEDS, TASKS, UNUSED
 from benchmarks.federations.training import Run, make_sites, train_runs
 
 STORED = measured.read_results(command.STORED)
@@ -60,9 +60,10 @@ def test_the_unused_third_has_data_of_its_own():
 def test_the_manual_has_the_stored_results():
     pages = [file.read_text(encoding="utf-8") for file in (command.PAGE, command.LONG_TABLES)]
     assert [command.format_page(page, STORED) for page in pages] == pages
-    for table in "all", "unused", "near-third", "federations", "named":
+    for table in "all", "unused", "near-third", "long", "federations", "named":
         assert "".join(pages).count(f"<!-- {table} -->") == 1
-    assert all([*runs] == ["", *ATTACKS] for rule in STORED.keys() - {FEDAVG} for runs in STORED[rule].values())
+    for rule, by_name in STORED.items():
+        assert all(runs.keys() >= {*measured.list_cases(rule)} for runs in by_name.values())
 
 
 def test_the_stored_results_are_those_of_the_code():
@@ -76,9 +77,9 @@ def test_the_command_shows_a_new_rule_beside_the_stored_ones(monkeypatch, capsys
     monkeypatch.setattr(measured, "ATTACKS", ())
     monkeypatch.setattr("torch.set_num_threads", lambda count: None)
     monkeypatch.setattr("torch.set_flush_denormal", lambda mode: None)
-    command.main(["trimmed_mean", "bulyan", "--part", "choice", "--json"])
+    command.main(["meamed", "bulyan", "--part", "choice", "--json"])
     printed = json.loads(capsys.readouterr().out)
-    assert printed["trimmed_mean"]["digits-4"][""][0][0] > 20
+    assert printed["meamed"]["digits-4"][""][0][0] > 20
     assert "bulyan" not in printed  # it needs seven sites
     command.main(["--part", "choice", "--picture", str(tmp_path / "rules.png")])
     assert "`bounded_mean`" in capsys.readouterr().out
