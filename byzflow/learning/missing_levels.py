@@ -48,7 +48,7 @@ def name_missing_levels(description: Description, state: State) -> set[str]:
 
 def stack_by_output(vectors: Tensor, outputs: int) -> Tensor:
     """Return flat models (..., d) as (..., outputs, inputs + 1), with the intercept at the end of each row."""
-    weights = vectors[..., :-outputs].unflatten(-1, (outputs, -1))
+    weights = torch.unflatten(vectors[..., :-outputs], -1, (outputs, -1))
     return torch.cat([weights, vectors[..., -outputs:, None]], dim=-1)
 
 

@@ -113,7 +113,7 @@ class RobustFit:
 
     def move_to_result(self, arrays: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
         """Return the arrays of the model at the result, for those at the position."""
-        offsets = (self.result - self.position).split([array.numel() for array in arrays.values()])
+        offsets = torch.split(self.result - self.position, [array.numel() for array in arrays.values()])
         pairs = zip(arrays.items(), offsets, strict=True)
         return {name: array + offset.view_as(array).to(array) for (name, array), offset in pairs}
 

@@ -23,6 +23,7 @@ NOT_OF_LIBRARIES = {
     "byzflow.federation.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
     "byzflow.federation.network.tcp": {"_close_after_delivery"},
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
+    "byzflow.learning.readers.dispatch": {"_delta_log"},  # a folder of Delta Lake
     "byzflow.topology.named": {"_edges"},
     "byzflow_compat.byzpy.actors": {"_kind", "_methods", "_number", "_owns"},  # of byzflow's ActorRef
     "byzflow_compat.red.federations": {"_setup_train", "_train"},  # methods that users write
