@@ -73,9 +73,11 @@ def test_a_false_privacy_guarantee_is_a_warning_in_a_trial(app: Path) -> None:
     server.write_text(f"from tests.flower.test_server_noise import private\n{text}")
     client = app / "tried_app" / "client_app.py"  # an accountant needs equal weights
     client.write_text(client.read_text().replace('"num-examples": ', '"num-examples": 1 + 0 * '))
-    with pytest.warns(NoPrivacy, match="privacy guarantee does not hold with arc"):
+    with pytest.warns(NoPrivacy, match="privacy guarantee does not hold with") as caught:
         done = tried(str(app), "--json", "--attack", "none", "--clients", "7", "--run-config", "num-server-rounds=1")
     assert done.exit_code == 0, done.output
+    named = {re.findall(r"hold with (\w+)", str(warning.message))[0] for warning in caught}
+    assert named == {"arc", "clamped_mean"}
 
 
 @pytest.mark.smoke
