@@ -39,6 +39,7 @@ MIN_PROGRAM_COLUMNS = 1024  # so that the partial results of a program are small
 RANK_BLOCK_ELEMENTS = 2048
 GRAM_BLOCK_ELEMENTS = 2048
 SAMPLE_LEAF_SIZES = (3, MIN_PROGRAM_COLUMNS + 37)  # two programs, a change of leaves, and blocks that are not full
+COMPILER_OPTIONS = {"enable_fp_fusion": True}  # off by default from Triton 3.10 on, which doubles the instructions
 Leaves = Sequence[Sequence[Tensor]]
 """For each leaf, its flat contiguous tensor in each row. All have one dtype."""
 
@@ -180,7 +181,7 @@ def start_kernel(name: str, grid: tuple[int, ...], like: Tensor, *args: Any, **c
     kernel = getattr(import_module("byzflow.engine.cuda_kernel"), name)
     dtype = getattr(import_module("triton.language"), str(like.dtype).removeprefix("torch."))
     with torch.cuda.device(like.device):  # Triton starts a kernel on the current GPU, which may be another one
-        kernel[grid](*args, LIKE=dtype, **constants)
+        kernel[grid](*args, LIKE=dtype, **constants, **COMPILER_OPTIONS)
 
 
 def _fits_small_gram(leaves: Leaves) -> bool:

@@ -33,7 +33,8 @@ def test_the_interpreter_finds_the_right_values():
 
 @pytest.fixture(scope="module")
 def binaries(tmp_path_factory):
-    output = run_module("tests.triton_kernels.compiled", TRITON_CACHE_DIR=str(tmp_path_factory.mktemp("triton")))
+    cache = str(tmp_path_factory.mktemp("triton"))
+    output = run_module("tests.triton_kernels.compiled", TRITON_CACHE_DIR=cache, TRITON_DEFAULT_FP_FUSION="0")
     return [json.loads(line) for line in output.splitlines()]
 
 

@@ -57,7 +57,7 @@ def build_kernels(capability, dtype, n, rule=None):
         types = [f"*{TYPE_NAMES[arg.dtype]}" if isinstance(arg, torch.Tensor) else "i32" for arg in args]
         signature = dict(zip(kernel.arg_names, types + len(constants) * ["constexpr"], strict=True))
         source = triton.compiler.ASTSource(kernel, signature, constants)
-        binary = triton.compile(source, target=GPUTarget("cuda", capability, 32))
+        binary = triton.compile(source, target=GPUTarget("cuda", capability, 32), options=cuda.COMPILER_OPTIONS)
         assert binary.metadata.shared <= MAX_SHARED_BYTES, binary.metadata.shared
         line = {"name": name, "sm": capability, "n": n, "columns": constants["COLUMNS"]}
         line |= {"threads": 32 * binary.metadata.num_warps} | count_instructions(binary.asm["cubin"])
