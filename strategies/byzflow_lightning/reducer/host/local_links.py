@@ -23,6 +23,7 @@ from byzflow.common.torch_internals import get_group_timeout
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.host.side_group import compute_maximum
 
+SWITCH_ENV_VAR = "BYZFLOW_DISABLE_UNIX_SOCKETS"
 MAX_RANKS = 16  # each has a socket for each other one
 MAX_POLL_MS = 2**31 - 1
 LENGTH_BYTES = 8
@@ -105,6 +106,8 @@ def get_local_links(group: dist.ProcessGroup, device: torch.device) -> LocalLink
 
 
 def _open_links(group: dist.ProcessGroup, device: torch.device) -> LocalLinks | None:
+    if compute_maximum(os.environ.get(SWITCH_ENV_VAR, "0") not in ("", "0"), group, device):  # one rank is enough
+        return None
     prefix = f"\0byzflow/{compute_maximum(secrets.randbits(62), group, device)}"  # a name that is no file
     sockets: Sockets = {}
     with ExitStack() as stack:
