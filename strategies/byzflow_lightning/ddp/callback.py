@@ -11,7 +11,7 @@ from byzflow.common.deprecation import accept_old_arguments
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import SpecError
 from byzflow.verdicts.verdict import Verdict
-from byzflow_lightning.ddp.checks import check_strategy
+from byzflow_lightning.ddp.checks import check_single_device_fit, check_strategy, is_single_device
 from byzflow_lightning.ddp.metrics import MetricRule
 from byzflow_lightning.ddp.strategy import MAX_ERRORS, RobustRanks
 from byzflow_lightning.ddp.subclasses import convert_strategy
@@ -29,9 +29,13 @@ class RobustDDP(Callback):
         Trainer(strategy="ddp", devices=4, callbacks=[RobustDDP("auto", f=1)])  # or "fsdp", or ModelParallelStrategy()
 
     It turns a DDPStrategy into a `RobustDDPStrategy`, and others alike. See there for parameters and errors.
+
+    On one device, `validate`, `test` and `predict` run as without it. `fit` needs `allow_single_device=True` there,
+    and warns that nothing is protected.
     """
 
     _metric_rule: MetricRule = None
+    _allows_single_device = False
 
     @accept_old_arguments(operator="aggregator", overlap="")
     def __init__(
@@ -47,6 +51,7 @@ class RobustDDP(Callback):
         compare_every: int | None = COMPARE_EVERY,
         buffers: BufferRule = None,
         metrics: MetricRule = None,
+        allow_single_device: bool = False,
     ) -> None:
         super().__init__()
         check_positive_int("max_errors", max_errors)
@@ -63,12 +68,17 @@ class RobustDDP(Callback):
             buffers=buffers,
         )
         self.max_errors, self._metric_rule = max_errors, metrics
+        self._allows_single_device = allow_single_device
 
     __setstate__ = make_setstate(max_errors=MAX_ERRORS)
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Make the strategy robust before it is used."""
         strategy = trainer.strategy
+        if is_single_device(strategy):
+            if stage == "fit":
+                check_single_device_fit(strategy, self._allows_single_device)
+            return
         check_strategy(strategy)
         if getattr(strategy, "reducer", self.reducer) is not self.reducer:
             raise SpecError("the training is robust twice: remove a RobustDDP, or the RobustDDPStrategy")

@@ -2,14 +2,29 @@
 
 from __future__ import annotations
 
+from logging import getLogger
 from typing import Any
 
 from byzflow.errors import SpecError
 from byzflow_lightning import internals
 from byzflow_lightning.reducer.gradient_buffer import list_trainable_parameters
 
+log = getLogger("byzflow_lightning")
 SUPPORTED_STRATEGIES = {"DDPStrategy", "FSDPStrategy", "ModelParallelStrategy"}
 SELF_REDUCING_STRATEGIES = {"DeepSpeedStrategy": "DeepSpeed", "XLAStrategy": "XLA", "XLAFSDPStrategy": "XLA"}
+
+
+def is_single_device(strategy: Any) -> bool:
+    return any(base.__name__ == "SingleDeviceStrategy" for base in type(strategy).__mro__)
+
+
+def check_single_device_fit(strategy: Any, is_allowed: bool) -> None:
+    if not is_allowed:
+        raise SpecError(
+            f"RobustDDP does not work with {type(strategy).__name__}: use Trainer(strategy='ddp', devices=...), "
+            "VirtualWorkers to simulate workers, or allow_single_device=True to train without protection"
+        )
+    log.warning("RobustDDP protects nothing on one device: this training runs as without it")
 
 
 def check_strategy(strategy: Any) -> None:
