@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -78,6 +79,14 @@ def get_own_buffers(module: nn.Module) -> Mapping[str, Tensor | None]:
 def get_children(module: nn.Module) -> Mapping[str, nn.Module | None]:
     """Return the children by name. `named_children` would skip one that stands twice."""
     return module._modules
+
+
+def iter_buffer_tables(modules: list[nn.Module]) -> Iterator[Any]:
+    return map(attrgetter("_buffers"), modules)
+
+
+def iter_child_tables(modules: list[nn.Module]) -> Iterator[Any]:
+    return map(attrgetter("_modules"), modules)
 
 
 def has_forward_hooks(module: nn.Module) -> bool:

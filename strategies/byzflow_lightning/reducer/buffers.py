@@ -40,6 +40,7 @@ from byzflow_lightning.reducer.host.buffer_copies import (
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.host.flat_buffers import FlatBuffers
 from byzflow_lightning.reducer.messages import DTYPES, exchange_messages
+from byzflow_lightning.reducer.module_tree import ModuleTree
 
 log = getLogger("byzflow_lightning")
 BufferRule = Literal["select", "median"] | None
@@ -48,6 +49,7 @@ RanksByName = dict[str, list[int]]
 Message = tuple[bool, dict[str, Layout], dict[bytes, bytes]]
 """Whether a rank's gradient is usable, its changed single buffers, and the changes of each flat vector by its key."""
 MAX_RADIUS_RATIO = 2.0  # how much farther from the others a rank's buffer may be than those of most ranks are
+FIRST_LOOKS, LOOK_EVERY_CALLS = 2, 20  # for the first buffer of a model: at the start, after one step, and then seldom
 
 
 class BufferAgreement:
@@ -74,14 +76,12 @@ class BufferAgreement:
     ) -> None:
         """Agree for the first time. Every rank must call this."""
         self.f, self.group, self.shared, self.ignored = f, group, shared, ignored
-        owners = [(f"{path}.".lstrip("."), owner) for path, owner in module.named_modules() if get_own_buffers(owner)]
-        self._tables = [(prefix, get_own_buffers(owner)) for prefix, owner in owners]
-        self._statistics = {
-            prefix + name
-            for prefix, owner in owners
-            for name in ("running_mean", "running_var")
-            if is_batch_or_instance_norm(owner)
-        }
+        self._module = module
+        self._statistics: set[str] = set()
+        self._takes_medians = False
+        self._find_owners()
+        self._has_buffers = bool(self._tables)  # on any rank, as far as all ranks know
+        self._idle_calls = 0
         self._takes_medians = rule == "median"
         if self._takes_medians:
             buffers = self._filter_buffers(self._list_buffers(), ())
@@ -94,9 +94,30 @@ class BufferAgreement:
         self._flats: list[FlatBuffers] = []  # the values of small buffers above are views of them
         self.agree_on_values()
 
+    def _find_owners(self) -> None:
+        """List the modules with buffers. Pruning or a copied teacher adds some during the training."""
+        self._tree = ModuleTree(self._module)
+        self._tables: list[tuple[str, Any]] = []
+        for path, owner in self._module.named_modules():
+            if table := get_own_buffers(owner):
+                prefix = f"{path}.".lstrip(".")
+                self._tables.append((prefix, table))
+                if is_batch_or_instance_norm(owner) and not self._takes_medians:
+                    self._statistics |= {f"{prefix}running_mean", f"{prefix}running_var"}
+
+    def _look_for_first_buffers(self) -> bool:
+        """Return whether any rank has buffers by now. The ranks ask seldom, because most such models never get any."""
+        self._idle_calls += 1
+        if self._idle_calls > FIRST_LOOKS and self._idle_calls % LOOK_EVERY_CALLS:
+            return False
+        if self._tree.has_changed():
+            self._find_owners()
+        self._has_buffers = any(exchange_messages(bool(self._tables), bool, self.f, self.group, self._device))
+        return self._has_buffers
+
     def start_copy(self) -> None:
         """Begin to copy the buffers from a GPU, which saves `agree_on_values` a wait. They must stay as they are."""
-        if self._tables and self._device.type != "cpu":
+        if self._has_buffers and self._device.type != "cpu":
             buffers = self._list_buffers()
             flat_names = set[str]().union(*(flat.names for flat in self._flats if flat.start(buffers)))
             self._copies.start(self._filter_buffers(buffers, flat_names))
@@ -106,8 +127,10 @@ class BufferAgreement:
 
         A rank whose gradient is not usable is chosen last. After a skipped step, new NaN and Inf are never accepted.
         """
-        if not self._tables:
+        if not self._has_buffers and not self._look_for_first_buffers():
             return
+        if self._tree.has_changed():
+            self._find_owners()
         buffers, self.distances = self._list_buffers(), None
         flats = [flat for flat in self._flats if flat.has_started(buffers) or flat.start(buffers)]
         local = self._copies.read(self._filter_buffers(buffers, set[str]().union(*(flat.names for flat in flats))))
