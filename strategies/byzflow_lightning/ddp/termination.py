@@ -13,6 +13,7 @@ from typing import Any
 
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import Method, unwrap_methods, wrap_method
+from byzflow_lightning.ddp.loader_workers import WorkerShield
 from byzflow_lightning.reducer.agreement import Numbers
 
 log = getLogger("byzflow_lightning")
@@ -27,11 +28,15 @@ class Termination:
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._connector = trainer, internals.get_signal_connector(trainer)
         self._signal_time: float | None = None
+        self._workers: WorkerShield | None = None
         if trainer.state.fn != "predict":  # there, ranks agree on nothing
             wrap_method(self._connector, internals.SIGTERM_HANDLER, self._note_signal)
+            self._workers = WorkerShield()
 
     def release(self) -> None:
         unwrap_methods(self._connector)
+        if self._workers is not None:
+            self._workers.release()
 
     def _note_signal(self, _handler: Method, number: int, _frame: Any) -> None:
         if self._signal_time is None:
@@ -56,7 +61,11 @@ class Termination:
         Other ranks keep the 0, or Lightning would kill the first one amid its cleanup.
         """
         is_claimed = self._connector.received_sigterm and self._signal_time is None
-        if isinstance(exception, SystemExit) and is_claimed and self._trainer.local_rank == 0:
+        package = type(self._connector).__module__.partition(".trainer.")[0]
+        # After the code 0, the process that has spawned the ranks would wait for their results for ever.
+        is_spawned = isinstance(self._trainer.strategy.launcher, internals.get_spawning_launcher_class(package))
+        must_fail = is_claimed or (is_spawned and self._connector.received_sigterm)
+        if isinstance(exception, SystemExit) and must_fail and self._trainer.local_rank == 0:
             exception.code = EXIT_CODE
 
     def raise_if_unanswered(self) -> None:
