@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import nullcontext
 from logging import getLogger
-from typing import Any
+from secrets import randbits
+from typing import Any, NoReturn
 
 import torch
-import torch.distributed as dist
 
 from byzflow.errors import ByzflowError, format_error
 from byzflow_lightning.ddp.failed_backward import BackwardTracker, clear_error_frames
 from byzflow_lightning.ddp.hooks import Method
 from byzflow_lightning.ddp.loaders import MissingBatch
 from byzflow_lightning.ddp.run_agreement import RunAgreement
-from byzflow_lightning.reducer.faults.lasting_error import RESTART, is_lasting_error
+from byzflow_lightning.ddp.step_collectives import StepCollectives
+from byzflow_lightning.reducer.faults.lasting_error import RESTART, is_group_error, is_lasting_error
 
 log = getLogger("byzflow_lightning")
 
@@ -31,6 +33,8 @@ class FailureHandler:
         self._failed_steps = self._skipped_steps = 0  # in a row: with an error here, and without any rank's gradient
         self._failed_evaluations = 0
         self._returned_none = False  # as training_step may
+        self._error_counts: Counter[type] = Counter()
+        self.collectives = StepCollectives(run.gather_counts(randbits(48))[0])  # the store may outlive the run
 
     def move_or_repeat_batch(self, move: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
         stage = self._module.trainer.state.stage
@@ -44,6 +48,8 @@ class FailureHandler:
 
     def run_training_step(self, step: Method, *args: Any, **kwargs: Any) -> Any:
         """Return the loss of a step, or else one that lets this rank join the backward pass without counting."""
+        self.collectives.begin_phase()
+        self.collectives.begin_pass()
         if self.is_sharded or not self._module.automatic_optimization:
             try:
                 return self._run_collective_training_step(step, *args, **kwargs)
@@ -51,18 +57,47 @@ class FailureHandler:
                 self._strategy.reducer.fault_log.report_fatal_error(error)
                 raise
         try:
-            if self.missing_batch is not None:
-                raise self.missing_batch
-            output = step(*args, **kwargs)
-            self._returned_none = output is None
-            if output is not None:
-                return output
+            output = self._run_skippable_step(step, *args, **kwargs)
         except StopIteration:
             raise
         except Exception as error:
+            self._raise_if_group_fails(error)
+            if self.collectives.is_past_claims() or not self.collectives.claim_missing_loss(format_error(error)):
+                self._leave_other_ranks(error)
             self._count_training_error(error)
+        else:
+            self._returned_none = output is None
+            if output is not None:
+                return output
+            if not self.collectives.claim_missing_loss("the loss None"):
+                self._leave_other_ranks(ByzflowError("training_step communicates, and returned None: return a loss"))
         self._strategy.reducer.has_usable_gradient = False
         return torch.stack([p.sum() for p in self._module.parameters() if p.requires_grad]).sum() * 0.0
+
+    def _run_skippable_step(self, step: Method, *args: Any, **kwargs: Any) -> Any:
+        """Run a step. Without a new batch, only a step that communicates runs, and repeats the last one."""
+        with self.collectives.watch_step():
+            if self.missing_batch is None:
+                return step(*args, **kwargs)
+            if not self.collectives.has_communicated or isinstance(args[0], MissingBatch):
+                raise self.missing_batch
+            self._count_training_error(self.missing_batch)
+            with self.run.exclude_from_metrics():
+                return step(*args, **kwargs)
+
+    def _raise_if_group_fails(self, error: Exception) -> None:
+        if is_group_error(error):
+            self._strategy.reducer.fault_log.report_fatal_error(error)
+            raise error
+
+    def _leave_other_ranks(self, error: BaseException) -> NoReturn:
+        """End the run with an error of this rank, because the others wait for it within their step."""
+        if isinstance(error, MissingBatch):
+            error = error.__cause__ or ByzflowError("a step communicates, and has no batch: give all ranks as many")
+        self.collectives.has_left_others = True
+        log.error("rank %d ends the run, because it cannot skip a step that communicates", self._strategy.global_rank)
+        self._strategy.reducer.fault_log.report_fatal_error(error)
+        raise error
 
     def _run_collective_training_step(self, step: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
         """Run a step that communicates within itself, so that an error must end the run."""
@@ -81,12 +116,16 @@ class FailureHandler:
         was_usable = reducer.has_usable_gradient and self.missing_batch is None
         if self._tracker is not None:
             self._tracker.begin_backward()
+        self.collectives.begin_pass()
         try:
-            loss = backward(loss, *args, **kwargs)
+            with self.collectives.watch_backward():
+                loss = backward(loss, *args, **kwargs)
         except Exception as error:
-            if self._tracker is None or isinstance(error, ByzflowError | dist.DistError):
+            if self._tracker is None or isinstance(error, ByzflowError) or is_group_error(error):
                 reducer.fault_log.report_fatal_error(error)
                 raise
+            if not self.collectives.claim_rest_of_pass(format_error(error)):
+                self._leave_other_ranks(error)
             self._count_training_error(error)
             reducer.has_usable_gradient = False
             self._tracker.fill_missing_gradients(loss)
@@ -107,6 +146,13 @@ class FailureHandler:
             raise error
         if not isinstance(error, MissingBatch):
             self._strategy.reducer.monitor.cause = format_error(error)
+            self._print_error(error)
+
+    def _print_error(self, error: Exception) -> None:
+        """Show an error before this rank waits for the others, which may never come. Rank 0 reports it later."""
+        self._error_counts[type(error)] += 1
+        if self._error_counts[type(error)].bit_count() == 1:
+            log.warning("rank %d skips a step after %s", self._strategy.global_rank, format_error(error))
 
     def _raise_if_error_lasts(self, error: Exception) -> None:
         """End the run if the device can no longer compute: then this rank cannot join the others in any step."""
@@ -133,13 +179,19 @@ class FailureHandler:
             with nullcontext() if missing is None else self.run.exclude_from_metrics():
                 return step(batch, *args, **kwargs)
         error = missing and missing.__cause__
+        self.collectives.begin_pass()
         if missing is None:
             try:
-                output = step(batch, *args, **kwargs)
+                with self.collectives.watch_step():
+                    output = step(batch, *args, **kwargs)
             except StopIteration:
                 raise
             except Exception as step_error:
+                self._raise_if_group_fails(step_error)
                 error = step_error
+        failure = error or missing
+        if failure is not None and not self.collectives.claim_rest_of_pass(format_error(failure)):
+            self._leave_other_ranks(failure)
         if isinstance(error, Exception):
             self._raise_if_error_lasts(error)
             self.run.note_failure(error)

@@ -177,6 +177,7 @@ class RobustRanks(Base):
                 buffers.shared &= bool(self.f or trainer.lightning_module.automatic_optimization)
         if self._run is not None:
             self._run.release()
+            self._failures.collectives.release()
         world: Any = dist.group.WORLD
         self._run = RunAgreement(trainer, self.f, world, self.root_device, self._metric_rule)
         self._failures = FailureHandler(self, self._run, self._backward_tracker, is_sharded(self.model))
@@ -274,7 +275,17 @@ class RobustRanks(Base):
     def on_validation_start(self) -> None:
         """Let all ranks validate the same model."""
         self._hooks.agree_on_buffers()
+        self._begin_evaluation()
         super().on_validation_start()
+
+    def on_test_start(self) -> None:
+        """Let all ranks count the steps of a test alike."""
+        self._begin_evaluation()
+        super().on_test_start()
+
+    def _begin_evaluation(self) -> None:
+        if self._run is not None:
+            self._failures.collectives.begin_phase()
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a validation step. If it fails, this rank has no metrics of the batch."""
@@ -299,9 +310,17 @@ class RobustRanks(Base):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Add the aggregator's state to a checkpoint. Every rank must call this."""
-        if "optimizer_states" in checkpoint:
+        if "optimizer_states" in checkpoint and not self._has_left_others():
             checkpoint["byzflow"] = self.reducer.state_dict()
         super().save_checkpoint(checkpoint, *args, **kwargs)
+
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        """Wait for all ranks, unless they wait within a step that this rank has left with an error."""
+        if not self._has_left_others():
+            super().barrier(*args, **kwargs)
+
+    def _has_left_others(self) -> bool:
+        return self._run is not None and self._failures.collectives.has_left_others
 
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Load a checkpoint, with the aggregator's state."""
@@ -328,6 +347,7 @@ class RobustRanks(Base):
             self._audit_logger.log_verdict()
             self._metric_rule = self._run.metric_rule  # a later run does not warn again
             self._run.release()
+            self._failures.collectives.release()
             self._run = self._hooks.failures = self.reducer.fault_log.trainer = None
             del self._failures  # it holds batches, and the process group, which cannot be pickled
         if self.lightning_module is not None:

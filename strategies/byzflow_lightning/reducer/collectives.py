@@ -26,6 +26,7 @@ from byzflow.rows import Rows
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.host.local_links import get_local_links
 from byzflow_lightning.reducer.host.side_group import get_side_group, takes_host_tensors
+from byzflow_lightning.reducer.program_collectives import hide_collectives
 
 Trust = Literal["shard", "gather"]
 MAX_SMALL_BYTES = 1 << 21  # of all ranks together; up to this size, fewer calls matter more than fewer copies
@@ -122,6 +123,7 @@ def _sum_as_ring(rows: Tensor) -> Tensor:
         return torch.from_numpy(reduce(np.add, table[(owners - np.arange(1, n + 1)[:, None]) % n, columns]))
 
 
+@hide_collectives
 def gather_on_host(local: Tensor, group: dist.ProcessGroup, device: torch.device) -> Tensor:
     """Return the flat CPU tensors of all ranks as (n, k), on the CPU. `device` is where the group's ranks compute."""
     is_small = local.nbytes <= MAX_SIDE_GROUP_BYTES

@@ -16,6 +16,7 @@ from byzflow.errors import SpecError
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.overlap import Overlap, make_future
+from byzflow_lightning.reducer.program_collectives import hide_collectives
 
 BUFFER_SWITCHES = ("forward_sync_buffers", "broadcast_buffers")
 """DDP's attribute for the broadcast of rank 0's buffers before a forward pass: its present name, and the former one."""
@@ -102,6 +103,7 @@ class Replica:
                 self.buffers.agree_on_values()
             self._buffers_due = ddp.require_backward_grad_sync
 
+    @hide_collectives
     def _reduce_bucket(self, bucket: Any) -> torch.futures.Future[Tensor]:
         if bucket.index() == 0:
             ddp = self.ddp()

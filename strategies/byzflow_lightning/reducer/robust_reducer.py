@@ -46,6 +46,7 @@ from byzflow_lightning.reducer.gradient_changes import CHANGED_GRADIENTS, Change
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.overlap import Overlap
+from byzflow_lightning.reducer.program_collectives import hide_collectives
 from byzflow_lightning.reducer.replica import Replica, find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
@@ -345,6 +346,7 @@ class RobustReducer(deprecated.RobustReducer):
         # Queued from a callback, it runs after those by which DDP and FSDP write the gradients.
         torch_internals.call_after_backward(partial(torch_internals.call_after_backward, self._end_backward))
 
+    @hide_collectives
     def _end_backward(self) -> None:
         """Aggregate the gradients that are still this rank's own, count the step, and agree on the buffers."""
         models, self._active_models = self._active_models, []

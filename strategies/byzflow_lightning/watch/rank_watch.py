@@ -29,6 +29,7 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
+from byzflow_lightning.reducer.program_collectives import hide_collectives
 from byzflow_lightning.reducer.replicas.replica_check import ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.step_audit import Record
 from byzflow_lightning.watch.exchanges import Exchange, ExchangeQueue
@@ -271,6 +272,7 @@ class RankWatch(Callback):
         if self._passes % self.every == 0:
             self._samples[index] = sample_coordinates(gradient, self._passes).to(self._device, torch.float32, copy=True)
 
+    @hide_collectives
     def _end_backward(self) -> None:
         self.fault_log.note_backward()
         self._compare_ranks(self.fault_log.step)

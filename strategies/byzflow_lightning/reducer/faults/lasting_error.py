@@ -1,13 +1,23 @@
-"""Errors after which a device runs nothing until its process ends, such as a failed assertion in a kernel of CUDA."""
+"""Errors that no rank can skip: of the process group, or after which a device runs nothing until its process ends."""
 
 from __future__ import annotations
 
+import re
+
 import torch
+import torch.distributed as dist
 
 RESTART = (
     "look for a label or an index out of range in this rank's data (CUDA_LAUNCH_BLOCKING=1 shows the line), else test "
     "the device; then resume from a checkpoint"
 )
+
+
+def is_group_error(error: BaseException) -> bool:
+    """Return whether an error is one of the process group, such as a timeout, and so no failure of this rank."""
+    if isinstance(error, dist.DistError):
+        return True
+    return isinstance(error, RuntimeError) and re.search(r"\bgloo/|\bGloo\b|\bNCCL\b", str(error)) is not None
 
 
 def is_lasting_error(error: BaseException, device: torch.device) -> bool:

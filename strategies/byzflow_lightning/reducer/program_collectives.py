@@ -1,0 +1,66 @@
+"""Notice of the collective operations that a user's program starts, as opposed to those of byzflow."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+import torch
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+METHOD_PREFIXES = ("all", "barrier", "broadcast", "gather", "recv", "reduce", "scatter", "send")
+_listeners: list[Callable[[], None] | None] = [None]  # the last one counts; a GPU's backward pass has its own thread
+
+
+@contextmanager
+def listen_to_collectives(listener: Callable[[], None] | None) -> Iterator[None]:
+    """Call a function before each collective operation of the program within the block."""
+    _listeners.append(listener)
+    try:
+        yield
+    finally:
+        _listeners.pop()
+
+
+def note_collective() -> None:
+    if (listener := _listeners[-1]) is not None:
+        listener()
+
+
+def hide_collectives(function: Function) -> Function:
+    """Mark a function whose collective operations every rank reaches, also after a failed step."""
+
+    @wraps(function)
+    def run_hidden(*args: Any, **kwargs: Any) -> Any:
+        if _listeners[-1] is None:
+            return function(*args, **kwargs)
+        with listen_to_collectives(None):
+            return function(*args, **kwargs)
+
+    return cast(Function, run_hidden)
+
+
+def wrap_group_methods(group_class: type) -> Callable[[], None]:
+    """Let the collective operations of a class of process groups call the listener. Return a function to undo that."""
+    originals = {
+        name: method for name, method in vars(group_class).items() if name.removeprefix("_").startswith(METHOD_PREFIXES)
+    }
+    for name in originals:
+        setattr(group_class, name, _wrap_group_method(getattr(group_class, name)))
+
+    def restore_methods() -> None:
+        for name, method in originals.items():
+            setattr(group_class, name, method)
+
+    return restore_methods
+
+
+def _wrap_group_method(method: Callable[..., Any]) -> Any:
+    def note_and_run(*args: Any, **kwargs: Any) -> Any:
+        note_collective()
+        return method(*args, **kwargs)
+
+    disable: Any = torch.compiler.disable
+    return disable(note_and_run)
