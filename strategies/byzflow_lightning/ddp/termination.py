@@ -61,11 +61,7 @@ class Termination:
         Other ranks keep the 0, or Lightning would kill the first one amid its cleanup.
         """
         is_claimed = self._connector.received_sigterm and self._signal_time is None
-        package = type(self._connector).__module__.partition(".trainer.")[0]
-        # After the code 0, the process that has spawned the ranks would wait for their results for ever.
-        is_spawned = isinstance(self._trainer.strategy.launcher, internals.get_spawning_launcher_class(package))
-        must_fail = is_claimed or (is_spawned and self._connector.received_sigterm)
-        if isinstance(exception, SystemExit) and must_fail and self._trainer.local_rank == 0:
+        if isinstance(exception, SystemExit) and is_claimed and self._trainer.local_rank == 0:
             exception.code = EXIT_CODE
 
     def raise_if_unanswered(self) -> None:
