@@ -34,6 +34,7 @@ DISTRIBUTED_NAMES = (
         "torch.nn.parallel:DistributedDataParallel",
         "_delay_all_reduce_params _in_backward_optimizers _join_config _use_python_reducer",
     ),
+    PrivateNames("torch.nn.parallel:DistributedDataParallel", "_passing_sync_batchnorm_handle"),
     PrivateNames("torch.distributed.distributed_c10d", "_get_default_store", is_optional=True),
     PrivateNames("torch.distributed.distributed_c10d", "_timeout", is_optional=True, in_functions=True),
     PrivateNames("torch.distributed.distributed_c10d:ProcessGroup", "_get_backend", is_optional=True),
@@ -215,6 +216,18 @@ def find_composable_ddp(module: nn.Module) -> Any:
     if not state.has_initialized:  # as its first forward pass would
         state.lazy_init()
     return state._ddp
+
+
+@contextmanager
+def allow_sync_batch_norm_on_cpu() -> Iterator[None]:
+    """Skip DDP's check that a model with SyncBatchNorm is on a GPU."""
+    ddp: Any = nn.parallel.DistributedDataParallel
+    check = ddp._passing_sync_batchnorm_handle
+    ddp._passing_sync_batchnorm_handle = lambda *_: None
+    try:
+        yield
+    finally:
+        ddp._passing_sync_batchnorm_handle = check
 
 
 def is_within_join(ddp: Any) -> bool:

@@ -89,7 +89,6 @@ def model(**parts: nn.Module) -> Any:
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        (model(norm=nn.SyncBatchNorm(3)), "norm is a SyncBatchNorm"),
         (model(table=nn.Embedding(3, 2, sparse=True)), "table gives sparse gradients"),
         (model(waves=Waves()), "waves.phase is torch.complex64"),
         (SimpleNamespace(**vars(model()), mixed_precision=object()), "mixed_precision"),
@@ -98,7 +97,7 @@ def model(**parts: nn.Module) -> Any:
     ],
 )
 def test_models_that_bypass_the_aggregator_are_refused(wrong: Any, message: str) -> None:
-    check_model(model(fine=nn.BatchNorm1d(3)))
+    check_model(model(fine=nn.BatchNorm1d(3), synced=nn.SyncBatchNorm(3)))
     with pytest.raises(SpecError, match=message):
         check_model(wrong)
 

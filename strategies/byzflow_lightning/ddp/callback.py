@@ -30,8 +30,10 @@ class RobustDDP(Callback):
 
     It turns a DDPStrategy into a `RobustDDPStrategy`, and others alike. See there for parameters and errors.
 
-    On one device, `validate`, `test` and `predict` run as without it. `fit` needs `allow_single_device=True` there,
-    and warns that nothing is protected.
+    Parameters
+    ----------
+    allow_single_device : whether `fit` may run on one device, with a warning that nothing is protected. `validate`,
+        `test` and `predict` always may.
     """
 
     _metric_rule: MetricRule = None

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from byzflow import Operator
+from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import internals
 from byzflow_lightning.ddp import checks
@@ -186,7 +187,8 @@ class RobustRanks(Base):
     def configure_ddp(self) -> None:
         """Let gradients be views of DDP's buckets by default. This saves the memory that received gradients take."""
         internals.get_ddp_options(self).setdefault("gradient_as_bucket_view", True)
-        super().configure_ddp()
+        with allow_sync_batch_norm_on_cpu():  # the reducer replaces its forward pass
+            super().configure_ddp()
 
     def process_dataloader(self, dataloader: Any) -> Any:
         """Return a loader that continues where a batch cannot be read.

@@ -69,9 +69,6 @@ def check_all_parameters_reduced(model: nn.Module, reduced: Iterable[torch.Tenso
 
 def check_layers(model: nn.Module) -> None:
     for name, module in model.named_modules():
-        if isinstance(module, nn.SyncBatchNorm):
-            hint = "one rank's NaN or false value reaches all; set sync_batchnorm=False"
-            raise SpecError(f"{name} is a SyncBatchNorm, which averages over the ranks inside the forward pass: {hint}")
         if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse:
             raise SpecError(f"{name} gives sparse gradients, which cannot be aggregated: set sparse=False")
     for name, parameter in model.named_parameters():

@@ -1,0 +1,163 @@
+"""Run by three ranks: SyncBatchNorm beside BatchNorm on the joined batch, late buffers, and steps that communicate."""
+
+import copy
+import json
+import os
+from pathlib import Path
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from lightning.pytorch.callbacks import ModelPruning
+from torch import nn
+from torch.utils.data import DataLoader
+
+from byzflow_lightning import RobustDDP
+from byzflow_lightning.reducer.host import local_links
+from byzflow_lightning.reducer.sync_batch_norm import protect_sync_batch_norm
+from tests.lightning.model import Net, blobs
+from tests.lightning.ranks import silence
+from tests.lightning.run import device, fit, fresh, rank, world
+from tests.lightning.twins.harness import of_all_ranks
+from tests.lightning.uses import said
+
+
+def compare_layer(counts, shape=(5, 3, 2), input_factor=1.0, grad_factor=1.0, **options):
+    """Return the largest gap to BatchNorm on the joined batch of the healthy ranks. Rank 1 gets the factors."""
+    generator = torch.Generator().manual_seed(0)
+    inputs = [k + (1 + k) * torch.randn(count, *shape, generator=generator) for k, count in enumerate(counts)]
+    grads = [torch.randn(x.shape, generator=generator) for x in inputs]
+    joined = (nn.BatchNorm2d if len(shape) == 3 else nn.BatchNorm1d)(shape[0], **options)
+    for parameter in joined.parameters():
+        parameter.data.uniform_(0.5, 2, generator=generator)
+    synced = nn.SyncBatchNorm.convert_sync_batchnorm(copy.deepcopy(joined)).to(device())
+    protect_sync_batch_norm(synced, 1)
+    factors = (input_factor, grad_factor) if rank() == 1 else (1.0, 1.0)
+    own = (factors[0] * inputs[rank()]).to(device()).requires_grad_()
+    output = synced(own)
+    output.backward((factors[1] * grads[rank()]).to(device()))
+    if factors != (1.0, 1.0):
+        return max(of_all_ranks(0.0))
+    members = [k for k in range(world()) if k != 1 or input_factor == 1.0]
+    if grad_factor != 1.0:
+        grads[1].zero_()
+    parts = {k: inputs[k].requires_grad_() for k in members}
+    outputs = joined(torch.cat(list(parts.values()))).split([counts[k] for k in members])
+    expected = outputs[members.index(rank())]
+    own_grads = torch.autograd.grad(expected, [*joined.parameters(), parts[rank()]], grads[rank()], retain_graph=True)
+    torch.autograd.backward(outputs, [grads[k] for k in members])
+    pairs = [(output, expected), (own.grad, parts[rank()].grad), *zip(synced.buffers(), joined.buffers(), strict=True)]
+    pairs += zip([parameter.grad for parameter in synced.parameters()], own_grads, strict=False)
+    gaps = torch.cat([(actual.detach().cpu() - wanted.detach()).flatten() for actual, wanted in pairs])
+    return max(of_all_ranks(float(gaps.abs().nan_to_num(1e9).max())))
+
+
+def sync_batch_norm_gaps():
+    return {
+        "peace": compare_layer([4, 6, 5]),
+        "one sample each": compare_layer([1, 1, 1], (5,)),
+        "an empty batch": compare_layer([4, 0, 5]),
+        "no weights": compare_layer([4, 6, 5], affine=False, momentum=None),
+        "no statistics": compare_layer([4, 6, 5], track_running_stats=False),
+        "NaN forwards": compare_layer([4, 6, 5], input_factor=torch.nan),
+        "garbage forwards": compare_layer([4, 6, 5], input_factor=100.0),
+        "overflow forwards": compare_layer([4, 6, 5], input_factor=1e30),
+        "NaN backwards": compare_layer([4, 6, 5], grad_factor=torch.nan),
+        "garbage backwards": compare_layer([4, 6, 5], grad_factor=100.0),
+    }
+
+
+class Spoiled(Net):
+    def __init__(self, factor):
+        super().__init__(norm=True)
+        self.factor = factor
+
+    def training_step(self, batch, index):
+        x, y = batch
+        return super().training_step((self.factor * x.flip(0) if rank() == 0 else x, y), index)
+
+
+def sync_batch_norm_trainings():
+    reports = {}
+    for name, factor in (("NaN", torch.nan), ("garbage", 1e3)):
+        module = fresh(lambda factor=factor: Spoiled(factor))
+        with said() as lines:
+            fit(module, {}, {"max_epochs": 4, "sync_batchnorm": True}, RobustDDP(f=1))
+        reports[name] = {"accuracy": module.cpu().accuracy(), "notices": sum("an attacker can" in x for x in lines)}
+    return reports
+
+
+class Taught(Net):
+    """Copies a teacher after the reducer was attached. Rank 0 feeds it NaN."""
+
+    def on_fit_start(self):
+        self.teacher = nn.BatchNorm1d(12, affine=False)
+
+    def training_step(self, batch, index):
+        self.teacher(batch[0] * (torch.nan if rank() == 0 else 1))
+        return super().training_step(batch, index)
+
+
+class TaughtAlone(Net):
+    def on_fit_start(self):
+        if rank() == 1:
+            self.teacher = nn.BatchNorm1d(12, affine=False)
+
+
+def late_buffers():
+    reports = {}
+    for norm in (True, False):
+        fit(module := Taught(norm=norm), {}, {}, RobustDDP(f=1))
+        means = of_all_ranks(module.teacher.running_mean.tolist())
+        reports[f"teacher, norm={norm}"] = means == [means[0]] * world()  # never so with NaN
+    torch.manual_seed(rank())
+    module = Net(norm=True)
+    settings = {"amount": lambda epoch: 0.5 * (epoch == 0), "use_lottery_ticket_hypothesis": False}
+    pruning = ModelPruning("random_unstructured", [(module.first, "weight")], **settings)
+    fit(module, {}, {"max_epochs": 2}, RobustDDP(f=1), pruning)
+    masks = of_all_ranks((module.first.weight == 0).tolist())
+    reports["pruning"] = masks == [masks[0]] * world()
+    reports["on one rank"] = fit(TaughtAlone(), {}, {}, RobustDDP(f=1)).global_step == 5
+    return reports
+
+
+class Gathers(Net):
+    """Rank 1 fails after the step's last collective operation, or has fewer batches."""
+
+    def __init__(self, is_short):
+        super().__init__()
+        self.is_short = is_short
+
+    def training_step(self, batch, index):
+        loss = super().training_step(batch, index)
+        if self.is_short:
+            return self.all_gather(loss, sync_grads=True).mean()
+        dist.all_reduce(torch.ones(1))
+        if (rank(), index) == (1, 2):
+            raise ValueError("after the last one")
+        return loss
+
+    def train_dataloader(self):
+        return DataLoader(blobs(24 if self.is_short and rank() == 1 else 40), batch_size=8)
+
+
+def survived_steps():
+    reports = {}
+    for name, is_short in (("late error", False), ("fewer batches", True)):
+        robust = RobustDDP(f=1)
+        trainer = fit(Gathers(is_short), {}, {"use_distributed_sampler": False}, robust)
+        reports[name] = [trainer.global_step, dict(robust.reducer.record.rejected)]
+    return reports
+
+
+def has_links_after_switch():
+    with mock.patch.dict(os.environ, {local_links.SWITCH_ENV_VAR: str(int(rank() == 2))}):
+        return local_links.get_local_links(dist.new_group(), torch.device("cpu")) is not None
+
+
+def main(arguments):
+    silence()
+    scenarios = (sync_batch_norm_gaps, sync_batch_norm_trainings, late_buffers, survived_steps, has_links_after_switch)
+    reports = {scenario.__name__: scenario() for scenario in scenarios}
+    if rank() == 0:
+        Path(arguments[0]).write_text(json.dumps(reports, indent=1))
