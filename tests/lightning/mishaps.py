@@ -1,0 +1,182 @@
+"""One training on three ranks, with a mishap on one of them: `python mishaps.py FOLDER CELL_AS_JSON`.
+
+`run_cell` starts it as a user would, and says how it ended. Each rank ends itself at a deadline, so none is left over.
+"""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import signal
+import subprocess
+import sys
+import time
+from dataclasses import asdict, dataclass, replace
+from enum import IntEnum
+from pathlib import Path
+
+import lightning.pytorch as pl
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+from byzflow_lightning import RobustDDP
+from tests.lightning.conftest import ROOT
+from tests.lightning.model import CLASSES, FEATURES, blobs
+from tests.lightning.ranks import prepare_forks
+from tests.preloaded import LIGHTNING, preloaded_python
+
+RANKS, BATCHES, EPOCHS = 3, 8, 2
+ERROR_TEXT = "caption 17 is empty"
+ROBUST_DEADLINE_S, PLAIN_DEADLINE_S = 120, 15  # after the mishap; plain DDP hangs in some cells
+START_DEADLINE_S = 600
+
+
+@dataclass(frozen=True)
+class Cell:
+    launcher: str  # ddp, ddp_spawn, ddp_fork or torchrun
+    mishap: str  # NaN, error, dead rank or SIGTERM
+    workers: int = 0
+    communicates: bool = False
+    precision: str = "32-true"
+    accumulation: int = 1
+    is_robust: bool = True
+
+    def __str__(self):
+        options = [self.launcher, self.mishap, f"{self.workers} workers", self.precision, f"{self.accumulation} passes"]
+        return ", ".join([*options, "all_gather" if self.communicates else "local"])
+
+
+class Outcome(IntEnum):
+    """From the worst to the best."""
+
+    HANGS = 0
+    LOSES_WORK = 1  # a model with NaN, no checkpoint after SIGTERM, or an end that hides its cause
+    ENDS_CLEANLY = 2  # with the rank's own error, with a failure's exit code for a dead rank, or with a checkpoint
+    TRAINS_ON = 3
+
+
+def signal_all_processes(number):
+    """Signal this rank and its loader's workers as a scheduler does. A worker would obey its own parent."""
+    pids = [os.getpid(), *(worker.pid for worker in multiprocessing.active_children())]
+    subprocess.run(["sh", "-c", f"kill -{int(number)} {' '.join(map(str, pids))}"], check=True)
+
+
+class Unlucky(pl.LightningModule):
+    def __init__(self, cell, folder):
+        super().__init__()
+        self.cell, self.folder = cell, folder
+        self.net = nn.Sequential(nn.Linear(FEATURES, 16), nn.ReLU(), nn.Linear(16, CLASSES))
+
+    def training_step(self, batch, index):
+        x, y = batch
+        if (self.current_epoch, index) == (0, 2):  # all ranks pass this step, and may hang in the next
+            signal.alarm(ROBUST_DEADLINE_S if self.cell.is_robust else PLAIN_DEADLINE_S)
+            (self.folder / "armed").touch()
+        if (self.current_epoch, index) == (0, 4):
+            x = self.meet_mishap(x)
+        scores = self.net(x)
+        loss = nn.functional.cross_entropy(scores, y)
+        if self.cell.communicates:
+            loss = loss + 0.01 * self.all_gather(scores.float(), sync_grads=True).square().mean()
+        return loss
+
+    def meet_mishap(self, x):
+        if self.cell.mishap == "SIGTERM":
+            signal_all_processes(signal.SIGTERM)
+        if self.global_rank != 1:
+            return x
+        if self.cell.mishap == "error":
+            raise ValueError(ERROR_TEXT)
+        if self.cell.mishap == "dead rank":
+            signal.raise_signal(signal.SIGKILL)
+        return x * torch.nan if self.cell.mishap == "NaN" else x
+
+    def on_train_end(self):
+        if all(parameter.isfinite().all() for parameter in self.parameters()):
+            (self.folder / f"trained{self.global_rank}").touch()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+def train(cell, folder):
+    prepare_forks()
+    if "LOCAL_RANK" not in os.environ:  # a spawned rank needs descriptors, which the preloaded Python does not pass on
+        multiprocessing.set_executable(os.environ["REAL_PYTHON"])
+    callbacks = [RobustDDP(f=1)] if cell.is_robust else []
+    if cell.mishap == "SIGTERM":
+        callbacks.append(pl.callbacks.OnExceptionCheckpoint(folder))
+    trainer = pl.Trainer(
+        accelerator="cpu", devices=RANKS, strategy="ddp" if cell.launcher == "torchrun" else cell.launcher,
+        precision=cell.precision, accumulate_grad_batches=cell.accumulation, max_epochs=EPOCHS, callbacks=callbacks,
+        default_root_dir=folder, logger=False, enable_progress_bar=False, enable_model_summary=False,
+    )  # fmt: skip
+    context = "fork" if cell.workers else None
+    loader = DataLoader(blobs(4 * BATCHES * RANKS), 4, num_workers=cell.workers, multiprocessing_context=context)
+    trainer.fit(Unlucky(cell, folder), loader)
+
+
+def run_cell(cell, folder, *, is_robust):
+    """Return the outcome and the output. The output ends only when all processes have ended."""
+    folder.mkdir()
+    python = preloaded_python(LIGHTNING)
+    command = arguments = [__file__, str(folder), json.dumps(asdict(replace(cell, is_robust=is_robust)))]
+    if cell.launcher == "torchrun":
+        command = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--no-python"]
+        command += [f"--nproc-per-node={RANKS}", python, *arguments]
+    paths = os.pathsep.join([str(ROOT), str(ROOT / "plugins"), str(ROOT / "strategies")])
+    variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": paths, "REAL_PYTHON": sys.executable}
+    process = subprocess.Popen(
+        [python, *command], cwd=folder, env=os.environ | variables, text=True,
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+    )  # fmt: skip
+    deadline_s = ROBUST_DEADLINE_S if is_robust else PLAIN_DEADLINE_S
+    output, is_late = _read_output(process, folder / "armed", deadline_s)
+    assert (folder / "armed").exists(), output
+    if is_late:
+        return Outcome.HANGS, output
+    return _judge_end(cell, folder, process.returncode, output), output
+
+
+def _read_output(process, armed, deadline_s):
+    """Return the output, and whether the processes outlived the deadline, which counts from the file `armed`."""
+    deadline = time.time() + START_DEADLINE_S
+    while time.time() < deadline:
+        try:
+            output = process.communicate(timeout=1)[0]
+        except subprocess.TimeoutExpired:
+            if armed.exists():
+                deadline = armed.stat().st_mtime + deadline_s - 2  # before the first rank ends itself
+        else:
+            return output, False
+    process.kill()
+    return process.communicate(timeout=START_DEADLINE_S)[0], True
+
+
+def _judge_end(cell, folder, code, output):
+    if code == 0 and len(list(folder.glob("trained?"))) == RANKS:
+        return Outcome.TRAINS_ON
+    is_clean = {
+        "NaN": False,
+        "error": code != 0 and ERROR_TEXT in output and "INTERNAL ASSERT" not in output,
+        "dead rank": code != 0 and "INTERNAL ASSERT" not in output,
+        "SIGTERM": (folder / "on_exception.ckpt").exists() and "DataLoader worker" not in output,
+    }
+    return Outcome.ENDS_CLEANLY if is_clean[cell.mishap] else Outcome.LOSES_WORK
+
+
+def check_cell(cell, folder, *, has_twin=True):
+    """Assert the outcome that the manual promises, and that it is at least as good as that of plain DDP."""
+    robust, output = run_cell(cell, folder / "robust", is_robust=True)
+    trains_on = cell.mishap == "NaN" or (cell.mishap == "error" and not cell.communicates)
+    assert robust == (Outcome.TRAINS_ON if trains_on else Outcome.ENDS_CLEANLY), output[-6000:]
+    if has_twin:
+        plain, _ = run_cell(cell, folder / "plain", is_robust=False)
+        print(f"{cell}: plain DDP {plain.name}, RobustDDP {robust.name}")
+        assert robust >= plain
+
+
+if __name__ == "__main__":
+    train(Cell(**json.loads(sys.argv[2])), Path(sys.argv[1]))

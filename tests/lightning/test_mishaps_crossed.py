@@ -1,0 +1,39 @@
+"""The usual options, crossed with the usual mishaps: in each cell, RobustDDP ends at least as well as plain DDP."""
+
+import sys
+from dataclasses import astuple
+from itertools import combinations, product
+
+import pytest
+
+from tests.lightning.mishaps import Cell, check_cell
+
+CELLS = [
+    Cell("ddp", "NaN", 0, False, "32-true", 1),
+    Cell("ddp", "error", 2, True, "bf16-mixed", 1),
+    Cell("ddp", "dead rank", 0, True, "32-true", 2),
+    Cell("ddp", "SIGTERM", 2, False, "bf16-mixed", 2),
+    Cell("ddp_spawn", "NaN", 2, True, "bf16-mixed", 2),
+    Cell("ddp_spawn", "error", 0, True, "32-true", 2),
+    Cell("ddp_spawn", "dead rank", 2, False, "bf16-mixed", 1),
+    Cell("ddp_spawn", "SIGTERM", 0, False, "32-true", 1),
+    Cell("torchrun", "NaN", 0, True, "bf16-mixed", 1),
+    Cell("torchrun", "error", 2, False, "32-true", 2),
+    Cell("torchrun", "dead rank", 0, False, "bf16-mixed", 2),
+    Cell("torchrun", "SIGTERM", 2, True, "32-true", 1),
+]
+
+
+def test_the_cells_cover_each_pair_of_values():
+    columns = zip(*map(astuple, CELLS), strict=True)
+    for first, second in combinations(columns, 2):
+        assert set(zip(first, second, strict=True)) == set(product(first, second))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
+@pytest.mark.parametrize("cell", CELLS, ids=str)
+def test_robust_ddp_ends_at_least_as_well_as_plain_ddp(cell, tmp_path):
+    if (cell.launcher, cell.mishap) == ("ddp_spawn", "SIGTERM"):
+        pytest.xfail("Lightning calls no on_exception in spawned ranks, and its main process waits for their results")
+    check_cell(cell, tmp_path)
