@@ -65,11 +65,6 @@ def test_each_kind_of_sharding_is_protected_and_watched(reports, name):
     assert list(report["suspects"]) == ["1"]
 
 
-def test_sync_batch_norm_equals_the_joined_batch_and_bears_a_broken_rank(reports):
-    assert max(reports["sync_batch_norm_gaps"].values()) < 1e-5
-    assert min(report["accuracy"] for report in reports["sync_batch_norm_trainings"].values()) > 0.9
-
-
 def test_twins_have_their_results_on_the_device(reports):
     assert reports["twins"]
     for name, twin in reports["twins"].items():

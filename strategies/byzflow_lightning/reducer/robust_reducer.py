@@ -52,7 +52,6 @@ from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, Repl
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
 from byzflow_lightning.reducer.step_audit import Record, StepAudit, create_record
 from byzflow_lightning.reducer.step_guard import StepGuard
-from byzflow_lightning.reducer.sync_batch_norm import protect_sync_batch_norm
 
 log = getLogger("byzflow_lightning")
 NO_SCALE_WITH_FSDP = "with FSDP, robust reduction supports no loss scale: train in bfloat16"
@@ -227,7 +226,6 @@ class RobustReducer(deprecated.RobustReducer):
             group = ddp.process_group
             self.f = self.withstands(group.size())
             self._run_trial(group, next(ddp.parameters()).device)
-            protect_sync_batch_norm(module, self.f)
             self.monitor.attach(module, group, self.aggregator)
             overlaps = overlap and not self._state_keys and not self._by_layer and self.trust == "shard"
             if overlaps and self._aggregate_in == "reduce":
@@ -252,7 +250,6 @@ class RobustReducer(deprecated.RobustReducer):
         self._run_trial(shards.group, shards.device)
         if self._state_keys:
             raise SpecError(f"{self.aggregator} remembers earlier steps, which FSDP does not support: use another")
-        protect_sync_batch_norm(model, self.f)
         self.monitor.attach(model, shards.group, self.aggregator, shards.hybrid_mesh)
         name, aggregate = str(self.aggregator), self._aggregate_rows
         shards.replace_reduction(aggregate, name, self.f, self._mark_unusable, self._note_backward, self._buffer_rule)

@@ -29,6 +29,7 @@ from byzflow_lightning.reducer.collectives import (
 )
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
 from byzflow_lightning.reducer.step_audit import StepAudit
+from byzflow_lightning.reducer.sync_batch_norm import protect_sync_batch_norm
 
 
 class ShardReducer:
@@ -76,6 +77,7 @@ class ShardReducer:
         """Replace FSDP's reduction. `on_backward` runs before each module is reduced. Every rank must call this."""
         self._aggregate, self._aggregator = aggregate, aggregator
         self._mark_unusable, self._on_backward = mark_unusable, on_backward
+        protect_sync_batch_norm(self.model, f)
         is_shared = f > 0  # FSDP leaves each rank its own buffers
         self.buffers = BufferAgreement(self.model, f, self.group, is_shared, rule=buffer_rule)
         for module in self._fsdp2_modules:
