@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from byzflow.common.output_files import replace_file
 from byzflow.errors import ByzflowError
+from byzflow.verdicts.verdict import SUSPECT
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.audit.table import NodeAudit, compute_relative_distances, compute_relative_weights
 
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 INK, SOFT, EMPTY, MALFORMED, SILENT = "#222222", "#666666", "#f4f4f4", "#b2182b", "#777777"
+FINDING_COLOURS = {SUSPECT: MALFORMED, "": "#bbbbbb"}
 MAX_NODES = 60  # the most suspect ones; more rows would be too small to read
 
 # In inches: margins and gaps; below, the height of a row and the width of a letter.
@@ -50,6 +52,9 @@ def save_audit_plot(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit], pa
     _draw_heatmap(distances, rounds, shown, [compute_relative_distances(audit) for audit in rounds], "RdYlBu_r")
     _draw_suspicion_bars(bars, shown)
     weights.set_yticks(range(len(shown)), [node.node for node in shown], fontsize=8, color=INK)
+    for label, node in zip(weights.get_yticklabels(), shown, strict=True):
+        if node.finding == SUSPECT:
+            label.set(color=MALFORMED, fontweight="bold")
     weights.set_ylabel("node", fontsize=9, color=INK)
     weights.set_title("weight / equal share", fontsize=10, color=INK, pad=6)
     distances.set_title("distance to the result / median", fontsize=10, color=INK, pad=6)
@@ -121,17 +126,18 @@ def _draw_heatmap(
 
 def _draw_suspicion_bars(axes: Axes, nodes: Sequence[NodeAudit]) -> None:
     scores = [node.suspicion or 0.0 for node in nodes]
-    colours = ["#b2182b" if score >= 0.5 else "#ef8a62" if score >= 0.25 else "#bbbbbb" for score in scores]
+    colours = [FINDING_COLOURS.get(node.finding, "#ef8a62") for node in nodes]
     axes.barh(range(len(nodes)), scores, color=colours, height=0.7)
     for row, (node, score) in enumerate(zip(nodes, scores, strict=True)):
         text = "-" if node.suspicion is None else f"{score:.2f}"
-        x, colour, side = (score - 0.04, "white", "right") if score > 0.7 else (score + 0.04, SOFT, "left")
+        text = f"{text} {node.finding}".strip()
+        x, colour, side = (score - 0.04, "white", "right") if score > 0.55 else (score + 0.04, SOFT, "left")
         axes.text(x, row, text, fontsize=7.5, color=colour, ha=side, va="center")
     axes.set_xlim(0, 1)
     axes.set_ylim(len(nodes) - 0.5, -0.5)
     axes.set_yticks([])
     axes.set_xticks([0, 0.5, 1], ["0", "0.5", "1"], fontsize=8, color=INK)
     axes.tick_params(length=2, colors=SOFT)
-    axes.set_title("suspicion", fontsize=10, color=INK, pad=6)
+    axes.set_title("suspicion, verdict", fontsize=10, color=INK, pad=6)
     axes.spines[["top", "right", "left"]].set_visible(False)
     axes.spines["bottom"].set_color("#888888")

@@ -16,6 +16,7 @@ from byzflow_flower import deprecated
 SHOWN_WEIGHTS, SHOWN_REJECTIONS = 3, 10  # in the log; the record holds them all
 SHOWN_NODES, NODES_A_LINE = 24, 4  # in `RoundAudit.lines`
 MIN_SUSPICION = 0.5  # of a suspect in the audits of version 0.2, which compared no updates
+OLD_EVIDENCE = "suspicion"  # the first word against such a suspect
 LONGEST_REASON = 300  # characters
 CLIENT_ERROR = re.compile(r"error (?![345]:)")  # Flower's codes 3 to 5 tell of a lost message or node
 
@@ -141,7 +142,7 @@ class RoundAudit(deprecated.RoundAudit):
         )
         suspicion, suspects = read_column("suspicion"), data.get("suspects")
         if "suspects" not in data and suspicion:
-            suspects = {node: f"suspicion {score:.2f}" for node, score in suspicion.items() if score >= MIN_SUSPICION}
+            suspects = {node: f"{OLD_EVIDENCE} {s:.2f}" for node, s in suspicion.items() if s >= MIN_SUSPICION}
         return cls(
             server_round=int(data["round"]),
             operator=str(data["operator"]),

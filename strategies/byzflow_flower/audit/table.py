@@ -9,7 +9,9 @@ from pathlib import Path
 from statistics import fmean, median_low
 from typing import Any
 
-from byzflow_flower.audit.round_audit import RoundAudit
+from byzflow.verdicts.rounds import name_node
+from byzflow.verdicts.verdict import SUSPECT, judge_rounds
+from byzflow_flower.audit.round_audit import OLD_EVIDENCE, RoundAudit, convert_audit
 
 
 @dataclass(frozen=True)
@@ -31,10 +33,12 @@ class NodeAudit:
     excluded: bool
     reason: str
     """The reason of its last rejection."""
+    finding: str = ""
+    """The kind of its first finding in the verdict, such as "suspect"."""
 
 
 def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
-    """Return all nodes of a run, the most suspect first."""
+    """Return all nodes of a run, with the suspects of the verdict first, and then by their suspicion."""
     shares: dict[int, list[float]] = {}
     ratios: dict[int, list[float]] = {}
     rejections: dict[int, list[tuple[bool, str]]] = {}
@@ -49,6 +53,8 @@ def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
         for rejection in audit.rejected:
             rejections.setdefault(rejection.node_id, []).append((rejection.malformed, rejection.reason))
     last = rounds[-1]
+    verdict = judge_rounds([convert_audit(audit) for audit in rounds])
+    kinds = {finding.participant: finding.kind for finding in reversed(verdict.findings)}
     nodes = counted.keys() | rejections.keys() | last.suspicion.keys() | set(last.excluded)
     summaries = [
         NodeAudit(
@@ -61,10 +67,14 @@ def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
             missing=sum(not malformed for malformed, _ in rejections.get(node, [])),
             excluded=node in last.excluded,
             reason=rejections[node][-1][1] if node in rejections else "",
+            finding=kinds.get(name_node(node), ""),
         )
         for node in sorted(nodes)
     ]
-    return sorted(summaries, key=lambda summary: -1.0 if summary.suspicion is None else summary.suspicion, reverse=True)
+    summaries.sort(key=lambda summary: -1.0 if summary.suspicion is None else summary.suspicion, reverse=True)
+    if not any(finding.evidence.startswith(OLD_EVIDENCE) for finding in verdict.findings):
+        summaries.sort(key=lambda summary: summary.finding != SUSPECT)
+    return summaries
 
 
 def compute_relative_weights(audit: RoundAudit) -> dict[int, float]:
@@ -98,16 +108,16 @@ def print_audit(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit], runs: 
 
     console = Console()
     title = f"{len(rounds)} rounds, {len(nodes)} nodes, {rounds[-1].operator}"
-    table = Table(title=title, title_justify="left", box=None, header_style="bold", padding=(0, 2, 0, 0))
+    table = Table(title=title, title_justify="left", box=None, header_style="bold", padding=(0, 1, 0, 0))
     table.add_column("node", style="cyan", no_wrap=True)
     for heading in ("suspicion", "share", "distance", "counted", "malformed", "missing"):
         table.add_column(heading, justify="right", no_wrap=True)
+    table.add_column("verdict", no_wrap=True)
     for node in nodes:
-        score = node.suspicion or 0.0
-        style = "red" if score >= 0.5 else "yellow" if score >= 0.25 else ""
         counts = (str(count or "-") for count in (node.counted, node.malformed, node.missing))
         numbers = (_format_number(node.share), _format_number(node.distance), *counts)
-        table.add_row(node.node, Text(_format_number(node.suspicion), style=style), *numbers)
+        finding = Text(node.finding, style="red" if node.finding == SUSPECT else "yellow")
+        table.add_row(node.node, _format_number(node.suspicion), *numbers, finding)
     console.print(table)
     console.print("\nshare: weight x replies, 1 is equal; distance: to the result, by the median\n", highlight=False)
     for node in nodes:

@@ -26,8 +26,8 @@ from byzflow.errors import ByzflowError
 def command(file: Path, number: int | None, plot: Path | None, as_json: bool) -> None:
     """Show the suspects of a run, from the JSON lines of FILE.
 
-    For a Flower run, it shows the weight and the suspicion of each node. The most suspect nodes come first. Suspicion
-    approaches 1 for malicious nodes and 0 for honest ones.
+    For a Flower run, it shows the weight of each node and its finding in the verdict. The suspects come first. The
+    column suspicion, from 0 to 1, counts only malformed replies and far updates with little weight.
 
     For the faults.jsonl of RobustDDP, RobustReducer or RankWatch, it shows each faulty rank with its host, its device,
     the evidence and the next step.
