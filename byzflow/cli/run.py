@@ -70,6 +70,7 @@ def _run_federation(federation: Federation, config: Config, as_json: bool, each_
     from byzflow.config.device import describe_choice, place_on_backend
     from byzflow.federation.federation import get_kept_round
     from byzflow.federation.result_text import get_kept_results
+    from byzflow.federation.round_report import record_kept_round
 
     placed, reserved = place_on_backend(config)
     if choice := "training on one GPU of the Ray cluster" if reserved else describe_choice(placed):
@@ -89,6 +90,7 @@ def _run_federation(federation: Federation, config: Config, as_json: bool, each_
         click.echo(f"byzflow: {sanitize_line(str(error))}", err=True)
         _print_result(_summarize_federation(federation), as_json)
         raise click.exceptions.Exit(1) from None
+    record_kept_round(federation.history, get_kept_round(federation))
     kept = get_kept_results(federation.history, get_kept_round(federation))
     return replace(_summarize_federation(federation), coefficients=coefficients, kept=kept)
 

@@ -243,6 +243,7 @@ class History(list[RoundReport]):
     """The reports of all rounds, oldest first."""
 
     _restored_rounds = 0
+    _kept_round: int | None = None
 
     def metric(self, name: str) -> list[float]:
         """Return the values of a metric, for the rounds that have it."""
@@ -250,12 +251,17 @@ class History(list[RoundReport]):
 
     def __verdict__(self) -> Verdict | None:
         rounds, start = [convert_report(vars(report)) for report in self], self._restored_rounds
-        return judge_rounds(rounds[start:], earlier=rounds[:start]) if rounds[start:] else None
+        return judge_rounds(rounds[start:], rounds[:start], self._kept_round) if rounds[start:] else None
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         attributes = dict(state)
         self.extend(attributes.pop("rounds", ()))  # in the first release, a history held its list
         vars(self).update(attributes)
+
+
+def record_kept_round(history: History, number: int | None) -> None:
+    """Let the verdict judge the model of this round, counted from 1, which the model's file holds."""
+    history._kept_round = number
 
 
 def restore_history(history: History, reports: Sequence[RoundReport]) -> None:

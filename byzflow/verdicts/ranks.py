@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from statistics import median_low
 
-from byzflow.common.fault_file import Fault, summarize_faults
+from byzflow.common.fault_file import Fault, FaultSummary, summarize_faults
+from byzflow.common.name_lists import join_names
 from byzflow.verdicts.rounds import Round
-from byzflow.verdicts.verdict import SUSPECT, Finding, Verdict
+from byzflow.verdicts.verdict import MAX_NAMES, SUSPECT, Finding, Verdict
+
+BATCH_KINDS = ("NaN", "jump", "large", "error")  # faults that one sample can cause
+MIN_WANDERING_RANKS = 3  # or half of all ranks
+MAX_WANDERING_SHARE = 0.5  # of the steps; a fault that a rank has more often is its own
+MAX_COUNT_RATIO = 5  # to the median rank with this fault: shuffled samples fall on all ranks alike
 
 
 def convert_fault(fault: Fault) -> Round:
@@ -17,7 +24,10 @@ def convert_fault(fault: Fault) -> Round:
 
 def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verdict:
     """Return the verdict of these faults, before the findings of `others`. Without `others`, there must be a fault."""
-    summaries = summarize_faults(faults)
+    verdict = others or Verdict(min(f.step for f in faults), max(f.step for f in faults), None, unit="step")
+    all_summaries = summarize_faults(faults)
+    wandering = select_wandering_faults(all_summaries, verdict.participants)
+    summaries = [summary for summary in all_summaries if summary not in wandering]
     findings: dict[str, Finding] = {}
     names = [_name_rank(summary.rank, summary.host, summary.device) for summary in summaries]  # a restart may move one
     for summary, name in zip(summaries, names, strict=True):
@@ -25,11 +35,44 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
         later = f", and last in step {max(steps)}" if max(steps) > summary.first_step else ""
         evidence = f"{summary.evidence}; reported in step {summary.first_step}{later}"
         findings.setdefault(name, Finding(name, SUSPECT, evidence))
-    verdict = others or Verdict(min(f.step for f in faults), max(f.step for f in faults), None, unit="step")
-    named = {f"rank {summary.rank}" for summary in summaries}
+    named = {f"rank {summary.rank}" for summary in all_summaries}
     further = [finding for finding in verdict.findings if finding.participant not in named]
     advice = f"Next, for rank {summaries[0].rank}: {summaries[0].advice}." if summaries else verdict.advice
-    return replace(verdict, findings=(*findings.values(), *further), advice=advice)
+    training = dict(verdict.training)
+    if wandering:
+        training["data"] = _describe_wandering(wandering)
+    return replace(verdict, findings=(*findings.values(), *further), advice=advice, training=training)
+
+
+def select_wandering_faults(summaries: Sequence[FaultSummary], n: int | None) -> list[FaultSummary]:
+    """Return the faults that move over the ranks, as a bad or rare sample does. `n` is the number of ranks."""
+    min_ranks = MIN_WANDERING_RANKS if n is None else min(MIN_WANDERING_RANKS, max(2, (n + 1) // 2))
+    wandering = []
+    for kind in BATCH_KINDS:
+        alike = [summary for summary in summaries if summary.kind == kind and not _is_lasting(summary)]
+        if not alike:
+            continue
+        max_count = MAX_COUNT_RATIO * median_low(summary.count_at_least for summary in alike)
+        alike = [summary for summary in alike if summary.count_at_least <= max_count]
+        ranks = {summary.rank for summary in alike}
+        first_steps = {summary.first_step for summary in alike}
+        if min(len(ranks), len(first_steps)) >= min_ranks:
+            wandering += alike
+    return wandering
+
+
+def _is_lasting(summary: FaultSummary) -> bool:
+    steps = summary.last_step - summary.first_step + 1
+    return summary.count_at_least > max(2, MAX_WANDERING_SHARE * steps)
+
+
+def _describe_wandering(summaries: Sequence[FaultSummary]) -> str:
+    first = summaries[0]
+    ranks = join_names(sorted({summary.rank for summary in summaries}), MAX_NAMES)
+    return (
+        f"A fault moves over the ranks {ranks}, so its likely cause is a bad or rare sample, and no device. "
+        f"In step {first.first_step}, on rank {first.rank}: {first.evidence}. Next: check the samples of that batch."
+    )
 
 
 def _name_rank(rank: int, host: str, device: str) -> str:

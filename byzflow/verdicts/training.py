@@ -14,17 +14,28 @@ MIN_LOSS_DECLINE, MIN_SHARE_OF_DECLINE = 0.005, 0.05  # of the loss, and of its 
 MAX_LOSS_GROWTH = 3.0  # times the first loss
 MAX_SLOW_DECLINE = 0.05  # of the first loss, in all rounds
 MIN_GAIN_OVER_CHANCE = 0.02  # of the balanced accuracy
-MIN_RANKING_AUC = 0.7  # above it, a model that predicts one class has still learned
+MIN_AUC_ERRORS = 3.0  # below 0.5, at a site that is served badly
+MIN_RANKING_AUC = 0.6  # above it, a model that predicts one class has still learned
 MIN_SITE_SAMPLES = 20
 MAX_SHARE_OF_CHANCE, MAX_SITE_R2 = 0.8, -0.5  # of a site that is served badly; both lie clearly below a constant
 
 
-def judge_training(rounds: Sequence[Round], has_suspects: bool) -> dict[str, str]:
+def select_kept_rounds(rounds: Sequence[Round], kept_round: int | None) -> Sequence[Round]:
+    """Return the rounds up to the one that the model's file holds; all of them if that one has no results here."""
+    for place, round in enumerate(rounds):
+        if round.number == kept_round and (round.metrics or round.sites):
+            return rounds[: place + 1]
+    return rounds
+
+
+def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int | None = None) -> dict[str, str]:
     """Return a sentence with the next step for each state of the training that holds; see `Verdict.training`."""
     evaluated = [round.metrics for round in rounds if round.metrics]
     if not evaluated:
         return {}
-    last, solver = evaluated[-1], rounds[-1].solver
+    kept_rounds = select_kept_rounds(rounds, kept_round)
+    last = next((round.metrics for round in reversed(kept_rounds) if round.metrics), evaluated[-1])
+    solver = rounds[-1].solver
     losses = [metrics.get("loss", math.nan) for metrics in evaluated]  # a node leaves out what is not finite
     remedy = "check the columns and the labels" if solver else "try a tenth of training.lr, and check the labels"
     remedy = "raise training.lr tenfold" if not solver and _is_falling_slowly(losses) else remedy
@@ -35,7 +46,8 @@ def judge_training(rounds: Sequence[Round], has_suspects: bool) -> dict[str, str
     states = {}
     decline, start = (0.0, 0) if solver == SOLVER_CONVERGED else _measure_late_decline(rounds)
     is_early = solver != SOLVER_CONVERGED and len(rounds) < MIN_TREND_ROUNDS and losses[-1] <= losses[0]
-    if evidence := _describe_constant_model(last):
+    evidence = _describe_constant_model(last)
+    if evidence and not _serves_other_sites(kept_rounds):
         step = "raise federation.rounds" if (decline or is_early) and not has_suspects else remedy
         states["constant"] = f"The model is no better than a constant: {evidence}. Next: {step}."
     elif hides_rare_classes(last) and not decline and (recalls := _select_recalls(last)):
@@ -53,15 +65,45 @@ def describe_badly_served(rounds: Sequence[Round]) -> dict[str, str]:
 
     If that holds for most sites, the model is at fault, and no site is named.
     """
-    sites = next((round.sites for round in reversed(rounds) if round.sites), {})
+    sites = _get_last_sites(rounds)
     evidence = {}
     for name, metrics in sites.items():
-        classes = len(_select_recalls(metrics))
-        is_below_chance = classes > 1 and metrics.get("balanced_accuracy", 1.0) * classes < MAX_SHARE_OF_CHANCE
-        is_worse = is_below_chance or metrics.get("r2", 1.0) < MAX_SITE_R2
-        if is_worse and metrics.get("samples", 0) >= MIN_SITE_SAMPLES and (text := _describe_constant_model(metrics)):
+        if metrics.get("samples", 0) >= MIN_SITE_SAMPLES and (text := _describe_worse_model(metrics)):
             evidence[name] = f"the model is worse than a constant on its test data: {text}"
     return evidence if 2 * len(evidence) <= len(sites) else {}
+
+
+def _get_last_sites(rounds: Sequence[Round]) -> Mapping[str, Mapping[str, float]]:
+    return next((round.sites for round in reversed(rounds) if round.sites), {})
+
+
+def _serves_other_sites(rounds: Sequence[Round]) -> bool:
+    """Return whether some sites are served badly, and so spoil the metrics of a model that serves most others."""
+    badly_served = describe_badly_served(rounds)
+    others = [metrics for name, metrics in _get_last_sites(rounds).items() if name not in badly_served]
+    return bool(badly_served) and 2 * sum(not _describe_constant_model(metrics) for metrics in others) > len(others)
+
+
+def _describe_worse_model(metrics: Mapping[str, float]) -> str:
+    """Return the evidence that the model is clearly worse than one fixed prediction, or ""."""
+    classes = len(_select_recalls(metrics))
+    is_below_chance = classes > 1 and metrics.get("balanced_accuracy", 1.0) * classes < MAX_SHARE_OF_CHANCE
+    if is_below_chance or metrics.get("r2", 1.0) < MAX_SITE_R2:
+        return _describe_constant_model(metrics)
+    if classes == 2 and metrics.get("auc", 1.0) < 0.5 - MIN_AUC_ERRORS * _estimate_auc_error(metrics):
+        return f"its AUC is {metrics['auc']:.2f}, and a constant has 0.5"
+    return ""
+
+
+def _estimate_auc_error(metrics: Mapping[str, float]) -> float:
+    """Return the standard error of the AUC of a random ranking. The accuracy tells the shares of both classes."""
+    first, second = _select_recalls(metrics).values()
+    if first == second:
+        return math.inf
+    share = (metrics.get("accuracy", math.nan) - second) / (first - second)
+    if not 0 < share < 1:
+        return math.inf
+    return 1 / math.sqrt(12 * metrics["samples"] * share * (1 - share))
 
 
 def _is_falling_slowly(losses: Sequence[float]) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS, Round, find_low_shares
-from byzflow.verdicts.training import describe_badly_served, judge_training
+from byzflow.verdicts.training import describe_badly_served, judge_training, select_kept_rounds
 
 MAX_LINES = 10
 MAX_LINE_CHARS = 600
@@ -51,6 +51,7 @@ class Verdict:
     advice : the next step for the findings, or "".
     training : a sentence for each state that holds: "diverged", "constant", "missed class", "improving", "idle"
         (rounds without a step), "simulated" (attackers), and "earlier runs" (in the same file).
+        "unchanged" tells that no round changed the model, and "data" that a fault moves over the ranks.
     rarely_compared : the number of participants that took part in too few rounds to be suspect, as with sampling.
     """
 
@@ -93,6 +94,8 @@ class Verdict:
         total = f"the {noun}" if self.participants is None else f"{self.participants:,} {noun}"
         if count := len({finding.participant for finding in self.findings}):
             headline = f"{start} {count:,} of {total} stood out."
+        elif "data" in self.training:
+            headline = f"{start} the run had a problem, but the evidence points to none of {total}."
         elif self.is_compared:
             headline = f"{start} nobody of {total} stood out. An attacker that imitates the others is not seen."
         else:
@@ -111,8 +114,11 @@ def _format_findings(findings: Sequence[Finding], max_lines: int) -> list[str]:
     return lines
 
 
-def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = ()) -> Verdict:
-    """Return the verdict of one round or more. Of the `earlier` ones, before a resume, only the metrics count."""
+def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_round: int | None = None) -> Verdict:
+    """Return the verdict of one round or more. Of the `earlier` ones, before a resume, only the metrics count.
+
+    The model is judged as it was after `kept_round`, which its file holds; by default after the last round.
+    """
     low_shares = {
         name: f"{share:.0%} of its usual share in {count} measured rounds"
         for name, (share, count) in find_low_shares(rounds).items()
@@ -126,12 +132,12 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = ()) -> Verd
         reasons[MISSING][name] = "; ".join(filter(None, [reasons[MISSING].get(name), departure]))
     findings += [Finding(name, kind, reason) for kind in reasons for name, reason in reasons[kind].items()]
     findings += [Finding(name, LOW_SHARE, evidence) for name, evidence in low_shares.items() if name not in suspects]
-    badly_served = describe_badly_served(rounds)
+    badly_served = describe_badly_served(select_kept_rounds(rounds, kept_round))
     findings += [Finding(name, SERVED_BADLY, evidence) for name, evidence in badly_served.items()]
     advised = {SERVED_BADLY: badly_served, LOW_SHARE: low_shares, SUSPECT: suspects}
     attackers = list(dict.fromkeys(name for round in rounds for name in round.attackers))
     named = {finding.participant for finding in findings}
-    training = judge_training([*earlier, *rounds], bool(suspects or attackers))
+    training = judge_training([*earlier, *rounds], bool(suspects or attackers), kept_round)
     if problems := [round.problem for round in rounds if round.problem]:
         training["idle"] = f"The model did not change in {_format_count(len(problems))}: {problems[-1]}"
     if attackers:

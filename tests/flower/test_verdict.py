@@ -69,6 +69,28 @@ def test_nodes_that_leave_or_fail_are_named(tmp_path):
     assert verdict == byzflow.make_verdict(tmp_path / "audit.jsonl")
 
 
+def test_a_model_that_never_changes_is_told():
+    def echo(message, arrays, metrics):
+        return reply(message, numpy(message.content["arrays"]), metrics)
+
+    robust = Robust(FedAvg(), "bounded_mean", f=2)
+    train(robust, grid(hostile=dict.fromkeys(range(CLIENTS), client(echo))), 2)
+    assert "unchanged" in byzflow.make_verdict(robust).training
+
+
+def test_a_frozen_array_hides_no_attacker():
+    def freeze(message, arrays, metrics):
+        return reply(message, arrays | {"frozen": np.zeros(1_000_000, np.float32)}, metrics)
+
+    def freeze_and_reverse(message, arrays, metrics):
+        return reverse(message, arrays | {"frozen": np.zeros(1_000_000, np.float32)}, metrics)
+
+    clients = grid(hostile=dict.fromkeys(range(CLIENTS), client(freeze)) | {0: client(freeze_and_reverse)})
+    robust = Robust(FedAvg(fraction_evaluate=0.0), "bounded_mean", f=2)
+    train(robust, clients, 3, initial(frozen=np.zeros(1_000_000, np.float32)))
+    assert byzflow.make_verdict(robust).suspects == ["node 100"]
+
+
 def test_a_small_declared_size_is_no_low_share():
     robust = Robust(FedAvg(), f=1, sizes={100 + place: 1000 if place else 1 for place in range(CLIENTS)})
     train(robust, grid(), 3)

@@ -135,6 +135,15 @@ def test_a_rank_that_a_restart_moved_is_named_on_each_host(tmp_path):
     assert north.evidence.endswith("reported in step 5")
 
 
+@pytest.mark.parametrize(("ranks", "suspects"), [([0, 1, 2], 0), ([1, 1, 1], 1)])
+def test_a_fault_that_moves_over_the_ranks_blames_the_data(tmp_path, ranks, suspects):
+    fault = json.loads((RELEASED / "0.2.0" / "lightning" / "faults.jsonl").read_text().splitlines()[0])
+    lines = [json.dumps(fault | {"kind": "NaN", "rank": r, "step": 9 * k, "count": 1}) for k, r in enumerate(ranks)]
+    (tmp_path / "faults.jsonl").write_text("\n".join(lines))
+    verdict = byzflow.make_verdict(tmp_path / "faults.jsonl")
+    assert (len(verdict.suspects), "data" in verdict.training) == (suspects, not suspects)
+
+
 def test_the_faults_of_a_release_name_their_rank():
     verdict = byzflow.make_verdict(RELEASED / "0.2.0" / "lightning" / "faults.jsonl")
     assert verdict.suspects

@@ -86,6 +86,21 @@ def test_nobody_is_suspect(name):
     assert not any(judge(PEACE[name], 60))
 
 
+@pytest.mark.parametrize(("length", "size", "is_named"), [(5, 1, True), (5, 5, False), (50, 1e9, True)])
+def test_examples_explain_a_length_but_hide_no_extreme_one(length, size, is_named):
+    state = {}
+    for round in range(4):
+        rows = COMMON + np.random.default_rng(round + 1).normal(size=(N, D))
+        rows[0] *= length
+        state = judge_updates(rows, range(N), state, None, [size] + [1] * (N - 1))
+    assert list(list_suspects(state)) == [0] * is_named
+    assert list_suspects(state, members=range(1, N)) == {}, "it has left"
+
+
+def test_an_update_is_not_long_because_the_others_have_converged():
+    assert not any(judge(lambda rows, round: replace_first(rows / (1 if round < 3 else 50), rows[0] / 2), 20))
+
+
 def test_two_senders_are_not_compared():
     assert judge(lambda rows, _: replace_first(rows, -100 * rows[1]), n=2)[-1] is None
 

@@ -178,6 +178,21 @@ def test_a_site_is_named_where_the_model_is_worse_than_a_constant(south, east, n
     assert ("check its labels" in verdict.advice) == bool(named)
 
 
+def test_the_model_is_judged_in_the_round_that_its_file_holds():
+    rounds = [Round(k, NAMES, metrics={"r2": r2, "loss": 1 - r2}) for k, r2 in enumerate([0.1, 0.3, -0.2], 1)]
+    assert "constant" in judge_rounds(rounds).training
+    assert "constant" not in judge_rounds(rounds, kept_round=2).training
+
+
+@pytest.mark.parametrize(("samples", "named"), [(300, ["east"]), (30, [])])
+def test_a_reversed_ranking_is_named_if_chance_cannot_explain_it(samples, named):
+    usual = CHANCE | {"samples": samples, "accuracy": 0.86, "auc": 0.73}
+    sites = {"north": usual, "south": usual, "east": usual | {"accuracy": 0.14, "auc": 0.27}}
+    verdict = judge_rounds([Round(1, NAMES, metrics=CHANCE | {"loss": 1.0}, sites=sites)])
+    assert [finding.participant for finding in verdict.findings] == named
+    assert ("constant" in verdict.training) == (not named)
+
+
 def test_the_number_of_participants_is_unknown_if_only_rejected_ones_are_listed():
     verdict = judge_rounds([Round(1, ["east"], rejected={"east": "NaN"}), Round(2)])
     assert verdict.participants is None

@@ -40,6 +40,7 @@ from byzflow.federation.processes.server_model import ServerModel
 from byzflow.federation.processes.site_waits import WaitBudget
 from byzflow.federation.processes.worker_process import LAST_STEPS_TIMEOUT_S, Worker
 from byzflow.federation.result_text import format_kept_round, format_metrics, get_kept_results, get_site_results
+from byzflow.federation.round_report import record_kept_round
 from byzflow.federation.rounds.aggregation import SOLVER_STATE, has_solver_converged
 from byzflow.federation.rounds.node_context import NodeContext, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier
@@ -150,7 +151,9 @@ class Server(NodeProcess):
                 await self._finish_run(program)
             await self._save_final_model()
             await self._notify_cut_off_workers()
-        kept = get_kept_results(self.history, None if self._writer is None else self._writer.get_kept_round(self.next))
+        kept_round = None if self._writer is None else self._writer.get_kept_round(self.next)
+        record_kept_round(self.history, kept_round)
+        kept = get_kept_results(self.history, kept_round)
         for line in format_kept_round(kept) if kept else ():
             self.say(line)
         for site, results in (kept["sites"] if kept else get_site_results(self.history)).items():

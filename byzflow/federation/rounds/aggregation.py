@@ -226,7 +226,9 @@ class NodeAggregator:
         if self.neutral == "zero" and self.solver is None and self.audit:  # a solver's gradients cancel each other
             usable = {node: vector for node, vector in call.vectors.items() if node not in rejected}
             sample = _sample_vectors(list(usable.values()), suspects.count_rounds(evidence))
-            evidence = suspects.judge_updates(sample, list(usable), evidence, self.members)
+            known_sizes = self.sizes or self.sample_weights
+            sizes = [known_sizes.get(node, 1.0) for node in usable]
+            evidence = suspects.judge_updates(sample, list(usable), evidence, self.members, sizes)
             if text := self._disagreement.warning(result, self.f, float(compute_norm(value)), sample):
                 log.warning(text)
             self._warn_of_concentration(usable)
@@ -253,7 +255,7 @@ class NodeAggregator:
     ) -> Outcome:
         solver = SOLVER_CONVERGED if has_solver_converged(self.state) else SOLVER_RUNNING
         more["solver"] = "" if self.solver is None else solver
-        more["suspects"] = suspects.list_suspects(self.state.get(suspects.STATE_KEY, {}))
+        more["suspects"] = suspects.list_suspects(self.state.get(suspects.STATE_KEY, {}), self.members)
         more["sizes"] = self.sizes or (self.sample_weights if "sample_weights" in self.operator.accepts else {})
         return Outcome(value, name, weights, rejected, call.missing, **more)
 

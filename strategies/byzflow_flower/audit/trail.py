@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from logging import INFO, WARNING, getLogger
 from pathlib import Path
@@ -20,6 +20,10 @@ from byzflow_flower.audit.round_audit import RoundAudit, convert_audit, summariz
 
 log = getLogger("flwr").log  # Flower's own logger
 MAX_SHOWN_NODES = 5
+UNCHANGED = (
+    "The clients' updates never changed the model. "
+    "Next: check that the clients send their trained weights, and that your strategy uses the replies."
+)
 
 
 class AuditTrail:
@@ -31,6 +35,10 @@ class AuditTrail:
 
     evidence: Mapping[int, Any] = {}
     """The state of `judge_updates`."""
+    members: Collection[int] | None = None
+    """The connected nodes. Another one is no longer suspect."""
+    unchanged_rounds = 0
+    """The last rounds in a row with an update of zero, or in which the strategy returned no model."""
 
     def __init__(self, exclude_after: int | None, file: str | Path | None, tensorboard: str | Path | None) -> None:
         self.training: list[RoundAudit] = []
@@ -50,7 +58,12 @@ class AuditTrail:
     def judge_run(self) -> Verdict | None:
         """Return the verdict of the last run."""
         runs = audit_file.split_runs(self.training)
-        return judge_rounds([convert_audit(audit) for audit in runs[-1]]) if runs else None
+        if not runs:
+            return None
+        verdict = judge_rounds([convert_audit(audit) for audit in runs[-1]])
+        if self.unchanged_rounds >= len(runs[-1]) and "idle" not in verdict.training:
+            return replace(verdict, training={**verdict.training, "unchanged": UNCHANGED})
+        return verdict
 
     def log_verdict(self) -> None:
         if (verdict := self.judge_run()) is not None:
@@ -62,7 +75,7 @@ class AuditTrail:
         self.reputation = self.reputation.add_round(audit.weights, audit.distances, audit.rejected, f)
         certain = dict.fromkeys(self.excluded, 1.0)
         audit = replace(audit, suspicion={**self.reputation.suspicion, **certain}, excluded=self.excluded)
-        audit = replace(audit, suspects=list_suspects(self.evidence))
+        audit = replace(audit, suspects=list_suspects(self.evidence, self.members))
         earlier = convert_audit(self.training[-1]).suspects if self.training and self.training[-1].suspects else None
         self.training.append(audit)
         first, *others = summarize_audit(audit)

@@ -47,6 +47,7 @@ from byzflow_flower.robust.update_loss import ServerLoss, choose_array_f, make_u
 logger = getLogger("flwr")  # Flower's own
 SERVER = "server"
 """The argument of aggregators for the server's own update."""
+MIN_CHANGED_SHARE = 0.05  # of a sample; with less, too few coordinates are left to compare
 SAMPLED_SPANS, SPAN_WIDTH = 64, 1 << 11  # coordinates from which the distances in a large model are estimated
 
 
@@ -129,12 +130,12 @@ class RoundAggregator:
         compared, names = self._select_compared_part(accepted)
         senders, models = [reply.node_id for reply in compared], [reply.arrays for reply in compared]
         origin = self.model.origin
-        chosen = suspects.choose_coordinates(sum(origin.arrays[name].size for name in names), number)
-        sample = origin.sample_updates(models, names, chosen.start, chosen.step)
+        sample = _sample_changed_arrays(origin, models, names, number)
         view_rows = partial(origin.view_updates, models, names)
         if text := self._concentration.check_round(settings.operator, settings.f, senders, view_rows):
             logger.warning("aggregate_train: %s", text)
-        evidence = suspects.judge_updates(sample, senders, evidence, self.participants.connected)
+        sizes = self.participants.list_declared_sizes(senders) or [reply.examples for reply in compared]
+        evidence = suspects.judge_updates(sample, senders, evidence, self.participants.connected, sizes[: len(senders)])
         warning = self._disagreement.warning(step, settings.f, compute_norm(step.value), sample)
         audit = replace(audit, sizes=self._find_sizes(accepted, settings.examples_cap))
         return RoundResult(accepted, dict(step.value), state, audit, warning, evidence)
@@ -254,6 +255,26 @@ class RoundAggregator:
             raise FederationError(f"the initial model cannot be trained: {problem}. Give other initial_arrays")
         num_failed = sum(rejection.reason != NO_REPLY for rejection in rejected)
         raise FederationError(f"{num_failed} of {num_asked} clients failed alike in the first round: {fault}")
+
+
+def _sample_changed_arrays(origin: SentModel, models: Sequence[Arrays], names: list[str], number: int) -> NDArray[Any]:
+    """Return coordinates of the updates, (n, k). If few of them change, leave out the arrays that are frozen."""
+
+    def sample_arrays(names: list[str]) -> NDArray[Any]:
+        chosen = suspects.choose_coordinates(sum(origin.arrays[name].size for name in names), number)
+        return origin.sample_updates(models, names, chosen.start, chosen.step)
+
+    def is_changed(name: str) -> bool:
+        sent = origin.arrays[name]
+        probe = slice(None, None, sent.size // suspects.SAMPLE_COORDINATES | 1)
+        values = sent.flat[probe]
+        return 2 * sum(bool((model[name].flat[probe] != values).any()) for model in models) > len(models)
+
+    sample = sample_arrays(names)
+    is_whole = sample.shape[1] == sum(origin.arrays[name].size for name in names)
+    if is_whole or np.count_nonzero(sample) > MIN_CHANGED_SHARE * sample.size:
+        return sample
+    return sample_arrays([name for name in names if is_changed(name)] or names)
 
 
 def _compute_server_update(

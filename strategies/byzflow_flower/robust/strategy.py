@@ -446,9 +446,15 @@ class Robust(Strategy):
         evidence = self._trail.evidence
         result = self._round_aggregator.aggregate_replies(server_round, valid, rejected, self, is_first, evidence)
         self.state, self._trail.evidence = result.state, result.evidence or evidence
+        self._trail.members = self._round_nodes.connected or None
         log_verdict_at_end(self._trail)
         self._trail.record_training(replace(result.audit, departed=self._round_nodes.departed), self.f, result.warning)
+        has_step = self._noise is not None or any(values.any() for values in reversed(result.update.values()))
         arrays, metrics = self._wrapped.finish_training(result, self, self._buffer_rule, is_first)
+        if arrays is None or not has_step:
+            self._trail.unchanged_rounds += 1
+        else:
+            self._trail.unchanged_rounds = 0
         return arrays, MetricRecord({**dict(metrics or {}), **self.audit[-1].totals()})
 
     def save_state(self, file: str | Path) -> None:
