@@ -20,23 +20,23 @@ from benchmarks.verdicts.faults import FAULTS
 from benchmarks.verdicts.federations import KINDS, is_unused
 from benchmarks.verdicts.recording import list_cases, read_case, record_case
 from benchmarks.verdicts.training import Evidence
-from byzflow.aggregation.suspects import judge_updates, list_suspects
+from byzflow.aggregation.suspects import judge_updates, list_suspects, list_unusual
 
 EVIDENCE = Path(__file__).parents[2] / "build" / "verdict_evidence"
-ALL_PEACE, ALL_FAULTS = "**peaceful runs with a suspect**", "**faulty sites that are named**"
-HONEST_NAMED = "runs with a fault in which an honest site is suspect"
-Outcomes = dict[tuple[str, bool], list[bool]]
-"""Whether each run or site was named, by the row of the table and by whether it is of the unused third."""
+ALL_PEACE, ALL_FAULTS = "**peaceful runs**", "**faulty sites**"
+HONEST_NAMED = "runs with a fault, for their honest sites"
+Outcomes = dict[tuple[str, bool], list[tuple[bool, bool]]]
+"""Whether each run or site was suspect, and whether it was named; by the row, and by whether it is unused."""
 
 
-def find_suspects(rounds: Sequence[Evidence]) -> set[int]:
-    """Return the sites that are suspect in any round."""
+def find_named_sites(rounds: Sequence[Evidence]) -> tuple[set[int], set[int]]:
+    """Return the sites that the verdict calls suspect, and those that it calls suspect or unusual."""
     state: dict[int, Any] = {}
     suspects: set[int] = set()
     for evidence in rounds:
-        state = judge_updates(evidence.updates, evidence.senders, state, None, evidence.sizes)
+        state = judge_updates(evidence.updates, evidence.senders, state, None, evidence.sizes, evidence.losses)
         suspects.update(list_suspects(state) or ())
-    return suspects
+    return suspects, suspects.union(list_unusual(state))
 
 
 def judge_cases(folder: Path) -> Outcomes:
@@ -45,23 +45,30 @@ def judge_cases(folder: Path) -> Outcomes:
         record_case(case, folder)
         if not (rounds := read_case(case, folder)):
             continue
-        suspects, unused = find_suspects(rounds), is_unused(case.seed)
+        suspects, named = find_named_sites(rounds)
+        unused = is_unused(case.seed)
         if case.fault:
-            faulty = range(case.federation.f)
+            faulty = set(range(case.federation.f))
             for row in case.fault, ALL_FAULTS:
-                outcomes[row, unused] += [site in suspects for site in faulty]
-            outcomes[HONEST_NAMED, unused].append(bool(suspects.difference(faulty)))
+                outcomes[row, unused] += [(site in suspects, site in named) for site in faulty]
+            outcomes[HONEST_NAMED, unused].append((bool(suspects - faulty), bool(named - faulty)))
         else:
             for row in case.kind, ALL_PEACE:
-                outcomes[row, unused].append(bool(suspects))
+                outcomes[row, unused].append((bool(suspects), bool(named)))
     return outcomes
 
 
+def format_cell(outcomes: Sequence[tuple[bool, bool]]) -> str:
+    if not outcomes:
+        return "-"
+    suspect, named = (100 * fmean(column) for column in zip(*outcomes, strict=True))
+    return f"{suspect:.1f} / {named:.1f} of {len(outcomes)}"
+
+
 def format_table(outcomes: Outcomes) -> str:
-    lines = ["| in per cent | for choice | unused third |", "| --- | --- | --- |"]
+    lines = ["| suspect / named, in per cent | for choice | unused third |", "| --- | --- | --- |"]
     for row in (ALL_PEACE, *KINDS, ALL_FAULTS, *FAULTS, HONEST_NAMED):
-        parts = [outcomes.get((row, unused), []) for unused in (False, True)]
-        cells = [f"{100 * fmean(part):.1f} of {len(part)}" if part else "-" for part in parts]
+        cells = [format_cell(outcomes.get((row, unused), [])) for unused in (False, True)]
         lines.append(f"| {row} | {' | '.join(cells)} |")
     return "\n".join(lines)
 

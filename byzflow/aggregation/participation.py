@@ -332,7 +332,10 @@ class LogBackoff:
 
 
 class DisagreementMonitor:
-    """Warns once if nobody changes the model, or if clients differ too much for progress in three rounds."""
+    """Warns once if nobody changes the model, or if clients differ too much in each of the first three rounds.
+
+    One round of agreement is enough: after it, the model may be at its optimum, where honest updates cancel.
+    """
 
     def __init__(self) -> None:
         self._ratios: list[float] = []
@@ -349,7 +352,7 @@ class DisagreementMonitor:
                 "its numbers"
             )
         self._ratios.append(float(distances.square().median()) / result_norm**2 if result_norm else math.inf)
-        if len(self._ratios) < 3 or f * (2 + sorted(self._ratios)[1]) / aggregation.n <= MAX_DISAGREEMENT:
+        if len(self._ratios) < 3 or f * (2 + min(self._ratios)) / aggregation.n <= MAX_DISAGREEMENT:
             return ""
         if sample is not None and is_mostly_noise(sample):
             problem = "the updates are mostly noise, as with differential privacy, and attackers can hide in it"

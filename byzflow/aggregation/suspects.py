@@ -3,69 +3,90 @@
 Weights cannot show them: an attack that succeeds gets a high weight, and the plain mean gives all the same. So the
 updates are compared on a sample of their coordinates, which takes the same time for each model and aggregator.
 
-Honest updates differ for three reasons, and none is evidence. A participant with more examples takes more steps. Near
-the optimum, updates cancel each other. And there, some are relatively long, because the others have become short. So a
-length counts for the work done and against the longest rounds, and a direction only while the others agree.
+Each update gives evidence of some strength, and a sender's score is the mean of its recent rounds. A high score makes
+it *suspect*. A lower score, or a fact that often has an innocent cause, makes it *unusual*.
 `python -m benchmarks.verdicts` measures the limits.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Collection, Hashable, Mapping, Sequence
-from statistics import median, median_low
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
+from statistics import median
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from byzflow.aggregation.comparison import Comparison, compare_updates
 from byzflow.aggregation.state import ByNode, index_state_by_node
 from byzflow.engine.extras import PerRow
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 
-Floats = NDArray[np.float64]
 STATE_KEY = "node evidence"  # no extra of an operator has a space
+ALL_SENDERS = ""  # the entry of a state that belongs to no node
 SAMPLE_COORDINATES = 2048
 MIN_SENDERS = 3  # of two, either may be the one that differs
-MAX_COSINE, MAX_COSINE_DROP = -0.5, 0.4  # with the sum of the other updates; below the sender's usual cosine
-MAX_LENGTH, MAX_LENGTH_GROWTH = 2.2, 1.7  # times the median length; times the sender's usual length
-MAX_USUAL_LENGTH = 4.0
-MAX_EXPLAINED_LENGTH = 20.0  # times the median length: no number of examples hides a longer update
-MIN_AGREEMENT = 0.1  # the mean cosine of the other updates with each other; below it, they cancel
-MIN_PEAK_SHARE = 1.0  # of the largest median length so far; a shorter update only looks long beside converged ones
-MAX_CONTRARY_LENGTH, MAX_CONTRARY_COSINE = 2.2, -0.35  # both together are evidence, as with wrong labels
-MIN_EXTREME_LENGTH = 10.0  # such an update counts twice, so that an attack in each fifth round is named
-USUAL_DECAY, SCORE_DECAY = 0.9, 0.8  # in each round; a score is the share of recent rounds with evidence
-MIN_SUSPECT_SCORE, MAX_CLEARED_SCORE = 0.55, 0.2
-MAX_MAGNITUDE = 1e100  # of a coordinate, so that sums of squares are finite
+
+EXPECTED_COSINE_SHARE = 0.75  # of the median cosine with the progress; a lower cosine is evidence
+NOISE_DEVIATIONS = 1.0  # the cosine of a random update is about 1 / sqrt(coordinates)
+MAX_LENGTH_FACTOR = 4.0  # the direction of a long update counts up to so many times
+MAX_LENGTH = 3.5  # times the median length, for the same work
+MAX_GROWTH = 2.0  # times the sender's usual norm; a shorter update only looks long, because the others have converged
+MAX_WORK = 6.0  # times the median work: no number of examples explains more
+MIN_EXTREME_LENGTH, EXTREME_STRENGTH = 10.0, 1.9  # so one such update makes no suspect, but one in five rounds does
+
+SCORE_DECAY, USUAL_DECAY = 0.8, 0.9  # in each round
+MIN_SUSPECT_SCORE, MIN_UNUSUAL_SCORE = 0.4, 0.12
+MIN_UNUSUAL_LENGTH = 2.5  # times the median length, in the recent rounds
+MIN_LARGE_SIZE = 1.5  # times the median number of examples; it is told as the cause of a length
+MIN_UNUSUAL_LOSS = 2.5  # times the median of the reported losses
+MIN_SHARE_OF_FIRST_LOSS = 0.6  # a lower loss shows that the model has learned the sender's data
+MAX_SIZE = 1e6  # times the median number of examples, so that a claim stays finite
+MAX_RATIO = 10.0  # of a length or loss in its mean, so that one round does not decide
+
 MIN_NOISE_COORDINATES, MAX_NOISE_KURTOSIS = 200, 3.5  # Gaussian noise has 3, and gradients have far more
-NEW_SENDER = {"rounds": 0, "score": 0.0, "cosine": 0.0, "length": 1.0, "evidence": "", "is_suspect": False}
+NEW_SENDER = {
+    "rounds": 0,
+    "score": 0.0,
+    "evidence": "",
+    "is_suspect": False,
+    "is_long": False,  # its last update
+    "longest": 0.0,  # of its updates that were long
+    "length": 1.0,  # these two are means of recent rounds, relative to the median
+    "loss": 1.0,
+    "size": 1.0,  # its last number of examples, relative to the median
+}
 
 
 class _Update(NamedTuple):
-    """One update, compared with the others of its round."""
+    """One update. Its length, size and loss are relative to the median of the round."""
 
-    cosine: float
+    norm: float
     length: float
-    """Relative to the median."""
-    work: float
-    """The length that the sender's examples explain."""
-    is_opposed: bool
-    is_long: bool
-    """Whether it would be long in the earlier rounds, too."""
+    size: float
+    loss: float
+    cosine: float
+    median_cosine: float
+    min_cosine: float
+    """A lower cosine is evidence."""
     is_copy: bool
+
+    @property
+    def work(self) -> float:
+        """The length that the sender's examples explain. Few examples explain none, because the steps may be fixed."""
+        return min(max(1.0, self.size), MAX_WORK)
 
 
 def count_rounds(state: Mapping[Any, Any]) -> int:
     """Return the most rounds in which one sender of a state was compared."""
-    return max((int(entry["rounds"]) for entry in state.values()), default=0)
+    return max((int(entry["rounds"]) for _, entry in _iterate_senders(state, None)), default=0)
 
 
-def choose_coordinates(size: int, number: int) -> slice:
-    """Return the sample of round `number`: coordinates at equal distances. Later rounds take the others."""
+def choose_coordinates(size: int) -> slice:
+    """Return the sample: coordinates at equal distances. It stays the same, so that rounds can be added up."""
     stride = -(-size // SAMPLE_COORDINATES) | 1  # odd, to vary the column of a matrix
-    return slice(number % stride, size, stride)
+    return slice(0, size, stride)
 
 
 def judge_updates(
@@ -74,43 +95,41 @@ def judge_updates(
     before: Mapping[Any, Any],
     members: Collection[Hashable] | None,
     sizes: Sequence[float] = (),
+    losses: Sequence[float] = (),
 ) -> ByNode:
     """Return the state of each sender after one more round.
 
-    `sample` has coordinates of finite updates, (n, k). `sizes` are the senders' numbers of examples, if they are known.
+    `sample` has coordinates of finite updates, (n, k). `sizes` are the senders' numbers of examples, and `losses` the
+    losses that they report, with NaN for none. Both are claims: a size explains a length within a limit, and a loss
+    only counts against its sender.
     """
     if len(senders) < MIN_SENDERS:
         return ByNode(before)
-    rows = sample.astype(np.float64)
-    rows.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=rows)  # also Inf, to which a difference of 16 bits may overflow
-    norms = np.sqrt(np.einsum("ij,ij->i", rows, rows)).tolist()  # lists are faster than arrays for few senders
-    if not (usual_norm := median(norms)) > 0:
+    earlier = dict(before)
+    common = earlier.pop(ALL_SENDERS, {})
+    states = [NEW_SENDER | earlier.get(node, {}) for node in senders]  # version 0.3 stored fewer keys
+    comparison = compare_updates(sample, common.get("progress"), [not state["is_suspect"] for state in states])
+    if comparison is None:
         return ByNode(before)
-    states = [before.get(node, NEW_SENDER) for node in senders]
-    lengths = [norm / usual_norm for norm in norms]
-    cosines = _compute_cosines(rows, lengths, usual_norm, [not state["is_suspect"] for state in states])
-    limit = (median_low(cosines) - 1) / 2  # lower, where most updates cancel each other
-    opposed = [cosine < min(limit, MAX_COSINE) for cosine in cosines]
-    if any(opposed) and _measure_agreement(rows, norms, cosines) < MIN_AGREEMENT:
-        opposed = [False] * len(senders)
-    peak_norm = max(usual_norm, *(state.get("peak", 0.0) for state in states))  # version 0.3 stored none
-    works = _estimate_works(sizes) or [1.0] * len(senders)
-    copies = _find_copies(rows, lengths)
-    entries = []
-    for k, state in enumerate(states):
-        is_long = norms[k] / works[k] > MIN_PEAK_SHARE * peak_norm
-        update = _Update(cosines[k], lengths[k], works[k], opposed[k], is_long, copies[k])
-        entries.append(_judge_sender(state, update) | {"peak": peak_norm})
-    merged = index_state_by_node({STATE_KEY: PerRow(entries)}, senders, {STATE_KEY: before}, members)
-    return ByNode(merged[STATE_KEY])
+    peak_norm = max(common.get("peak norm", 0.0), comparison.median_norm)
+    first_loss = common.get("first loss") or _find_median(losses)
+    updates = _list_updates(comparison, sizes, _compare_losses(losses, first_loss))
+    entries = [_judge_sender(state, update, peak_norm) for state, update in zip(states, updates, strict=True)]
+    after = ByNode(index_state_by_node({STATE_KEY: PerRow(entries)}, senders, {STATE_KEY: earlier}, members)[STATE_KEY])
+    after[ALL_SENDERS] = {"progress": comparison.progress, "peak norm": peak_norm, "first loss": first_loss}
+    return after
 
 
 def list_suspects(state: Mapping[Any, Any], members: Collection[Hashable] | None = None) -> dict[Any, str] | None:
     """Return the evidence against each suspect among the members; None if no sender was compared often enough."""
     if count_rounds(state) < MIN_COMPARED_ROUNDS:
         return None
-    suspects = {node: entry["evidence"] for node, entry in state.items() if entry["is_suspect"]}
-    return {node: evidence for node, evidence in suspects.items() if members is None or node in members}
+    return {node: entry["evidence"] for node, entry in _iterate_senders(state, members) if entry["is_suspect"]}
+
+
+def list_unusual(state: Mapping[Any, Any], members: Collection[Hashable] | None = None) -> dict[Any, str]:
+    """Return a fact with its likely cause for each member that stands out, but is not suspect."""
+    return {node: entry["note"] for node, entry in _iterate_senders(state, members) if entry.get("note")}
 
 
 def is_mostly_noise(sample: NDArray[Any]) -> bool:
@@ -121,79 +140,115 @@ def is_mostly_noise(sample: NDArray[Any]) -> bool:
     return bool(sample.shape[1] >= MIN_NOISE_COORDINATES and 2 * np.sum(kurtosis < MAX_NOISE_KURTOSIS) > len(sample))
 
 
-def _compute_cosines(rows: Floats, lengths: Sequence[float], unit: float, trusted: Sequence[bool]) -> list[float]:
-    """Return the cosine of each row with the sum of the other trusted ones. Each is cut to the length 1 before."""
-    factors = [1 / (unit * max(length, 1)) for length in lengths]
-    total = np.einsum("i,ij->j", np.multiply(factors, trusted), rows)
-    products, total_square = (np.einsum("ij,j->i", rows, total) * factors).tolist(), float(total @ total)
-    cosines = []
-    for product, length, is_trusted in zip(products, lengths, trusted, strict=True):
-        square = min(length, 1) ** 2
-        others_square = total_square - (2 * product - square) * is_trusted
-        cosines.append((product - square * is_trusted) / math.sqrt(max(square * others_square, 1e-20)))
-    return cosines
+def _iterate_senders(state: Mapping[Any, Any], members: Collection[Hashable] | None) -> Iterator[tuple[Any, Any]]:
+    for node, entry in state.items():
+        is_member = members is None or node in members
+        if is_member and node != ALL_SENDERS:
+            yield node, entry
 
 
-def _measure_agreement(rows: Floats, norms: Sequence[float], cosines: Sequence[float]) -> float:
-    """Return the mean cosine within the majority of the rows that is least opposed to the others."""
-    count = len(rows) // 2 + 1
-    factors = np.zeros(len(rows))
-    for k in np.argsort(cosines)[-count:]:
-        factors[k] = 1 / norms[k] if norms[k] else 0.0
-    total = np.einsum("i,ij->j", factors, rows)
-    return (float(total @ total) - count) / (count * (count - 1))
+def _find_median(claims: Sequence[float]) -> float:
+    """Return the median of the positive claims; 0 unless most senders made one."""
+    valid = [claim for claim in claims if 0 < claim < math.inf]
+    return median(valid) if 2 * len(valid) > len(claims) else 0.0
 
 
-def _estimate_works(sizes: Sequence[float]) -> list[float]:
-    """Return the length that each size explains. A small size explains none, because the steps may be fixed."""
-    if not sizes or not (usual_size := median(sizes)) > 0:
+def _compare_losses(losses: Sequence[float], first_loss: float) -> list[float]:
+    """Return each loss relative to the median. A loss that has fallen well since the first round counts as 1."""
+    median_loss = _find_median(losses)
+    if not median_loss:
         return []
-    return [min(max(1.0, size / usual_size), MAX_EXPLAINED_LENGTH / MAX_LENGTH) for size in sizes]
+    return [loss / median_loss if loss > MIN_SHARE_OF_FIRST_LOSS * first_loss else 1.0 for loss in losses]
 
 
-def _find_copies(rows: Floats, lengths: Sequence[float]) -> list[bool]:
-    """Return whether each row equals another one, unless half of all rows are equal to it."""
-    keys: list[Any] = [round(length, 9) for length in lengths]
-    counts = Counter(keys)
-    if len(counts) < len(keys):
-        keys = [row.tobytes() if counts[key] > 1 else key for row, key in zip(rows, keys, strict=True)]
-        counts = Counter(keys)
-    return [1 < counts[key] < len(keys) / 2 for key in keys]
+def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequence[float]) -> list[_Update]:
+    median_size = _find_median(sizes)
+    median_cosine = median(comparison.cosines)
+    min_cosine = EXPECTED_COSINE_SHARE * median_cosine - NOISE_DEVIATIONS / math.sqrt(comparison.coordinates)
+    updates = []
+    for k, length in enumerate(comparison.lengths):
+        norm = length * comparison.median_norm
+        size = min(sizes[k] / median_size, MAX_SIZE) if median_size else 1.0
+        loss = losses[k] if losses else 1.0
+        cosine = comparison.cosines[k]
+        updates.append(_Update(norm, length, size, loss, cosine, median_cosine, min_cosine, comparison.copies[k]))
+    return updates
 
 
-def _describe_evidence(before: Mapping[str, Any], update: _Update) -> str:
-    """Return the evidence that one update gives against its sender, or ""."""
+def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:
+    """Return the strength of the evidence in one update, and its text. 1 is strong; below 0, it clears the sender."""
     length = update.length / update.work
-    if update.is_opposed and update.cosine < before["cosine"] - MAX_COSINE_DROP:
-        return f"its updates point against the others' (cosine {update.cosine:.2f})"
-    has_grown = length > max(MAX_LENGTH, MAX_LENGTH_GROWTH * before["length"])
-    is_contrary = length > MAX_CONTRARY_LENGTH and update.cosine < MAX_CONTRARY_COSINE
-    if update.is_long and (has_grown or is_contrary):
-        text = f"its updates are {update.length:.3g} times as long as the median"
-        if update.work >= 1.5:
-            text += f", and its examples explain {update.work:.2g} times"
-        return text
+    if is_long and length > MIN_EXTREME_LENGTH:
+        return EXTREME_STRENGTH, _describe_length(update.length, update.size)
     if not length:
-        return "its updates are zero"
+        return 1.0, "its updates are zero"
+    strength = (update.min_cosine - update.cosine) * min(max(length, 1.0), MAX_LENGTH_FACTOR)
+    if strength >= 1:
+        return 1.0, _describe_direction(update)
+    if is_long:
+        return 1.0, _describe_length(update.length, update.size)
     if update.is_copy:
-        return "its updates equal those of another participant"
-    return ""
+        return 1.0, "its updates equal those of another participant"
+    if strength > 0:
+        return strength, _describe_direction(update)
+    return strength, ""
 
 
-def _judge_sender(before: Mapping[str, Any], update: _Update) -> dict[str, Any]:
-    """Return the state of a sender after one more update. The usual values of a suspect stay as they were."""
-    evidence = _describe_evidence(before, update)
-    cosine = update.cosine
-    length = update.length / update.work
-    rounds = before["rounds"] + 1
-    decay = min(SCORE_DECAY, 1 - 1 / rounds)
-    weight = 2 if update.is_long and length > MIN_EXTREME_LENGTH else bool(evidence)
-    score = min(decay * before["score"] + (1 - decay) * weight, 1.0)
-    evidence = evidence or before["evidence"]
-    min_score = MAX_CLEARED_SCORE if before["is_suspect"] else MIN_SUSPECT_SCORE
-    if rounds >= MIN_COMPARED_ROUNDS and score >= min_score:
-        return {**before, "rounds": rounds, "score": score, "evidence": evidence, "is_suspect": True}
-    usual_cosine = USUAL_DECAY * before["cosine"] + (1 - USUAL_DECAY) * cosine
-    usual_length = USUAL_DECAY * before["length"] + (1 - USUAL_DECAY) * min(length, MAX_USUAL_LENGTH)
-    usual = {"cosine": usual_cosine, "length": usual_length}
-    return {**usual, "rounds": rounds, "score": score, "evidence": evidence, "is_suspect": False}
+def _describe_direction(update: _Update) -> str:
+    cosines = f"cosine {update.cosine:.2f}, median {update.median_cosine:.2f}"
+    if update.cosine < 0:
+        return f"its updates point against the others' progress ({cosines})"
+    return f"its updates hardly follow the others' progress ({cosines})"
+
+
+def _describe_length(length: float, size: float) -> str:
+    text = f"its updates are {length:.3g} times as long as the median"
+    if size >= MIN_LARGE_SIZE:
+        return f"{text}, and it has {size:.3g} times the examples"
+    return text
+
+
+def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) -> dict[str, Any]:
+    """Return the state of a sender after one more update."""
+    state = dict(before)
+    state["rounds"] += 1
+    norm = update.norm / update.work
+    usual_norm = before.get("norm", peak_norm)
+    has_grown = before["is_long"] or norm > MAX_GROWTH * usual_norm
+    state["is_long"] = has_grown and update.length / update.work > MAX_LENGTH
+    if state["is_long"]:
+        state["norm"] = usual_norm
+        state["longest"] = max(before["longest"], update.length / update.work)
+    else:
+        state["norm"] = _add_to_mean(usual_norm, norm, USUAL_DECAY)
+    strength, evidence = _weigh_evidence(update, state["is_long"])
+    state["score"] = min(max(_add_to_mean(before["score"], strength, SCORE_DECAY), 0.0), 1.0)
+    if evidence and strength >= before["score"] / 2:  # so a weak round does not replace the reason
+        state["evidence"] = evidence
+    state["length"] = _add_to_mean(before["length"], min(update.length, MAX_RATIO), SCORE_DECAY)
+    state["loss"] = _add_to_mean(before["loss"], min(update.loss, MAX_RATIO), SCORE_DECAY)
+    state["size"] = update.size
+    min_score = MIN_UNUSUAL_SCORE if before["is_suspect"] else MIN_SUSPECT_SCORE
+    state["is_suspect"] = state["rounds"] >= MIN_COMPARED_ROUNDS and state["score"] >= min_score
+    state["note"] = "" if state["is_suspect"] else _describe_unusual(state)
+    return state
+
+
+def _add_to_mean(mean: float, value: float, decay: float) -> float:
+    return decay * mean + (1 - decay) * value
+
+
+def _describe_unusual(state: Mapping[str, Any]) -> str:
+    """Return the most telling fact about a sender that is not suspect, with its likely cause; or ""."""
+    if state["longest"] > MIN_EXTREME_LENGTH:
+        return f"an update was {state['longest']:.3g} times as long as the median, as after a bad batch"
+    if state["rounds"] < MIN_COMPARED_ROUNDS:
+        return ""
+    if state["loss"] > MIN_UNUSUAL_LOSS:
+        return f"it reports {state['loss']:.2g} times the median loss, as with wrong labels or harder data"
+    if state["score"] > MIN_UNUSUAL_SCORE:
+        return f"{state['evidence']}, as with other data or wrong labels"
+    if state["length"] <= MIN_UNUSUAL_LENGTH:
+        return ""
+    text = _describe_length(round(state["length"], 1), state["size"])
+    return text if state["size"] >= MIN_LARGE_SIZE else f"{text}, as with more steps or harder data"

@@ -30,6 +30,7 @@ STATE_STYLES = {
     "failed": "red",
     "rejected": "yellow",
     "missing": "yellow",
+    "unusual": "cyan",
     "away": "dim",
     "connected": "green",
 }
@@ -71,7 +72,13 @@ def _list_round_statuses(rounds: Sequence[Round]) -> Statuses:
     statuses: dict[str, tuple[str, str]] = {}
     for last in rounds[-1:]:
         statuses |= dict.fromkeys(last.participants, ("connected", ""))
-        reasons = {"missing": last.missing, "suspect": last.suspects, "rejected": last.rejected, "failed": last.failed}
+        reasons = {
+            "unusual": last.unusual,
+            "missing": last.missing,
+            "suspect": last.suspects,
+            "rejected": last.rejected,
+            "failed": last.failed,
+        }
         statuses |= {name: (state, why) for state, texts in reasons.items() for name, why in (texts or {}).items()}
     return statuses
 

@@ -10,7 +10,7 @@ from statistics import fmean
 
 from byzflow.errors import sanitize_line
 from byzflow.verdicts.rounds import Round
-from byzflow.verdicts.verdict import Verdict
+from byzflow.verdicts.verdict import Verdict, needs_attention
 
 MAX_ROWS, MAX_COLUMNS, MAX_NAME_CHARS = 40, 60, 40
 ROW_HEIGHT, MAX_WIDTH, MAX_CELL_WIDTH, CHAR_WIDTH = 18, 780, 40, 7.5  # in pixels
@@ -28,7 +28,7 @@ MARKS = {"suspects": "●", "rejected": "×", "failed": "×", "missing": "–"}
 
 def render_verdict(verdict: Verdict) -> str:
     headline, *lines = map(escape, verdict.lines())
-    style = "verdict findings" if verdict.findings else "verdict"
+    style = "verdict findings" if needs_attention(verdict) else "verdict"
     return f'<div class="{style}"><p><b>{headline}</b></p>{"".join(f"<p>{line}</p>" for line in lines)}</div>'
 
 

@@ -95,6 +95,8 @@ class RoundReport:
     """The weights that a mean would give the nodes, if they are not equal."""
     solver: str = ""
     """For the model "linear": "running" or "converged"."""
+    unusual: Mapping[NodeId, str] = field(default_factory=dict)
+    """A fact with its likely cause, for each node that stands out but is not suspect."""
 
     @classmethod
     def of(
@@ -112,6 +114,7 @@ class RoundReport:
         is_per_node = 1 < len(by_node) <= MAX_NODES_WITH_WEIGHTS and "" not in by_node  # "": many nodes, in lock-step
         if len(outcomes) == 1:
             more |= {"suspects": outcomes[0].suspects, "sizes": dict(outcomes[0].sizes), "solver": outcomes[0].solver}
+            more["unusual"] = dict(outcomes[0].unusual)
         return cls(
             number,
             seconds,

@@ -34,6 +34,7 @@ def make_aggregator(operator: Operator, run: Run) -> NodeAggregator:
     aggregator = NodeAggregator(operator, run.f, "own" if run.centre is None else "zero")
     aggregator.sample_weights = run.rounds.weights
     aggregator.sizes = run.rounds.sizes
+    aggregator._examples = run.rounds._examples
     aggregator.server_loss = run.server_loss
     aggregator.solver = run.solver
     aggregator.description = run.description

@@ -39,6 +39,7 @@ class _Report(TypedDict):
     moved: NotRequired[dict[str, ByNode]]
     apart: NotRequired[float | None]
     suspects: NotRequired[dict[str, str] | None]
+    unusual: NotRequired[dict[str, str]]
     rejected: NotRequired[dict[str, str]]
     missing: NotRequired[list[int | str]]
     absent: NotRequired[dict[str, str]]

@@ -43,6 +43,8 @@ class Round:
     """The metrics of the model on each participant's own test data."""
     departed: Sequence[str] = ()
     """The participants that have left since the round before, and so were not asked."""
+    unusual: Mapping[str, str] = field(default_factory=dict)
+    """A fact with its likely cause, for each participant that stands out but is not suspect."""
 
     def compute_shares(self) -> dict[str, float]:
         """Return each weight divided by its part in the mean, so 1 is the usual share; {} if weights are no shares."""
@@ -80,6 +82,7 @@ def convert_report(report: Mapping[str, Any]) -> Round:
         weights={name: weight for name, weight in weights.items() if name in present},  # not a peer's own weight
         sizes=rename(report.get("sizes", {})),
         suspects=None if report.get("suspects") is None else rename(report["suspects"]),
+        unusual=rename(report.get("unusual", {})),
         rejected=rename(report.get("rejected", {})),
         missing={name: absent.get(name, "did not answer in time") for name in missing},
         failed=failed,

@@ -15,14 +15,15 @@ from byzflow.verdicts.training import describe_badly_served, judge_training, sel
 MAX_LINES = 10
 MAX_LINE_CHARS = 600
 MAX_NAMES = 5  # in one line
-KINDS = ("suspect", "rejected", "failed", "missing", "low share", "served badly")
-SUSPECT, REJECTED, FAILED, MISSING, LOW_SHARE, SERVED_BADLY = KINDS
+KINDS = ("suspect", "rejected", "failed", "missing", "low share", "served badly", "unusual")
+SUSPECT, REJECTED, FAILED, MISSING, LOW_SHARE, SERVED_BADLY, UNUSUAL = KINDS
 OTHER_DATA = "byzflow cannot tell an attacker from an honest participant with other data"
 ADVICE = {
     SUSPECT: f"{OTHER_DATA}. Next: check the data and the code of each suspect, and remove it if they are wrong.",
     LOW_SHARE: f"{OTHER_DATA}, and the model may serve a participant with a low share badly. "
     "Next: check its labels and units, and test the model on its data.",
     SERVED_BADLY: f"{OTHER_DATA}. Next: check its labels and units, and do not use the model there until then.",
+    UNUSUAL: "Honest participants are often unusual. Next: if you did not expect it, check the labels and the code.",
 }
 
 
@@ -30,7 +31,7 @@ ADVICE = {
 class Finding:
     """The evidence about one participant.
 
-    `kind` is "suspect", "rejected", "failed", "missing", "low share" or "served badly".
+    `kind` is "suspect", "rejected", "failed", "missing", "low share", "served badly" or "unusual".
     """
 
     participant: str
@@ -114,6 +115,11 @@ def _format_findings(findings: Sequence[Finding], max_lines: int) -> list[str]:
     return lines
 
 
+def needs_attention(verdict: Verdict) -> bool:
+    """Return whether a verdict is shown as a warning. An unusual participant alone is no reason."""
+    return any(finding.kind != UNUSUAL for finding in verdict.findings)
+
+
 def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_round: int | None = None) -> Verdict:
     """Return the verdict of one round or more. Of the `earlier` ones, before a resume, only the metrics count.
 
@@ -134,7 +140,9 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     findings += [Finding(name, LOW_SHARE, evidence) for name, evidence in low_shares.items() if name not in suspects]
     badly_served = describe_badly_served(select_kept_rounds(rounds, kept_round))
     findings += [Finding(name, SERVED_BADLY, evidence) for name, evidence in badly_served.items()]
-    advised = {SERVED_BADLY: badly_served, LOW_SHARE: low_shares, SUSPECT: suspects}
+    unusual = {name: fact for name, fact in rounds[-1].unusual.items() if name not in suspects}
+    findings += [Finding(name, UNUSUAL, fact) for name, fact in unusual.items()]
+    advised = {SERVED_BADLY: badly_served, LOW_SHARE: low_shares, SUSPECT: suspects, UNUSUAL: unusual}
     attackers = list(dict.fromkeys(name for round in rounds for name in round.attackers))
     named = {finding.participant for finding in findings}
     training = judge_training([*earlier, *rounds], bool(suspects or attackers), kept_round)

@@ -200,6 +200,7 @@ class Server(NodeProcess):
         for node, digest in worker_digests.items():
             digests[digest] = (*digests.get(digest, ()), node)
         sites = await self._collect_site_metrics()
+        self._estimate_examples(sites)
         await self._publish_report(number, time.perf_counter() - began, digests=digests, sites=sites, names=self._names)
         if self._writer is not None:
             is_evaluated = self.deployment.should_evaluate(self.next)
@@ -264,6 +265,12 @@ class Server(NodeProcess):
         deadline = self.common.rounds.deadline or DEFAULT_DEADLINE_S
         await self._wait_for_sites(lambda: self._sites.find_pending_sites(self.next, self.network.linked), deadline)
         return self._sites.take(self.next, self.network.linked)
+
+    def _estimate_examples(self, sites: Mapping[NodeId, Mapping[str, float]]) -> None:
+        """Tell the verdict the sizes of sites with their own data. Each site tests on the same share of its rows."""
+        known = self.common.rounds._examples
+        if known is not None and len(set(known.values())) == 1 and sites:
+            self.aggregator._examples = {node: metrics.get(SAMPLES, 1.0) for node, metrics in sites.items()}
 
     async def _wait_for_sites(self, find_pending: Callable[[], set[NodeId]], seconds: float) -> bool:
         """Wait until no site is pending, and return False if the seconds are over before that.

@@ -72,7 +72,8 @@ class Outcome:
     suspects: Mapping[NodeId, str] | None = None
     sizes: Mapping[NodeId, float] = field(default_factory=dict)
     solver: str = ""
-    """These three are as in `RoundReport`."""
+    unusual: Mapping[NodeId, str] = field(default_factory=dict)
+    """These four are as in `RoundReport`."""
 
 
 def check_single_layer(operator: Operator) -> None:
@@ -99,6 +100,7 @@ class NodeAggregator:
     """
 
     _concentration: ConcentrationMonitor | None = None
+    _examples: Mapping[NodeId, float] | None = None  # as in `Rounds`
 
     def __init__(self, operator: Operator, f: int = 0, neutral: Neutral = "zero", audit: bool = True) -> None:
         self.operator, self.f, self.neutral, self.audit = operator, f, neutral, audit
@@ -225,8 +227,8 @@ class NodeAggregator:
         self._last_result = value = join_layers(result.value)
         if self.neutral == "zero" and self.solver is None and self.audit:  # a solver's gradients cancel each other
             usable = {node: vector for node, vector in call.vectors.items() if node not in rejected}
-            sample = _sample_vectors(list(usable.values()), suspects.count_rounds(evidence))
-            known_sizes = self.sizes or self.sample_weights
+            sample = _sample_vectors(list(usable.values()))
+            known_sizes = self._examples or self.sizes or self.sample_weights
             sizes = [known_sizes.get(node, 1.0) for node in usable]
             evidence = suspects.judge_updates(sample, list(usable), evidence, self.members, sizes)
             if text := self._disagreement.warning(result, self.f, float(compute_norm(value)), sample):
@@ -255,7 +257,9 @@ class NodeAggregator:
     ) -> Outcome:
         solver = SOLVER_CONVERGED if has_solver_converged(self.state) else SOLVER_RUNNING
         more["solver"] = "" if self.solver is None else solver
-        more["suspects"] = suspects.list_suspects(self.state.get(suspects.STATE_KEY, {}), self.members)
+        evidence = self.state.get(suspects.STATE_KEY, {})
+        more["suspects"] = suspects.list_suspects(evidence, self.members)
+        more["unusual"] = suspects.list_unusual(evidence, self.members)
         more["sizes"] = self.sizes or (self.sample_weights if "sample_weights" in self.operator.accepts else {})
         return Outcome(value, name, weights, rejected, call.missing, **more)
 
@@ -287,8 +291,8 @@ class _Call:
         return list(self.vectors)
 
 
-def _sample_vectors(vectors: list[Tensor], number: int) -> NDArray[Any]:
-    coordinates = suspects.choose_coordinates(len(vectors[0]), number)
+def _sample_vectors(vectors: list[Tensor]) -> NDArray[Any]:
+    coordinates = suspects.choose_coordinates(len(vectors[0]))
     if vectors[0].is_cpu and vectors[0].dtype == torch.float32:  # in a third of the time
         return np.array([vector.numpy(force=True)[coordinates] for vector in vectors])
     sample = torch.stack([vector[coordinates] for vector in vectors])

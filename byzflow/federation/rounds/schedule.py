@@ -80,6 +80,8 @@ class Rounds:
     stragglers: float = 0.0
     staleness: int = 0
     sizes: Mapping[NodeId, float] | None = field(default=None, repr=False)
+    _examples: Mapping[NodeId, float] | None = field(default=None, repr=False, compare=False, kw_only=True)
+    """The number of examples of each node, if its steps grow with it. Only the verdict uses it."""
 
     def __post_init__(self) -> None:
         if self.sizes is not None and not isinstance(self.sizes, Mapping):

@@ -54,6 +54,7 @@ class RoundAudit(deprecated.RoundAudit):
     `kept_model` says why nothing was aggregated; it is empty if something was. `suspects` has the evidence against
     each suspect node, and is None until updates were compared in three rounds. `sizes` has the weights that a mean
     would give, if they are not equal. `departed` lists the nodes that have disconnected since the round before.
+    `unusual` has a fact with its likely cause for each node that stands out, but is not suspect.
     """
 
     server_round: int
@@ -69,6 +70,7 @@ class RoundAudit(deprecated.RoundAudit):
     suspects: Mapping[int, str] | None = None
     sizes: Mapping[int, float] = field(default_factory=dict)
     departed: tuple[int, ...] = ()
+    unusual: Mapping[int, str] = field(default_factory=dict)
 
     __setstate__ = make_setstate()
 
@@ -126,6 +128,7 @@ class RoundAudit(deprecated.RoundAudit):
             "excluded": [str(node) for node in self.excluded],
             "suspects": None if self.suspects is None else {str(node): text for node, text in self.suspects.items()},
             "departed": [str(node) for node in self.departed],
+            "unusual": {str(node): fact for node, fact in self.unusual.items()},
         }
 
     @classmethod
@@ -157,6 +160,7 @@ class RoundAudit(deprecated.RoundAudit):
             suspects=None if suspects is None else {int(node): str(text) for node, text in suspects.items()},
             sizes=read_column("size"),
             departed=tuple(int(node) for node in data.get("departed", ())),
+            unusual={int(node): str(fact) for node, fact in data.get("unusual", {}).items()},
         )
 
 
@@ -202,6 +206,7 @@ def convert_audit(audit: RoundAudit) -> Round:
         missing=rename({node: reason for node, reason in absent.items() if node not in failed}),
         failed=rename(failed),
         departed=[name_node(node) for node in audit.departed],
+        unusual=rename(audit.unusual),
         problem=audit.kept_model,
     )
 

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation.participation import LogBackoff
-from byzflow.aggregation.suspects import list_suspects
+from byzflow.aggregation.suspects import list_suspects, list_unusual
 from byzflow.common.name_lists import join_names
 from byzflow.errors import ByzflowError
 from byzflow.verdicts.rounds import describe_changes
-from byzflow.verdicts.verdict import Verdict, judge_rounds
+from byzflow.verdicts.verdict import Verdict, judge_rounds, needs_attention
 from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.reputation import Reputation
 from byzflow_flower.audit.round_audit import RoundAudit, convert_audit, summarize_audit
@@ -68,7 +68,7 @@ class AuditTrail:
     def log_verdict(self) -> None:
         if (verdict := self.judge_run()) is not None:
             for line in verdict.lines():
-                log(WARNING if verdict.findings else INFO, "%s", line)
+                log(WARNING if needs_attention(verdict) else INFO, "%s", line)
 
     def record_training(self, audit: RoundAudit, f: int, warning: str) -> None:
         """Record a round of training with at most f malicious nodes, add suspicions and exclusions, and log it."""
@@ -76,6 +76,7 @@ class AuditTrail:
         certain = dict.fromkeys(self.excluded, 1.0)
         audit = replace(audit, suspicion={**self.reputation.suspicion, **certain}, excluded=self.excluded)
         audit = replace(audit, suspects=list_suspects(self.evidence, self.members))
+        audit = replace(audit, unusual=list_unusual(self.evidence, self.members))
         earlier = convert_audit(self.training[-1]).suspects if self.training and self.training[-1].suspects else None
         self.training.append(audit)
         first, *others = summarize_audit(audit)

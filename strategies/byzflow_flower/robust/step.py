@@ -7,6 +7,7 @@ for no change. An aggregator that judges whole models by the server's loss runs 
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -47,6 +48,7 @@ from byzflow_flower.robust.update_loss import ServerLoss, choose_array_f, make_u
 logger = getLogger("flwr")  # Flower's own
 SERVER = "server"
 """The argument of aggregators for the server's own update."""
+LOSS_METRICS = ("train_loss", "train-loss", "loss")  # as Flower's examples name it
 MIN_CHANGED_SHARE = 0.05  # of a sample; with less, too few coordinates are left to compare
 SAMPLED_SPANS, SPAN_WIDTH = 64, 1 << 11  # coordinates from which the distances in a large model are estimated
 
@@ -130,12 +132,14 @@ class RoundAggregator:
         compared, names = self._select_compared_part(accepted)
         senders, models = [reply.node_id for reply in compared], [reply.arrays for reply in compared]
         origin = self.model.origin
-        sample = _sample_changed_arrays(origin, models, names, number)
+        sample = _sample_changed_arrays(origin, models, names)
         view_rows = partial(origin.view_updates, models, names)
         if text := self._concentration.check_round(settings.operator, settings.f, senders, view_rows):
             logger.warning("aggregate_train: %s", text)
         sizes = self.participants.list_declared_sizes(senders) or [reply.examples for reply in compared]
-        evidence = suspects.judge_updates(sample, senders, evidence, self.participants.connected, sizes[: len(senders)])
+        losses = [_read_loss(reply) for reply in compared]
+        members = self.participants.connected
+        evidence = suspects.judge_updates(sample, senders, evidence, members, sizes[: len(senders)], losses)
         warning = self._disagreement.warning(step, settings.f, compute_norm(step.value), sample)
         audit = replace(audit, sizes=self._find_sizes(accepted, settings.examples_cap))
         return RoundResult(accepted, dict(step.value), state, audit, warning, evidence)
@@ -257,11 +261,11 @@ class RoundAggregator:
         raise FederationError(f"{num_failed} of {num_asked} clients failed alike in the first round: {fault}")
 
 
-def _sample_changed_arrays(origin: SentModel, models: Sequence[Arrays], names: list[str], number: int) -> NDArray[Any]:
+def _sample_changed_arrays(origin: SentModel, models: Sequence[Arrays], names: list[str]) -> NDArray[Any]:
     """Return coordinates of the updates, (n, k). If few of them change, leave out the arrays that are frozen."""
 
     def sample_arrays(names: list[str]) -> NDArray[Any]:
-        chosen = suspects.choose_coordinates(sum(origin.arrays[name].size for name in names), number)
+        chosen = suspects.choose_coordinates(sum(origin.arrays[name].size for name in names))
         return origin.sample_updates(models, names, chosen.start, chosen.step)
 
     def is_changed(name: str) -> bool:
@@ -275,6 +279,14 @@ def _sample_changed_arrays(origin: SentModel, models: Sequence[Arrays], names: l
     if is_whole or np.count_nonzero(sample) > MIN_CHANGED_SHARE * sample.size:
         return sample
     return sample_arrays([name for name in names if is_changed(name)] or names)
+
+
+def _read_loss(reply: Reply) -> float:
+    """Return the loss that a client reports with its update, or NaN."""
+    for name in LOSS_METRICS:
+        if isinstance(loss := reply.metrics.get(name), float):
+            return loss
+    return math.nan
 
 
 def _compute_server_update(
