@@ -1,4 +1,4 @@
-"""The verdict of `Robust` on models of real size with Adam: `python -m benchmarks.verdicts.large`. It chose no limit."""
+"""The verdict of `Robust` on large models with Adam: `python -m benchmarks.verdicts.large`. It chose no limit."""
 
 from __future__ import annotations
 

@@ -83,10 +83,10 @@ def count_rounds(state: Mapping[Any, Any]) -> int:
     return max((int(entry["rounds"]) for _, entry in _iterate_senders(state, None)), default=0)
 
 
-def choose_coordinates(size: int) -> slice:
-    """Return the sample: coordinates at equal distances. It stays the same, so that rounds can be added up."""
+def choose_coordinates(size: int, number: int = 0) -> slice:
+    """Return sample `number`: coordinates at equal distances. A run keeps the first, so that its rounds add up."""
     stride = -(-size // SAMPLE_COORDINATES) | 1  # odd, to vary the column of a matrix
-    return slice(0, size, stride)
+    return slice(number % stride, size, stride)
 
 
 def judge_updates(
@@ -222,6 +222,8 @@ def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) 
     else:
         state["norm"] = _add_to_mean(usual_norm, norm, USUAL_DECAY)
     strength, evidence = _weigh_evidence(update, state["is_long"])
+    if state["longest"] > MIN_EXTREME_LENGTH:  # good rounds in between must not hide extreme ones
+        strength = max(strength, 0.0)
     state["score"] = min(max(_add_to_mean(before["score"], strength, SCORE_DECAY), 0.0), 1.0)
     if evidence and strength >= before["score"] / 2:  # so a weak round does not replace the reason
         state["evidence"] = evidence

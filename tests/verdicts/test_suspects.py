@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from byzflow.aggregation.suspects import choose_coordinates, is_mostly_noise, judge_updates, list_suspects
+from byzflow.aggregation.suspects import choose_coordinates, is_mostly_noise, judge_updates, list_suspects, list_unusual
 
 N, D = 7, 300
 COMMON = np.random.default_rng(0).normal(size=D)
@@ -61,7 +61,7 @@ def test_suspects_do_not_decide_the_direction_of_the_others():
 
 def test_suspicion_begins_late_and_ends():
     suspects = judge(lambda rows, round: replace_first(rows, 5 * rows[0]) if 20 <= round < 30 else rows, 45)
-    assert [round for round, named in enumerate(suspects) if named] == list(range(23, 36))
+    assert [round for round, named in enumerate(suspects) if named] == list(range(22, 33))
 
 
 @pytest.mark.parametrize("period", [3, 5])
@@ -101,19 +101,83 @@ def test_an_update_is_not_long_because_the_others_have_converged():
     assert not any(judge(lambda rows, round: replace_first(rows / (1 if round < 3 else 50), rows[0] / 2), 20))
 
 
+def judge_claims(make_rows, rounds=12, sizes=(), losses=()):
+    """Return the suspects and the unusual senders after the last round."""
+    state = {}
+    for round in range(rounds):
+        rows = make_rows(COMMON + np.random.default_rng(round + 1).normal(size=(N, D)), round)
+        state = judge_updates(rows, range(N), state, None, sizes, losses)
+    return list_suspects(state), list_unusual(state)
+
+
+def test_a_length_that_the_examples_explain_is_only_a_fact():
+    suspects, unusual = judge_claims(lambda rows, _: replace_first(rows, 5 * rows[0]), sizes=[5] + [1] * (N - 1))
+    assert (suspects, list(unusual)) == ({}, [0])
+    assert unusual[0].endswith("as long as the median, and it has 5 times the examples")
+
+
+def test_one_extreme_update_is_told_at_the_end():
+    suspects, unusual = judge_claims(lambda rows, round: replace_first(rows, rows[0] * (95 if round == 4 else 1)), 30)
+    assert (suspects, list(unusual)) == ({}, [0])
+    assert 85 < float(unusual[0].split()[3]) < 105
+
+
+@pytest.mark.parametrize(("loss", "named"), [(4.0, [0]), (1.5, []), (np.nan, []), (-4.0, []), (np.inf, [0])])
+def test_a_reported_loss_counts_against_its_sender_alone(loss, named):
+    suspects, unusual = judge_claims(lambda rows, _: rows, losses=[loss] + [1.0] * (N - 1))
+    assert (suspects, list(unusual)) == ({}, named)
+
+
+def test_no_claim_hides_a_reversed_update():
+    claims = {"sizes": [1e300] + [1] * (N - 1), "losses": [1e-9] + [1.0] * (N - 1)}
+    assert list(judge_claims(lambda rows, _: replace_first(rows, -rows[0]), **claims)[0]) == [0]
+
+
+def test_a_sender_that_undoes_the_progress_is_suspect_although_the_others_cancel():
+    def undo(rows, round):
+        if round < 5:
+            return rows
+        rest = rows - rows.mean(0) + 0.2 * COMMON
+        return replace_first(rest, rest[0] - COMMON)
+
+    assert list(judge_claims(undo, 20)[0]) == [0]
+
+
+def test_a_few_large_coordinates_do_not_decide():
+    """The biases of the classes point against each other at sites with other classes."""
+    bias = np.zeros(D)
+    bias[:2] = 100
+    assert judge_claims(lambda rows, _: replace_first(rows + bias, rows[0] - bias)) == ({}, {})
+
+
+def test_a_late_long_update_is_evidence_although_earlier_ones_were_longer():
+    def attack(rows, round):
+        return replace_first(rows, rows[0] * (8 if round >= 50 else 1)) / (1 if round < 3 else 20)
+
+    assert list(judge_claims(attack, 55)[0]) == [0]
+
+
+def test_the_state_of_version_0_3_goes_on():
+    entry = {"rounds": 9, "score": 0.9, "cosine": 0.3, "length": 1.0, "evidence": "its updates are zero"}
+    before = {node: entry | {"is_suspect": node == 0, "score": 0.9 * (node == 0)} for node in range(N)}
+    state = judge_updates(COMMON + np.random.default_rng(1).normal(size=(N, D)), range(N), before, None)
+    assert list_suspects(state) == {0: "its updates are zero"}
+
+
 def test_two_senders_are_not_compared():
     assert judge(lambda rows, _: replace_first(rows, -100 * rows[1]), n=2)[-1] is None
 
 
 @settings(max_examples=40, derandomize=True, deadline=None)
-@given(arrays(np.float64, (5, 4), elements=st.floats(allow_nan=False)))
-def test_any_rows_without_nan_leave_a_finite_state(rows):
-    state = judge_updates(rows, range(5), {}, None)
-    assert all(np.isfinite([entry["cosine"], entry["length"], entry["score"]]).all() for entry in state.values())
+@given(arrays(np.float64, (5, 4), elements=st.floats(allow_nan=False)), st.lists(st.floats(), min_size=5, max_size=5))
+def test_any_rows_without_nan_leave_a_finite_state(rows, claims):
+    state = judge_updates(rows, range(5), {}, None, claims, claims)
+    values = [value for entry in state.values() for value in entry.values() if not isinstance(value, str)]
+    assert all(np.isfinite(value).all() for value in values)
 
 
 @pytest.mark.parametrize("size", [1, 2048, 2049, 10_000])
-def test_the_samples_of_later_rounds_cover_all_coordinates(size):
+def test_the_samples_together_cover_all_coordinates(size):
     samples = [range(size)[choose_coordinates(size, round)] for round in range(5)]
     assert set().union(*samples) == set(range(size))
     assert all(0 < len(sample) <= 2048 for sample in samples)
