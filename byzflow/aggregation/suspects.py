@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
-from statistics import median
+from statistics import median, median_low
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -42,7 +42,7 @@ MIN_UNUSUAL_LENGTH = 2.5  # times the median length, in the recent rounds
 MIN_LARGE_SIZE = 1.5  # times the median number of examples; it is told as the cause of a length
 MIN_UNUSUAL_LOSS = 2.5  # times the median of the reported losses
 MIN_SHARE_OF_FIRST_LOSS = 0.6  # a lower loss shows that the model has learned the sender's data
-MAX_SIZE = 1e6  # times the median number of examples, so that a claim stays finite
+MAX_CLAIM = 1e6  # times the median claim
 MAX_RATIO = 10.0  # of a length or loss in its mean, so that one round does not decide
 
 MIN_NOISE_COORDINATES, MAX_NOISE_KURTOSIS = 200, 3.5  # Gaussian noise has 3, and gradients have far more
@@ -150,7 +150,12 @@ def _iterate_senders(state: Mapping[Any, Any], members: Collection[Hashable] | N
 def _find_median(claims: Sequence[float]) -> float:
     """Return the median of the positive claims; 0 unless most senders made one."""
     valid = [claim for claim in claims if 0 < claim < math.inf]
-    return median(valid) if 2 * len(valid) > len(claims) else 0.0
+    return median_low(valid) if 2 * len(valid) > len(claims) else 0.0
+
+
+def _compare_claim(claim: float, median_claim: float) -> float:
+    """Return a claim relative to the median, as a finite number; 1 for an invalid claim."""
+    return min(claim / median_claim, MAX_CLAIM) if claim > 0 else 1.0
 
 
 def _compare_losses(losses: Sequence[float], first_loss: float) -> list[float]:
@@ -158,7 +163,9 @@ def _compare_losses(losses: Sequence[float], first_loss: float) -> list[float]:
     median_loss = _find_median(losses)
     if not median_loss:
         return []
-    return [loss / median_loss if loss > MIN_SHARE_OF_FIRST_LOSS * first_loss else 1.0 for loss in losses]
+    return [
+        _compare_claim(loss, median_loss) if loss > MIN_SHARE_OF_FIRST_LOSS * first_loss else 1.0 for loss in losses
+    ]
 
 
 def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequence[float]) -> list[_Update]:
@@ -168,7 +175,7 @@ def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequen
     updates = []
     for k, length in enumerate(comparison.lengths):
         norm = length * comparison.median_norm
-        size = min(sizes[k] / median_size, MAX_SIZE) if median_size else 1.0
+        size = _compare_claim(sizes[k], median_size) if median_size else 1.0
         loss = losses[k] if losses else 1.0
         cosine = comparison.cosines[k]
         updates.append(_Update(norm, length, size, loss, cosine, median_cosine, min_cosine, comparison.copies[k]))

@@ -225,7 +225,7 @@ class ModelSection(Section, frozen=True):
             Literal["last", "best"],
             Meta(
                 description="The round that the file keeps: the last, or the best by metrics.score. "
-                "Default: last, unless a linear model has not settled and was clearly better before."
+                "Default: last, unless a linear model tested clearly better before."
             ),
         ]
         | None

@@ -42,7 +42,10 @@ def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int 
     remedy = f"check that f covers all attackers, or try another aggregator; else {remedy}" if has_suspects else remedy
     has_loss = any("loss" in metrics for metrics in evaluated)
     if has_loss and (not math.isfinite(losses[-1]) or losses[-1] > MAX_LOSS_GROWTH * losses[0] > 0):
-        return {"diverged": f"The loss has diverged, from {losses[0]:.3g} to {losses[-1]:.3g}. Next: {remedy}."}
+        finding = f"The loss has diverged, from {losses[0]:.3g} to {losses[-1]:.3g}"
+        if len(kept_rounds) < len(rounds):
+            finding += f", but the model's file has round {kept_round}"
+        return {"diverged": f"{finding}. Next: {remedy}."}
     states = {}
     decline, start = (0.0, 0) if solver == SOLVER_CONVERGED else _measure_late_decline(rounds)
     is_early = solver != SOLVER_CONVERGED and len(rounds) < MIN_TREND_ROUNDS and losses[-1] <= losses[0]

@@ -78,6 +78,28 @@ def test_a_model_that_never_changes_is_told():
     assert "unchanged" in byzflow.make_verdict(robust).training
 
 
+def test_rounding_errors_are_no_change_of_the_model():
+    def echo(message, arrays, metrics):
+        return reply(message, numpy(message.content["arrays"]), metrics)
+
+    robust = Robust(FedAvg(fraction_evaluate=0.0), "bounded_mean", f=2)
+    clients = grid(10, dict.fromkeys(range(10), client(echo)))
+    train(robust, clients, 2, initial(precise=np.linspace(-1, 1, 20)))
+    assert "unchanged" in byzflow.make_verdict(robust).training
+
+
+def test_a_high_reported_loss_is_unusual_and_no_warning(tmp_path, caplog):
+    def report_loss(loss):
+        return client(lambda message, arrays, metrics: reply(message, arrays, {**metrics, "train_loss": loss}))
+
+    robust = Robust(FedAvg(), "mean", f=0, audit_file=tmp_path / "audit.jsonl")
+    train(robust, grid(hostile=dict.fromkeys(range(CLIENTS), report_loss(1.0)) | {3: report_loss(9.0)}), 4)
+    verdict = byzflow.make_verdict(robust)
+    assert [(finding.participant, finding.kind) for finding in verdict.findings] == [("node 103", "unusual")]
+    assert verdict == byzflow.make_verdict(tmp_path / "audit.jsonl")
+    assert {record.levelname for record in caplog.records if "unusual" in record.getMessage()} == {"INFO"}
+
+
 def test_a_frozen_array_hides_no_attacker():
     def freeze(message, arrays, metrics):
         return reply(message, arrays | {"frozen": np.zeros(1_000_000, np.float32)}, metrics)

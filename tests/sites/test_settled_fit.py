@@ -230,6 +230,27 @@ def test_nodes_settle_and_mark_as_a_run_does(tmp_path):
     assert found["columns"]["tick"] == pytest.approx(expected["columns"]["tick"], abs=0.005)
 
 
+@pytest.mark.slow
+def test_the_file_keeps_an_early_round_if_the_fit_tests_far_worse(tmp_path):
+    random = np.random.default_rng(0)
+    (tmp_path / "sites").mkdir()
+    for site in "abcd":
+        level = random.normal(size=(50, 1))
+        table = np.hstack([level + random.normal(0, 0.5, (50, 8)), random.normal(size=(50, 120)), level])
+        table[:, -1] += random.normal(size=50)
+        header = ",".join([*(f"gene_{k}" for k in range(128)), "level"])
+        np.savetxt(tmp_path / "sites" / f"{site}.csv", table, "%.3f", ",", header=header, comments="")
+    data = {"name": str(tmp_path / "sites"), "label": "level", "partition": "column:file", "task": "regression"}
+    model = {"name": "linear", "file": str(tmp_path / "model.safetensors")}
+    settings = {"nodes": {"count": 4}, "aggregation": {"f": 1}, "data": data, "model": model}
+    (tmp_path / "run.json").write_text(json.dumps(settings))
+    done = run_command(tmp_path, "--json")
+    result = json.loads(done.stdout)
+    assert result["kept"]["metrics"]["r2"] > 0 > result["metrics"]["r2"]
+    assert "the settled fit tests far worse" in done.stderr
+    assert "constant" not in result["verdict"]["training"]
+
+
 def test_a_sweep_names_its_stored_runs_of_sixty_short_steps():
     settings = {"model": {"name": "linear"}, "aggregation": {"f": 1}}
     config, short = parse_config(settings, "file"), parse_config(settings | {"federation": {"rounds": 60}}, "file")

@@ -61,7 +61,7 @@ def test_suspects_do_not_decide_the_direction_of_the_others():
 
 def test_suspicion_begins_late_and_ends():
     suspects = judge(lambda rows, round: replace_first(rows, 5 * rows[0]) if 20 <= round < 30 else rows, 45)
-    assert [round for round, named in enumerate(suspects) if named] == list(range(22, 33))
+    assert [round for round, named in enumerate(suspects) if named] == list(range(22, 35))
 
 
 @pytest.mark.parametrize("period", [3, 5])

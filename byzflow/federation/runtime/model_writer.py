@@ -28,6 +28,7 @@ from byzflow.learning.trained_model import DESCRIPTION, read_model_file
 BEST_KEY = "best"
 VALIDATION = "validation"
 MAX_LOSS_EXCESS = 0.01
+MAX_FIT_EXCESS = 0.5  # of the best loss; the noise of a small test stays below it
 FetchArrays = Callable[[], Awaitable[Mapping[str, Tensor]]]
 
 
@@ -55,7 +56,7 @@ class ModelWriter:
         self._best: _Best | None = None
         self._unwritten: Mapping[str, Tensor] | None = None  # the arrays of the best round
         self._last: tuple[_Best | None, float] = None, 0.0  # the last round, and its gain over the best one
-        self._cannot_compare = self._has_failed = False
+        self._cannot_compare = self._has_failed = self._is_overfitted = False
         try:
             check_kind(file, "a trained model of byzflow")
         except SpecError:
@@ -72,7 +73,7 @@ class ModelWriter:
 
     @property
     def _keeps_fit(self) -> bool:
-        """Whether the last round is a settled fit, which an earlier round's test loss does not replace."""
+        """Whether the last round is a settled fit, which the noise of an earlier round's test must not replace."""
         return self._is_default_of_linear and self._fit is not None and self._fit.has_accepted_fit
 
     async def _fetch_arrays(self) -> Mapping[str, Tensor]:
@@ -102,9 +103,7 @@ class ModelWriter:
         """
         self._fit = read_fit(solver_state or {})
         if self._keeps_fit:
-            self._best = self._unwritten = None
-            self._last = None, 0.0
-            self._cannot_compare = False
+            self._prefer_fit(report, is_evaluated)
             return
         if self._fit is not None and self._fit.is_on_trial:
             return
@@ -119,6 +118,23 @@ class ModelWriter:
         if gain is not None and gain > 0:
             self._unwritten, self._best = await self._fetch_arrays(), candidate
             await self.save_or_warn(report.round + 1)
+
+    def _prefer_fit(self, report: RoundReport, is_evaluated: bool) -> None:
+        """Let a settled fit replace the best round, unless it tests far worse, as with nearly as many columns as rows."""
+        self._last = None, 0.0
+        self._cannot_compare = False
+        best, fit = self._best, self._score_round(report)
+        if best is None:
+            return
+        if fit is not None and fit.metric == "loss":
+            gain = self._compare_with_best(fit, best)
+            self._is_overfitted = gain is not None and -gain > MAX_FIT_EXCESS * best.value
+        elif is_evaluated or report.metrics or report.sites:
+            self._is_overfitted = False
+        else:  # a later round may be evaluated
+            return
+        if not self._is_overfitted:
+            self._best = self._unwritten = None
 
     async def _prefer_last_round(self) -> None:
         """Take the last round for the best if its loss is nearly as low. Chance alone favours early rounds."""
@@ -137,6 +153,8 @@ class ModelWriter:
 
     async def save(self, rounds: int, is_end: bool = False) -> None:
         """Let the file hold the best round, or else the model after so many rounds. Raises NotWritten."""
+        if is_end and self._keeps_fit and not self._is_overfitted:
+            self._best = self._unwritten = None
         if is_end and self._run.solver is not None:
             await self._prefer_last_round()
         if self._best is not None and self._unwritten is not None:
@@ -171,7 +189,9 @@ class ModelWriter:
         if (best := self._best) is not None:
             origin = " (the median of the sites)" if best.sites else ""
             reason = ""
-            if self._is_default_of_linear and best is not self._last[0]:
+            if self._is_overfitted:
+                reason = ", and it is kept because the settled fit tests far worse: use fewer columns, or more rows"
+            elif self._is_default_of_linear and best is not self._last[0]:
                 reason = ", and it is kept because no fit of the sites has settled and passed the check"
             return f"round {best.rounds} is the best, with {best.metric} {best.value:.4f}{origin}{reason}; {line}"
         if self._metric is None or self._cannot_compare or self._is_default_of_linear:

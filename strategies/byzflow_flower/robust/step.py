@@ -74,6 +74,8 @@ class RoundResult:
     warning: str = ""
     evidence: Mapping[int, Any] | None = None
     """The next state of `judge_updates`, if the updates were compared."""
+    has_changes: bool = True
+    """False if all clients returned the model that they received. The update may still hold rounding errors."""
 
 
 @dataclass
@@ -142,7 +144,8 @@ class RoundAggregator:
         evidence = suspects.judge_updates(sample, senders, evidence, members, sizes[: len(senders)], losses)
         warning = self._disagreement.warning(step, settings.f, compute_norm(step.value), sample)
         audit = replace(audit, sizes=self._find_sizes(accepted, settings.examples_cap))
-        return RoundResult(accepted, dict(step.value), state, audit, warning, evidence)
+        has_changes = bool(sample.any()) or any(distances.values())
+        return RoundResult(accepted, dict(step.value), state, audit, warning, evidence, has_changes)
 
     def _describe_fault(self, arrays: Arrays) -> str:
         return self.model.origin.describe_non_finite_update(arrays)

@@ -449,7 +449,8 @@ class Robust(Strategy):
         self._trail.members = self._round_nodes.connected or None
         log_verdict_at_end(self._trail)
         self._trail.record_training(replace(result.audit, departed=self._round_nodes.departed), self.f, result.warning)
-        has_step = self._noise is not None or any(values.any() for values in reversed(result.update.values()))
+        has_update = result.has_changes and any(values.any() for values in reversed(result.update.values()))
+        has_step = has_update or self._noise is not None
         arrays, metrics = self._wrapped.finish_training(result, self, self._buffer_rule, is_first)
         if arrays is None or not has_step:
             self._trail.unchanged_rounds += 1
