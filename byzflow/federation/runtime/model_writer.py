@@ -120,7 +120,7 @@ class ModelWriter:
             await self.save_or_warn(report.round + 1)
 
     def _prefer_fit(self, report: RoundReport, is_evaluated: bool) -> None:
-        """Let a settled fit replace the best round, unless it tests far worse, as with nearly as many columns as rows."""
+        """Let a settled fit replace the best round, unless it tests far worse, as with many columns and few rows."""
         self._last = None, 0.0
         self._cannot_compare = False
         best, fit = self._best, self._score_round(report)
