@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from statistics import median
 from typing import NamedTuple
 
 import numpy as np
@@ -43,14 +44,14 @@ def compare_updates(
     rows = sample.astype(np.float64)
     rows.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=rows)  # also Inf, to which a difference of 16 bits may overflow
     norms = _compute_norms(rows)
-    median_norm = float(np.median(norms))
+    median_norm = median(norms.tolist())
     if not median_norm > TINY:
         return None
     lengths = (norms / median_norm).tolist()
     copies = _find_copies(rows, lengths)
-    rows /= np.maximum(norms, median_norm)[:, None]  # so a long update counts like the others
+    rows *= 1 / np.maximum(norms, median_norm)[:, None]  # so a long update counts like the others
     spreads = _compute_norms(rows.T)
-    rows /= np.maximum(spreads, TINY)
+    rows *= 1 / np.maximum(spreads, TINY)
     step = np.einsum("i,ij->j", np.multiply(trusted, median_norm / len(rows) ** 0.5), rows)
     if progress is not None and progress.shape == step.shape:
         step += progress

@@ -143,7 +143,7 @@ class SentModel:
         with np.errstate(all="ignore"):
             for name in names:
                 sent = self.arrays[name]
-                values = [arrays[name].flat[start::step] for arrays in (self.arrays, *replies)]
+                values = [_flatten(arrays[name])[start::step] for arrays in (self.arrays, *replies)]
                 parts.append(np.array(values, sent.dtype))
                 start = (start - sent.size) % step
             table = np.concatenate(parts, 1, dtype=np.result_type(np.float32, *{part.dtype for part in parts}))
@@ -208,3 +208,8 @@ def _count_non_finite_differences(values: NDArray[Any], reference: NDArray[Any])
     a, b = values.reshape(-1), reference.reshape(-1)
     spans = range(0, a.size, CHUNK_SIZE)
     return sum(count_non_finite(subtract_arrays(a[i : i + CHUNK_SIZE], b[i : i + CHUNK_SIZE])) for i in spans)
+
+
+def _flatten(array: NDArray[Any]) -> Any:
+    """Return the values in the order of their rows, without a copy. A view is read many times faster than `flat`."""
+    return array.reshape(-1) if array.flags.c_contiguous else array.flat
