@@ -89,7 +89,7 @@ def make_plan(config: Config, graph: str, description: Description | None = None
         learners.compute_sample_weights(resolved),
         lockstep=section.lockstep,
         sizes=learners.get_declared_sizes(resolved),
-        _examples=None if config.training.local_epochs is None else {**learners.samples},
+        _examples=None if config.training.local_epochs is None else dict(learners.samples.items()),
         **{name: getattr(section, name) for name in SIMULATED},
     )
     with prefix_errors("federation.program"):

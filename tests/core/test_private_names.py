@@ -23,6 +23,9 @@ NOT_OF_LIBRARIES = {
     "byzflow.federation.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
     "byzflow.federation.network.tcp": {"_close_after_delivery"},
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
+    "byzflow.config.build": {"_examples"},
+    "byzflow.federation.processes.process_roles": {"_examples"},
+    "byzflow.federation.setup": {"_examples"},
     "byzflow.learning.readers.dispatch": {"_delta_log"},  # a folder of Delta Lake
     "byzflow.topology.named": {"_edges"},
     "byzflow_compat.byzpy.actors": {"_kind", "_methods", "_number", "_owns"},  # of byzflow's ActorRef

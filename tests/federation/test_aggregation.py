@@ -7,6 +7,7 @@ import torch
 
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.aggregation.state import ByNode
+from byzflow.aggregation.suspects import ALL_SENDERS
 from byzflow.federation.network.messages import Heard
 from byzflow.federation.rounds.aggregation import NodeAggregator
 
@@ -150,7 +151,7 @@ def test_a_memory_forgets_nodes_that_left_long_ago() -> None:
         aggregator.members = nodes
         aggregator.aggregate(Heard({node: torch.ones(3) for node in nodes}))
     kept, evidence = (value for value in aggregator.state.values() if isinstance(value, ByNode))
-    assert evidence.keys() == kept.keys()
+    assert evidence.keys() == {*kept, ALL_SENDERS}
     assert set(kept) == set(range(480, 500))  # those that are there, and as many that were there last
 
 

@@ -167,7 +167,10 @@ def test_direction_filter_resumes_with_sampled_nodes(tmp_path: Path) -> None:
         Federation(make_nodes(trigger=True), "star", FILTER, f=1, **options).train(rounds)
         saved = load_state(folder / "federation.safetensors")
         evidence = saved["memory"]["server"].pop("node evidence")
-        scores = {node: entry["cosine"] for node, entry in evidence.items()}
+        scores = {
+            str(node): {name: value for name, value in entry.items() if not isinstance(value, str)}
+            for node, entry in evidence.items()
+        }
         return {"model": saved["nodes"][1]["vector"], "evidence": scores, **saved["memory"]["server"]}
 
     unbroken = train(4, tmp_path / "unbroken")

@@ -10,7 +10,7 @@ from statistics import fmean, median_low
 from typing import Any
 
 from byzflow.verdicts.rounds import name_node
-from byzflow.verdicts.verdict import KINDS, SUSPECT, judge_rounds
+from byzflow.verdicts.verdict import SUSPECT, UNUSUAL, judge_rounds
 from byzflow_flower.audit.round_audit import OLD_EVIDENCE, RoundAudit, convert_audit
 
 
@@ -38,7 +38,7 @@ class NodeAudit:
 
 
 def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
-    """Return all nodes of a run, in the order of their findings in the verdict, and then by their suspicion."""
+    """Return all nodes of a run, the suspect and the unusual ones first, and then by their suspicion."""
     shares: dict[int, list[float]] = {}
     ratios: dict[int, list[float]] = {}
     rejections: dict[int, list[tuple[bool, str]]] = {}
@@ -73,7 +73,7 @@ def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
     ]
     summaries.sort(key=lambda summary: -1.0 if summary.suspicion is None else summary.suspicion, reverse=True)
     if not any(finding.evidence.startswith(OLD_EVIDENCE) for finding in verdict.findings):
-        summaries.sort(key=lambda summary: (*KINDS, "").index(summary.finding))
+        summaries.sort(key=lambda summary: (summary.finding != SUSPECT, summary.finding != UNUSUAL))
     return summaries
 
 
