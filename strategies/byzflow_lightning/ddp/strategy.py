@@ -34,6 +34,7 @@ from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer.buffers import BufferRule
 from byzflow_lightning.reducer.checks import check_choice, check_optimizers, check_positive_int
 from byzflow_lightning.reducer.collectives import Trust
+from byzflow_lightning.reducer.faults.fault_log import begin_training, record_ending
 from byzflow_lightning.reducer.faults.lasting_error import is_lasting_error
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.loss_scale import copy_scale, note_scaler
@@ -167,6 +168,8 @@ class RobustRanks(Base):
         assert self.model is not None
         if is_fit:
             check_optimizers(trainer.optimizers)
+            if not trainer.global_step:  # else the same Trainer goes on
+                begin_training(self.reducer.fault_log, self.reducer.record)
             self.reducer.fault_log.trainer = trainer
             self.reducer.attach(self.model, overlap=checks.can_overlap(trainer))
             self.reducer.load_gradient_buffers(trainer.optimizers)
@@ -334,6 +337,7 @@ class RobustRanks(Base):
     def on_exception(self, exception: BaseException) -> None:
         """Set the exit code after SIGTERM. Report a lasting error of the device, which a GPU raises late."""
         if self._run is not None:
+            record_ending(self.reducer.fault_log, exception)
             self._run.termination.set_exit_code(exception)
             if is_lasting_error(exception, self.root_device):
                 self.reducer.fault_log.report_fatal_error(exception)

@@ -48,6 +48,10 @@ class ExchangeQueue:
                     self.suspects[rank] = f"step {step}: {evidence}"
                 self._fault_log.report(self._ranks[rank], kind, evidence, advice, step=step)
 
+    def list_waiting_jumps(self) -> dict[int, str]:
+        """Return the evidence of each jump that is not reported yet, because the ranks were compared too briefly."""
+        return {finding.rank: finding.evidence for finding in self._statistics.list_waiting_jumps()}
+
     def judge_before_exit(self) -> None:
         """Judge those that arrive soon. After an error, another rank may never send its part."""
         deadline = time.monotonic() + EXIT_TIMEOUT_S

@@ -132,13 +132,14 @@ class RankWatch(Callback):
         self._exchanges.judge(max_pending=0)
         diverged = {rank: reason for check in self._replica_checks for rank, reason in check.suspects.items()}
         replicas = {self._ranks.index(rank): reason for rank, reason in diverged.items() if rank in self._ranks}
-        return self._exchanges.suspects | replicas
+        return self._exchanges.list_waiting_jumps() | self._exchanges.suspects | replicas
 
     def __verdict__(self) -> Verdict | None:
         if self._exchanges is None:
             return None
         self._exchanges.judge(max_pending=0)
-        return judge_ranks(self.fault_log, Record(steps=self._passes))
+        jumps = {self._ranks[row]: evidence for row, evidence in self._exchanges.list_waiting_jumps().items()}
+        return judge_ranks(self.fault_log, Record(steps=self._passes), jumps=jumps)
 
     def on_after_setup(self, fabric: Any, module: Any) -> None:
         """Attach to a model that Fabric has set up, beside the earlier ones."""

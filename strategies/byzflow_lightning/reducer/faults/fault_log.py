@@ -6,6 +6,7 @@ import os
 import socket
 from collections import Counter
 from collections.abc import Collection, Mapping
+from copy import deepcopy
 from dataclasses import replace
 from datetime import UTC, datetime
 from logging import getLogger
@@ -20,7 +21,7 @@ from byzflow.common.fault_file import Fault, append_fault
 from byzflow.errors import ByzflowError, SpecError, format_error, sanitize_line
 from byzflow.verdicts.ranks import judge_faults
 from byzflow.verdicts.rounds import MAX_LOW_SHARE, Round
-from byzflow.verdicts.verdict import ADVICE, LOW_SHARE, REJECTED, Finding, Verdict
+from byzflow.verdicts.verdict import ADVICE, LOW_SHARE, REJECTED, SUSPECT, Finding, Verdict
 from byzflow_lightning.reducer.collectives import gather_on_host
 from byzflow_lightning.reducer.faults.lasting_error import RESTART, is_lasting_error
 from byzflow_lightning.reducer.faults.step_counter import StepCounter
@@ -49,6 +50,8 @@ class FaultLog:
     _faults: tuple[Fault, ...] = ()  # the first and the last report of each rank and kind
     _suspects: Mapping[int, int] = {}  # rank -> the step of its last fault
     _resumed_step: int | None = None  # that of the first backward pass
+    _earlier_record: Record | None = None  # of the trainings before this one
+    _ending = ""  # the error that ended this training
     _spawned_verdict: Verdict | None = None  # in a process that only spawns the ranks
 
     def __init__(self, file: str | os.PathLike[str] | None = None) -> None:
@@ -177,14 +180,60 @@ def count_suspects(fault_log: FaultLog) -> int:
     return len(fault_log._suspects)
 
 
+def begin_training(fault_log: FaultLog, record: Record) -> None:
+    """Let the verdict forget earlier trainings, such as other folds. `record` has their steps."""
+    fault_log._faults = ()
+    fault_log._suspects = {}
+    fault_log._episodes = {}
+    fault_log._resumed_step = None
+    fault_log._earlier_record = deepcopy(record)
+    fault_log._ending = ""
+
+
+def record_ending(fault_log: FaultLog, error: BaseException) -> None:
+    """Let the verdict tell the error that ends the training."""
+    text = format_error(error)
+    if isinstance(error, dist.DistError) or "gloo" in text or "NCCL" in text:
+        fault_log._ending = "The run ended early: a rank was lost. Next: read the logs of the other ranks."
+    elif isinstance(error, Exception):
+        fault_log._ending = f"The run ended early: {sanitize_line(text, MAX_TEXT_CHARS)}"
+
+
+def _subtract_record(record: Record, earlier: Record | None) -> Record:
+    """Return the counts of the steps after the earlier ones."""
+    if earlier is None or not 0 < earlier.steps <= record.steps:
+        return record
+    weighed = record.weighed - earlier.weighed
+    weights = {}
+    if weighed > 0:
+        for rank, weight in record.weights.items():
+            weights[rank] = (weight * record.weighed - earlier.weights.get(rank, 0.0) * earlier.weighed) / weighed
+    return Record(
+        steps=record.steps - earlier.steps,
+        skipped=record.skipped - earlier.skipped,
+        weighed=weighed,
+        rejected=record.rejected - earlier.rejected,
+        ignored=record.ignored - earlier.ignored,
+        weights=weights,
+    )
+
+
 def keep_spawned_verdict(fault_log: FaultLog, verdict: Verdict | None) -> None:
     fault_log._spawned_verdict = verdict or fault_log._spawned_verdict  # an evaluation has none
 
 
 def judge_ranks(
-    fault_log: FaultLog, record: Record, is_compared: bool = True, excluded: Collection[int] = ()
+    fault_log: FaultLog,
+    record: Record,
+    is_compared: bool = True,
+    excluded: Collection[int] = (),
+    jumps: Mapping[int, str] | None = None,
 ) -> Verdict | None:
-    """Return the verdict of the faults and of a record; None before a step, and on a rank that does not write."""
+    """Return the verdict of the faults and of a record; None before a step, and on a rank that does not write.
+
+    `jumps` has the evidence of jumps that are not reported yet, by rank.
+    """
+    record = _subtract_record(record, fault_log._earlier_record)
     if not (fault_log.is_writer and (record.steps or fault_log._faults)):
         return None if fault_log._places else fault_log._spawned_verdict
     findings = [
@@ -199,11 +248,16 @@ def judge_ranks(
     low = {name: share for name, share in shares.items() if share < MAX_LOW_SHARE}
     low = {name: share for name, share in low.items() if all(name != finding.participant for finding in findings)}
     findings += [Finding(name, LOW_SHARE, f"{share:.0%} of an equal share") for name, share in low.items()]
-    idle = {"idle": f"The model did not change in {record.skipped} steps: no rank had a usable gradient."}
+    findings[:0] = [Finding(f"rank {rank}", SUSPECT, evidence) for rank, evidence in (jumps or {}).items()]
+    training = {}
+    if record.skipped:
+        training["idle"] = f"The model did not change in {record.skipped} steps: no rank had a usable gradient."
+    if fault_log._ending:
+        training["ended early"] = fault_log._ending
     is_compared = is_compared and len(fault_log._places) >= 3
     start, n = fault_log._resumed_step or 0, len(fault_log._places.keys() - excluded)
     verdict = Verdict(start + 1, start + record.steps, n, tuple(findings), is_compared, unit="step")
-    verdict = replace(verdict, advice=ADVICE[LOW_SHARE] if low else "", training=idle if record.skipped else {})
+    verdict = replace(verdict, advice=ADVICE[LOW_SHARE] if low else "", training=training)
     return judge_faults(fault_log._faults, verdict)
 
 

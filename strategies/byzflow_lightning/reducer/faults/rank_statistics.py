@@ -141,6 +141,16 @@ class RankStatistics:
             for rank, streak in streaks.items()
         ]
 
+    def list_waiting_jumps(self) -> list[Finding]:
+        """Return the jumps that no other rank has had so far, and that wait for more steps. This changes nothing."""
+        evidence = (
+            "the size of its gradient was {:.3g} times the median in one step, and none of another rank came near"
+        )
+        return [
+            Finding(rank, "jump", evidence.format(max(ratios)), CHECK_BATCH_AND_DEVICE)
+            for rank, ratios in self._waiting_jumps.items()
+        ]
+
     def _is_common(self, rank: int, ratio: float) -> bool:
         """Return whether two other ranks have had a comparable ratio; or one, where two are no minority."""
         return bool(sum(np.delete(self._peak_ratios, rank) > ratio / COMPARABLE_RATIO) >= min(2, (self.n - 1) // 2))
