@@ -18,6 +18,7 @@ from byzflow.errors import SpecError
 MAX_FILE_BYTES = 1 << 28
 MAX_LINE_BYTES = 1 << 16
 LINE_START = '{"record":"fault"'
+RARE_SAMPLE = "rare sample"  # the kind of a report that withdraws the earlier jumps of its rank
 Count = Annotated[int, msgspec.Meta(ge=0)]
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from statistics import median_low
 
-from byzflow.common.fault_file import Fault, FaultSummary, summarize_faults
+from byzflow.common.fault_file import RARE_SAMPLE, Fault, FaultSummary, summarize_faults
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import MAX_NAMES, SUSPECT, Finding, Verdict
@@ -18,8 +18,9 @@ MAX_COUNT_RATIO = 5  # to the median rank with this fault: shuffled samples fall
 
 
 def convert_fault(fault: Fault) -> Round:
-    name = _name_rank(fault.rank, fault.host, fault.device)
-    return Round(fault.step, [name], suspects={name: fault.evidence})
+    name = name_rank(fault.rank, fault.host, fault.device)
+    suspects = {} if fault.kind == RARE_SAMPLE else {name: fault.evidence}
+    return Round(fault.step, [name], suspects=suspects)
 
 
 def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verdict:
@@ -27,9 +28,11 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
     verdict = others or Verdict(min(f.step for f in faults), max(f.step for f in faults), None, unit="step")
     all_summaries = summarize_faults(faults)
     wandering = select_wandering_faults(all_summaries, verdict.participants)
-    summaries = [summary for summary in all_summaries if summary not in wandering]
+    rare_samples = [summary for summary in all_summaries if summary.kind == RARE_SAMPLE]
+    excused = [*wandering, *rare_samples, *_select_withdrawn_jumps(all_summaries, rare_samples)]
+    summaries = [summary for summary in all_summaries if summary not in excused]
     findings: dict[str, Finding] = {}
-    names = [_name_rank(summary.rank, summary.host, summary.device) for summary in summaries]  # a restart may move one
+    names = [name_rank(summary.rank, summary.host, summary.device) for summary in summaries]  # a restart may move one
     for summary, name in zip(summaries, names, strict=True):
         steps = [other.last_step for other, other_name in zip(summaries, names, strict=True) if other_name == name]
         later = f", and last in step {max(steps)}" if max(steps) > summary.first_step else ""
@@ -41,6 +44,9 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
     training = dict(verdict.training)
     if wandering:
         training["data"] = _describe_wandering(wandering)
+    elif rare_samples:
+        first = rare_samples[0]
+        training["data"] = f"Rank {first.rank}: {first.evidence}. Next: {first.advice}."
     return replace(verdict, findings=(*findings.values(), *further), advice=advice, training=training)
 
 
@@ -61,6 +67,14 @@ def select_wandering_faults(summaries: Sequence[FaultSummary], n: int | None) ->
     return wandering
 
 
+def _select_withdrawn_jumps(
+    summaries: Sequence[FaultSummary], rare_samples: Sequence[FaultSummary]
+) -> list[FaultSummary]:
+    steps = {summary.rank: summary.last_step for summary in rare_samples}
+    jumps = [summary for summary in summaries if summary.kind == "jump"]
+    return [jump for jump in jumps if jump.last_step <= steps.get(jump.rank, -1)]
+
+
 def _is_lasting(summary: FaultSummary) -> bool:
     steps = summary.last_step - summary.first_step + 1
     return summary.count_at_least > max(2, MAX_WANDERING_SHARE * steps)
@@ -75,5 +89,5 @@ def _describe_wandering(summaries: Sequence[FaultSummary]) -> str:
     )
 
 
-def _name_rank(rank: int, host: str, device: str) -> str:
+def name_rank(rank: int, host: str, device: str) -> str:
     return f"rank {rank} ({host} {device})"

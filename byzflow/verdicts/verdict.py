@@ -53,6 +53,7 @@ class Verdict:
     training : a sentence for each state that holds: "diverged", "constant", "missed class", "improving", "idle"
         (rounds without a step), "simulated" (attackers), and "earlier runs" (in the same file).
         "unchanged" tells that no round changed the model, and "data" that a fault moves over the ranks.
+        "ended early" has the error or the signal that ended a training of ranks.
     rarely_compared : the number of participants that took part in too few rounds to be suspect, as with sampling.
     """
 
@@ -93,8 +94,12 @@ class Verdict:
         start = f"Verdict of {span if self.last_round > self.first_round else f'{self.unit} {self.last_round}'}:"
         noun = "ranks" if self.unit == "step" else "participants"
         total = f"the {noun}" if self.participants is None else f"{self.participants:,} {noun}"
+        if "ended early" in self.training:
+            start += " the run ended early, and"
         if count := len({finding.participant for finding in self.findings}):
             headline = f"{start} {count:,} of {total} stood out."
+        elif "ended early" in self.training:
+            headline = f"{start} the evidence points to none of {total}."
         elif "data" in self.training:
             headline = f"{start} the run had a problem, but the evidence points to none of {total}."
         elif self.is_compared:

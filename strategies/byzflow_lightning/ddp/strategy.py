@@ -168,6 +168,7 @@ class RobustRanks(Base):
         assert self.model is not None
         if is_fit:
             check_optimizers(trainer.optimizers)
+            record_ending(self.reducer.fault_log, None)
             if not trainer.global_step:  # else the same Trainer goes on
                 begin_training(self.reducer.fault_log, self.reducer.record)
             self.reducer.fault_log.trainer = trainer
@@ -337,7 +338,8 @@ class RobustRanks(Base):
     def on_exception(self, exception: BaseException) -> None:
         """Set the exit code after SIGTERM. Report a lasting error of the device, which a GPU raises late."""
         if self._run is not None:
-            record_ending(self.reducer.fault_log, exception)
+            if self._run.trainer.state.fn == "fit":
+                record_ending(self.reducer.fault_log, exception)
             self._run.termination.set_exit_code(exception)
             if is_lasting_error(exception, self.root_device):
                 self.reducer.fault_log.report_fatal_error(exception)

@@ -39,7 +39,7 @@ from byzflow_lightning.reducer.checks import (
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.deferred import DeferredReduction
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, judge_ranks
-from byzflow_lightning.reducer.faults.reduction_monitor import NONFINITE, ReductionMonitor
+from byzflow_lightning.reducer.faults.reduction_monitor import NONFINITE, ReductionMonitor, list_waiting_jumps
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.gradient_changes import CHANGED_GRADIENTS, ChangeWatch
@@ -189,7 +189,8 @@ class RobustReducer(deprecated.RobustReducer):
         self._record = record
 
     def __verdict__(self) -> Verdict | None:
-        return judge_ranks(self.fault_log, self.record, self._should_audit, self.monitor.list_excluded_ranks())
+        excluded = self.monitor.list_excluded_ranks()
+        return judge_ranks(self.fault_log, self.record, self._should_audit, excluded, list_waiting_jumps(self.monitor))
 
     # Before training
 

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from byzflow.common.fault_file import RARE_SAMPLE
 from byzflow_lightning.reducer.faults.fault_log import FaultLog
 from byzflow_lightning.reducer.faults.rank_statistics import Finding, RankStatistics, keep_first_findings
 from byzflow_lightning.reducer.host.copies import HostCopy
@@ -32,6 +33,8 @@ class Exchange(NamedTuple):
 class ExchangeQueue:
     """Judges the exchanges of some global ranks in their order, and reports the faults with their own step."""
 
+    _jumped_ranks: frozenset[int] = frozenset()  # the suspects that had no other fault than jumps
+
     def __init__(self, ranks: list[int], fault_log: FaultLog) -> None:
         self._ranks, self._fault_log = ranks, fault_log
         self.comparison, self._statistics = Comparison(len(ranks)), RankStatistics(len(ranks))
@@ -44,9 +47,20 @@ class ExchangeQueue:
             step, rows, sizes, has_scale = self.pending.popleft()
             findings = find_faults(self._statistics, self.comparison, rows.read(), sizes, has_scale)
             for rank, kind, evidence, advice in findings:
-                if kind != "steady difference" or rank not in self.suspects:  # which says least
-                    self.suspects[rank] = f"step {step}: {evidence}"
+                self._update_suspects(rank, kind, f"step {step}: {evidence}")
                 self._fault_log.report(self._ranks[rank], kind, evidence, advice, step=step)
+
+    def _update_suspects(self, rank: int, kind: str, reason: str) -> None:
+        if kind == RARE_SAMPLE:
+            if rank in self._jumped_ranks:
+                self.suspects.pop(rank, None)
+            return
+        if kind != "jump":
+            self._jumped_ranks -= {rank}
+        elif rank not in self.suspects:
+            self._jumped_ranks |= {rank}
+        if kind != "steady difference" or rank not in self.suspects:  # which says least
+            self.suspects[rank] = reason
 
     def list_waiting_jumps(self) -> dict[int, str]:
         """Return the evidence of each jump that is not reported yet, because the ranks were compared too briefly."""

@@ -20,7 +20,14 @@ from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer.checks import check_positive_int
 from byzflow_lightning.reducer.collectives import all_gather_rows
-from byzflow_lightning.reducer.faults.fault_log import FaultLog, judge_ranks, list_global_ranks, log_verdict
+from byzflow_lightning.reducer.faults.fault_log import (
+    FaultLog,
+    begin_training,
+    judge_ranks,
+    list_global_ranks,
+    log_verdict,
+    record_ending,
+)
 from byzflow_lightning.reducer.faults.rank_statistics import (
     choose_sketch_stride,
     choose_sketch_width,
@@ -160,6 +167,10 @@ class RankWatch(Callback):
                 raise SpecError("RankWatch and RobustDDP write one audit_file, and got two: remove one")
             log_of_reducer.file = log_of_reducer.file or self.fault_log.file
             self.fault_log = log_of_reducer
+        else:
+            record_ending(self.fault_log, None)
+            if not trainer.global_step:  # else the same Trainer goes on
+                begin_training(self.fault_log)
         self.fault_log.trainer = trainer
         self.attach(trainer.strategy.model)
 
@@ -181,6 +192,7 @@ class RankWatch(Callback):
             self._at_exit()
         if self._hooks:
             self.fault_log.report_fatal_error(exception)
+            record_ending(self.fault_log, exception)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         """Stop watching, and log the verdict. Tell if the training was too short for it."""

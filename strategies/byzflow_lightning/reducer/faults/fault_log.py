@@ -17,13 +17,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from byzflow.common.fault_file import Fault, append_fault
+from byzflow.common.fault_file import RARE_SAMPLE, Fault, append_fault
 from byzflow.errors import ByzflowError, SpecError, format_error, sanitize_line
-from byzflow.verdicts.ranks import judge_faults
+from byzflow.verdicts.ranks import judge_faults, name_rank
 from byzflow.verdicts.rounds import MAX_LOW_SHARE, Round
 from byzflow.verdicts.verdict import ADVICE, LOW_SHARE, REJECTED, SUSPECT, Finding, Verdict
 from byzflow_lightning.reducer.collectives import gather_on_host
-from byzflow_lightning.reducer.faults.lasting_error import RESTART, is_lasting_error
+from byzflow_lightning.reducer.faults.lasting_error import RESTART, is_group_error, is_lasting_error
 from byzflow_lightning.reducer.faults.step_counter import StepCounter
 from byzflow_lightning.reducer.fsdp import get_compute_device
 from byzflow_lightning.reducer.step_audit import MIN_WEIGHED_STEPS, Record
@@ -121,14 +121,13 @@ class FaultLog:
     def report_fatal_error(self, error: BaseException) -> None:
         """Report an error of this rank that ends the run. This rank writes, because the others cannot learn of it."""
         text = format_error(error)
-        is_remote = isinstance(error, dist.DistError) or "gloo" in text or "NCCL" in text  # another rank has failed
         is_fault = isinstance(error, Exception) and not isinstance(error, ByzflowError | StopIteration)
         if not (is_fault and self._places and dist.is_initialized()):
             return
         if is_lasting_error(error, self._device):
             evidence = f"its device has a lasting error, which ends the run: {text}"
             self._write_fault(dist.get_rank(), "error", evidence, RESTART, self.step)
-        elif not is_remote:
+        elif not is_group_error(error):  # else another rank has failed
             advice = (
                 "if all ranks have this error, correct the program; else check this rank's batch, memory and device"
             )
@@ -141,7 +140,8 @@ class FaultLog:
         repeats = repeats + 1 if 0 < step - last_step <= QUIET_STEPS else 1
         self._episodes[rank, kind] = step, repeats
         self._counts[rank, kind] += 1
-        self._suspects = {**self._suspects, rank: step}
+        if kind != RARE_SAMPLE:
+            self._suspects = {**self._suspects, rank: step}
         if repeats.bit_count() != 1:
             return
         host, device = self._places.get(rank, ("?", "?"))
@@ -180,7 +180,7 @@ def count_suspects(fault_log: FaultLog) -> int:
     return len(fault_log._suspects)
 
 
-def begin_training(fault_log: FaultLog, record: Record) -> None:
+def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     """Let the verdict forget earlier trainings, such as other folds. `record` has their steps."""
     fault_log._faults = ()
     fault_log._suspects = {}
@@ -190,13 +190,16 @@ def begin_training(fault_log: FaultLog, record: Record) -> None:
     fault_log._ending = ""
 
 
-def record_ending(fault_log: FaultLog, error: BaseException) -> None:
-    """Let the verdict tell the error that ends the training."""
-    text = format_error(error)
-    if isinstance(error, dist.DistError) or "gloo" in text or "NCCL" in text:
-        fault_log._ending = "The run ended early: a rank was lost. Next: read the logs of the other ranks."
+def record_ending(fault_log: FaultLog, error: BaseException | None) -> None:
+    """Let the verdict tell the error or the signal that ends the training. None is for a training that goes on."""
+    if error is None:
+        fault_log._ending = ""
+    elif is_group_error(error):
+        fault_log._ending = "Another rank was lost, or has failed. Next: read the logs of the other ranks."
     elif isinstance(error, Exception):
-        fault_log._ending = f"The run ended early: {sanitize_line(text, MAX_TEXT_CHARS)}"
+        fault_log._ending = f"It ended with {sanitize_line(format_error(error), MAX_TEXT_CHARS)}"
+    else:
+        fault_log._ending = f"It was stopped by {type(error).__name__.removesuffix('Exception')}."
 
 
 def _subtract_record(record: Record, earlier: Record | None) -> Record:
@@ -248,7 +251,12 @@ def judge_ranks(
     low = {name: share for name, share in shares.items() if share < MAX_LOW_SHARE}
     low = {name: share for name, share in low.items() if all(name != finding.participant for finding in findings)}
     findings += [Finding(name, LOW_SHARE, f"{share:.0%} of an equal share") for name, share in low.items()]
-    findings[:0] = [Finding(f"rank {rank}", SUSPECT, evidence) for rank, evidence in (jumps or {}).items()]
+    advice = ADVICE[LOW_SHARE] if low else ""
+    reported = {fault.rank for fault in fault_log._faults}
+    for rank, evidence in (jumps or {}).items():
+        if rank not in reported:
+            findings.insert(0, Finding(name_rank(rank, *fault_log._places[rank]), SUSPECT, evidence))
+            advice = f"Next, for rank {rank}: look for a rare sample in its data; {CHECK_DEVICE}."
     training = {}
     if record.skipped:
         training["idle"] = f"The model did not change in {record.skipped} steps: no rank had a usable gradient."
@@ -257,7 +265,7 @@ def judge_ranks(
     is_compared = is_compared and len(fault_log._places) >= 3
     start, n = fault_log._resumed_step or 0, len(fault_log._places.keys() - excluded)
     verdict = Verdict(start + 1, start + record.steps, n, tuple(findings), is_compared, unit="step")
-    verdict = replace(verdict, advice=ADVICE[LOW_SHARE] if low else "", training=training)
+    verdict = replace(verdict, advice=advice, training=training)
     return judge_faults(fault_log._faults, verdict)
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Mapping
 from functools import cache
 from statistics import median_low
 from typing import Any, NamedTuple
@@ -16,6 +17,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.common.fault_file import RARE_SAMPLE
 from byzflow_lightning.reducer.faults.fault_log import CHECK_DEVICE
 from byzflow_lightning.reducer.step_audit import MIN_RELATIVE_WEIGHT
 
@@ -26,6 +28,7 @@ JUMP_RATIO, JUMP_HISTORY_STEPS = 100.0, 100  # to the largest gradient of any ra
 WARMUP_JUMP_RATIO, JUMP_WARMUP_STEPS = 1e4, 10  # to the median gradient, until there are so many earlier steps
 COMPARABLE_RATIO = 10.0  # a jump so near to its limit is weak; one so near to those of other ranks is no fault
 MAX_REPEAT_PROBABILITY = 0.02  # that the first rare samples of a training all fall on one rank
+MAX_WITHDRAWN_JUMPS = 3  # of one rank; more do not all come before the first rare sample of the others
 DIVERGED_STEPS = 10  # after NaN or a jump on most ranks: until then, one on a single rank is a consequence
 GROSS_SIZE_RATIO, GROSS_WINDOW = 10.0, 5  # to the median gradient, in so many steps in a row
 MAX_SIZE_RATIO = 2.5  # to the median gradient; unequal data may give 2.2
@@ -41,6 +44,7 @@ MIN_SKETCH_WIDTH, MAX_SKETCH_WIDTH, MAX_SKETCH_ELEMENTS = 256, 2048, 1 << 16
 
 CHECK_BATCH_AND_DEVICE = f"check this step's batch; {CHECK_DEVICE}"
 CHECK_DEVICE_AND_DATA = "test or replace the device, and check this rank's data"
+CHECK_RARE_SAMPLES = "look for a rare class or an outlier in the data, and keep the device"
 CHECK_INPUTS = "check the scale and the unit of this rank's inputs"
 CHECK_DATA = "check this rank's data; if they are corrupt, repair them or use RobustDDP(exclude_ranks=...)"
 
@@ -78,6 +82,8 @@ class Streaks:
 
 class RankStatistics:
     """Compares n ranks in each step. Each method returns the faults that this step shows or confirms."""
+
+    _reported_jumps: Mapping[int, tuple[int, float]] = {}  # their number and their largest ratio, by rank
 
     def __init__(self, n: int, memory_steps: int = 1) -> None:
         self.n, self._memory_steps, self._steps, self._next_weighed_step = n, memory_steps, 0, 0
@@ -136,20 +142,38 @@ class RankStatistics:
             verb = "was, in an earlier step," if rank in jumps and not is_jump[rank] else "is"
             return f"the {noun} of its gradient {verb} {jumps.get(rank, ratios[rank]):.3g} times the median"
 
-        return [Finding(r, "jump", describe_size(r), CHECK_BATCH_AND_DEVICE) for r in jumps if r not in streaks] + [
-            Finding(rank, "large", f"{describe_size(rank)}, and was large in {streak} steps", CHECK_DEVICE_AND_DATA)
-            for rank, streak in streaks.items()
-        ]
+        findings = [Finding(r, "jump", describe_size(r), CHECK_BATCH_AND_DEVICE) for r in jumps if r not in streaks]
+        for rank, streak in streaks.items():
+            evidence = f"{describe_size(rank)}, and was large in {streak} steps"
+            findings.append(Finding(rank, "large", evidence, CHECK_DEVICE_AND_DATA))
+        return findings + self._withdraw_common_jumps(jumps)
+
+    def _withdraw_common_jumps(self, new_jumps: dict[int, float]) -> list[Finding]:
+        """Note the jumps that are reported now. Return a finding for each earlier one that other ranks have had too."""
+        reported = dict(self._reported_jumps)
+        for rank, ratio in new_jumps.items():
+            count, peak = reported.get(rank, (0, 0.0))
+            reported[rank] = count + 1, max(peak, ratio)
+        findings = []
+        for rank, (count, peak) in list(reported.items()):
+            if rank not in new_jumps and count <= MAX_WITHDRAWN_JUMPS and self._is_common(rank, peak):
+                del reported[rank]
+                self._peak_ratios[rank] = max(self._peak_ratios[rank], peak)  # now also a strong one counts
+                evidence = "its jump was likely a rare sample, since other ranks have had such long gradients too"
+                findings.append(Finding(rank, RARE_SAMPLE, evidence, CHECK_RARE_SAMPLES))
+        self._reported_jumps = reported
+        return findings
 
     def list_waiting_jumps(self) -> list[Finding]:
         """Return the jumps that no other rank has had so far, and that wait for more steps. This changes nothing."""
         evidence = (
             "the size of its gradient was {:.3g} times the median in one step, and none of another rank came near"
         )
-        return [
-            Finding(rank, "jump", evidence.format(max(ratios)), CHECK_BATCH_AND_DEVICE)
-            for rank, ratios in self._waiting_jumps.items()
-        ]
+        findings = []
+        for rank, ratios in vars(self).get("_waiting_jumps", {}).items():  # a pickle of 0.2 has none
+            if not self._is_common(rank, max(ratios)):
+                findings.append(Finding(rank, "jump", evidence.format(max(ratios)), CHECK_BATCH_AND_DEVICE))
+        return findings
 
     def _is_common(self, rank: int, ratio: float) -> bool:
         """Return whether two other ranks have had a comparable ratio; or one, where two are no minority."""

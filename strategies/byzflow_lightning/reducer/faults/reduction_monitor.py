@@ -275,6 +275,14 @@ class ReductionMonitor:
             log.warning("step %d: %s", self._fault_log.step, line)
 
 
+def list_waiting_jumps(monitor: ReductionMonitor) -> dict[int, str]:
+    """Return the evidence of each jump that is not reported yet, by global rank."""
+    jumps = {}
+    for ranks, statistics in monitor._statistics.items():
+        jumps |= {ranks[finding.rank]: finding.evidence for finding in statistics.list_waiting_jumps()}
+    return jumps
+
+
 @lru_cache(maxsize=64)
 def _choose_coordinates(size: int, width: int, rank: int) -> Tensor:
     """Return about `width` coordinates. They differ by rank, since with trust="gather" all ranks have the same rows."""
