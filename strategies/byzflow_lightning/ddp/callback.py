@@ -13,8 +13,9 @@ from byzflow.errors import SpecError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning.ddp.checks import check_single_device_fit, check_strategy, is_single_device
 from byzflow_lightning.ddp.metrics import MetricRule
+from byzflow_lightning.ddp.spawned_results import register_callback
 from byzflow_lightning.ddp.strategy import MAX_ERRORS, RobustRanks
-from byzflow_lightning.ddp.subclasses import convert_strategy
+from byzflow_lightning.ddp.subclasses import convert_launcher, convert_strategy
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.buffers import BufferRule
 from byzflow_lightning.reducer.checks import check_choice, check_positive_int
@@ -71,8 +72,11 @@ class RobustDDP(Callback):
         )
         self.max_errors, self._metric_rule = max_errors, metrics
         self._allows_single_device = allow_single_device
+        self._key = register_callback(self)
 
-    __setstate__ = make_setstate(max_errors=MAX_ERRORS)
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        make_setstate(max_errors=MAX_ERRORS, _key="")(self, state)
+        self._key = register_callback(self, self._key)
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Make the strategy robust before it is used."""
@@ -85,6 +89,7 @@ class RobustDDP(Callback):
         if getattr(strategy, "reducer", self.reducer) is not self.reducer:
             raise SpecError("the training is robust twice: remove a RobustDDP, or the RobustDDPStrategy")
         convert_strategy(strategy, RobustRanks)
+        convert_launcher(strategy.launcher, self._key)
         strategy.reducer, strategy.max_errors = self.reducer, self.max_errors
         strategy._metric_rule = self._metric_rule or strategy._metric_rule
         strategy.connect(pl_module)

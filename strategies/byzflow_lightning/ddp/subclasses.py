@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from byzflow_lightning import internals
+from byzflow_lightning.ddp.spawned_results import SpawnedResults
 from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer.faults.fault_log import keep_spawned_verdict
 
@@ -40,17 +41,25 @@ def convert_strategy(strategy: Any, mixin: type) -> None:
         strategy.__class__ = _SUBCLASSES.get(base) or type(f"Robust{base.__name__}", (mixin, base), {})
 
 
-def convert_launcher(launcher: Any) -> None:
-    """Let a launcher that spawns the ranks return the reducer's record and verdict, as Lightning does with metrics."""
+def convert_launcher(launcher: Any, callback_key: str = "") -> None:
+    """Let a launcher that spawns the ranks return the reducer's record and verdict, as Lightning does with metrics.
+
+    A callback calls this within the ranks, with its key.
+    """
     if subclass := _SUBCLASSES.get(type(launcher)):
         launcher.__class__ = subclass
+        launcher.callback_key = callback_key
 
 
 class _RecordLauncherMixin(ABC):  # noqa: B024  # the first base of launchers too: else none could be converted
+    callback_key = ""
+
     def get_extra_results(self, trainer: Any) -> dict[str, Any]:
         extra: dict[str, Any] = super().get_extra_results(trainer)  # type: ignore[misc]
         reducer = trainer.strategy.reducer
         wrapped = SimpleNamespace(verdict=reducer.__verdict__())  # Lightning refuses a bare frozen dataclass
+        if self.callback_key:  # the main process has Lightning's own launcher
+            extra["byzflow_results"] = SpawnedResults(self.callback_key, reducer.record, wrapped.verdict)
         return extra | {"byzflow_record": reducer.record, "byzflow_verdict": wrapped}
 
     def update_main_process_results(self, trainer: Any, extra: dict[str, Any]) -> None:
