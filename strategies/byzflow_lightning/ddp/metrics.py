@@ -25,6 +25,7 @@ from byzflow_lightning.reducer.host.copies import JoinedCopy
 log = getLogger("byzflow_lightning")
 MetricRule = Literal["pooled", "trimmed"] | None
 REDUCTIONS = ("own", "mean", "sum", "max", "min")  # a value's `reduce_fx` with `sync_dist=True`, else "own"
+MAX_ALIKE_RATIO = 2.0  # of the values of two ranks with shuffled data
 
 
 def mark_synced(value: Tensor, *_: Any, **__: Any) -> Tensor:
@@ -52,7 +53,8 @@ class LoggedMetrics:
     control the run is a trimmed mean over the ranks: a mean during `fit`, and anything that is monitored. Other values
     stay exact unless a rank is an outlier.
 
-    With the rule "trimmed", unpooled values are trimmed means. None becomes "pooled", with a warning, when they differ.
+    With the rule "trimmed", unpooled values are trimmed means. None becomes "pooled", with a warning, when they differ
+    by more than chance.
     """
 
     def __init__(self, trainer: Any, states: MetricStates, rule: MetricRule = None) -> None:
@@ -158,6 +160,9 @@ class LoggedMetrics:
         estimates = _list_estimates(reduction, name, senders)
         if len(estimates) < self.n or not all(map(math.isfinite, [value, *estimates])):
             return
+        is_score = any(f"score {name}" in numbers for numbers in senders)
+        if reduction in ("own", "mean") and _differs_by_chance(value, estimates, is_score):
+            return
         if not math.isclose(value, combine_robustly(estimates, self.n, self.f, reduction), rel_tol=1e-5):
             self.rule = "pooled"
             if self.trainer.is_global_zero:
@@ -199,6 +204,16 @@ class LoggedMetrics:
         controllers = (*self.trainer.callbacks, *self.trainer.lr_scheduler_configs)
         monitors = (getattr(controller, "monitor", None) for controller in controllers)
         return {_strip_step_or_epoch(monitor) for monitor in monitors if isinstance(monitor, str)}
+
+
+def _differs_by_chance(pooled: float, estimates: list[float], is_score: bool) -> bool:
+    """Return whether the ranks are alike, so that the pooled value and a trimmed mean estimate the same number."""
+    low = min(estimates)
+    high = max(estimates)
+    if is_score:  # that of a few samples varies widely, and may not be a mean of samples, such as F1
+        spread = high - low
+        return low - spread <= pooled <= high + spread
+    return low <= pooled <= high and high - low <= (MAX_ALIKE_RATIO - 1) * min(abs(low), abs(high))
 
 
 def _list_estimates(reduction: str, name: str, senders: list[Numbers]) -> list[float]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from logging import getLogger
+import math
+from logging import INFO, WARNING, getLogger
 from typing import Any
 
 import torch
@@ -10,9 +11,10 @@ import torch
 from byzflow_lightning import internals
 from byzflow_lightning.reducer.faults.fault_log import count_suspects, log_verdict
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
-from byzflow_lightning.reducer.step_audit import StepAudit
+from byzflow_lightning.reducer.step_audit import Record, StepAudit
 
 log = getLogger("byzflow_lightning")
+MAX_CHANCE_DEFICIT = 2.0  # of a healthy rank's share, times the root of the steps: 3.5 standard errors among 4 ranks
 
 
 class AuditLogger:
@@ -47,6 +49,15 @@ class AuditLogger:
     def log_verdict(self) -> None:
         trainer = self.module.trainer
         if trainer.is_global_zero and trainer.state.fn == "fit":
+            verdict = self.reducer.__verdict__()
             if line := self.reducer.record.least_weights():
-                log.warning(line)
-            log_verdict(self.reducer.__verdict__())
+                has_findings = verdict is not None and bool(verdict.findings)
+                log.log(WARNING if has_findings or _has_low_weight(self.reducer.record) else INFO, line)
+            log_verdict(verdict)
+
+
+def _has_low_weight(record: Record) -> bool:
+    """Return whether a rank's mean weight is lower than chance explains. A small fault may show only there."""
+    weights = record.weights.values()
+    min_share = 1 - MAX_CHANCE_DEFICIT / math.sqrt(record.weighed)
+    return min(weights) < min_share * sum(weights) / len(weights)

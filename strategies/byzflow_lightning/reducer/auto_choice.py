@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from logging import getLogger
+from logging import INFO, WARNING, getLogger, lastResort
 from typing import Any, Self
 
 from byzflow.registry.auto import STORED_KEY, choose_rule, describe_choice, expand_auto
@@ -37,4 +37,11 @@ class AutoChoice:
         return replace(self, rule=str(state.get(STORED_KEY, self.rule)))
 
     def log_choice(self, aggregator: object) -> None:
-        log.warning("%s", describe_choice(aggregator, self.rule))  # as the verdict: a lower level is not shown
+        """Log the rule as information. It is shown unless warnings are hidden, also if logging is not set up."""
+        if not log.isEnabledFor(WARNING):
+            return
+        record = log.makeRecord(log.name, INFO, __file__, 0, describe_choice(aggregator, self.rule), (), None)
+        if log.hasHandlers():
+            log.handle(record)
+        elif lastResort is not None:
+            lastResort.handle(record)
