@@ -28,6 +28,7 @@ from byzflow_lightning.reducer.host import side_group
 from tests.devices.rank_errors import bad_labels, lose_one_device
 from tests.devices.rank_waits import HasBuffers, Logs, count_waits, shard
 from tests.lightning import replicas
+from tests.lightning.joined import sync_batch_norm_gaps, sync_batch_norm_trainings
 from tests.lightning.ranks import silence
 from tests.lightning.run import fit, fresh, half, rank, shared_folder, without_local_links, world
 from tests.lightning.twins import harness, loops
@@ -281,7 +282,8 @@ def late_reports():
     return reports
 
 
-SCENARIOS = (count_waits, wrappers, twins, environments, healing, nan_losses, large_buffers, late_reports, bad_labels)
+SCENARIOS = (count_waits, wrappers, twins, environments, healing, nan_losses, large_buffers, late_reports)
+SCENARIOS += (sync_batch_norm_gaps, sync_batch_norm_trainings, bad_labels)
 
 
 def main(arguments):

@@ -108,6 +108,15 @@ def test_a_watch_reports_late_with_the_step_of_the_fault(reports, end):
     assert [line[:15] for line in lines] == ["step 2: rank 1 "]
 
 
+def test_sync_batch_norm_is_batch_norm_on_the_joined_batch_of_the_healthy_ranks(reports):
+    assert max(reports["sync_batch_norm_gaps"].values()) < 1e-5, reports["sync_batch_norm_gaps"]
+
+
+@pytest.mark.parametrize("fault", ["NaN", "garbage"])
+def test_sync_batch_norm_trains_beside_a_broken_rank(reports, fault):
+    assert reports["sync_batch_norm_trainings"][fault]["accuracy"] > 0.9
+
+
 def test_an_error_that_passes_skips_one_step_of_one_rank(reports):
     assert reports["bad_labels"]["passing"] == {"steps": 6, "rejected": {"1": 1}}
 
