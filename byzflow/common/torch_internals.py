@@ -38,6 +38,7 @@ DISTRIBUTED_NAMES = (
     PrivateNames("torch.distributed.distributed_c10d", "_get_default_store", is_optional=True),
     PrivateNames("torch.distributed.distributed_c10d", "_timeout", is_optional=True, in_functions=True),
     PrivateNames("torch.distributed.distributed_c10d:ProcessGroup", "_get_backend", is_optional=True),
+    PrivateNames("torch.multiprocessing", "_prctl_pr_set_pdeathsig"),
     PrivateNames("torch._dynamo:OptimizedModule", "_orig_mod", is_optional=True),
     PrivateNames("torch.distributed._composable.replicate:_ReplicateState", "_ddp lazy_init", is_optional=True),
     PrivateNames("torch.distributed._composable.fsdp", "FSDPModule", is_optional=True),
@@ -228,6 +229,12 @@ def allow_sync_batch_norm_on_cpu() -> Iterator[None]:
         yield
     finally:
         ddp._passing_sync_batchnorm_handle = check
+
+
+def set_signal_at_death_of_parent(number: int) -> None:
+    """Let this process get a signal when its parent ends. It does nothing outside of Linux."""
+    multiprocessing: Any = torch.multiprocessing
+    multiprocessing._prctl_pr_set_pdeathsig(number)
 
 
 def is_within_join(ddp: Any) -> bool:

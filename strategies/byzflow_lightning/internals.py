@@ -22,10 +22,13 @@ Class = TypeVar("Class", bound=type)
 LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lightning`
     PrivateNames(":LightningModule", "_current_fx_name _on_before_batch_transfer _trainer"),
     PrivateNames(":Trainer", "_checkpoint_connector _logger_connector _results _signal_connector"),
+    PrivateNames(":Trainer", "_run_stage _teardown"),
+    PrivateNames(".trainer.call", "_interrupt"),
     PrivateNames(".loops:_FitLoop", "_combined_loader _data_source _restarting _should_accumulate"),
     PrivateNames(".loops:_FitLoop", "advance done on_advance_start on_run_end run setup_data"),
     PrivateNames(".loops:_FitLoop", "_loaded_from_state_dict _resuming_from_checkpoint", since=(2, 6)),
     PrivateNames(".loops:_TrainingEpochLoop", "_batches_that_stepped _results advance done on_run_start reset run"),
+    PrivateNames(".loops:_TrainingEpochLoop", "on_advance_end"),
     PrivateNames(".loops:_EvaluationLoop", "_results"),
     PrivateNames(".plugins:Precision", "_after_closure"),
     PrivateNames(".strategies:DDPStrategy", "_configure_launcher _ddp_comm_hook _ddp_kwargs _launcher"),
@@ -34,6 +37,7 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".trainer.connectors.logger_connector.result:_ResultCollection", "_forked_name _get_cache log"),
     PrivateNames(".trainer.connectors.logger_connector.result:_ResultMetric", "_computed _forward_cache"),
     PrivateNames(".trainer.connectors.signal_connector:_SignalConnector", "_sigterm_notifier_fn received_sigterm"),
+    PrivateNames(".trainer.connectors.signal_connector:_SignalConnector", "_slurm_sigusr_handler_fn"),
 )
 TORCHMETRICS_NAMES = (
     PrivateNames(
@@ -43,6 +47,8 @@ TORCHMETRICS_NAMES = (
 )
 BATCH_TRANSFER_HOOK = "_on_before_batch_transfer"
 SIGTERM_HANDLER = "_sigterm_notifier_fn"
+REQUEUE_HANDLER = "_slurm_sigusr_handler_fn"
+STAGE_METHOD = "_run_stage"  # of a Trainer
 STEPPED_BATCHES_KEY = "_batches_that_stepped"  # in a checkpoint, within the state of the epoch loop
 METRIC_SYNC_SWITCHES = ("sync_on_compute", "_to_sync", "dist_sync_on_step")
 
@@ -91,6 +97,22 @@ def log_as_training_step(module: Any) -> Iterator[None]:
 
 def get_spawning_launcher_class(package: str) -> Any:
     return import_module(f"{package}.strategies.launchers")._MultiProcessingLauncher
+
+
+def is_spawned_rank(trainer: Any) -> bool:
+    """Return whether the launcher of a Trainer that runs has started this process, by spawn or fork."""
+    return hasattr(trainer.strategy.launcher, "get_extra_results")
+
+
+def end_after_exception(trainer: Any, exception: BaseException) -> None:
+    """Call the hooks `on_exception` and tear a Trainer down, as Lightning does except in spawned ranks."""
+    import_module(f"{find_package(trainer)}.trainer.call")._interrupt(trainer, exception)
+    trainer._teardown()
+
+
+def find_package(trainer: Any) -> str:
+    """Return "lightning.pytorch" or "pytorch_lightning", also for a subclass of a Trainer."""
+    return type(get_signal_connector(trainer)).__module__.partition(".trainer.")[0]
 
 
 def on_new_launcher(callback: Callable[[Any], None]) -> Callable[[Class], Class]:

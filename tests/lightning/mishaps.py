@@ -168,7 +168,7 @@ def _judge_end(cell, folder, code, output):
 
 
 def check_cell(cell, folder, *, has_twin=True):
-    """Assert the outcome that the manual promises, and that it is at least as good as that of plain DDP."""
+    """Assert the outcome that the manual promises, and that it is no worse than plain DDP's. Return the output."""
     robust, output = run_cell(cell, folder / "robust", is_robust=True)
     trains_on = cell.mishap == "NaN" or (cell.mishap == "error" and not cell.communicates)
     assert robust == (Outcome.TRAINS_ON if trains_on else Outcome.ENDS_CLEANLY), output[-6000:]
@@ -176,6 +176,7 @@ def check_cell(cell, folder, *, has_twin=True):
         plain, _ = run_cell(cell, folder / "plain", is_robust=False)
         print(f"{cell}: plain DDP {plain.name}, RobustDDP {robust.name}")
         assert robust >= plain
+    return output
 
 
 if __name__ == "__main__":

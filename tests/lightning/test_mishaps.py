@@ -12,7 +12,7 @@ from tests.lightning.mishaps import Cell, check_cell
 from tests.lightning.model import Net, blobs
 from tests.lightning.run import QUIET
 
-CELLS = [Cell("ddp_fork", "error", communicates=True), Cell("ddp", "SIGTERM", workers=2)]
+CELLS = [Cell("ddp_fork", "error", communicates=True), Cell("ddp", "SIGTERM", workers=2), Cell("ddp_fork", "SIGTERM")]
 
 
 @pytest.fixture

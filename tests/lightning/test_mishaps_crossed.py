@@ -7,6 +7,7 @@ from itertools import combinations, product
 import pytest
 
 from tests.lightning.mishaps import Cell, check_cell
+from tests.lightning.stops import check_stops
 
 CELLS = [
     Cell("ddp", "NaN", 0, False, "32-true", 1),
@@ -34,6 +35,10 @@ def test_the_cells_cover_each_pair_of_values():
 @pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
 @pytest.mark.parametrize("cell", CELLS, ids=str)
 def test_robust_ddp_ends_at_least_as_well_as_plain_ddp(cell, tmp_path):
-    if (cell.launcher, cell.mishap) == ("ddp_spawn", "SIGTERM"):
-        pytest.xfail("Lightning calls no on_exception in spawned ranks, and its main process waits for their results")
     check_cell(cell, tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
+def test_torchrun_with_loader_workers_resumes_after_each_of_20_stops(tmp_path):
+    check_stops(tmp_path, 20)

@@ -87,16 +87,16 @@ def restore_attribute(owner: Any, name: str) -> None:
 
 def wrap_method(owner: Any, name: str, wrapper: Method) -> None:
     """Let a method of an object call `wrapper(method, *args)`, instead of an earlier wrapper."""
-    _unwrap_method(owner, name)
+    unwrap_method(owner, name)
     set_attribute(owner, name, Hook(owner, name, wrapper, vars(owner).get(name)))
 
 
 def unwrap_methods(owner: Any) -> None:
     for name in list(vars(owner)):
-        _unwrap_method(owner, name)
+        unwrap_method(owner, name)
 
 
-def _unwrap_method(owner: Any, name: str) -> None:
+def unwrap_method(owner: Any, name: str) -> None:
     if isinstance(hook := vars(owner).get(name), Hook):
         restore_attribute(owner, name)
         _undo_change(vars(owner), name, hook, hook.instance_method)  # a hook from an old file

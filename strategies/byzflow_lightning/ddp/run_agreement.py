@@ -13,6 +13,7 @@ import torch.distributed as dist
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.metric_states import MetricStates
 from byzflow_lightning.ddp.metrics import LoggedMetrics, MetricRule
+from byzflow_lightning.ddp.requeue import Requeue
 from byzflow_lightning.ddp.termination import Termination
 from byzflow_lightning.reducer.agreement import Numbers, Topic, combine_robustly
 
@@ -28,6 +29,7 @@ class RunAgreement:
         self._logged = LoggedMetrics(trainer, self._states, rule)
         self._agreement = self._states.agreement
         self.termination = Termination(trainer)
+        self.requeue = Requeue(trainer)
         self._last_lrs: Numbers = {}
         self._wants_to_stop = self._has_failed = False
         self._evaluation_error: Exception | None = None  # since the last agreement
@@ -40,6 +42,7 @@ class RunAgreement:
         self._logged.release()
         self._states.release()
         self.termination.release()
+        self.requeue.release()
 
     def note_failure(self, evaluation_error: Exception | None = None) -> None:
         """Note a missed step. If nearly all ranks fail to evaluate, the error is raised later."""
@@ -66,8 +69,10 @@ class RunAgreement:
             | {key: float(group["lr"]) for key, group in groups.items()}
             | {"stop": float(trainer.should_stop or self._wants_to_stop), "failed": float(error is not None)}
             | self.termination.make_claim()
+            | self.requeue.make_claim()
         )
         self.termination.stop_if_claimed(rank_numbers)
+        self.requeue.note_claims(rank_numbers)
         stops = self._agree_on_number(rank_numbers, "stop", "max") > 0
         self._wants_to_stop = bool(trainer.should_stop or self._wants_to_stop) and not stops
         trainer.should_stop = stops  # if one rank left the epoch alone, all others would wait for it
@@ -86,6 +91,7 @@ class RunAgreement:
     def agree_on_evaluation_step(self) -> None:
         """Agree on values that a validation or test step has logged with `on_step` and `sync_dist`, if any."""
         self.termination.stop_if_overdue()
+        self.requeue.run_if_overdue()
         if numbers := self._logged.collect_new_values(on_step=True, synced_only=True):
             self._logged.write_agreed_values(self._agreement.exchange(numbers, Topic.EVALUATION_STEP), has_failed=False)
 

@@ -24,10 +24,12 @@ from byzflow_lightning.ddp import checks
 from byzflow_lightning.ddp.failed_backward import BackwardTracker
 from byzflow_lightning.ddp.failed_steps import FailureHandler
 from byzflow_lightning.ddp.hooks import Method, replace_method, unwrap_methods, wrap_method
+from byzflow_lightning.ddp.loader_workers import WorkerShield
 from byzflow_lightning.ddp.loaders import wrap_loader
 from byzflow_lightning.ddp.metrics import MetricRule
 from byzflow_lightning.ddp.module_hooks import ModuleHooks
 from byzflow_lightning.ddp.reports import AuditLogger
+from byzflow_lightning.ddp.requeue import find_requeue_signal
 from byzflow_lightning.ddp.run_agreement import RunAgreement
 from byzflow_lightning.ddp.subclasses import convert_launcher, register_strategy_class
 from byzflow_lightning.packages import INSTALLED_PACKAGES
@@ -85,7 +87,7 @@ class RobustRanks(Base):
         if f > 0 and such a buffer differs between the ranks.
     metrics : "pooled" counts the samples of all ranks in metrics that do not steer the run. "trimmed" makes each logged
         value the trimmed mean of the ranks' own values, as version 0.1 did; torchmetrics that only get `update`
-        stay pooled. None is "pooled", and warns once if f > 0 and the two differ.
+        stay pooled. None is "pooled", and warns once if f > 0 and the two differ by more than chance.
     ddp : options of Lightning's DDPStrategy.
 
     Attributes
@@ -104,6 +106,7 @@ class RobustRanks(Base):
     _metric_rule: MetricRule = None
     _run: RunAgreement | None = None  # from `setup` to `teardown`; never in a process that only spawns the ranks
     _backward_tracker: BackwardTracker | None = None
+    _workers: WorkerShield | None = None
 
     def __init__(
         self,
@@ -164,6 +167,9 @@ class RobustRanks(Base):
         """Reject unsupported settings, and replace DDP's reduction."""
         if is_fit := trainer.state.fn == "fit":
             checks.check_strategy(self)
+        self._release_workers()
+        if trainer.state.fn != "predict":  # first: `estimated_stepping_batches` starts workers within the setup
+            self._workers = WorkerShield(find_requeue_signal(trainer))
         super().setup(trainer)
         assert self.model is not None
         if is_fit:
@@ -187,6 +193,11 @@ class RobustRanks(Base):
         self._run = RunAgreement(trainer, self.f, world, self.root_device, self._metric_rule)
         self._failures = FailureHandler(self, self._run, self._backward_tracker, is_sharded(self.model))
         self._hooks.failures = self._failures
+
+    def _release_workers(self) -> None:
+        if self._workers is not None:
+            self._workers.release()
+            self._workers = None
 
     def configure_ddp(self) -> None:
         """Let gradients be views of DDP's buckets by default. This saves the memory that received gradients take."""
@@ -305,7 +316,7 @@ class RobustRanks(Base):
 
     def _compare_and_save(self, trainer: Any, save: Method, *args: Any, **kwargs: Any) -> Any:
         """Heal the replicas before the Trainer reads them. After an error, the other ranks may be anywhere."""
-        if not trainer.interrupted:
+        if not trainer.interrupted and not self._has_left_others():
             self.reducer.compare_replicas()
         return save(*args, **kwargs)
 
@@ -321,12 +332,14 @@ class RobustRanks(Base):
         super().save_checkpoint(checkpoint, *args, **kwargs)
 
     def barrier(self, *args: Any, **kwargs: Any) -> None:
-        """Wait for all ranks, unless they wait within a step that this rank has left with an error."""
+        """Wait for all ranks, unless this rank has left them: with an error in a step, or to requeue the job."""
         if not self._has_left_others():
             super().barrier(*args, **kwargs)
 
     def _has_left_others(self) -> bool:
-        return self._run is not None and self._failures.collectives.has_left_others
+        if self._run is None:
+            return False
+        return self._failures.collectives.has_left_others or self._run.requeue.saves_alone
 
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Load a checkpoint, with the aggregator's state."""
@@ -349,6 +362,7 @@ class RobustRanks(Base):
         """Log the verdict of a training, and restore the module's own hooks."""
         if self._run is not None:
             self._run.termination.raise_if_unanswered()  # the Trainer then calls this method again
+        self._release_workers()
         if self._backward_tracker is not None:
             self._backward_tracker.release()
         if self._run is not None:

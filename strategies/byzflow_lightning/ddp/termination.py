@@ -11,9 +11,9 @@ from importlib import import_module
 from logging import getLogger
 from typing import Any
 
+from byzflow.common.torch_internals import set_signal_at_death_of_parent
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import Method, unwrap_methods, wrap_method
-from byzflow_lightning.ddp.loader_workers import WorkerShield
+from byzflow_lightning.ddp.hooks import Method, unwrap_method, unwrap_methods, wrap_method
 from byzflow_lightning.reducer.agreement import Numbers
 
 log = getLogger("byzflow_lightning")
@@ -28,15 +28,27 @@ class Termination:
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._connector = trainer, internals.get_signal_connector(trainer)
         self._signal_time: float | None = None
-        self._workers: WorkerShield | None = None
+        self._is_spawned = internals.is_spawned_rank(trainer)
         if trainer.state.fn != "predict":  # there, ranks agree on nothing
             wrap_method(self._connector, internals.SIGTERM_HANDLER, self._note_signal)
-            self._workers = WorkerShield()
+            if self._is_spawned:
+                wrap_method(trainer, internals.STAGE_METHOD, self._run_spawned_stage)
 
     def release(self) -> None:
         unwrap_methods(self._connector)
-        if self._workers is not None:
-            self._workers.release()
+        unwrap_method(self._trainer, internals.STAGE_METHOD)
+
+    def _run_spawned_stage(self, run_stage: Method) -> Any:
+        """Let a spawned rank answer SIGTERM as other ranks do. Lightning calls no `on_exception` there."""
+        set_signal_at_death_of_parent(signal.SIGTERM)  # the main process dies of it, and torch would send SIGINT
+        try:
+            result = run_stage()
+            self.raise_if_unanswered()
+        except SystemExit as exception:
+            if self._connector.received_sigterm or self._signal_time is not None:
+                internals.end_after_exception(self._trainer, exception)
+            raise
+        return result
 
     def _note_signal(self, _handler: Method, number: int, _frame: Any) -> None:
         if self._signal_time is None:
@@ -58,17 +70,23 @@ class Termination:
     def set_exit_code(self, exception: BaseException) -> None:
         """Let a machine's first rank fail if only a claim has stopped it. Lightning's code 0 would mean success.
 
-        Other ranks keep the 0, or Lightning would kill the first one amid its cleanup.
+        Other ranks keep the 0, or Lightning would kill the first one amid its cleanup. A spawned first rank always
+        fails, or its main process would wait for results for ever.
         """
-        is_claimed = self._connector.received_sigterm and self._signal_time is None
-        if isinstance(exception, SystemExit) and is_claimed and self._trainer.local_rank == 0:
+        if not isinstance(exception, SystemExit) or self._trainer.local_rank != 0:
+            return
+        has_signal = self._signal_time is not None
+        is_claimed = self._connector.received_sigterm and not has_signal
+        if is_claimed or (has_signal and self._is_spawned):
             exception.code = EXIT_CODE
 
     def raise_if_unanswered(self) -> None:
         """Raise Lightning's SIGTERMException for a signal that came too late for the Trainer's loops."""
         if (self._signal_time is not None or self._connector.received_sigterm) and not self._trainer.interrupted:
-            package = type(self._connector).__module__.partition(".trainer.")[0]
-            raise import_module(f"{package}.utilities.exceptions").SIGTERMException
+            exceptions = import_module(f"{internals.find_package(self._trainer)}.utilities.exceptions")
+            exception = exceptions.SIGTERMException()
+            self.set_exit_code(exception)
+            raise exception
 
     def stop_if_overdue(self) -> None:
         """Let this rank leave a long evaluation without the others."""

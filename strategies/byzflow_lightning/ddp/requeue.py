@@ -1,0 +1,79 @@
+"""SLURM's signal to requeue saves the checkpoint between two steps.
+
+Lightning's own handler saves at once. Then it may write half a step, and its messages may arrive amid those of a step.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from byzflow_lightning import internals
+from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
+from byzflow_lightning.ddp.termination import MAX_EVALUATION_WAIT_S
+from byzflow_lightning.reducer.agreement import Numbers
+from byzflow_lightning.reducer.fsdp import is_sharded
+
+KEY = "requeue"
+
+
+def find_requeue_signal(trainer: Any) -> int | None:
+    """Return the signal by which Lightning requeues this job, if there is one."""
+    environment = trainer.strategy.cluster_environment
+    if not getattr(environment, "auto_requeue", False):
+        return None
+    return getattr(environment, "requeue_signal", None)
+
+
+class Requeue:
+    """Delays Lightning's handler until `release`. One rank's signal is enough: it could as well exit."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._connector = internals.get_signal_connector(trainer)
+        self._handler = getattr(self._connector, internals.REQUEUE_HANDLER)
+        self._signal = find_requeue_signal(trainer) if trainer.state.fn == "fit" else None
+        self._signal_time: float | None = None
+        self._is_due = False
+        self.saves_alone = False  # whether this rank saves now, and the other ranks may be anywhere
+        if self._signal is not None:
+            wrap_method(self._connector, internals.REQUEUE_HANDLER, self._note_signal)
+            wrap_method(trainer.fit_loop.epoch_loop, "on_advance_end", self._end_batch)
+
+    def release(self) -> None:
+        if self._signal is not None:
+            unwrap_method(self._connector, internals.REQUEUE_HANDLER)
+            unwrap_method(self._trainer.fit_loop.epoch_loop, "on_advance_end")
+
+    def _note_signal(self, _handler: Method, _number: int, _frame: Any) -> None:
+        if self._signal_time is None:
+            self._signal_time = time.monotonic()
+
+    def make_claim(self) -> Numbers:
+        return {} if self._signal_time is None else {KEY: 1.0}
+
+    def note_claims(self, rank_numbers: list[Numbers]) -> None:
+        self._is_due |= any(KEY in numbers for numbers in rank_numbers)
+
+    def _end_batch(self, end_batch: Method, *args: Any, **kwargs: Any) -> None:
+        end_batch(*args, **kwargs)
+        if self._is_due:
+            self._run_handler()
+
+    def run_if_overdue(self) -> None:
+        """Let rank 0 requeue in a long evaluation. The ranks cannot meet there, so it saves no aggregator's state."""
+        if self._signal_time is None or not self._trainer.is_global_zero or is_sharded(self._trainer.strategy.model):
+            return
+        if time.monotonic() - self._signal_time > MAX_EVALUATION_WAIT_S:
+            is_due = self._is_due  # all ranks must keep the same value
+            self.saves_alone = True
+            try:
+                self._run_handler()
+            finally:
+                self.saves_alone = False
+                self._is_due = is_due
+
+    def _run_handler(self) -> None:
+        self._handler(self._signal, None)
+        self._signal_time = None  # also that of a signal which has come meanwhile
+        self._is_due = False

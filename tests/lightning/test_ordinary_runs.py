@@ -1,0 +1,90 @@
+"""The verdict of ranks is true in ordinary runs, and a healthy one gives no warning."""
+
+import pickle
+import sys
+from copy import deepcopy
+
+import pytest
+
+from byzflow.common.fault_file import RARE_SAMPLE, Fault
+from byzflow.verdicts.ranks import judge_faults
+from byzflow.verdicts.verdict import Verdict
+from byzflow_lightning import RobustDDP
+from byzflow_lightning.ddp.spawned_results import SpawnedResults
+from byzflow_lightning.reducer.step_audit import Record
+from tests.lightning.mishaps import Cell, check_cell
+
+CALLBACKS = ["RobustDDP", "RankWatch"]
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
+
+
+@pytest.fixture
+def ordinary(on_ranks):
+    if sys.platform != "linux":
+        pytest.skip("it forks, and sends signals")
+    return on_ranks(3, "ordinary")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CALLBACKS)
+def test_the_verdict_of_a_second_fold_forgets_the_first(ordinary, name):
+    first, second = ordinary["verdicts"][f"{name}, folds"]
+    assert [suspect[:6] for suspect in first["suspects"]] == ["rank 1"]
+    assert (second["first_round"], second["last_round"], second["findings"]) == (1, 5, [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CALLBACKS)
+def test_a_jump_in_a_short_run_is_told(ordinary, name):
+    assert [suspect[:8] for suspect in ordinary["verdicts"][f"{name}, jump"]["suspects"]] == ["rank 2 ("]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["bad row", "RobustDDP, rare samples", "RankWatch, rare samples"])
+def test_bad_or_rare_samples_blame_the_data(ordinary, case):
+    verdict = ordinary["verdicts"][case]
+    assert verdict["findings"] == []
+    assert "rare sample" in verdict["training"]["data"]
+    assert "replace" not in " ".join(verdict["lines"])
+    assert ordinary["verdicts"]["suspects after rare samples"] == {}
+
+
+def test_a_jump_after_a_rare_sample_makes_its_rank_suspect_again():
+    place = {"time": "", "rank": 1, "host": "a", "device": "cpu", "count": 1, "evidence": "", "advice": ""}
+    faults = [Fault(step=step, kind=kind, **place) for step, kind in ((5, "jump"), (9, RARE_SAMPLE), (300, "jump"))]
+    assert [len(judge_faults(faults[:count]).suspects) for count in (1, 2, 3)] == [1, 0, 1]
+
+
+@pytest.mark.slow
+def test_a_healthy_training_with_torchmetrics_logs_only_its_rule_and_its_verdict(ordinary):
+    (level, rule), (_, verdict) = ordinary["healthy_log"]
+    assert (level, rule[:21]) == ("INFO", 'the aggregator "auto"')
+    assert "nobody of 3 ranks stood out" in verdict
+
+
+@pytest.mark.slow
+@on_linux
+def test_the_headline_tells_that_a_lost_rank_has_ended_the_run(tmp_path):
+    output = check_cell(Cell("ddp", "dead rank"), tmp_path, has_twin=False)
+    assert "Verdict of steps 1 to 4: the run ended early" in output
+    assert "rank was lost" in output
+    assert "nobody of" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("place", "step", "has_state"), [("step", 2, True), ("evaluation", 5, False)])
+def test_slurm_requeues_with_a_checkpoint_that_resumes(ordinary, place, step, has_state):
+    job = ordinary["requeued_jobs"][place]
+    assert set(job["calls"]) == {"requeue 7"}
+    assert (job["saved step"], job["has state"], job["in time"]) == (step, has_state, True)
+    assert job["first"] == {"steps": 5, "new steps": 5, "equal": True}
+    assert job["second"]["steps"] == 10 > job["second"]["new steps"]
+    assert job["second"]["equal"]
+
+
+def test_the_results_of_spawned_ranks_reach_their_callback_and_no_copy():
+    robust = RobustDDP(f=1)
+    copies = [deepcopy(robust), pickle.loads(pickle.dumps(robust))]
+    verdict = Verdict(1, 7, 3)
+    pickle.loads(pickle.dumps(SpawnedResults(robust._key, Record(steps=7), verdict)))
+    assert [callback.__verdict__() for callback in (robust, *copies)] == [verdict, None, None]
