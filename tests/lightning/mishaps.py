@@ -21,6 +21,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from byzflow import make_verdict
 from byzflow_lightning import RobustDDP
 from tests.lightning.conftest import ROOT
 from tests.lightning.model import CLASSES, FEATURES, blobs
@@ -116,6 +117,8 @@ def train(cell, folder):
     context = "fork" if cell.workers else None
     loader = DataLoader(blobs(4 * BATCHES * RANKS), 4, num_workers=cell.workers, multiprocessing_context=context)
     trainer.fit(Unlucky(cell, folder), loader)
+    if cell.is_robust and trainer.is_global_zero:  # also in a main process that has spawned the ranks
+        print(f"the program got: {make_verdict(callbacks[0]).suspects}")
 
 
 def run_cell(cell, folder, *, is_robust):
@@ -172,6 +175,7 @@ def check_cell(cell, folder, *, has_twin=True):
     robust, output = run_cell(cell, folder / "robust", is_robust=True)
     trains_on = cell.mishap == "NaN" or (cell.mishap == "error" and not cell.communicates)
     assert robust == (Outcome.TRAINS_ON if trains_on else Outcome.ENDS_CLEANLY), output[-6000:]
+    assert not trains_on or "the program got: ['rank 1 (" in output, output[-6000:]
     if has_twin:
         plain, _ = run_cell(cell, folder / "plain", is_robust=False)
         print(f"{cell}: plain DDP {plain.name}, RobustDDP {robust.name}")

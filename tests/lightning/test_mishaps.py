@@ -28,6 +28,12 @@ def test_a_run_that_cannot_go_on_ends_cleanly(cell, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="it forks")
+def test_the_callback_has_the_verdict_of_ranks_that_the_trainer_has_started(tmp_path):
+    check_cell(Cell("ddp_fork", "NaN"), tmp_path, has_twin=False)
+
+
+@pytest.mark.slow
 def test_sync_batch_norm_is_batch_norm_on_the_joined_batch_of_the_healthy_ranks(joined):
     assert max(joined["sync_batch_norm_gaps"].values()) < 1e-5, joined["sync_batch_norm_gaps"]
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from byzflow import make_verdict
-from byzflow_lightning import RobustDDP, RobustDDPStrategy
+from byzflow_lightning import RobustDDPStrategy
 
 
 class Line(pl.LightningModule):
@@ -29,17 +29,12 @@ class Line(pl.LightningModule):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_callback", [False, True], ids=["strategy", "callback"])
-def test_the_record_of_spawned_ranks_reaches_the_main_process(tmp_path: Path, has_callback: bool) -> None:
-    robust = (
-        RobustDDP(f=1) if has_callback else RobustDDPStrategy(f=1, start_method="spawn", process_group_backend="gloo")
-    )
+def test_the_record_of_spawned_ranks_reaches_the_main_process(tmp_path: Path) -> None:
     data = torch.utils.data.TensorDataset(torch.randn(24, 2))
     trainer = pl.Trainer(
         accelerator="cpu",
         devices=3,
-        strategy="ddp_spawn" if has_callback else robust,
-        callbacks=[robust] if has_callback else [],
+        strategy=RobustDDPStrategy(f=1, start_method="spawn", process_group_backend="gloo"),
         max_epochs=1,
         logger=False,
         enable_checkpointing=False,
@@ -48,8 +43,8 @@ def test_the_record_of_spawned_ranks_reaches_the_main_process(tmp_path: Path, ha
     )
     module = Line()
     trainer.fit(module, torch.utils.data.DataLoader(data, batch_size=4))
-    record = robust.reducer.record
+    record = trainer.strategy.reducer.record  # type: ignore[attr-defined]
     assert record.steps == 2
     assert record.rejected[2] == 2
-    assert "rank 2" in str(make_verdict(robust))
+    assert "rank 2" in str(make_verdict(trainer.strategy))
     assert torch.isfinite(module.net.weight).all()

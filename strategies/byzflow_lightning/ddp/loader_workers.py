@@ -30,7 +30,7 @@ class WorkerShield:
                 return iterate(loader)
             return self._start_workers(loader)
 
-        DataLoader.__iter__ = iterate_shielded  # type: ignore[method-assign, assignment]
+        DataLoader.__iter__ = iterate_shielded  # type: ignore[method-assign]
 
     def release(self) -> None:
         DataLoader.__iter__ = self._iterate  # type: ignore[method-assign]

@@ -107,6 +107,7 @@ class RobustRanks(Base):
     _run: RunAgreement | None = None  # from `setup` to `teardown`; never in a process that only spawns the ranks
     _backward_tracker: BackwardTracker | None = None
     _workers: WorkerShield | None = None
+    _failures: FailureHandler  # beside `_run`
 
     def __init__(
         self,

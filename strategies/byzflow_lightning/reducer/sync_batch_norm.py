@@ -46,7 +46,7 @@ def _run_layer(layer: Any, input: Tensor) -> Tensor:
         return _forward_of_torch(layer, input)
     if input.dim() < 2 or input.shape[1] != layer.num_features:
         raise ValueError(f"SyncBatchNorm expected {layer.num_features} channels, got the shape {tuple(input.shape)}")
-    group = layer.process_group or dist.group.WORLD
+    group: Any = layer.process_group or dist.group.WORLD
     f = min(max(_TOLERATED.values()), (group.size() - 1) // 2)
     apply: Any = _Normalize.apply
     output: Tensor = apply(input, layer.weight, layer.bias, layer, group, f)

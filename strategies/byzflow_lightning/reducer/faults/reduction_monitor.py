@@ -277,7 +277,7 @@ class ReductionMonitor:
 
 def list_waiting_jumps(monitor: ReductionMonitor) -> dict[int, str]:
     """Return the evidence of each jump that is not reported yet, by global rank."""
-    jumps = {}
+    jumps: dict[int, str] = {}
     for ranks, statistics in monitor._statistics.items():
         jumps |= {ranks[finding.rank]: finding.evidence for finding in statistics.list_waiting_jumps()}
     return jumps
