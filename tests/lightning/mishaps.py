@@ -175,7 +175,9 @@ def check_cell(cell, folder, *, has_twin=True):
     robust, output = run_cell(cell, folder / "robust", is_robust=True)
     trains_on = cell.mishap == "NaN" or (cell.mishap == "error" and not cell.communicates)
     assert robust == (Outcome.TRAINS_ON if trains_on else Outcome.ENDS_CLEANLY), output[-6000:]
-    assert not trains_on or "the program got: ['rank 1 (" in output, output[-6000:]
+    if trains_on:
+        suspects = "[]" if cell.communicates else "['rank 1 ("  # all_gather takes a NaN to all ranks
+        assert f"the program got: {suspects}" in output, output[-6000:]
     if has_twin:
         plain, _ = run_cell(cell, folder / "plain", is_robust=False)
         print(f"{cell}: plain DDP {plain.name}, RobustDDP {robust.name}")
