@@ -189,6 +189,8 @@ def get_previous_path(path: Path) -> Path:
 def _encode_tree(value: Any, tensors: dict[str, Tensor], keys: tuple[str, ...], ancestors: set[int]) -> Any:
     """Return a value as JSON data, and move its tensors to `tensors`."""
     match value:
+        case None | bool() | int() | float() | str():  # first, because the states of many nodes have thousands
+            return value
         case Mapping():
             if id(value) in ancestors or len(keys) > MAX_DEPTH:
                 raise CheckpointError(f"{'/'.join(keys[:4])}...: mappings within mappings, at most {MAX_DEPTH} deep")
@@ -199,8 +201,6 @@ def _encode_tree(value: Any, tensors: dict[str, Tensor], keys: tuple[str, ...], 
             if invalid := [key for key in value if not isinstance(key, str) or key in (TENSOR, ARRAY, NODES)]:
                 raise CheckpointError(f"{'/'.join(keys) or 'the state'}: a key must be a str, got {invalid[0]!r}")
             return {key: _encode_tree(child, tensors, (*keys, key), inner) for key, child in value.items()}
-        case None | bool() | int() | float() | str():
-            return value
         case np.generic():
             return value.item()
         case Tensor() | np.ndarray():

@@ -9,6 +9,7 @@ from logging import getLogger
 from pathlib import Path
 from typing import Any
 
+from byzflow.aggregation.history_file import get_history_path
 from byzflow.aggregation.state import ByNode, get_previous_path, has_checkpoint, link_or_copy
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import CheckpointError, FederationError, NewerFormat
@@ -17,7 +18,7 @@ from byzflow.federation.round_report import restore_history
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.lifecycle import RunState
 from byzflow.federation.runtime.saved_run import describe_checkpoint
-from byzflow.federation.runtime.stored_history import StoredHistory, get_history_path
+from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.learning.model_file import can_create_file, check_model_path, require_safetensors
 from byzflow.operators import Operator
 from byzflow.registry.auto import STORED_KEY, RunKind, choose_rule, names_auto

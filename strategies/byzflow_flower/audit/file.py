@@ -6,7 +6,8 @@ Importing this file imports neither flwr nor torch.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from mmap import ACCESS_READ, mmap
 from os import SEEK_END
 from pathlib import Path
@@ -53,6 +54,24 @@ def _is_complete_line(line: str | bytes) -> bool:
         return False
 
 
+def drop_unchanged_suspicion(audit: RoundAudit, written: Mapping[int, float]) -> RoundAudit:
+    """Return the audit without the absent nodes whose suspicion an earlier line has. `read_audits` adds them again."""
+    present = {*audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected)}
+    news = {node: score for node, score in audit.suspicion.items() if node in present or written.get(node) != score}
+    return replace(audit, suspicion=news)
+
+
+def _restore_suspicion(run: Sequence[RoundAudit]) -> list[RoundAudit]:
+    """Return the rounds of one run, each with the suspicion of every node so far."""
+    audits, suspicion = [], dict[int, float]()
+    for audit in run:
+        if audit.step == "train":
+            suspicion = {**suspicion, **audit.suspicion}
+            audit = replace(audit, suspicion=suspicion)
+        audits.append(audit)
+    return audits
+
+
 def append_audit(path: Path, audit: RoundAudit) -> None:
     line = json.dumps({"format": formats.AUDIT, **audit.as_dict()}, allow_nan=False)
     with path.open("ab", buffering=0) as file:
@@ -78,7 +97,7 @@ def read_audits(path: str | Path) -> list[RoundAudit]:
             raise ByzflowError(f"{path}, line {number} is not a valid audit round, as audit_file= writes") from None
     if not audits:
         raise ByzflowError(f"{path} holds no round of an audit")
-    return audits
+    return [audit for run in split_runs(audits) for audit in _restore_suspicion(run)]
 
 
 def split_runs(audits: Sequence[RoundAudit]) -> list[list[RoundAudit]]:

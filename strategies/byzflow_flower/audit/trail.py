@@ -37,6 +37,7 @@ class AuditTrail:
     """The state of `judge_updates`."""
     members: Collection[int] | None = None
     """The connected nodes. Another one is no longer suspect."""
+    _written_suspicion: Mapping[int, float] = {}
     unchanged_rounds = 0
     """The last rounds in a row with an update of zero, or in which the strategy returned no model."""
 
@@ -50,6 +51,15 @@ class AuditTrail:
         if self._file is not None:  # with a local SuperLink, relative paths begin where it was first started
             log(INFO, "The audit of each round goes to %s", self._file)
         self._board = None if tensorboard is None else _open_tensorboard(tensorboard)
+
+    def __getstate__(self) -> dict[str, Any]:
+        folder = None if self._board is None else self._board.get_logdir()  # a writer holds a thread
+        return vars(self) | {"_board": None, "board folder": folder, "_written_suspicion": {}}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if (folder := vars(self).pop("board folder", None)) is not None:
+            self._board = _open_tensorboard(folder)
 
     @property
     def excluded(self) -> tuple[int, ...]:
@@ -102,9 +112,15 @@ class AuditTrail:
         self._write_outputs(audit)
 
     def _write_outputs(self, audit: RoundAudit) -> None:
+        if self._file is None and self._board is None:
+            return
+        suspicion = audit.suspicion
+        if audit.server_round > 1:  # the first line of a run has all nodes
+            audit = audit_file.drop_unchanged_suspicion(audit, self._written_suspicion)
         try:
             if self._file is not None:
                 audit_file.append_audit(self._file, audit)
+            self._written_suspicion = suspicion or self._written_suspicion
             if self._board is not None:
                 for name, value in audit.by_node().items():
                     self._board.add_scalar(f"{audit.step}/{name}", value, audit.server_round)

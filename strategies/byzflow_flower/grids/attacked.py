@@ -117,9 +117,11 @@ class AttackedGrid(Grid):
         """Send messages, without an attack."""
         return self.grid.push_messages(messages)
 
-    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        """Return replies, without an attack."""
-        return self.grid.pull_messages(message_ids)
+    def pull_messages(self, message_ids: Iterable[str] | None = None, **options: Any) -> Iterable[Message]:
+        """Return replies, without an attack. The arguments are those of the wrapped grid."""
+        if message_ids is None:
+            return self.grid.pull_messages(**options)
+        return self.grid.pull_messages(message_ids, **options)
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
         """Send messages and return the replies. In training, the attackers' replies are replaced."""

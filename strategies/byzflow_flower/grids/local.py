@@ -100,9 +100,14 @@ class LocalGrid(Grid):
             sent.append(message_id)
         return sent
 
-    def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
-        """Return the replies to these messages. Each can be pulled once."""
-        return [self._replies.pop(message_id) for message_id in message_ids if message_id in self._replies]
+    def pull_messages(
+        self, message_ids: Iterable[str] | None = None, *, reply_to_message_ids: Iterable[str] | None = None
+    ) -> list[Message]:
+        """Return the replies to these messages. Each can be pulled once. Flower 1.43 uses the second name."""
+        if message_ids is None and reply_to_message_ids is None:
+            raise ArgumentError("pull_messages needs the ids that push_messages has returned")
+        wanted = [*(message_ids or ()), *(reply_to_message_ids or ())]
+        return [self._replies.pop(message_id) for message_id in wanted if message_id in self._replies]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
         """Send the messages and return the replies that are in time, in the order of the messages."""

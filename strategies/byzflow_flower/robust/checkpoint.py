@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable, Mapping
 from logging import getLogger
 from pathlib import Path
@@ -16,13 +15,14 @@ from byzflow.aggregation import state as memory
 from byzflow.errors import CheckpointError, FederationError, NewerFormat
 from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.robust.privacy import ServerNoise
+from byzflow_flower.robust.start_call import StartCall
+from byzflow_flower.robust.stored_metrics import EVALUATE, SERVER, TRAIN, StoredMetrics
 from byzflow_flower.robust.strategy_state import StrategyState
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
 logger = getLogger("flwr")  # Flower's own
 CHECKPOINT_FILE = "flower.safetensors"
 Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
-TRAIN, EVALUATE, SERVER = "train", "evaluate", "server"  # kinds of metrics in the history
 
 
 def prepare_checkpoint_file(folder: str | Path) -> Path:
@@ -45,7 +45,6 @@ class ResumableRun(Strategy):
     ----------
     strategy : the strategies that it wraps are saved with their changing attributes, such as the moments of FedAdam.
     file : the checkpoint. If it exists, the run resumes after its rounds.
-    rounds : number of rounds of the whole run.
     get_state, set_state : return and restore the rest of the strategy's state.
     noise : the wrapper whose accountant is saved too. Then no round may be lost, because its epsilon would be.
 
@@ -59,15 +58,15 @@ class ResumableRun(Strategy):
         self,
         strategy: Strategy,
         file: Path,
-        rounds: int,
         get_state: Callable[[], Mapping[str, Any]],
         set_state: Callable[[Mapping[str, Any]], None],
         noise: ServerNoise | None = None,
     ) -> None:
-        self.strategy, self.file, self.rounds, self.get_state = strategy, file, rounds, get_state
+        self.strategy, self.file, self.get_state = strategy, file, get_state
+        self.rounds: int | None = None  # of the whole run; a strategy's own loop may not tell them
         self.finished = 0
         self.model = ArrayRecord()
-        self._metrics: dict[str, dict[int, dict[str, Any]]] = {TRAIN: {}, EVALUATE: {}, SERVER: {}}
+        self._metrics = StoredMetrics(file)
         self._noise = noise
         self._states = [
             StrategyState(layer, ("accountant",) if noise and layer is noise.wrapper else ())
@@ -82,15 +81,19 @@ class ResumableRun(Strategy):
         with memory.as_checkpoint_error(file):
             self.finished = int(saved["rounds"])
             self.model = ArrayRecord({name: encode_array(values) for name, values in saved["model"].items()})
-            for kind, metrics in json.loads(saved["metrics"]).items():
-                self._metrics[kind] = {int(number): dict(values) for number, values in metrics.items()}
+            self._metrics.load(saved)
             self._attributes = saved["strategy"]
             self._restore_strategies()
             set_state(saved["kept"])
             if noise is not None:
                 noise.restore_accountant(saved.get("accountant"), file)
-        if self.finished > rounds:
-            raise FederationError(f"{file} holds {self.finished} rounds, this run has {rounds}: use another folder")
+
+    def prepare_call(self, call: StartCall) -> None:
+        """Take the number of rounds from a call of `start`, and let its evaluation skip the finished ones."""
+        if (rounds := call.get_argument("num_rounds")) is not None:
+            self.rounds = max(1, rounds)
+        if (evaluate := call.get_argument("evaluate_fn")) is not None:
+            call.set_argument("evaluate_fn", self.skip_finished_evaluations(evaluate))
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -102,11 +105,7 @@ class ResumableRun(Strategy):
             self._model_checked = True
             if name := _find_mismatched_array(arrays, self.model):
                 raise FederationError(f"{self.file} holds another model (array {name!r} differs): use another folder")
-            resumed = f"Resumed from {self.file}: {self.finished} of {self.rounds} rounds are done"
-            if self.finished < self.rounds:
-                logger.info("%s", resumed)
-            else:
-                logger.warning("%s, so no client trains; to train again, use another folder", resumed)
+            self._log_resumption()
             logger.disabled = True  # Flower would log each finished round again
             self._restore_strategies()  # the strategy's own loop may have set them for a new run
         return []
@@ -117,10 +116,10 @@ class ResumableRun(Strategy):
         if server_round <= self.finished:
             if server_round == self.finished:
                 self._restore_strategies()  # the loop may have counted the finished rounds again
-            return self.model.copy(), self._load_metrics(TRAIN, server_round)
+            return self.model.copy(), self._metrics.get(TRAIN, server_round)
         arrays, metrics = self.strategy.aggregate_train(server_round, replies)
         self.model = self.model if arrays is None else arrays
-        self._store_metrics(TRAIN, server_round, metrics)
+        self._metrics.add(TRAIN, server_round, metrics)
         self._save_round(server_round)
         return arrays, metrics
 
@@ -135,8 +134,8 @@ class ResumableRun(Strategy):
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         if server_round < self.finished:
-            return self._load_metrics(EVALUATE, server_round)
-        return self._store_metrics(EVALUATE, server_round, self.strategy.aggregate_evaluate(server_round, replies))
+            return self._metrics.get(EVALUATE, server_round)
+        return self._metrics.add(EVALUATE, server_round, self.strategy.aggregate_evaluate(server_round, replies))
 
     def summary(self) -> None:
         self.strategy.summary()
@@ -146,8 +145,8 @@ class ResumableRun(Strategy):
 
         def evaluate_or_load(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
             if server_round < self.finished:
-                return self._load_metrics(SERVER, server_round)
-            return self._store_metrics(SERVER, server_round, evaluate(server_round, arrays))
+                return self._metrics.get(SERVER, server_round)
+            return self._metrics.add(SERVER, server_round, evaluate(server_round, arrays))
 
         return evaluate_or_load
 
@@ -155,27 +154,32 @@ class ResumableRun(Strategy):
         """Enable Flower's log again, also if the run ends among its finished rounds."""
         logger.disabled = self._log_was_disabled
 
-    def _store_metrics(self, kind: str, server_round: int, metrics: MetricRecord | None) -> MetricRecord | None:
-        if metrics is not None:
-            self._metrics[kind][server_round] = dict(metrics)
-        return metrics
-
-    def _load_metrics(self, kind: str, server_round: int) -> MetricRecord | None:
-        metrics = self._metrics[kind].get(server_round)
-        return None if metrics is None else MetricRecord(dict(metrics))
+    def _log_resumption(self) -> None:
+        """Log how many rounds are done. Raises FederationError if the run has fewer."""
+        if self.rounds is None:
+            logger.info("Resumed from %s: %d rounds are done", self.file, self.finished)
+            return
+        if self.finished > self.rounds:
+            raise FederationError(
+                f"{self.file} holds {self.finished} rounds, this run has {self.rounds}: use another folder"
+            )
+        resumed = f"Resumed from {self.file}: {self.finished} of {self.rounds} rounds are done"
+        if self.finished < self.rounds:
+            logger.info("%s", resumed)
+        else:
+            logger.warning("%s, so no client trains; to train again, use another folder", resumed)
 
     def _save_round(self, server_round: int) -> None:
         """Write the checkpoint. A failure is a warning; with an accountant, it ends the run."""
         state = {
             "rounds": server_round,
             "model": {name: array.numpy() for name, array in self.model.items()},
-            "metrics": json.dumps(self._metrics),
             "strategy": {str(index): state.collect_changes() for index, state in enumerate(self._states)},
             "kept": self.get_state(),
             "accountant": None if self._noise is None else self._noise.dump_accountant(),
         }
         try:
-            memory.save_state(self.file, state)
+            memory.save_state(self.file, state | self._metrics.store())
         except CheckpointError as error:
             if self._noise is not None:
                 raise CheckpointError(

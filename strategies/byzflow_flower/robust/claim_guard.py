@@ -6,7 +6,7 @@ two usual results: the weighted mean of a metric, or the sum of a count divided 
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from logging import getLogger
 from typing import Any
@@ -28,11 +28,15 @@ CLEAR_FIT = 4  # a metric is a count, or none, if that explains the clients' val
 class ClaimGuard:
     """Chooses the values for the app's code. `mode` is the option `function_metrics` of `Robust`.
 
-    The keys of claims are tuples that end with the name of the value. `f` is that of the latest step.
+    The keys of claims are tuples that end with the name of the value. `f` is that of the latest step. `sizes` are
+    the numbers of examples that the server's owner has declared, by node. A claim up to that number is never cut.
     """
 
-    def __init__(self, mode: str) -> None:
+    sizes: Mapping[int, float] = {}
+
+    def __init__(self, mode: str, sizes: Mapping[int, float] | None = None) -> None:
         self.mode, self.f = mode, 0
+        self.sizes = sizes or {}
         self._reported: set[Hashable] = set()
 
     def select_for_function(self, nodes: Sequence[int], claims: Sequence[Claims], examples_key: Any) -> list[Claims]:
@@ -48,11 +52,14 @@ class ClaimGuard:
         if not f or not claims:
             return capped
         examples = np.array([as_float(values[examples_key]) for values in claims])
-        cap = float(cap_weights(examples, f).max() if len(claims) > 2 * f else examples.min())
+        common_cap = float(cap_weights(examples, f).max() if len(claims) > 2 * f else examples.min())
+        declared = np.array([self.sizes.get(node, 0.0) for node in nodes], np.float64)
+        caps = np.maximum(common_cap, declared)
         metrics = list(_read_metrics(claims, examples_key, examples, f))
-        is_inflated = examples.sum() > MAX_INFLATION * np.minimum(examples, cap).sum()
-        if examples.max() > cap and (is_inflated or any(metric.needs_cap(examples, cap, f) for metric in metrics)):
-            for client in np.flatnonzero(examples > cap).tolist():
+        is_inflated = examples.sum() > MAX_INFLATION * np.minimum(examples, caps).sum()
+        if (examples > caps).any() and (is_inflated or any(metric.needs_cap(examples, caps, f) for metric in metrics)):
+            for client in np.flatnonzero(examples > caps).tolist():
+                cap = float(caps[client])
                 counts = {
                     metric.key: metric.scale_count(client, claims[client][metric.key], examples[client], cap)
                     for metric in metrics
@@ -66,10 +73,12 @@ class ClaimGuard:
                         f" your code gets at most {cap:g}, and counts in proportion. If you trust the claims, pass "
                         'function_metrics="raw", or strategy_metrics="own" for a step of your strategy',
                     )
-            examples = np.minimum(examples, cap)
+            examples = np.minimum(examples, caps)
             metrics = list(_read_metrics(capped, examples_key, examples, f))
+        # A site that is as large as declared moves a mean by right. Its value is judged as that of a usual site.
+        weights = np.where(examples <= declared, np.minimum(examples, common_cap), examples)
         for metric in metrics:
-            for client in metric.find_extreme_clients(examples, f):
+            for client in metric.find_extreme_clients(examples, weights, f):
                 self.warn_once(
                     (nodes[client], metric.key),
                     f"node {nodes[client]} alone changes the mean of {metric.key[-1]!r:.40} much: it reports "
@@ -99,14 +108,15 @@ class _Metric:
     usual: float
     usual_rate: float
 
-    def needs_cap(self, examples: Floats, cap: float, f: int) -> bool:
+    def needs_cap(self, examples: Floats, caps: Floats, f: int) -> bool:
         """Return whether the cap changes the mean much, or a client above it lacks the metric that most report."""
-        if 2 * len(self.clients) > len(examples) and (np.delete(examples, self.clients) > cap).any():
+        if 2 * len(self.clients) > len(examples) and np.delete(examples > caps, self.clients).any():
             return True
         weights = examples[self.clients]
         values = self.values / weights[:, None] if self.is_count else self.values
         usual = values[_sort_by_deviation(values)[: max(len(values) - f, 1)]]
-        change = np.abs(compute_finite_mean(values, weights) - compute_finite_mean(values, np.minimum(weights, cap)))
+        capped_weights = np.minimum(weights, caps[self.clients])
+        change = np.abs(compute_finite_mean(values, weights) - compute_finite_mean(values, capped_weights))
         return bool((change > _compute_tolerance(usual, 1)).any())
 
     def scale_count(self, client: int, value: Any, examples: float, cap: float) -> Any:
@@ -118,14 +128,14 @@ class _Metric:
         scaled = (numbers * (cap / examples)).tolist()
         return scaled if isinstance(value, list) else scaled[0]
 
-    def find_extreme_clients(self, examples: Floats, f: int) -> list[int]:
+    def find_extreme_clients(self, examples: Floats, weights: Floats, f: int) -> list[int]:
         """Return at most f clients that each move the mean much. A count must do so per example too."""
         if len(self.clients) <= 2 * f:
             return []
-        weights = examples[self.clients]
+        examples, weights = examples[self.clients], weights[self.clients]
         rows = _find_extreme_rows(self.values, weights, f)
         if self.is_count:
-            rows &= _find_extreme_rows(self.values / weights[:, None], weights, f)
+            rows &= _find_extreme_rows(self.values / examples[:, None], weights, f)
         return [self.clients[row] for row in sorted(rows)]
 
 

@@ -87,6 +87,8 @@ class Handover:
         if protection == "plausible":
             claims = guard.cap_claims([reply.node_id for reply in replies], claims, self._examples_key)
         self._protected = protect_claims(claims, f, clip=clip, keep_plausible=protection == "plausible")
+        if protection == "plausible":
+            self._restore_declared_claims(replies, claims)
         for client, key in self._protected.replaced:
             guard.warn_once(
                 (node := replies[client].node_id, key, "clipped"),
@@ -102,6 +104,21 @@ class Handover:
             self._messages.append(_copy_with_content(reply.message, content))
         if protection == "own":
             self._protected = ProtectedClaims(self._protected.values, withheld=[], labels=[])
+
+    def _restore_declared_claims(self, replies: Sequence[Reply], claims: Sequence[Claims]) -> None:
+        """Give a site that is as large as declared its number of examples back, and the counts that grew with it."""
+        protected, growths = self._protected, dict[int, float]()
+        for client, key in protected.replaced:
+            reply = replies[client]
+            if key == self._examples_key and claims[client][key] <= self._guard.sizes.get(reply.node_id, 0):
+                growths[client] = claims[client][key] / protected.values[client][key]
+        for client, key in list(protected.replaced):
+            if client not in growths:
+                continue
+            own, bounded = np.array(claims[client][key], object), np.array(protected.values[client][key], np.float64)
+            if np.all((own >= 0) & (own <= MAX_OWN_FACTOR * growths[client] * bounded)):
+                protected.values[client][key] = claims[client][key]
+                protected.replaced.remove((client, key))
 
     def set_models(self, models: Iterable[ArrayRecord]) -> None:
         for client, model in zip(self._clients, models, strict=True):

@@ -69,7 +69,7 @@ class InnerStrategy:
         is_plain = is_plain and metrics != "median"
         self._metrics, self.guard = metrics, guard
         self._model, self._participants, self._noise, self.is_plain_mean = model, nodes, noise, is_plain
-        self._strategy = wrapping.wrap_with_robust_average(strategy, model.finalize_model)
+        self._strategy = strategy
         self._privacy_wrappers = find_privacy_wrappers(strategy)
         averages = (wrapping.AVERAGING_CLASSES | {FIXED_CLIPPING}) if noise else wrapping.AVERAGING_CLASSES
         self._own_train = wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS, averages)
@@ -164,7 +164,7 @@ class InnerStrategy:
                 allow_zero_step(self._privacy_wrappers),
                 nullcontext() if self._noise is None else self._noise.replace_generator(),
             ):
-                arrays, metrics = handover.call_strategy(self._strategy, "train", result.audit.server_round)
+                arrays, metrics = handover.call_strategy(self._make_view(), "train", result.audit.server_round)
         except StepFailed as error:
             if is_first and handover.has_honest_disagreement:
                 raise FederationError(str(error)) from error.__cause__
@@ -186,7 +186,7 @@ class InnerStrategy:
             handover = Handover(replies, self.weighted_by_key, f, protection, weights, self.guard)
             if self.is_plain_mean and not self._own_evaluate:
                 handover.set_num_examples(examples)
-            return cast(MetricRecord | None, handover.call_strategy(self._strategy, "evaluate", server_round))
+            return cast(MetricRecord | None, handover.call_strategy(self._make_view(), "evaluate", server_round))
 
         try:
             if (protection := self._choose_evaluation_protection(f)) != "plausible":
@@ -203,6 +203,10 @@ class InnerStrategy:
             if self._repeats.should_log("evaluate"):
                 logger.warning("aggregate_evaluate: round %d has no result: %s", server_round, error)
             return None
+
+    def _make_view(self) -> Strategy:
+        """Return the strategy for one call. Its class is made at run time, so it could not be copied or pickled."""
+        return wrapping.wrap_with_robust_average(self._strategy, self._model.finalize_model)
 
     def _choose_evaluation_protection(self, f: int) -> Protection:
         if self.is_plain_mean:

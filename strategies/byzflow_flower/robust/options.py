@@ -19,6 +19,11 @@ class _DefaultText(str):
 DEFAULT_BUFFERS: Any = _DefaultText("median")
 
 
+def is_default(value: object) -> bool:
+    """Return whether a text is a default, or a copy of one, and was not passed."""
+    return isinstance(value, _DefaultText)
+
+
 def check_options(
     operator: Operator, f: int, examples_cap: Any, sizes: Any, buffers: Any, exclude_after: Any, server_update: Any
 ) -> None:

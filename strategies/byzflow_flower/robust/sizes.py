@@ -33,6 +33,9 @@ class NodeSizes:
         self._started = False
         self._undeclared: set[int] = set()
 
+    def get_declared(self) -> Mapping[int, float]:
+        return self._sizes
+
     def check_nodes(self, connected: Collection[int], sampled: int, f: int, is_resumed: bool = False) -> None:
         """Log the protection that is left. Raises FederationError if a node of the first round has no size.
 

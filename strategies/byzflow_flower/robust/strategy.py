@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import wraps
-from inspect import BoundArguments, signature
 from logging import INFO, WARNING, getLogger
 from pathlib import Path
 from typing import Any, Literal, Self, TypeVar, cast
@@ -35,12 +34,19 @@ from byzflow_flower.robust.differences import STATE_KEY as READING_KEY
 from byzflow_flower.robust.differences import ReplyReader, check_strategy_adds_replies
 from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
 from byzflow_flower.robust.log_filter import install_log_filters, log_verdict_after, log_verdict_at_end
-from byzflow_flower.robust.options import DEFAULT_BUFFERS, check_metric_options, check_options, parse_patterns
+from byzflow_flower.robust.options import (
+    DEFAULT_BUFFERS,
+    check_metric_options,
+    check_options,
+    is_default,
+    parse_patterns,
+)
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.replies import ReplyValidator
 from byzflow_flower.robust.run_config import Scalar, read_options
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.sizes import NodeSizes
+from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.step import RoundAggregator, check_state_shapes
 from byzflow_flower.robust.waiting import FLOWER_MINIMUM, Sampling, choose_patience, wait_for_last_node
 from byzflow_flower.robust.wrapping import list_nested_strategies, wrap_with_outer_steps
@@ -256,7 +262,7 @@ class Robust(Strategy):
             "examples_cap": examples_cap is not None,
             "sizes": sizes is not None,
             "differences": bool(differences),
-            "buffers='median'": buffers == "median" and buffers is not DEFAULT_BUFFERS,
+            "buffers='median'": buffers == "median" and not is_default(buffers),
         }
         self._noise = self._find_server_noise(strategy, [name for name, is_set in conflicts.items() if is_set])
         check_options(self.operator, self.f, examples_cap, sizes, buffers, exclude_after, server_update)
@@ -276,7 +282,7 @@ class Robust(Strategy):
         self._run: ResumableRun | None = None
         self._rounds = round_settings.DEFAULT_NUM_ROUNDS
         self._model = model = ServerModel(tied)
-        guard = ClaimGuard(function_metrics)
+        guard = ClaimGuard(function_metrics, None if nodes.sizes is None else nodes.sizes.get_declared())
         self._wrapped = InnerStrategy(strategy, model, nodes, self._noise, is_plain_mean, strategy_metrics, guard)
         self._reply_validator = ReplyValidator(model, nodes, self._noise is not None)
         check_votes = self._wrapped.check_missing_votes
@@ -299,6 +305,9 @@ class Robust(Strategy):
         first_f = rule.f if rule.f != "auto" else int(rule.fraction != 0)
         self.operator = rule.build_operator(first_f)
         self.f: int = self.operator.declared or first_f or 0
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_run": None}  # a copy resumes from the checkpoint, as a new start does
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         if "_wrapped" not in state:  # version 0.1 had other parts
@@ -351,34 +360,45 @@ class Robust(Strategy):
 
     @_copy_signature(Strategy.start)
     def start(self, *args: Any, **kwargs: Any) -> Result:
-        call = signature(type(self.strategy).start).bind(self, *args, **kwargs)
-        call.apply_defaults()
-        self._rounds = max(1, call.arguments.get("num_rounds", round_settings.DEFAULT_NUM_ROUNDS))
+        call = StartCall(type(self.strategy), args, kwargs)
+        rounds = call.get_argument("num_rounds")
+        self._rounds = round_settings.DEFAULT_NUM_ROUNDS if rounds is None else max(1, rounds)
         if self._round_aggregator.reader.patterns and type(self) is Robust:  # a subclass may add them itself
             check_strategy_adds_replies(self.strategy)
-        sampling, grid = Sampling(self.strategy, "train", "nodes"), call.arguments["grid"]
-        if sampling.is_certain and sampling.fraction and not self.audit and not choose_patience(grid):
-            connected = len(set(grid.get_node_ids()))
-            if connected >= sampling.minimum:  # no more nodes come, so this can be told before the server evaluates
-                self.rule.check_enough_clients(sampling.predict_size(connected), connected, self._rounds)
+        if rounds is not None and (grid := call.get_argument("grid")) is not None:
+            self._check_fixed_grid(grid)
+
+        def prepare_loop(loop_call: StartCall) -> None:
+            if rounds is None:
+                self._rounds = max(1, loop_call.get_argument("num_rounds"))
+            if self._run is not None:
+                self._run.prepare_call(loop_call)
+
         with log_verdict_after(self._trail):
             if self._checkpoint is not None:
-                return self._start_resumable(self._checkpoint, call)
+                return self._start_resumable(self._checkpoint, call, prepare_loop)
             if type(self.strategy).start is Strategy.start:
                 return super().start(*args, **kwargs)
-            return wrap_with_outer_steps(self.strategy, self).start(*args, **kwargs)
+            return wrap_with_outer_steps(self.strategy, self, prepare_loop).start(*args, **kwargs)
+
+    def _check_fixed_grid(self, grid: Grid) -> None:
+        """Raise TooFewClients before the server evaluates, if no more nodes can come."""
+        sampling = Sampling(self.strategy, "train", "nodes")
+        if sampling.is_certain and sampling.fraction and not self.audit and not choose_patience(grid):
+            connected = len(set(grid.get_node_ids()))
+            if connected >= sampling.minimum:
+                self.rule.check_enough_clients(sampling.predict_size(connected), connected, self._rounds)
 
     def __verdict__(self) -> Verdict | None:
         return self._trail.judge_run()
 
-    def _start_resumable(self, file: Path, call: BoundArguments) -> Result:
+    def _start_resumable(self, file: Path, call: StartCall, prepare_loop: Callable[[StartCall], None]) -> Result:
         if self._run is not None:
             raise FederationError(f"{file} holds one run: make another Robust, with another folder, for the next one")
-        self._run = ResumableRun(self, file, self._rounds, self._get_run_state, self._set_run_state, self._noise)
-        if (evaluate := call.arguments.get("evaluate_fn")) is not None:
-            call.arguments["evaluate_fn"] = self._run.skip_finished_evaluations(evaluate)
+        self._run = ResumableRun(self, file, self._get_run_state, self._set_run_state, self._noise)
+        self._run.prepare_call(call)
         try:
-            return wrap_with_outer_steps(self.strategy, self._run).start(*call.args[1:], **call.kwargs)
+            return wrap_with_outer_steps(self.strategy, self._run, prepare_loop).start(*call.args, **call.kwargs)
         finally:
             self._run.close()
 
@@ -507,7 +527,7 @@ class Robust(Strategy):
 
     @property
     def _buffer_rule(self) -> str:
-        return "mean" if self._wrapped.is_plain_mean and self.buffers is DEFAULT_BUFFERS else self.buffers
+        return "mean" if self._wrapped.is_plain_mean and is_default(self.buffers) else self.buffers
 
     def _choose_round_aggregator(self, num_sampled: int, num_connected: int) -> None:
         f = self.rule.choose_f(num_sampled, self._round_nodes.max_connected, self._rounds)

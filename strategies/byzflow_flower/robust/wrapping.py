@@ -13,10 +13,11 @@ from functools import cache
 from typing import Any
 
 from flwr.app import ArrayRecord, Message, MetricRecord
-from flwr.serverapp.strategy import FedAvg, Strategy
+from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from byzflow_flower.internals import CHECK_REPLIES_STEP, UncheckedFedAvg
 from byzflow_flower.robust.metric_functions import is_from_flower
+from byzflow_flower.robust.start_call import StartCall
 
 TRAIN_STEPS = ("aggregate_train", "aggregate_fit", CHECK_REPLIES_STEP)
 EVALUATE_STEPS = ("aggregate_evaluate", CHECK_REPLIES_STEP)
@@ -95,13 +96,15 @@ def wrap_with_robust_average(strategy: Strategy, finish_model: Callable[[ArrayRe
     return view  # type: ignore[no-any-return]
 
 
-def wrap_with_outer_steps(inner: Strategy, outer: Strategy) -> Strategy:
+def wrap_with_outer_steps(inner: Strategy, outer: Strategy, prepare_loop: Callable[[StartCall], None]) -> Strategy:
     """Return an object with the `start` of `inner`'s class and the steps of `outer`.
 
     The subclass's loop must see itself as `self`, with its own state, and still call the outer steps.
+    `prepare_loop` gets the call that reaches Flower's own loop, and may change it.
     """
     view: Any = _view_as(_make_delegating_class(type(inner)), inner)
     view.outer = outer
+    view._prepare_loop = prepare_loop
     return view  # type: ignore[no-any-return]
 
 
@@ -136,7 +139,7 @@ class _FinishingStep:
 class _OuterSteps:
     """Delegates each step to another strategy, `outer`."""
 
-    __slots__ = ("outer",)
+    __slots__ = ("_prepare_loop", "outer")
     outer: Strategy
 
     def configure_train(self, *args: Any, **kwargs: Any) -> Any:
@@ -153,6 +156,17 @@ class _OuterSteps:
 
     def summary(self) -> None:
         self.outer.summary()
+
+
+class _FlowerLoop(Strategy):
+    """Stands before Flower's loop, so it sees the arguments that a subclass's `start` has added or changed."""
+
+    _prepare_loop: Callable[[StartCall], None]
+
+    def start(self, *args: Any, **kwargs: Any) -> Result:
+        call = StartCall(Strategy, args, kwargs)
+        self._prepare_loop(call)
+        return super().start(*call.args, **call.kwargs)
 
 
 @cache
@@ -173,8 +187,8 @@ def _make_robust_class(cls: type[Strategy]) -> type[Strategy]:
 
 @cache
 def _make_delegating_class(cls: type[Strategy]) -> type[Strategy]:
-    """Return this class with `_OuterSteps` before it. The new class has no code of its own, either."""
-    return type(f"Robust{cls.__name__}", (_OuterSteps, cls), {})
+    """Return this class between `_OuterSteps` and `_FlowerLoop`. The new class has no code of its own, either."""
+    return type(f"Robust{cls.__name__}", (_OuterSteps, cls, _FlowerLoop), {})
 
 
 def _view_as(cls: type[Strategy], strategy: Strategy) -> Strategy:

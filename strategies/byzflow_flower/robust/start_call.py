@@ -1,0 +1,43 @@
+"""The arguments of a call of a strategy's `start`, also where its own `start` takes them as `*args` or `**kwargs`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from inspect import Parameter, signature
+from typing import Any
+
+from flwr.serverapp.strategy import Strategy
+
+FLOWER_NAMES = tuple(signature(Strategy.start).parameters)[1:]
+POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+
+
+class StartCall:
+    """One call of `kind.start`. `args` and `kwargs` repeat it. Raises TypeError for a call that does not fit.
+
+    Values in `*args` have Flower's names if the parameters before them do.
+    """
+
+    def __init__(self, kind: type[Strategy], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        own = signature(kind.start)
+        own.bind(None, *args, **kwargs)
+        self.args = list(args)
+        self.kwargs = dict(kwargs)
+        parameters = list(own.parameters.values())[1:]
+        self._defaults = {entry.name: entry.default for entry in parameters if entry.default is not Parameter.empty}
+        names = tuple(entry.name for entry in parameters if entry.kind in POSITIONAL)
+        if names == FLOWER_NAMES[: len(names)]:
+            names = FLOWER_NAMES
+        self._positional_names = names[: len(args)]
+
+    def get_argument(self, name: str) -> Any:
+        """Return the value of an argument, or its default; None if the call does not tell it."""
+        if name in self._positional_names:
+            return self.args[self._positional_names.index(name)]
+        return self.kwargs.get(name, self._defaults.get(name))
+
+    def set_argument(self, name: str, value: Any) -> None:
+        if name in self._positional_names:
+            self.args[self._positional_names.index(name)] = value
+        else:
+            self.kwargs[name] = value

@@ -1,0 +1,70 @@
+"""The metrics of a run's finished rounds. A checkpoint holds the latest ones, and a file beside it the others."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from logging import getLogger
+from pathlib import Path
+from typing import Any
+
+from flwr.app import MetricRecord
+
+from byzflow.aggregation.history_file import EARLIER, HistoryFile
+
+logger = getLogger("flwr")  # Flower's own
+KINDS = TRAIN, EVALUATE, SERVER = "train", "evaluate", "server"
+MAX_HELD_ROUNDS = 50
+ByKind = dict[str, dict[int, dict[str, Any]]]
+
+
+class StoredMetrics:
+    """The metrics by kind and round, for the checkpoint at this path."""
+
+    def __init__(self, checkpoint: Path) -> None:
+        self._file = HistoryFile(checkpoint)
+        self._all: ByKind = {kind: {} for kind in KINDS}
+        self._latest: ByKind = {kind: {} for kind in KINDS}  # those that the file lacks
+
+    def add(self, kind: str, server_round: int, metrics: MetricRecord | None) -> MetricRecord | None:
+        """Keep the metrics of a round, and return them."""
+        if metrics is not None:
+            self._all[kind][server_round] = self._latest[kind][server_round] = dict(metrics)
+        return metrics
+
+    def get(self, kind: str, server_round: int) -> MetricRecord | None:
+        metrics = self._all[kind].get(server_round)
+        return None if metrics is None else MetricRecord(dict(metrics))
+
+    def store(self) -> dict[str, Any]:
+        """Return the entries of a checkpoint. Raises NotWritten."""
+        if max(map(len, self._latest.values())) > MAX_HELD_ROUNDS:
+            self._file.append_lines([json.dumps(self._latest)])
+            self._latest = {kind: {} for kind in KINDS}
+        return {"metrics": json.dumps(self._latest)} | self._file.describe()
+
+    def load(self, saved: Mapping[str, Any]) -> None:
+        """Take the metrics of a checkpoint. Without its history, the run goes on with a warning."""
+        if EARLIER in saved:
+            self._load_history(saved[EARLIER])
+        _merge_metrics(saved["metrics"], self._all, self._latest)
+
+    def _load_history(self, earlier: Mapping[str, Any]) -> None:
+        data, is_whole = self._file.read_part(earlier)
+        if is_whole:
+            for line in data.splitlines():
+                _merge_metrics(line, self._all)
+            return
+        logger.warning("%s is missing or damaged: the run goes on, but lacks metrics of early rounds", self._file.path)
+        if len(data) < earlier["bytes"]:  # it is cut short; else it may be the whole file of another run
+            with suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
+                for line in data.splitlines():
+                    _merge_metrics(line, self._all, self._latest)
+
+
+def _merge_metrics(text: str | bytes, *targets: ByKind) -> None:
+    for kind, by_round in json.loads(text).items():
+        metrics = {int(number): dict(values) for number, values in by_round.items()}
+        for target in targets:
+            target[kind].update(metrics)
