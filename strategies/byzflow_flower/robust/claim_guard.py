@@ -6,7 +6,7 @@ two usual results: the weighted mean of a metric, or the sum of a count divided 
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from logging import getLogger
 from typing import Any
@@ -19,6 +19,7 @@ from byzflow_flower.robust.claims import Claims, as_float, compute_finite_mean, 
 
 logger = getLogger("flwr")  # Flower's own
 Floats = NDArray[np.float64]
+Warn = Callable[[Hashable, str], None]
 MIN_CHANGE = 0.1  # of a mean; a smaller change is never large
 MAX_INFLATION = 10  # of the sum of all examples; beyond it, claims are cut whatever the metrics are
 NAMING_SPREADS = 2  # a client is named if it moves a mean by so many times the range of the usual values
@@ -46,8 +47,14 @@ class ClaimGuard:
         return list(claims) if self.mode == "raw" else self.cap_claims(nodes, claims, examples_key)
 
     @np.errstate(all="ignore")
-    def cap_claims(self, nodes: Sequence[int], claims: Sequence[Claims], examples_key: Any) -> list[Claims]:
-        """Return the claims, cut by `cap_weights` if that changes a mean much, and name clients with extreme values."""
+    def cap_claims(
+        self, nodes: Sequence[int], claims: Sequence[Claims], examples_key: Any, warn: Warn | None = None
+    ) -> list[Claims]:
+        """Return the claims, cut by `cap_weights` if that changes a mean much, and name clients with extreme values.
+
+        `warn` takes the warnings in place of `warn_once`.
+        """
+        warn = warn or self.warn_once
         capped, f = list(claims), self.f
         if not f or not claims:
             return capped
@@ -67,7 +74,7 @@ class ClaimGuard:
                 }
                 capped[client] = {**claims[client], **counts, examples_key: int(cap) if cap.is_integer() else cap}
                 if 2 * examples[client] >= examples.max():
-                    self.warn_once(
+                    warn(
                         (nodes[client], examples_key),
                         f"node {nodes[client]} claims {examples[client]:g} examples. To protect the metrics with f={f},"
                         f" your code gets at most {cap:g}, and counts in proportion. If you trust the claims, pass "
@@ -79,7 +86,7 @@ class ClaimGuard:
         weights = np.where(examples <= declared, np.minimum(examples, common_cap), examples)
         for metric in metrics:
             for client in metric.find_extreme_clients(examples, weights, f):
-                self.warn_once(
+                warn(
                     (nodes[client], metric.key),
                     f"node {nodes[client]} alone changes the mean of {metric.key[-1]!r:.40} much: it reports "
                     f"{_format_numbers(claims[client][metric.key])}. A mean in your code is not protected: take a "

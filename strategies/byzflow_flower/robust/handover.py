@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -33,6 +33,7 @@ from byzflow_flower.robust.metric_functions import (
     patch_metric_functions,
 )
 from byzflow_flower.robust.replies import Reply
+from byzflow_flower.robust.watched_reply import WatchedReply
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
 Step = Literal["train", "evaluate"]
@@ -77,6 +78,7 @@ class Handover:
         guard: ClaimGuard,
     ) -> None:
         self._weighted_by, self._f, self._guard = weighted_by, f, guard
+        self._warnings: dict[Hashable, str] = {}  # of changed values; they matter only to a step that reads them
         self._examples_key = (MAIN_RECORD, MetricRecord, weighted_by)
         self._weights = weights and {id(reply): weight for reply, weight in zip(replies, weights, strict=True)}
         names = Counter((reply.arrays_name, reply.metrics_name) for reply in replies).most_common(1)
@@ -85,23 +87,24 @@ class Handover:
         if clip := protection in ("clipped", "plausible"):
             claims = [{**own, **_flatten_arrays(r.message.content)} for own, r in zip(claims, replies, strict=True)]
         if protection == "plausible":
-            claims = guard.cap_claims([reply.node_id for reply in replies], claims, self._examples_key)
+            nodes = [reply.node_id for reply in replies]
+            claims = guard.cap_claims(nodes, claims, self._examples_key, self._warnings.__setitem__)
         self._protected = protect_claims(claims, f, clip=clip, keep_plausible=protection == "plausible")
         if protection == "plausible":
             self._restore_declared_claims(replies, claims)
         for client, key in self._protected.replaced:
-            guard.warn_once(
-                (node := replies[client].node_id, key, "clipped"),
+            node = replies[client].node_id
+            self._warnings[node, key, "clipped"] = (
                 f"aggregate_evaluate gets {key[-1]!r:.40} of node {node} clipped, because it is not between 0 and "
-                f'{MAX_OWN_FACTOR} times the usual values. If you trust the clients, pass strategy_metrics="own"',
+                f'{MAX_OWN_FACTOR} times the usual values. If you trust the clients, pass strategy_metrics="own"'
             )
-        self._clients, self._messages = list[_Client](), list[Message]()
+        self._clients, self._messages = list[_Client](), list[WatchedReply]()
         for reply, protected in zip(replies, self._protected.values, strict=True):
             content = self._build_content(protected)
             if protection == "own":
                 content = RecordDict({**reply.message.content, reply.metrics_name: MetricRecord(dict(reply.metrics))})
             self._clients.append(_Client(reply, content))
-            self._messages.append(_copy_with_content(reply.message, content))
+            self._messages.append(WatchedReply.copy_message(reply.message, content))
         if protection == "own":
             self._protected = ProtectedClaims(self._protected.values, withheld=[], labels=[])
 
@@ -135,7 +138,7 @@ class Handover:
         while len(self._messages) < count:
             content = self._build_content(self._protected.values[0] if self._clients else {})
             content[self._arrays_name] = model.copy()
-            self._messages.append(_copy_with_content(request, content))
+            self._messages.append(WatchedReply.copy_message(request, content))
 
     def call_strategy(self, strategy: Any, step: Step, server_round: int) -> Any:
         """Return the result of the strategy's `aggregate_train` or `aggregate_evaluate`. Raises StepFailed."""
@@ -154,6 +157,14 @@ class Handover:
         finally:
             for client in self._clients:
                 client.reply.release_arrays()
+            if self.was_read:
+                for condition, warning in self._warnings.items():
+                    self._guard.warn_once(condition, warning)
+
+    @property
+    def was_read(self) -> bool:
+        """Whether the strategy's step has looked into a reply, and not only passed it on to Flower's average."""
+        return any(message.was_read for message in self._messages)
 
     @property
     def has_honest_disagreement(self) -> bool:
@@ -251,9 +262,3 @@ def _flatten_arrays(content: RecordDict) -> dict[Any, Any]:
                 flat = numbers.ravel().tolist() if numbers.size <= MAX_CLAIMED_ARRAY_SIZE else None
                 values[record_name, (numbers.dtype, numbers.shape), name] = flat
     return values
-
-
-def _copy_with_content(message: Message, content: RecordDict) -> Message:
-    changed = copy.copy(message)
-    changed.content = content
-    return changed

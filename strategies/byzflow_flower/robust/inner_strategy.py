@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from contextlib import nullcontext
-from logging import getLogger
+from logging import INFO, WARNING, getLogger
 from statistics import median_low
 from typing import Any, cast
 
@@ -48,6 +48,13 @@ def check_strategy(strategy: Any) -> None:
             raise ArgumentError(f"{type(layer).__name__} sends trees, not vectors: it cannot be made robust")
 
 
+def _describe_unknown_step(method: str) -> str:
+    return (
+        f"{method} is none of Flower's steps, so it is protected only where they call it. If your server calls it "
+        "with replies, move its code to aggregate_train, or to aggregate_fit in the older API"
+    )
+
+
 class InnerStrategy:
     """A strategy that gets the robust model and protected values in each reply.
 
@@ -86,34 +93,59 @@ class InnerStrategy:
     def weighted_by_key(self) -> str:
         return str(getattr(self.innermost, "weighted_by_key", "num-examples"))
 
-    def list_compatibility_warnings(self) -> list[str]:
-        """Return a warning for each part of the strategy that may not work as it does alone."""
-        warnings = []
-        if self._own_train and not self._gets_own_replies and self._metrics != "own":
-            warnings.append(
-                f"{self._own_train} gets the same robust model and the median of each metric in all replies, so what "
-                "it does for single clients, such as weighing or choosing them, has no effect. "
-                'strategy_metrics="own" gives it the metrics of each client, without protection'
-            )
-        if self._own_evaluate and not self.is_plain_mean and self._metrics is None:
-            warnings.append(
-                f"{self._own_evaluate} gets each client's own numbers, up to {MAX_OWN_FACTOR} times the usual ones. "
-                'strategy_metrics="clipped" protects it better, as in byzflow 0.2, and "own" changes no value'
-                if wrapping.extends_fedavg_evaluation(self._strategy)
-                else f"{self._own_evaluate} gets metrics that are clipped to the range of honest ones. "
-                'strategy_metrics="median" gives it medians, as in byzflow 0.1, and "own" changes no value'
-            )
-        if self._own_loop and not self.is_plain_mean:
-            warnings.append(
-                f"{type(self._strategy).__name__}.start is protected only where it calls self.aggregate_train and "
-                "self.aggregate_evaluate: do not let it read replies itself"
-            )
+    def log_own_steps(self) -> None:
+        """Log each part of the strategy that may not work as it does alone.
+
+        A step that only passes its replies on works as before. So where that is possible, the line is a note, and it
+        becomes a warning when the step reads a reply.
+        """
+        if text := self._describe_own_train():
+            logger.log(INFO if wrapping.can_pass_on(self._strategy) else WARNING, "%s", text)
+        for text in (self._describe_own_evaluate(), self._describe_own_loop()):
+            if text:
+                logger.info("%s", text)
         if not self._own_train and (other := wrapping.find_unknown_aggregate_method(self._strategy)):
-            warnings.append(
-                f"{other} does not work with Robust, which knows only Flower's steps: move its code to "
-                "aggregate_train, or to aggregate_fit in the older API"
+            logger.info("%s", _describe_unknown_step(other))
+
+    def warn_of_own_loop(self) -> None:
+        """Warn once that the strategy's `start` does not leave the rounds to Flower's loop."""
+        if text := self._describe_own_loop():
+            self.guard.warn_once("own loop", text)
+
+    def warn_of_outer_call(self, name: str) -> None:
+        """Warn once if an app takes a method such as `aggregate_fit_custom` from `Robust`, as if it were protected."""
+        if name.startswith("aggregate") and callable(getattr(self._strategy, name, None)) and not self.is_plain_mean:
+            self.guard.warn_once(name, _describe_unknown_step(f"{type(self._strategy).__name__}.{name}"))
+
+    def _describe_own_train(self) -> str:
+        if not self._own_train or self._gets_own_replies or self._metrics is not None:
+            return ""
+        return (
+            f"{self._own_train} gets the same robust model and the median of each metric in all replies, so what it "
+            'does for single clients, such as weighing or choosing them, has no effect. Pass strategy_metrics="median" '
+            'to accept that, or "own" for the metrics of each client, without protection'
+        )
+
+    def _describe_own_evaluate(self) -> str:
+        if not self._own_evaluate or self.is_plain_mean or self._metrics is not None:
+            return ""
+        if wrapping.extends_fedavg_evaluation(self._strategy):
+            return (
+                f"{self._own_evaluate} gets each client's own numbers, up to {MAX_OWN_FACTOR} times the usual ones. "
+                'strategy_metrics="clipped" protects it better, and "own" changes no value'
             )
-        return warnings
+        return (
+            f"{self._own_evaluate} gets metrics that are clipped to the range of honest ones. "
+            'strategy_metrics="clipped" accepts that, "median" gives it medians, and "own" changes no value'
+        )
+
+    def _describe_own_loop(self) -> str:
+        if not self._own_loop or self.is_plain_mean:
+            return ""
+        return (
+            f"{type(self._strategy).__name__}.start is protected only where it calls self.aggregate_train and "
+            "self.aggregate_evaluate: do not let it read replies itself"
+        )
 
     def check_missing_votes(self, replies: Sequence[Reply]) -> None:
         """Raise RowsError if missing clients cannot vote for no change, because replies may be differences.
@@ -146,7 +178,8 @@ class InnerStrategy:
         self._model.buffers = self._compute_buffers(buffer_rule, replies, array_f, examples)
         model = self._model.apply_update(result.update, all_floats=bool(self._privacy_wrappers))
         self.guard.f = f
-        self._warn_of_means("train", replies, examples, buffer_rule == "mean")
+        has_mean_buffers = buffer_rule == "mean" and any(v.dtype.kind == "f" for v in self._model.buffers.values())
+        self._warn_of_means("train", replies, examples, has_mean_buffers)
         is_own = self._gets_own_replies or (self._metrics == "own" and not self.is_plain_mean)
         weights = examples if self.is_plain_mean else None
         handover = Handover(replies, self.weighted_by_key, f, "own" if is_own else "agreed", weights, self.guard)
@@ -171,6 +204,11 @@ class InnerStrategy:
             if self._repeats.should_log("train"):
                 logger.warning("aggregate_train: round %d changes nothing: %s", result.audit.server_round, error)
             return self._get_unchanged_model(), None
+        can_pass_on = bool(self._own_train) and wrapping.can_pass_on(self._strategy)
+        if self._gets_own_replies and (handover.was_read or not can_pass_on):
+            self._warn_of_means("train", replies, examples, True)
+        if can_pass_on and handover.was_read and (text := self._describe_own_train()):
+            self.guard.warn_once("own train", text)
         return None if arrays is None else self._model.finalize_model(arrays), metrics
 
     def finish_evaluation(
@@ -186,7 +224,11 @@ class InnerStrategy:
             handover = Handover(replies, self.weighted_by_key, f, protection, weights, self.guard)
             if self.is_plain_mean and not self._own_evaluate:
                 handover.set_num_examples(examples)
-            return cast(MetricRecord | None, handover.call_strategy(self._make_view(), "evaluate", server_round))
+            metrics = handover.call_strategy(self._make_view(), "evaluate", server_round)
+            is_affected = handover.was_read or not wrapping.can_pass_on(self._strategy)
+            if is_affected and (text := self._describe_own_evaluate()):
+                self.guard.warn_once("own evaluate", text)
+            return cast(MetricRecord | None, metrics)
 
         try:
             if (protection := self._choose_evaluation_protection(f)) != "plausible":
@@ -219,13 +261,10 @@ class InnerStrategy:
             return "plausible"
         return "clipped" if f else "agreed"
 
-    def _warn_of_means(self, step: Step, replies: Sequence[Reply], examples: list[float], has_means: bool) -> None:
-        """Warn once if the plain mean gives another result than medians. `has_means` is about the buffers."""
+    def _warn_of_means(self, step: Step, replies: Sequence[Reply], examples: list[float], differs: bool) -> None:
+        """Warn once if the plain mean gives another result than medians. With `differs`, that is known already."""
         if not self.is_plain_mean or self._metrics is not None or not replies:
             return
-        differs = self._gets_own_replies or (
-            has_means and any(v.dtype.kind == "f" for v in self._model.buffers.values())
-        )
         function = getattr(self.innermost, f"{step}_metrics_aggr_fn", None)
         if function is None or is_from_flower(function):
             claims = [{k: v for k, v in reply.metrics.items() if k != self.weighted_by_key} for reply in replies]

@@ -128,12 +128,12 @@ class RoundSettings:
 def warn_if_flower_may_hang(strategy: Strategy, f: int, connected: int) -> None:
     """Log a warning if Flower would wait without limit for its minimum of nodes once f nodes leave."""
     staying = max(0, connected - f)
-    for name in ("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"):
-        minimum = getattr(strategy, name, 0)
-        if minimum > staying:
-            log(
-                WARNING,
-                "configure_train: %s=%d, but with f=%d only %d of the %d nodes are sure to stay, and Flower waits "
-                "without limit for one that leaves; lower %s",
-                *(name, minimum, f, staying, connected, name),
-            )
+    names = ("min_train_nodes", "min_evaluate_nodes", "min_available_nodes")
+    settings = [f"{name}={getattr(strategy, name)}" for name in names if getattr(strategy, name, 0) > staying]
+    if settings:
+        log(
+            WARNING,
+            "configure_train: %s, but with f=%d only %d of the %d nodes are sure to stay, and Flower waits without "
+            "limit for one that leaves; set at most %d",
+            *(" and ".join(settings), f, staying, connected, staying),
+        )

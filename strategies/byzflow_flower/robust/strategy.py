@@ -127,7 +127,7 @@ class Robust(Strategy):
     Each round the clients' updates are aggregated once, by `aggregator`. An update is a reply minus the model that was
     sent. The wrapped strategy gets that one result and the median of each metric in every reply. Its server optimiser,
     momentum and proximal term go on working, and the app's metric functions get each client's values. A warning
-    names a strategy that may do something for single clients. With the plain mean, it gets each client's own reply.
+    names a step that reads single replies. With the plain mean, it gets each client's own reply.
 
     While at most f clients of a round are malicious:
 
@@ -224,6 +224,8 @@ class Robust(Strategy):
     ByzflowError : the audit cannot be written where it should be.
     """
 
+    _uses_flower_loop = False
+
     @accept_old_arguments(spec="aggregator")
     def __init__(
         self,
@@ -293,8 +295,7 @@ class Robust(Strategy):
         self._round_aggregator = RoundAggregator(
             model, nodes, self._noise, server_update, audit, check_votes, server_loss, reader
         )
-        for warning in self._wrapped.list_compatibility_warnings():
-            log(WARNING, "%s", warning)
+        self._wrapped.log_own_steps()
         if hidden := [name for name in RESERVED_NAMES if hasattr(strategy, name)]:
             names = " and ".join(hidden)
             log(WARNING, "Robust has its own %s: reach those of your strategy as .strategy.%s", names, hidden[0])
@@ -321,6 +322,7 @@ class Robust(Strategy):
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         if name in SUCCESSORS and not hasattr(self.strategy, name):
             return getattr(warn_of_attribute(self, name, SUCCESSORS[name]), SUCCESSORS[name])
+        self._wrapped.warn_of_outer_call(name)
         return getattr(self.strategy, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -369,6 +371,7 @@ class Robust(Strategy):
             self._check_fixed_grid(grid)
 
         def prepare_loop(loop_call: StartCall) -> None:
+            self._uses_flower_loop = True
             if rounds is None:
                 self._rounds = max(1, loop_call.get_argument("num_rounds"))
             if self._run is not None:
@@ -376,10 +379,14 @@ class Robust(Strategy):
 
         with log_verdict_after(self._trail):
             if self._checkpoint is not None:
-                return self._start_resumable(self._checkpoint, call, prepare_loop)
-            if type(self.strategy).start is Strategy.start:
-                return super().start(*args, **kwargs)
-            return wrap_with_outer_steps(self.strategy, self, prepare_loop).start(*args, **kwargs)
+                result = self._start_resumable(self._checkpoint, call, prepare_loop)
+            elif type(self.strategy).start is Strategy.start:
+                result = super().start(*args, **kwargs)
+            else:
+                result = wrap_with_outer_steps(self.strategy, self, prepare_loop).start(*args, **kwargs)
+            if not self._uses_flower_loop:  # it may have called no step at all
+                self._wrapped.warn_of_own_loop()
+            return result
 
     def _check_fixed_grid(self, grid: Grid) -> None:
         """Raise TooFewClients before the server evaluates, if no more nodes can come."""
@@ -435,8 +442,11 @@ class Robust(Strategy):
             raise FederationError("checkpoint needs Robust as the outermost strategy: call the start of Robust itself")
         if self._noise is not None:
             self._noise.check_aggregator(self.operator)  # an app may change the clipping norm between rounds
-        if not self.audit:
+        is_first_round = len(self.audit) == 0
+        if is_first_round:
             privacy.warn_of_outer_wrapper(self.strategy)
+        if not self._uses_flower_loop:
+            self._wrapped.warn_of_own_loop()
         if isinstance(grid, Grid):  # the older API has waited already
             wait_for_training(self, Sampling(self.strategy, "train", "nodes"), lambda: set(grid.get_node_ids()), grid)
         names, nodes = frozenset(arrays), self._round_nodes
@@ -444,7 +454,7 @@ class Robust(Strategy):
         messages = nodes.select_requests("train", nodes.requests, self._trail.excluded)
         if nodes.requests:
             self._model.record_sent_model(nodes.requests, names, self.trained, self.buffer_names)
-            if not self.audit:
+            if is_first_round:
                 check_state_shapes(self.state, self._model.sent)
                 self._round_aggregator.reader.select_named_arrays(self._model.sent)  # it raises before any training
             if self._noise is not None:  # not from replies: the model would reveal which names a client has sent

@@ -18,6 +18,7 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 from byzflow_flower.internals import CHECK_REPLIES_STEP, UncheckedFedAvg
 from byzflow_flower.robust.metric_functions import is_from_flower
 from byzflow_flower.robust.start_call import StartCall
+from byzflow_flower.robust.watched_reply import pause_watching
 
 TRAIN_STEPS = ("aggregate_train", "aggregate_fit", CHECK_REPLIES_STEP)
 EVALUATE_STEPS = ("aggregate_evaluate", CHECK_REPLIES_STEP)
@@ -66,6 +67,19 @@ def find_custom_step(strategy: Any, steps: Iterable[str], averages: Collection[s
             if not is_from_flower(method) or (step in TRAIN_STEPS and owner not in averages):
                 return f"{type(layer).__name__}.{step}"
     return ""
+
+
+def can_pass_on(strategy: Any) -> bool:
+    """Return whether a strategy's own steps can hand their replies to a step of Flower that only averages them."""
+    if not isinstance(strategy, FedAvg) or len(list_nested_strategies(strategy)) > 1:
+        return False
+    if "aggregate_train" in vars(strategy) or find_custom_step(strategy, [CHECK_REPLIES_STEP]):
+        return False
+    return _find_flower_class(type(strategy)).__name__ in AVERAGING_CLASSES
+
+
+def _find_flower_class(cls: type[Strategy]) -> type[Strategy]:
+    return next(base for base in cls.__mro__ if is_from_flower(base))
 
 
 def extends_fedavg_evaluation(strategy: Any) -> bool:
@@ -132,8 +146,15 @@ class _FinishingStep:
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        arrays, metrics = super().aggregate_train(server_round, replies)  # type: ignore[misc]
+        replies = list(replies)
+        with pause_watching(replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)  # type: ignore[misc]
         return arrays and self._finish_model(arrays), metrics
+
+    def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> Any:
+        replies = list(replies)
+        with pause_watching(replies):
+            return super().aggregate_evaluate(server_round, replies)  # type: ignore[misc]
 
 
 class _OuterSteps:
@@ -175,7 +196,7 @@ def _make_robust_class(cls: type[Strategy]) -> type[Strategy]:
 
     The new class has no code of its own. It is made here, because a user's class is known no earlier.
     """
-    flower_class = next(base for base in cls.__mro__ if is_from_flower(base))
+    flower_class = _find_flower_class(cls)
     bases = (
         (_FinishingStep, _SameModelFedAvg)
         if flower_class is FedAvg

@@ -1,0 +1,124 @@
+"""A healthy app gets no warning. A step that Robust affects gets one."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+
+import pytest
+from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.serverapp.strategy import FedAdam, FedAvg, QFedAvg, Result
+
+from byzflow_flower import Robust
+from tests.flower.federation import client, grid, initial, reply, train
+
+
+def list_warnings(caplog):
+    warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    return [warning for warning in warnings if not warning.startswith("fraction_evaluate")]  # that is Flower's
+
+
+def pass_on(base):
+    class Passing(base):
+        def start(self, *args, **kwargs):
+            return super().start(*args, **kwargs)
+
+        def aggregate_train(self, server_round, replies):
+            replies = [message for message in replies if not message.has_error()]
+            self.model, metrics = super().aggregate_train(server_round, replies)
+            return self.model, metrics
+
+        def aggregate_evaluate(self, server_round, replies):
+            return super().aggregate_evaluate(server_round, replies)
+
+        def aggregate_losses(self, losses):
+            return sum(losses)
+
+    return Passing
+
+
+class Reading(FedAvg):
+    def aggregate_train(self, server_round, replies):
+        self.losses = [message.content["metrics"]["loss"] for message in replies]
+        return super().aggregate_train(server_round, replies)
+
+    def aggregate_evaluate(self, server_round, replies):
+        self.accuracies = [message.content["metrics"]["accuracy"] for message in replies]
+        return super().aggregate_evaluate(server_round, replies)
+
+
+def make_site(metrics):
+    return client(
+        lambda message, arrays, _: reply(message, arrays, metrics),
+        lambda message, _: Message(RecordDict({"metrics": MetricRecord(metrics)}), reply_to=message),
+    )
+
+
+@pytest.mark.parametrize("kind", [FedAvg, pass_on(FedAvg), pass_on(FedAdam)])
+def test_a_subclass_that_only_passes_on_gets_no_warning_also_with_a_large_site(kind, caplog):
+    large = make_site({"num-examples": 5000, "accuracy": 0.9})
+    train(Robust(kind(), "auto", f=2), grid(hostile={0: large}), rounds=2)
+    assert list_warnings(caplog) == []
+
+
+def test_the_plain_mean_offers_the_old_version_only_to_a_step_that_reads(caplog):
+    alike = dict.fromkeys(range(7), make_site({"num-examples": 10, "loss": 1.0, "accuracy": 0.5}))
+    train(Robust(pass_on(FedAvg)(), "mean"), grid(hostile=alike), rounds=2)
+    assert list_warnings(caplog) == []
+    train(Robust(Reading(), "mean"), grid(hostile=alike), rounds=2)
+    assert ["byzflow 0.1" in warning for warning in list_warnings(caplog)] == [True]
+
+
+@pytest.mark.parametrize(
+    ("choice", "fraction", "steps"),
+    [
+        (None, 1.0, ["Reading.aggregate_train", "Reading.aggregate_evaluate"]),
+        (None, 0.0, ["Reading.aggregate_train"]),
+        *[(choice, 1.0, []) for choice in ("own", "clipped", "median")],
+    ],
+)
+def test_a_step_that_reads_replies_is_warned_of_once_unless_the_app_has_chosen(choice, fraction, steps, caplog):
+    train(Robust(Reading(fraction_evaluate=fraction), "auto", f=2, strategy_metrics=choice), grid(), rounds=2)
+    assert [warning.split()[0] for warning in list_warnings(caplog)] == steps
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, lambda message: pickle.loads(pickle.dumps(message))])
+def test_a_copy_of_a_reply_is_a_plain_message_and_counts_as_reading(duplicate, caplog):
+    class Copying(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            copies = list(map(duplicate, replies))
+            assert {type(message) for message in copies} == {Message}
+            return super().aggregate_train(server_round, copies)
+
+    train(Robust(Copying(), "auto", f=2), grid(), rounds=1)
+    assert len(list_warnings(caplog)) == 1
+
+
+def test_a_base_that_weighs_clients_is_warned_of_before_training(caplog):
+    Robust(pass_on(QFedAvg)(0.1), "auto", f=2)
+    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["Passing.aggregate_train"]
+
+
+@pytest.mark.parametrize("rounds", [0, 2])
+def test_a_loop_of_its_own_is_warned_of_once(rounds, caplog):
+    class Looping(FedAvg):
+        def start(self, grid):
+            for number in range(1, rounds + 1):
+                messages = self.configure_train(number, initial(), ConfigRecord(), grid)
+                assert list_warnings(caplog)
+                self.aggregate_train(number, grid.send_and_receive(messages))
+            return Result()
+
+    Robust(Looping(), "auto", f=2).start(grid())
+    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["Looping.start"]
+
+
+def test_an_unknown_step_is_warned_of_when_the_app_takes_it_from_robust(caplog):
+    assert Robust(pass_on(FedAvg)(), "auto", f=2).aggregate_losses([1, 2]) == 3
+    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["Passing.aggregate_losses"]
+
+
+def test_all_minimums_share_one_warning(caplog):
+    train(Robust(FedAvg(min_train_nodes=7, min_evaluate_nodes=7, min_available_nodes=6), "auto", f=2), grid(), rounds=1)
+    (warning,) = list_warnings(caplog)
+    assert "min_train_nodes=7 and min_evaluate_nodes=7 and min_available_nodes=6" in warning
