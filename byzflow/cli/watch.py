@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from byzflow.verdicts.files import RunFile
 
 POLL_INTERVAL_S = 0.5
+PACE_LINES = 2  # below the verdict
 
 
 @click.command(name="watch", short_help="Follow a run by the file that it writes.")
@@ -29,10 +31,8 @@ def command(file: Path, as_json: bool) -> None:
     """Show the participants and the verdict of a run while FILE grows. Ctrl-C ends it.
 
     FILE is the audit_file of Flower, the metrics.file of a federation (.jsonl), or the faults.jsonl of Lightning. It
-    need not exist yet.
+    need not exist yet. If no round ends for five times as long as usual, a line says so.
     """
-    from rich.live import Live
-
     from byzflow.common.console import Console
     from byzflow.verdicts.files import RunFile
 
@@ -43,23 +43,52 @@ def command(file: Path, as_json: bool) -> None:
         click.echo(f"byzflow: waiting for {file}", err=True)
     with suppress(KeyboardInterrupt):
         if console.is_terminal and not as_json:
-            with Live(console=console, auto_refresh=False) as live:
-                for _ in _follow_file(run):
-                    live.update(_render_run(run, console), refresh=True)
-        for _ in _follow_file(run):
-            if (verdict := run.judge()) is not None:
-                click.echo(json_text(verdict.as_dict()) if as_json else f"{verdict}\n")
+            _show_live_view(run, console)
+        else:
+            _print_verdicts(run, as_json)
 
 
-def _follow_file(run: RunFile) -> Iterator[None]:
-    """Yield after each change of the file, until the user ends the program."""
+def _follow_file(run: RunFile) -> Iterator[bool]:
+    """Yield whether the file has changed, again and again, until the user ends the program."""
     while True:
-        if run.read_new():
-            yield
+        yield run.read_new()
         time.sleep(POLL_INTERVAL_S)
 
 
-def _render_run(run: RunFile, console: Console) -> RenderableType:
+def _show_live_view(run: RunFile, console: Console) -> None:
+    from rich.console import Group
+    from rich.live import Live
+    from rich.text import Text
+
+    from byzflow.verdicts.pace import describe_pace
+
+    view, shown_pace = None, ""
+    with Live(console=console, auto_refresh=False) as live:
+        for has_changed in _follow_file(run):
+            pace, is_overdue = describe_pace(run.rounds, datetime.now(UTC).timestamp())
+            footer = [Text(pace, "yellow" if is_overdue else "dim")] if pace else []
+            if has_changed:
+                view = _render_run(run, console, PACE_LINES if pace else 0)
+            if view is not None and (has_changed or pace != shown_pace):
+                live.update(Group(view, *footer), refresh=True)
+            shown_pace = pace
+
+
+def _print_verdicts(run: RunFile, as_json: bool) -> None:
+    """Print the verdict after each change of the file, and one line on stderr when the next round is overdue."""
+    from byzflow.verdicts.pace import describe_pace
+
+    was_overdue = False
+    for has_changed in _follow_file(run):
+        if has_changed and (verdict := run.judge()) is not None:
+            click.echo(json_text(verdict.as_dict()) if as_json else f"{verdict}\n")
+        pace, is_overdue = describe_pace(run.rounds, datetime.now(UTC).timestamp())
+        if is_overdue and not was_overdue:
+            click.echo(f"byzflow: {pace}", err=True)
+        was_overdue = is_overdue
+
+
+def _render_run(run: RunFile, console: Console, reserved_lines: int = 0) -> RenderableType:
     """Return the view with as many participants as the terminal has lines for, above the whole verdict."""
     from rich.console import Group
     from rich.segment import SegmentLines
@@ -74,6 +103,6 @@ def _render_run(run: RunFile, console: Console) -> RenderableType:
     }
     render = partial(render_live_view, run.rounds, None, sanitize_line(run.path.name), faults, unit=verdict.unit)
     ending = Text(f"\n{verdict}")
-    height = max(0, console.height - len(console.render_lines(ending)))
+    height = max(0, console.height - reserved_lines - len(console.render_lines(ending)))
     max_nodes = max(0, height - len(console.render_lines(render(max_nodes=0))))
     return Group(SegmentLines(console.render_lines(render(max_nodes=max_nodes))[:height], new_lines=True), ending)

@@ -63,7 +63,11 @@ def resolve_config(config: Config, graph: str, description: Description | None =
     for key, bound in bounds.items():
         if (value := getattr(section, key)) is not None and value > bound:
             raise SpecError(f"federation.{key}: must be at most {bound}, the nodes that can send, got {value}")
-    for key, used in (("resume", section.resume), ("checkpoint_every", section.checkpoint_every != 1)):
+    for key, used in (
+        ("resume", section.resume),
+        ("checkpoint_every", section.checkpoint_every != 1),
+        ("keep_checkpoints", section.keep_checkpoints),
+    ):
         if used and section.checkpoint is None:
             raise SpecError(f"federation.{key}: has no effect without a folder: set federation.checkpoint")
     if section.ledger is not None:
@@ -119,6 +123,9 @@ def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> 
     """Return the federation of a configuration, with all nodes in this process or on its workers."""
     if config.data.partition == OWN:
         raise SpecError("data.partition: own is for `byzflow node`: start `byzflow node FILE --id ID` on each machine")
+    for key in ("keep_checkpoints", "exclude_nodes"):
+        if getattr(config.federation, key):
+            raise SpecError(f"federation.{key}: is for the server of `byzflow node`: leave it out in a simulation")
     config = adapt_simulation_to_checkpoint(config)
     if config.nodes.backend.startswith("tcp:"):
         raise SpecError(

@@ -81,6 +81,13 @@ class FederationSection(Section, frozen=True):
     checkpoint_every: Annotated[int, Meta(ge=1, description="Rounds between two checkpoints.")] = 1
     resume: Annotated[bool, Meta(description="Whether to resume from an existing checkpoint, as --resume.")] = False
     ledger: Annotated[str, Meta(description="Folder in which every aggregation is recorded.")] | None = None
+    keep_checkpoints: Annotated[
+        bool, Meta(description="Whether the server of `byzflow node` keeps earlier rounds, for `byzflow rewind`.")
+    ] = False
+    exclude_nodes: Annotated[
+        tuple[Annotated[int, Meta(ge=0)], ...],
+        Meta(description="Ids of workers that the server of `byzflow node` sets aside; f stays. Default: none."),
+    ] = ()
 
     def __post_init__(self) -> None:
         _lowercase_choice(self, "topology", ("star", "cluster"))
@@ -481,7 +488,7 @@ def is_data_path(name: str) -> bool:
 
 OUTPUT_KEYS = (
     "federation.checkpoint", "federation.checkpoint_every", "federation.ledger", "federation.resume",
-    "metrics.file", "metrics.monitors", "model.file", "model.keep", "nodes.honest",
+    "metrics.file", "metrics.monitors", "model.file", "model.keep", "nodes.honest", "federation.keep_checkpoints",
 )  # fmt: skip
 """Keys that a repeated run does not take: its outputs, and a number that nodes.count repeats."""
 

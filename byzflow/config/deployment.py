@@ -9,6 +9,7 @@ from functools import partial
 from itertools import combinations
 from typing import Any
 
+from byzflow.aggregation.participation import count_required_participants
 from byzflow.config.build import Plan, make_checkpoint, make_plan, resolve_config
 from byzflow.config.config import AddressSection, Config, is_data_path
 from byzflow.config.data import has_data_files, load_configured_description, make_claim
@@ -88,6 +89,8 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
         config.metrics.audit,
         _list_site_metrics(run_plan),
         split.description,
+        keep_checkpoints=section.keep_checkpoints,
+        rounds_file=config.metrics.file,
     )
 
 
@@ -139,6 +142,7 @@ def _make_graph(resolved: Resolved) -> Topology | Varying:
 
 def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> Run:
     section, operator = resolved.config.federation, resolved.aggregator
+    _check_set_aside(resolved)
     return Run(
         lambda: graph,
         frozenset(resolved.trainers),
@@ -152,7 +156,22 @@ def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> 
         lr=make_lr_schedule(resolved.config.training),
         solver=resolved.solver,
         auto_rule=resolved.auto_rule,
+        set_aside=frozenset(section.exclude_nodes),
     )
+
+
+def _check_set_aside(resolved: Resolved) -> None:
+    """Raise SpecError if `federation.exclude_nodes` has an unknown id, or leaves too few workers."""
+    section, operator = resolved.config.federation, resolved.aggregator
+    if unknown := sorted(set(section.exclude_nodes) - set(resolved.trainers)):
+        raise SpecError(f"federation.exclude_nodes: {unknown[0]} is no worker that trains: check the id")
+    remaining = len(set(resolved.trainers) - set(section.exclude_nodes))
+    needed = max(count_required_participants(operator, operator.declared), section.quorum or 0)
+    if section.exclude_nodes and remaining < needed:
+        raise SpecError(
+            f"federation.exclude_nodes: leaves {remaining} of {len(resolved.trainers)} workers, and a round of "
+            f"{operator} needs {needed}: set fewer aside, or lower aggregation.f and federation.quorum"
+        )
 
 
 def _make_server(run_plan: Plan, server_trains: bool) -> ServerModel:
@@ -199,6 +218,7 @@ def _check_deployable(config: Config, graph: str) -> None:
         ("federation.topology", graph.partition(":")[0] == "cluster", "take a graph such as clusters(sizes=5+5)"),
         ("federation.ledger", section.ledger is not None, "leave it out"),
         ("federation.checkpoint", section.checkpoint is not None and graph != "star", "peers catch up from neighbours"),
+        ("federation.exclude_nodes", bool(section.exclude_nodes) and graph != "star", "it needs a server"),
         ("federation.lockstep", section.lockstep, "leave it out"),
         *((f"federation.{name}", bool(getattr(section, name)), "leave it out") for name in SIMULATED),
         ("federation.min_nodes", section.min_nodes != 1, "set federation.quorum"),

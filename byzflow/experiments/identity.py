@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from byzflow.operators import Operator
 
 RESULT_NEUTRAL_KEYS = {
-    "federation": ("name", "patience", "checkpoint", "checkpoint_every", "resume", "ledger"),
+    "federation": ("name", "patience", "checkpoint", "checkpoint_every", "keep_checkpoints", "resume", "ledger"),
     "nodes": ("honest", "backend", "workers", "max_restarts", "addresses"),  # `count` says how many are honest
     "data": ("root",),
     "model": ("file", "keep"),

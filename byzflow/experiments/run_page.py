@@ -13,14 +13,17 @@ from typing import Any
 
 from byzflow.common.json_text import json_text
 from byzflow.common.metric_names import RECALL, drop_recalls, is_unit_interval_metric
+from byzflow.errors import sanitize_line
 from byzflow.experiments.page import COLOURS, render_head
 from byzflow.experiments.report import format_metric, has_unit, pick_colours
-from byzflow.experiments.verdict_page import render_share_map, render_verdict
+from byzflow.experiments.verdict_page import MAX_ROWS, render_share_map, render_verdict
 from byzflow.verdicts.files import RunFile
+from byzflow.verdicts.rounds import Round
+from byzflow.verdicts.verdict import Verdict
 
 SIDE, RADIUS, NODE_RADIUS = 460, 180, 13  # in pixels: the picture, the circle of the nodes, and a node
 WIDTH, HEIGHT, MARGIN = 460, 170, 52  # in pixels: a curve, and the room for its left axis
-MAX_RECALL_CURVES = 4
+MAX_RECALL_CURVES, MAX_CURVES = 4, 24
 MAIN_COLOUR = COLOURS[1]
 
 
@@ -32,6 +35,7 @@ def render_run_page(path: str | Path) -> str:
     verdict, rounds = file.judge(), file.reports
     assert verdict is not None
     page = f"{render_head(str(path))}{render_verdict(verdict)}{render_share_map(file.rounds, verdict)}"
+    page += f"{_render_claims(file.rounds, verdict)}{_render_evaluations(file.evaluations)}"
     if rounds:
         malicious = {str(node) for record in rounds for node in record.get("byzantine", ())}
         page += (
@@ -40,6 +44,47 @@ def render_run_page(path: str | Path) -> str:
             f"{_render_influence(rounds, malicious)}{_render_settings(rounds[0].get('settings') or {})}"
         )
     return f"{page}</html>\n"
+
+
+def _render_claims(rounds: Sequence[Round], verdict: Verdict) -> str:
+    """Return the latest share, loss and size of Flower's clients. Those of the verdict come first."""
+    latest: dict[str, list[float | None]] = {}
+    for round in rounds:
+        shares = round.compute_shares()
+        for name, examples in round.examples.items():
+            latest[name] = [round.number, shares.get(name), round.losses.get(name), examples]
+    if not latest:
+        return ""
+    named = [finding.participant for finding in verdict.findings if finding.participant in latest]
+    body = ""
+    for name in list(dict.fromkeys([*named, *latest]))[:MAX_ROWS]:
+        cells = "".join(f"<td>{_format_claim(value)}</td>" for value in latest[name])
+        body += f"<tr><th>{escape(sanitize_line(name))}</th>{cells}</tr>"
+    heads = "".join(f"<th>{head}</th>" for head in ("site", "round", "share", "loss", "examples"))
+    text = "The last round in which each site counted. Loss and examples are as the site reports them."
+    table = f'<div class="maps"><div><table><thead><tr>{heads}</tr></thead><tbody>{body}</tbody></table></div></div>'
+    return f"<h2>Site by site</h2><p>{text}</p>{table}"
+
+
+def _format_claim(value: float | None) -> str:
+    if value is None:
+        return "none"
+    return f"{value:,.0f}" if 1000 <= value < 1e12 else f"{value:.3g}"
+
+
+def _render_evaluations(evaluations: Mapping[str, Mapping[int, Mapping[str, float]]]) -> str:
+    """Return a curve for each metric of a Flower run's model."""
+    series: dict[tuple[str, str], dict[int, float]] = {}
+    for source, by_round in sorted(evaluations.items(), reverse=True):  # the server's first
+        for number, metrics in by_round.items():
+            for name, value in metrics.items():
+                series.setdefault((source, name), {})[number] = value
+    figures = [
+        f"<figure><figcaption>{escape(sanitize_line(name))}, measured by the {source}: {values[max(values)]:.4g}"
+        f"</figcaption>{draw_curve(values)}</figure>"
+        for (source, name), values in list(series.items())[:MAX_CURVES]
+    ]
+    return f'<h2>Round by round</h2><div class="curves">{"".join(figures)}</div>' if figures else ""
 
 
 def _summarize_run(rounds: Sequence[Mapping[str, Any]], malicious: int) -> str:
@@ -189,7 +234,7 @@ def render_weight_graph(rounds: Sequence[Mapping[str, Mapping[str, float]]], mal
 
 def draw_curve(values: Mapping[int, float], top: float | None = None) -> str:
     """Return values by round as SVG, from 0 to `top`, by default the largest. Negative ones are drawn at 0."""
-    top, last = top or max([0.0, *values.values()]) or 1.0, max(values, default=1)
+    top, last = top or max([0.0, *values.values()]) or 1.0, max([1, *values])
     points = " ".join(
         f"{MARGIN + (WIDTH - MARGIN - 8) * round / last:.1f},{HEIGHT - 20 - (HEIGHT - 32) * max(0.0, value) / top:.1f}"
         for round, value in values.items()

@@ -97,6 +97,12 @@ class RoundReport:
     """For the model "linear": "running" or "converged"."""
     unusual: Mapping[NodeId, str] = field(default_factory=dict)
     """A fact with its likely cause, for each node that stands out but is not suspect."""
+    set_aside: tuple[NodeId, ...] | None = None
+    """The workers of `federation.exclude_nodes`, in the reports of the server of `byzflow node`."""
+    abandoned: tuple[int, ...] = ()
+    """The first and the last round that the run has left behind, from 1, if it went back before this round."""
+    kept_folder: str = ""
+    """The folder for `byzflow rewind`, if earlier checkpoints are kept."""
 
     @classmethod
     def of(
@@ -172,7 +178,7 @@ class RoundReport:
         parts += [f"{node} rejected: {reason}" for node, reason in self.rejected.items()]
         parts += [f"{node} failed: {error}" for node, error in self.errors.items()]
         parts += [f"{node} {event}" for node, event in self.events.items()]
-        for label, nodes in (("away", self.away), ("missing", self.missing)):
+        for label, nodes in (("away", self.away), ("missing", self.missing), ("set aside", self.set_aside or ())):
             names = [f"{node} ({self.absent[node]})" if node in self.absent else f"{node}" for node in nodes]
             parts += [f"{label}: {join_names(names, MAX_NAMED_NODES)}"] if names else []
         if len(self.digests) > 1:

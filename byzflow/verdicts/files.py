@@ -50,6 +50,10 @@ class _Report(TypedDict):
     sites: NotRequired[dict[str, dict[str, float | None]]]
     from_sites: NotRequired[bool]
     names: NotRequired[dict[str, str]]
+    set_aside: NotRequired[list[int | str] | None]
+    abandoned: NotRequired[list[int]]
+    kept_folder: NotRequired[str]
+    time: NotRequired[str]
     settings: NotRequired[dict[str, Any]]
 
 
@@ -66,6 +70,8 @@ class RunFile:
         self.rounds: list[Round] = []
         self.reports: list[dict[str, Any]] = []
         self.faults: list[Fault] = []
+        self.evaluations: dict[str, dict[int, dict[str, float]]] = {"clients": {}, "server": {}}
+        """The metrics of a Flower run's model, by those who measured them and by round."""
         self._offset = self._lines = self._earlier_runs = 0
         self._tail = b""
 
@@ -129,6 +135,7 @@ class RunFile:
             formats.check_version(source, version, formats.AUDIT)
             if (round := _load_audit_reader()(record)) is not None:
                 self._add_round(round)
+            self._add_evaluation(record)
         elif "inputs" in record:
             raise SpecError(f"{self.path} is a ledger, which byzflow ledger reads: expected {KINDS}")
         else:
@@ -137,9 +144,20 @@ class RunFile:
             self._add_round(convert_report(report))
             self.reports[len(self.rounds) - 1 :] = [report]
 
+    def _add_evaluation(self, record: dict[str, Any]) -> None:
+        """Keep the metrics in a line of an audit. A line of training has those of the round before."""
+        number, metrics = int(record["round"]), msgspec.convert(record.get("model_metrics", {}), dict[str, float])
+        if record["step"] != "train":
+            self.evaluations["clients"][number] = metrics
+            return
+        for by_round in self.evaluations.values():
+            while by_round and next(reversed(by_round)) >= number:  # a restarted run repeats them
+                by_round.popitem()
+        self.evaluations["server"][number - 1] = metrics
+
     def _add_round(self, round: Round) -> None:
         """Add a round in place of those that a restarted run repeats."""
-        self._earlier_runs += bool(self.rounds) and round.number <= self.rounds[0].number
+        self._earlier_runs += bool(self.rounds) and not round.abandoned and round.number <= self.rounds[0].number
         while self.rounds and self.rounds[-1].number >= round.number:
             self.rounds.pop()
         self.rounds.append(round)

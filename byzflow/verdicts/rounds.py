@@ -14,6 +14,7 @@ MIN_COMPARED_ROUNDS = 3  # before a participant can be suspect
 MIN_SHARE_ROUNDS, MIN_WINDOW_ROUNDS = 3, 10
 WINDOW_ROUNDS_PER_PARTICIPANT = 5
 SOLVER_RUNNING, SOLVER_CONVERGED = "running", "converged"
+FLOWER, NODE = "flower", "node"
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,20 @@ class Round:
     """The participants that have left since the round before, and so were not asked."""
     unusual: Mapping[str, str] = field(default_factory=dict)
     """A fact with its likely cause, for each participant that stands out but is not suspect."""
+    server: str = ""
+    """FLOWER or NODE, if the server's owner can set participants aside."""
+    set_aside: Sequence[str] = ()
+    abandoned: Sequence[int] = ()
+    """The first and the last round that the run has left behind, if it went back before this round."""
+    kept_folder: str = ""
+    """The folder of the checkpoint, if earlier ones are kept."""
+    node_ids: Mapping[str, str] = field(default_factory=dict)
+    """The ids of the participants that have names."""
+    time: str = ""
+    """When the round ended, such as "2026-01-31T09:30:00+00:00"."""
+    losses: Mapping[str, float] = field(default_factory=dict)
+    examples: Mapping[str, float] = field(default_factory=dict)
+    """These two are claims of Flower's clients, for the page."""
 
     def compute_shares(self) -> dict[str, float]:
         """Return each weight divided by its part in the mean, so 1 is the usual share; {} if weights are no shares."""
@@ -71,7 +86,8 @@ def convert_report(report: Mapping[str, Any]) -> Round:
     def rename(values: Mapping[Any, Any]) -> dict[str, Any]:
         return {get_name(node): value for node, value in values.items()}
 
-    connected = [get_name(node) for node in report.get("connected", ())]
+    aside = report.get("set_aside") or ()
+    connected = [get_name(node) for node in report.get("connected", ()) if node not in aside]
     weights = rename(_average_received_weights(report.get("moved") or {}) or report.get("weights", {}))
     present, absent = set(connected), rename(report.get("absent", {}))
     failed = rename(report.get("errors", {}))
@@ -92,6 +108,12 @@ def convert_report(report: Mapping[str, Any]) -> Round:
         attackers=[get_name(node) for node in report.get("byzantine", ())],
         solver=report.get("solver", ""),
         sites={name: _restore_nan(metrics) for name, metrics in rename(report.get("sites", {})).items()},
+        server="" if report.get("set_aside") is None else NODE,
+        set_aside=[get_name(node) for node in aside],
+        abandoned=report.get("abandoned", ()),
+        kept_folder=report.get("kept_folder", ""),
+        node_ids={get_name(node): node for node in site_names},
+        time=report.get("time", ""),
     )
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
+from byzflow.verdicts.recovery import describe_recovery
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS, Round, find_low_shares
 from byzflow.verdicts.training import describe_badly_served, judge_training, select_kept_rounds
 
@@ -54,6 +55,7 @@ class Verdict:
         (rounds without a step), "simulated" (attackers), and "earlier runs" (in the same file).
         "unchanged" tells that no round changed the model, and "data" that a fault moves over the ranks.
         "ended early" has the error or the signal that ended a training of ranks.
+        "recovery" has the commands that remove the suspects, and "recovered" the steps that were taken.
     rarely_compared : the number of participants that took part in too few rounds to be suspect, as with sampling.
     """
 
@@ -153,6 +155,7 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     training = judge_training([*earlier, *rounds], bool(suspects or attackers), kept_round)
     if problems := [round.problem for round in rounds if round.problem]:
         training["idle"] = f"The model did not change in {_format_count(len(problems))}: {problems[-1]}"
+    training |= describe_recovery(rounds)
     if attackers:
         unnamed = join_names((name for name in attackers if name not in named), MAX_NAMES)
         outcome = f"Not named: {unnamed}." if unnamed else "All are named."

@@ -55,7 +55,7 @@ class Robust(LegacyStrategy):
     Options, guarantees and errors are those of `byzflow_flower.Robust`, with these differences:
 
     - Each client is a node with the client's id (`cid`). If that is not a number, the node gets the next number from 1.
-      `sizes` has these ids as its keys.
+      `sizes`, `exclude_nodes` and `node_names` take the clients' ids.
     - Arrays have no names in this API. They are matched by position and named "0", "1", and so on. Buffers are
       recognized by their dtype, and BatchNorm's statistics by their order.
     - A client may leave out arrays. The others are matched by order and shape. Where equal shapes allow several
@@ -91,8 +91,11 @@ class Robust(LegacyStrategy):
         self.strategy = strategy
         self.clients: dict[int, str] = {}
         self._inner = _LegacyAdapter(strategy)
-        if isinstance(sizes := options.get("sizes"), Mapping):
-            options["sizes"] = {self._assign_node_id(str(cid)): size for cid, size in sizes.items()}
+        for name in ("sizes", "node_names"):
+            if isinstance(by_client := options.get(name), Mapping):
+                options[name] = {self._assign_node_id(str(cid)): value for cid, value in by_client.items()}
+        if isinstance(cids := options.get("exclude_nodes"), list | tuple | set | frozenset):
+            options["exclude_nodes"] = [self._assign_node_id(str(cid)) for cid in cids]
         self.robust = robust.Robust(self._inner, aggregator, **options)
         self._inner.guard = robust.get_claim_guard(self.robust)
 
@@ -120,7 +123,13 @@ class Robust(LegacyStrategy):
     ) -> list[tuple[ClientProxy, FitIns]]:
         """Return the wrapped strategy's instructions, and keep their parameters to compare replies with them."""
         sampling = Sampling(self.strategy, "fit", "clients")
-        robust.wait_for_training(self.robust, sampling, lambda: list(client_manager.all().values()))
+        robust.wait_for_training(
+            self.robust,
+            sampling,
+            lambda: list(client_manager.all().values()),
+            None,
+            lambda client: self._assign_node_id(client.cid),
+        )
         sample = self.strategy.configure_fit(server_round, parameters, client_manager)
         connected = [self._assign_node_id(cid) for cid in list(client_manager.all())]  # another thread adds clients
         self._inner.messages = self._build_requests(sample, MessageType.TRAIN)

@@ -110,6 +110,7 @@ NOT_COMPARED = {
     **dict.fromkeys(("nodes.workers", "nodes.max_restarts"), "need nodes.backend"),
     **dict.fromkeys(("server.name", "server.keys"), "only secure the links"),
     **dict.fromkeys(("metrics.file", "metrics.monitors"), "only receive the reports"),
+    **dict.fromkeys(("federation.keep_checkpoints", "federation.exclude_nodes"), "`byzflow run` refuses them"),
     "data.root": "is the folder of downloads",
 }
 

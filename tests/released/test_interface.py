@@ -61,9 +61,11 @@ ACCEPTED = {
     "0.2.0": {
         "byzflow_lightning.client_app(proximal): its default was True*": "None means the same, and warns once",
         "byzflow.config.config.Config(data): its default was DataSection(*": "shows one more key, data.min_rows",
+        "byzflow.config.config.Config(federation): its default was FederationSection(*": "shows two more keys",
     },
     "0.3.0": {
         "byzflow.config.config.Config(data): its default was DataSection(*": "shows data.person and data.inputs too",
+        "byzflow.config.config.Config(federation): its default was FederationSection(*": "shows two more keys",
     },
 }
 

@@ -6,7 +6,7 @@ A worker sends its buffers just before its update, so the server never waits for
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -97,3 +97,15 @@ def _compute_median(last: Tensor, claims: Sequence[Tensor], f: int) -> Tensor:
 
 Claims = dict[tuple[int, NodeId], Sequence[Tensor]]
 """The values of the workers' messages, by round and sender."""
+
+
+def warn_of_untrained_buffers(
+    shared: SharedBuffers, module: nn.Module, is_finished: bool, warn: Callable[[str], None]
+) -> None:
+    """Warn of the buffers that a server's model never gets. With `is_finished`, no round is left."""
+    if names := ", ".join(shared.too_large[:3]):
+        warn(f"buffers of more than twice the parameters' size do not travel: the server never trains {names}")
+    counters = [buffer for name, buffer in module.named_buffers() if name.endswith("num_batches_tracked")]
+    if is_finished and counters and not any(counters):
+        advice = "after loading the model, find them with torch.optim.swa_utils.update_bn"
+        warn(f"the checkpoint has no statistics of BatchNorm: {advice}")

@@ -65,6 +65,8 @@ class Deployment:
     site_metrics : the names of the metrics that workers report of their own test data. Without any, they report none.
     description : the description of the data, for nodes that join later.
     pending : set while the nodes must first agree on that description, see `description_agreement`.
+    keep_checkpoints : whether the server keeps earlier checkpoints, for `byzflow rewind`.
+    rounds_file : the file of the server's reports, from which that command takes the verdict.
     """
 
     run: Run
@@ -82,6 +84,8 @@ class Deployment:
     site_metrics: tuple[str, ...] = ()
     description: Description | None = None
     pending: Pending | None = None
+    keep_checkpoints: bool = field(default=False, kw_only=True)
+    rounds_file: str | None = field(default=None, kw_only=True)
 
     def get_node_url(self, node: NodeId) -> str:
         """Return the URL at which others reach a node. Raises FederationError if host or port is not given."""

@@ -225,6 +225,7 @@ class NodeProcess:
     async def _wait_for_quorum(self) -> None:
         """Wait for the quorum, and a moment longer for the other nodes. They may also connect later."""
         others = [node for node in self.common.at(0).in_neighbours(self.id) if node in self.common.contributors]
+        others = [node for node in others if node not in self.common.set_aside]
         needed, patience = self.common.compute_quorum(others), self.common.rounds.patience
         secured = "TLS" if self.network.hub.keys else "not encrypted"
         names = ", ".join(map(str, others))
@@ -272,6 +273,7 @@ class NodeProcess:
         more |= self._measure_traffic()
         report = RoundReport.of(number, seconds, self.network.linked, events, metrics=metrics, **more)
         report = replace(report, absent=self._explain_missing(report.missing), refused=self._count_new_refusals())
+        report = self._complete_report(report)
         refused = self.network.mailbox(self.id).refused
         self._reported_refusals = {node: dict(reasons) for node, reasons in refused.items()}
         self.history.append(report)
@@ -279,6 +281,9 @@ class NodeProcess:
             sink(report)
         for line in self._round_log.add_round(convert_report(vars(report))) if self.writes_metrics else ():
             self.warn(line)
+
+    def _complete_report(self, report: RoundReport) -> RoundReport:
+        return report
 
     def _measure_traffic(self) -> dict[str, int]:
         before, self._reported_bytes = self._reported_bytes, self.network.total_bytes

@@ -26,9 +26,10 @@ from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
 from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.network.protocol import Check
 from byzflow.federation.network.tcp import Handler
-from byzflow.federation.processes.buffers import BUFFERS, Claims, SharedBuffers
+from byzflow.federation.processes.buffers import BUFFERS, Claims, SharedBuffers, warn_of_untrained_buffers
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.description_agreement import PeerAgreement, ServerAgreement, WorkerAgreement
+from byzflow.federation.processes.going_back import GoingBack
 from byzflow.federation.processes.node_process import (
     DEFAULT_DEADLINE_S,
     NodeProcess,
@@ -40,7 +41,7 @@ from byzflow.federation.processes.server_model import ServerModel
 from byzflow.federation.processes.site_waits import WaitBudget
 from byzflow.federation.processes.worker_process import LAST_STEPS_TIMEOUT_S, Worker
 from byzflow.federation.result_text import format_kept_round, format_metrics, get_kept_results, get_site_results
-from byzflow.federation.round_report import record_kept_round
+from byzflow.federation.round_report import RoundReport, record_kept_round
 from byzflow.federation.rounds.aggregation import SOLVER_STATE, has_solver_converged
 from byzflow.federation.rounds.node_context import NodeContext, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier
@@ -88,6 +89,10 @@ class Server(NodeProcess):
         if server_loss is not None:
             updates = deployment.exchange == "updates"
             self.aggregator.server_loss = lambda step: self.model.compute_loss_after_step(step, updates)
+        self._set_aside = self.common.set_aside
+        if self._set_aside:  # the others alone can be suspect
+            self.aggregator.members = self.common.contributors - self._set_aside
+        self._going_back = GoingBack(deployment)
         self.done = self.next = self._resume_from_checkpoint()
         """The next round, which begins with the current model."""
         if has_solver_converged(self.aggregator.state):
@@ -108,7 +113,7 @@ class Server(NodeProcess):
         self._buffers = SharedBuffers(self.model.model.module, deployment.contract)
         self._buffer_claims: Claims = {}
         self._lacked_buffers = False
-        self._warn_of_untrained_buffers()
+        warn_of_untrained_buffers(self._buffers, self.model.model.module, self.done >= self.deployment.total, self.warn)
         self._saved, self._memory = self.next, self.aggregator.state
         """The round of the newest checkpoint, and the aggregator's memory at the next round."""
 
@@ -130,6 +135,8 @@ class Server(NodeProcess):
         await self.barrier.jump_to_round(SERVER, self.next)
         async with self.network:
             checkpoint.keep_earlier_checkpoint(self.deployment.checkpoint, self.warn)
+            if self._going_back.prepare_files(self.say) and (file := self.deployment.checkpoint.file) is not None:
+                await self._save_checkpoint(file, 0, self.model.state(), self._memory)
             self.on_open()
             self._own_digests[self.next] = self.model.digest()
             program: asyncio.Task[None] | None = None
@@ -168,6 +175,9 @@ class Server(NodeProcess):
             needed = 2 * self.common.f + 1
             self.warn(f"no overall metrics: the server has no test data, and fewer than 2f + 1 = {needed} sites report")
         return Outcome(self.next, self.model.digest(), metrics)
+
+    def _complete_report(self, report: RoundReport) -> RoundReport:
+        return self._going_back.complete_report(report)
 
     def _make_context(self) -> NodeContext:
         return NodeContext(
@@ -263,8 +273,12 @@ class Server(NodeProcess):
         if not self._sites.names or not self.deployment.should_evaluate(self.next):
             return {}
         deadline = self.common.rounds.deadline or DEFAULT_DEADLINE_S
-        await self._wait_for_sites(lambda: self._sites.find_pending_sites(self.next, self.network.linked), deadline)
-        return self._sites.take(self.next, self.network.linked)
+
+        def list_sites() -> list[NodeId]:
+            return [node for node in self.network.linked if node not in self._set_aside]
+
+        await self._wait_for_sites(lambda: self._sites.find_pending_sites(self.next, list_sites()), deadline)
+        return self._sites.take(self.next, list_sites())
 
     def _estimate_examples(self, sites: Mapping[NodeId, Mapping[str, float]]) -> None:
         """Tell the verdict the sizes of sites with their own data. Each site tests on the same share of its rows."""
@@ -289,6 +303,8 @@ class Server(NodeProcess):
         return True
 
     def _handle_metrics(self, message: Message) -> None:
+        if message.sender in self._set_aside:
+            return
         if message.round is not None and abs(message.round - self.next) <= MAX_ROUNDS_AHEAD:
             self._sites.put(message.sender, message.round, message.value)
             self.changed.set()
@@ -322,7 +338,7 @@ class Server(NodeProcess):
 
     def _compute_next_buffers(self) -> dict[str, Tensor]:
         """Return the medians of the buffers that have come with the updates of this round."""
-        keys = ((self._round, node) for node in self.common.senders(SERVER, self._round))
+        keys = ((self._round, node) for node in self.common.senders(SERVER, self._round) if node not in self._set_aside)
         claims = [self._buffer_claims[key] for key in keys if key in self._buffer_claims]
         medians = self._buffers.compute_medians(claims, self.common.f)
         if medians and len(claims) <= self.common.f and not self._lacked_buffers:
@@ -332,15 +348,6 @@ class Server(NodeProcess):
                 f"and {len(claims)} sent theirs: upgrade the workers that run byzflow 0.2"
             )
         return medians
-
-    def _warn_of_untrained_buffers(self) -> None:
-        if names := ", ".join(self._buffers.too_large[:3]):
-            self.warn(f"buffers of more than twice the parameters' size do not travel: the server never trains {names}")
-        buffers = self.model.model.module.named_buffers()
-        counters = [buffer for name, buffer in buffers if name.endswith("num_batches_tracked")]
-        if self.done >= self.deployment.total and counters and not any(counters):
-            advice = "after loading the model, find them with torch.optim.swa_utils.update_bn"
-            self.warn(f"the checkpoint has no statistics of BatchNorm: {advice}")
 
     def _handle_digest(self, message: Message) -> None:
         round = message.round
@@ -414,7 +421,7 @@ class Server(NodeProcess):
         )
         content["metadata"] = self.deployment.checkpoint.metadata
         content[checkpoint.OUTDATED_MODEL] = self._writer is not None and self._writer.is_outdated
-        await asyncio.to_thread(memory.save_state, file, content)
+        await asyncio.to_thread(self._going_back.save_checkpoint, file, content)
         self._saved = rounds_done
 
     def leave(self) -> float:
@@ -435,7 +442,6 @@ class Server(NodeProcess):
             self.model.load_state(saved["server"])
             self.aggregator.state = dict(saved["memory"])
             rounds_done = int(saved["rounds"])
-        if self._writer is not None:
-            self._writer.resume(bool(saved.get(checkpoint.OUTDATED_MODEL)))
+            self._going_back.resume(saved, self._writer)
         self.say(f"resumed from {file}: {rounds_done} rounds are done")
         return rounds_done

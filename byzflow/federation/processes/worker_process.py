@@ -139,7 +139,7 @@ class Worker(Follower):
         round, (rounds, model, velocity) = message.round, message.value
         self._has_asked_for_model, self._total = False, rounds
         self.network.mailbox(self.id).restart_at_round(round)
-        has_old_buffers = self._session is None or round > self._rounds + 1
+        has_old_buffers = self._session is None or not self._rounds <= round <= self._rounds + 1
 
         async def session(barrier: RoundBarrier) -> None:
             await self.node.rejoin(round, model, velocity, self.deployment.exchange == "updates")

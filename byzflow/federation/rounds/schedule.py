@@ -167,6 +167,8 @@ class Run:
     """The description of the data, in the run of a configuration."""
     auto_rule: str = field(default="", kw_only=True, repr=False)
     """The rule for which the aggregator's name "auto" stands. A checkpoint keeps it."""
+    set_aside: frozenset[NodeId] = field(default=frozenset(), kw_only=True, repr=False)
+    """The workers whose vectors the server never takes. They count as missing."""
     _mixing: tuple[Topology | Varying, int, Weights] | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -211,6 +213,8 @@ class Run:
     def find_lost_senders(self, node: NodeId, round: int) -> frozenset[NodeId]:
         """Return the nodes whose messages do not reach this one in a round, or not in time."""
         dropped = self.find_dropped_senders(node, round)
+        if self.set_aside and node == self.centre:
+            dropped |= self.set_aside
         return dropped.union(self.clocks.find_late_senders(node, round)) if self.rounds.virtual else dropped
 
     def find_stale_ages(self, node: NodeId, round: int) -> dict[NodeId, int]:

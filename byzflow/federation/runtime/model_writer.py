@@ -84,6 +84,12 @@ class ModelWriter:
     def get_kept_round(self, rounds_done: int) -> int:
         return rounds_done if self._best is None else self._best.rounds
 
+    def find_written_round(self) -> int:
+        """Return the round of the model in the file; 0 without a readable one."""
+        with suppress(ModelError, KeyError, ValueError):
+            return int(read_model_file(Path(self.file))[1]["rounds"])
+        return 0
+
     def resume(self, was_outdated: bool) -> None:
         """Remember the best round that an earlier process of this run has written. Its checkpoint has the flag."""
         if self._metric is not None:

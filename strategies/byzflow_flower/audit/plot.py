@@ -34,7 +34,7 @@ def save_audit_plot(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit], pa
     except ImportError:
         raise ByzflowError("--plot needs matplotlib: pip install matplotlib") from None
     shown = list(nodes[:MAX_NODES])
-    left = LETTER * max(len(node.node) for node in shown) + 0.45
+    left = LETTER * max(len(node.name or node.node) for node in shown) + 0.45
     panel = min(6.0, max(2.6, 0.16 * len(rounds)))
     panel_height = max(1.2, ROW * len(shown))
     width, height = left + 2 * panel + BAR + 2 * GAP + RIGHT, TOP + panel_height + BOTTOM
@@ -51,7 +51,9 @@ def save_audit_plot(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit], pa
     _draw_heatmap(weights, rounds, shown, [compute_relative_weights(audit) for audit in rounds], "PuOr")
     _draw_heatmap(distances, rounds, shown, [compute_relative_distances(audit) for audit in rounds], "RdYlBu_r")
     _draw_suspicion_bars(bars, shown)
-    weights.set_yticks(range(len(shown)), [node.node for node in shown], fontsize=8, color=INK)
+    weights.set_yticks(
+        range(len(shown)), [node.name or node.node for node in shown], fontsize=8, color=INK, parse_math=False
+    )
     for label, node in zip(weights.get_yticklabels(), shown, strict=True):
         if node.finding == SUSPECT:
             label.set(color=MALFORMED, fontweight="bold")

@@ -10,8 +10,9 @@ from typing import Any, Self
 
 from byzflow.common.name_lists import join_names
 from byzflow.common.old_pickles import make_setstate
-from byzflow.verdicts.rounds import Round, name_node
+from byzflow.verdicts.rounds import FLOWER, Round, name_node
 from byzflow_flower import deprecated
+from byzflow_flower.audit.names import insert_names
 
 SHOWN_WEIGHTS, SHOWN_REJECTIONS = 3, 10  # in the log; the record holds them all
 SHOWN_NODES, NODES_A_LINE = 24, 4  # in `RoundAudit.lines`
@@ -55,6 +56,10 @@ class RoundAudit(deprecated.RoundAudit):
     each suspect node, and is None until updates were compared in three rounds. `sizes` has the weights that a mean
     would give, if they are not equal. `departed` lists the nodes that have disconnected since the round before.
     `unusual` has a fact with its likely cause for each node that stands out, but is not suspect.
+    `set_aside` has the nodes of `exclude_nodes`, and `names` the names of the round's nodes. `abandoned` has the first
+    and the last round that the run has left behind, if it went back before this one. `kept_folder` is the folder for
+    `byzflow rewind`, and `time` the end of the round. `losses` and `examples` are claims of the clients.
+    `model_metrics` are the result of an evaluation. In training, they are the server's own, of the model that was sent.
     """
 
     server_round: int
@@ -71,6 +76,14 @@ class RoundAudit(deprecated.RoundAudit):
     sizes: Mapping[int, float] = field(default_factory=dict)
     departed: tuple[int, ...] = ()
     unusual: Mapping[int, str] = field(default_factory=dict)
+    set_aside: tuple[int, ...] = ()
+    abandoned: tuple[int, ...] = ()
+    kept_folder: str = ""
+    names: Mapping[int, str] = field(default_factory=dict)
+    time: str = field(default="", compare=False)
+    losses: Mapping[int, float] = field(default_factory=dict)
+    examples: Mapping[int, float] = field(default_factory=dict)
+    model_metrics: Mapping[str, float] = field(default_factory=dict)
 
     __setstate__ = make_setstate()
 
@@ -111,9 +124,18 @@ class RoundAudit(deprecated.RoundAudit):
         """
         nodes: dict[str, dict[str, float | None]] = {}
         columns = {"weight": self.weights, "distance": self.distances, "suspicion": self.suspicion, "size": self.sizes}
+        columns |= {"loss": self.losses, "examples": self.examples}
         for name, values in columns.items():
             for node, value in values.items():
                 nodes.setdefault(str(node), {})[name] = value if math.isfinite(value) else None
+        optional = {
+            "set_aside": [str(node) for node in self.set_aside],
+            "abandoned": list(self.abandoned),
+            "kept_folder": self.kept_folder,
+            "names": {str(node): name for node, name in self.names.items()},
+            "time": self.time,
+            "model_metrics": dict(self.model_metrics),
+        }
         return {
             "step": self.step,
             "round": self.server_round,
@@ -129,6 +151,7 @@ class RoundAudit(deprecated.RoundAudit):
             "suspects": None if self.suspects is None else {str(node): text for node, text in self.suspects.items()},
             "departed": [str(node) for node in self.departed],
             "unusual": {str(node): fact for node, fact in self.unusual.items()},
+            **{key: value for key, value in optional.items() if value},
         }
 
     @classmethod
@@ -161,6 +184,14 @@ class RoundAudit(deprecated.RoundAudit):
             sizes=read_column("size"),
             departed=tuple(int(node) for node in data.get("departed", ())),
             unusual={int(node): str(fact) for node, fact in data.get("unusual", {}).items()},
+            set_aside=tuple(int(node) for node in data.get("set_aside", ())),
+            abandoned=tuple(int(number) for number in data.get("abandoned", ())),
+            kept_folder=str(data.get("kept_folder", "")),
+            names={int(node): str(name) for node, name in data.get("names", {}).items()},
+            time=str(data.get("time", "")),
+            losses=read_column("loss"),
+            examples=read_column("examples"),
+            model_metrics={str(name): float(value) for name, value in data.get("model_metrics", {}).items()},
         )
 
 
@@ -183,31 +214,44 @@ def _format_round(audit: RoundAudit, weight_lines: list[str], max_reasons: int) 
     lines = [f"round {audit.server_round}: {outcome}", *weight_lines]
     lines += [f"node {entry.node_id} rejected: {entry.reason}" for entry in audit.rejected[:max_reasons]]
     if others := [entry.node_id for entry in audit.rejected[max_reasons:]]:
-        lines.append(f"also rejected: {join_names(others, max_reasons)}")
-    return lines + [f"node {node} is excluded" for node in audit.excluded]
+        lines.append(f"also rejected: {join_names([audit.names.get(node, node) for node in others], max_reasons)}")
+    lines += [f"node {node} is excluded" for node in audit.excluded]
+    lines += [f"node {node} is set aside" for node in audit.set_aside]
+    return [insert_names(line, audit.names) for line in lines]
 
 
 def convert_audit(audit: RoundAudit) -> Round:
     """Return a round of training as a verdict sees it."""
 
+    def get_name(node: int) -> str:
+        return name_node(node, audit.names.get(node))
+
     def rename(values: Mapping[int, Any]) -> dict[str, Any]:
-        return {name_node(node): value for node, value in values.items()}
+        return {get_name(node): value for node, value in values.items()}
 
     rejected = {entry.node_id: entry.reason for entry in audit.rejected if entry.malformed}
     absent = {entry.node_id: entry.reason for entry in audit.rejected if not entry.malformed}
     failed = {node: reason for node, reason in absent.items() if CLIENT_ERROR.match(reason)}
     return Round(
         number=audit.server_round,
-        participants=[name_node(node) for node in {**audit.weights, **audit.distances, **rejected, **absent}],
+        participants=[get_name(node) for node in {**audit.weights, **audit.distances, **rejected, **absent}],
         weights=rename(audit.weights),
         sizes=rename(audit.sizes),
         suspects=None if audit.suspects is None else rename(audit.suspects),
         rejected=rename(dict.fromkeys(audit.excluded, "excluded after malformed replies") | rejected),
         missing=rename({node: reason for node, reason in absent.items() if node not in failed}),
         failed=rename(failed),
-        departed=[name_node(node) for node in audit.departed],
+        departed=[get_name(node) for node in audit.departed],
         unusual=rename(audit.unusual),
         problem=audit.kept_model,
+        server=FLOWER,
+        set_aside=[get_name(node) for node in audit.set_aside],
+        abandoned=audit.abandoned,
+        kept_folder=audit.kept_folder,
+        node_ids={get_name(node): str(node) for node in audit.names},
+        time=audit.time,
+        losses=rename(audit.losses),
+        examples=rename(audit.examples),
     )
 
 

@@ -35,6 +35,7 @@ class NodeAudit:
     """The reason of its last rejection."""
     finding: str = ""
     """The kind of its first finding in the verdict, such as "suspect"."""
+    name: str = ""
 
 
 def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
@@ -53,6 +54,7 @@ def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
         for rejection in audit.rejected:
             rejections.setdefault(rejection.node_id, []).append((rejection.malformed, rejection.reason))
     last = rounds[-1]
+    names = {node: name for audit in rounds for node, name in audit.names.items()}
     verdict = judge_rounds([convert_audit(audit) for audit in rounds])
     kinds = {finding.participant: finding.kind for finding in reversed(verdict.findings)}
     nodes = counted.keys() | rejections.keys() | last.suspicion.keys() | set(last.excluded)
@@ -67,7 +69,8 @@ def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
             missing=sum(not malformed for malformed, _ in rejections.get(node, [])),
             excluded=node in last.excluded,
             reason=rejections[node][-1][1] if node in rejections else "",
-            finding=kinds.get(name_node(node), ""),
+            finding=kinds.get(name_node(node, names.get(node)), ""),
+            name=names.get(node, ""),
         )
         for node in sorted(nodes)
     ]
@@ -117,12 +120,14 @@ def print_audit(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit], runs: 
         counts = (str(count or "-") for count in (node.counted, node.malformed, node.missing))
         numbers = (_format_number(node.share), _format_number(node.distance), *counts)
         finding = Text(node.finding, style="red" if node.finding == SUSPECT else "yellow")
-        table.add_row(node.node, _format_number(node.suspicion), *numbers, finding)
+        table.add_row(Text(node.name or node.node), _format_number(node.suspicion), *numbers, finding)
     console.print(table)
     console.print("\nshare: weight x replies, 1 is equal; distance: to the result, by the median\n", highlight=False)
     for node in nodes:
         if node.reason or node.excluded:
-            line = f"node {node.node}: {'excluded; ' * node.excluded}last rejected: {node.reason or '-'}"
+            line = (
+                f"{name_node(node.node, node.name)}: {'excluded; ' * node.excluded}last rejected: {node.reason or '-'}"
+            )
             console.print(Text(line), soft_wrap=True)
     for audit in rounds:
         if audit.kept_model:

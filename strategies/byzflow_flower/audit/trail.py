@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+import sys
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
+from datetime import UTC, datetime
+from itertools import islice
 from logging import INFO, WARNING, getLogger
 from pathlib import Path
 from typing import Any
@@ -15,11 +18,13 @@ from byzflow.errors import ByzflowError
 from byzflow.verdicts.rounds import describe_changes
 from byzflow.verdicts.verdict import Verdict, judge_rounds, needs_attention
 from byzflow_flower.audit import file as audit_file
+from byzflow_flower.audit.names import insert_names
 from byzflow_flower.audit.reputation import Reputation
 from byzflow_flower.audit.round_audit import RoundAudit, convert_audit, summarize_audit
 
 log = getLogger("flwr").log  # Flower's own logger
 MAX_SHOWN_NODES = 5
+MAX_METRICS, MAX_METRIC_CHARS = 12, 60  # in a line; clients may have chosen their names
 UNCHANGED = (
     "The clients' updates never changed the model. "
     "Next: check that the clients send their trained weights, and that your strategy uses the replies."
@@ -37,6 +42,12 @@ class AuditTrail:
     """The state of `judge_updates`."""
     members: Collection[int] | None = None
     """The connected nodes. Another one is no longer suspect."""
+    set_aside: tuple[int, ...] = ()
+    abandoned: tuple[int, ...] = ()
+    kept_folder = ""
+    names: Mapping[int, str] = {}
+    """These four go into the next `RoundAudit`."""
+    _server_metrics: Mapping[str, float] = {}
     _written_suspicion: Mapping[int, float] = {}
     unchanged_rounds = 0
     """The last rounds in a row with an update of zero, or in which the strategy returned no model."""
@@ -65,6 +76,15 @@ class AuditTrail:
     def excluded(self) -> tuple[int, ...]:
         return self.reputation.excluded(self._exclude_after)
 
+    @property
+    def unasked(self) -> set[int]:
+        """The nodes that get no messages."""
+        return {*self.excluded, *self.set_aside}
+
+    @property
+    def file(self) -> Path | None:
+        return self._file
+
     def judge_run(self) -> Verdict | None:
         """Return the verdict of the last run."""
         runs = audit_file.split_runs(self.training)
@@ -87,6 +107,10 @@ class AuditTrail:
         audit = replace(audit, suspicion={**self.reputation.suspicion, **certain}, excluded=self.excluded)
         audit = replace(audit, suspects=list_suspects(self.evidence, self.members))
         audit = replace(audit, unusual=list_unusual(self.evidence, self.members))
+        audit = replace(audit, set_aside=self.set_aside, abandoned=self.abandoned, kept_folder=self.kept_folder)
+        audit = self._add_names_and_time(replace(audit, model_metrics=self._server_metrics))
+        self.abandoned = ()
+        self._server_metrics = {}
         earlier = convert_audit(self.training[-1]).suspects if self.training and self.training[-1].suspects else None
         self.training.append(audit)
         first, *others = summarize_audit(audit)
@@ -102,14 +126,35 @@ class AuditTrail:
             log(WARNING, "aggregate_train: %s", _describe_missing_clients(audit))
         self._write_outputs(audit)
         if warning:
-            log(WARNING, "aggregate_train: %s", warning)
+            log(WARNING, "aggregate_train: %s", insert_names(warning, self.names))
 
     def record_evaluation(self, audit: RoundAudit) -> None:
-
+        audit = self._add_names_and_time(audit)
         self.evaluation.append(audit)
         for rejection in audit.rejected:
-            log(INFO, "aggregate_evaluate: node %d rejected: %s", rejection.node_id, rejection.reason)
-        self._write_outputs(audit)
+            node = insert_names(f"node {rejection.node_id}", self.names)
+            log(INFO, "aggregate_evaluate: %s rejected: %s", node, rejection.reason)
+
+    def finish_evaluation(self, metrics: object) -> None:
+        """Give the latest evaluation its result, and write it."""
+        self.evaluation[-1] = replace(self.evaluation[-1], model_metrics=_select_numbers(metrics))
+        self._write_outputs(self.evaluation[-1])
+
+    def record_results(self, evaluate: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap the server's own evaluation, so that the next round of training has its result."""
+
+        def evaluate_and_record(*args: Any, **kwargs: Any) -> Any:
+            metrics = evaluate(*args, **kwargs)
+            self._server_metrics = _select_numbers(metrics)
+            return metrics
+
+        return evaluate_and_record
+
+    def _add_names_and_time(self, audit: RoundAudit) -> RoundAudit:
+        nodes = [*audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected)]
+        nodes += [*(audit.suspects or ()), *audit.unusual, *audit.excluded, *audit.set_aside, *audit.departed]
+        names = {node: self.names[node] for node in nodes if node in self.names}
+        return replace(audit, names=names, time=datetime.now(UTC).isoformat(timespec="seconds"))
 
     def _write_outputs(self, audit: RoundAudit) -> None:
         if self._file is None and self._board is None:
@@ -129,10 +174,18 @@ class AuditTrail:
             log(WARNING, "the audit of round %d is not written: %s", audit.server_round, error)
 
 
+def _select_numbers(metrics: object) -> dict[str, float]:
+    """Return the first finite numbers of an app's result, which may be of any type."""
+    items = metrics.items() if isinstance(metrics, Mapping) else ()
+    numbers = ((name, value) for name, value in items if isinstance(value, int | float))
+    finite = ((name, value) for name, value in numbers if abs(value) <= sys.float_info.max)
+    return {str(name)[:MAX_METRIC_CHARS]: float(value) for name, value in islice(finite, MAX_METRICS)}
+
+
 def _describe_missing_clients(audit: RoundAudit) -> str:
     """Return a warning that names the missing clients, the effect on the step, and ways to avoid it."""
-    missing = [*(rejection.node_id for rejection in audit.rejected), *audit.excluded]
-    node_ids = join_names(missing, MAX_SHOWN_NODES)
+    missing = [*(rejection.node_id for rejection in audit.rejected), *audit.excluded, *audit.set_aside]
+    node_ids = join_names([audit.names.get(node, node) for node in missing], MAX_SHOWN_NODES)
     others = f" The rest of the {len(missing)} missing clients are left out." if len(missing) > audit.votes else ""
     usable = f"only {len(audit.distances)}" if audit.distances else "too few"
     is_late = any(not rejection.malformed for rejection in audit.rejected) or not missing

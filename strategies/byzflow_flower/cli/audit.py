@@ -27,7 +27,11 @@ def command(file: Path, number: int | None, plot: Path | None, as_json: bool) ->
     """Show the suspects of a run, from the JSON lines of FILE.
 
     For a Flower run, it shows the weight of each node and its finding in the verdict. The suspects come first. The
-    column suspicion, from 0 to 1, counts only malformed replies and far updates with little weight.
+    column suspicion, from 0 to 1, counts only malformed replies and far updates with little weight. Silence never
+    raises it, and a low one proves nothing. Under the plain mean, only malformed replies raise it.
+
+    The column share is a node's average weight: 1 is an equal share. The column distance is its average distance from
+    the result: 1 is the median. The last numbers count its replies that were aggregated, were broken, or did not come.
 
     For the faults.jsonl of RobustDDP, RobustReducer or RankWatch, it shows each faulty rank with its host, its device,
     the evidence and the next step.

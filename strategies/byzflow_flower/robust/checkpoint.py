@@ -11,6 +11,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
+from byzflow.aggregation import kept_checkpoints
 from byzflow.aggregation import state as memory
 from byzflow.errors import CheckpointError, FederationError, NewerFormat
 from byzflow_flower.arrays.npy import encode_array
@@ -47,6 +48,7 @@ class ResumableRun(Strategy):
     file : the checkpoint. If it exists, the run resumes after its rounds.
     get_state, set_state : return and restore the rest of the strategy's state.
     noise : the wrapper whose accountant is saved too. Then no round may be lost, because its epsilon would be.
+    get_notes : if it is given, earlier checkpoints are kept, each with the result of `make_notes`.
 
     Raises
     ------
@@ -61,10 +63,15 @@ class ResumableRun(Strategy):
         get_state: Callable[[], Mapping[str, Any]],
         set_state: Callable[[Mapping[str, Any]], None],
         noise: ServerNoise | None = None,
+        get_notes: Callable[[], Mapping[str, Any]] | None = None,
     ) -> None:
         self.strategy, self.file, self.get_state = strategy, file, get_state
         self.rounds: int | None = None  # of the whole run; a strategy's own loop may not tell them
         self.finished = 0
+        self.abandoned: tuple[int, ...] = ()
+        self._get_notes = get_notes
+        self._has_checkpoint = memory.has_checkpoint(file)
+        self._keep_failed = False
         self.model = ArrayRecord()
         self._metrics = StoredMetrics(file)
         self._noise = noise
@@ -74,12 +81,14 @@ class ResumableRun(Strategy):
         ]
         self._attributes: Mapping[str, Mapping[str, Any]] = {}  # of the strategies, as the checkpoint has them
         self._save_failed, self._model_checked, self._log_was_disabled = False, False, logger.disabled
-        if not memory.has_checkpoint(file):
+        if not self._has_checkpoint:
+            kept_checkpoints.move_kept_of_earlier_run(file)
             logger.info("Each round is saved to %s", file)
             return
         saved = memory.load_state(file) if noise is None else _load_without_fallback(file)
         with memory.as_checkpoint_error(file):
             self.finished = int(saved["rounds"])
+            self.abandoned = kept_checkpoints.read_abandoned(saved)
             self.model = ArrayRecord({name: encode_array(values) for name, values in saved["model"].items()})
             self._metrics.load(saved)
             self._attributes = saved["strategy"]
@@ -100,6 +109,9 @@ class ResumableRun(Strategy):
     ) -> Iterable[Message]:
         if server_round > self.finished:
             self.model = arrays
+            if self._get_notes is not None and not self._has_checkpoint:
+                self._has_checkpoint = True
+                self._save_round(0)  # an attack may begin at once, and a new run would forget the spent privacy
             return self.strategy.configure_train(server_round, arrays, config, grid)
         if not self._model_checked:
             self._model_checked = True
@@ -178,6 +190,8 @@ class ResumableRun(Strategy):
             "kept": self.get_state(),
             "accountant": None if self._noise is None else self._noise.dump_accountant(),
         }
+        if self._get_notes is not None:
+            state |= self._get_notes()
         try:
             memory.save_state(self.file, state | self._metrics.store())
         except CheckpointError as error:
@@ -191,6 +205,18 @@ class ResumableRun(Strategy):
             self._save_failed = True
         else:
             self._save_failed = False
+            if self._get_notes is not None:
+                self._keep_round(server_round)
+
+    def _keep_round(self, server_round: int) -> None:
+        try:
+            kept_checkpoints.keep_checkpoint(self.file, server_round)
+        except CheckpointError as error:
+            if not self._keep_failed:
+                logger.warning("%s; the training continues", error)
+            self._keep_failed = True
+        else:
+            self._keep_failed = False
 
     def _restore_strategies(self) -> None:
         """Set the attributes of the strategies as they were after the last finished round."""

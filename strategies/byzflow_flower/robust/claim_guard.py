@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.aggregation.participation import cap_weights
+from byzflow_flower.audit.names import insert_names
 from byzflow_flower.robust.claims import Claims, as_float, compute_finite_mean, list_numeric_claims, protect_claims
 
 logger = getLogger("flwr")  # Flower's own
@@ -34,6 +35,7 @@ class ClaimGuard:
     """
 
     sizes: Mapping[int, float] = {}
+    names: Mapping[int, str] = {}
 
     def __init__(self, mode: str, sizes: Mapping[int, float] | None = None) -> None:
         self.mode, self.f = mode, 0
@@ -97,7 +99,7 @@ class ClaimGuard:
     def warn_once(self, condition: Hashable, warning: str) -> None:
         if condition not in self._reported:
             self._reported.add(condition)
-            logger.warning("%s", warning)
+            logger.warning("%s", insert_names(warning, self.names))
 
 
 @dataclass(frozen=True)

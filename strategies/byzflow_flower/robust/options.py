@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from numbers import Real
+from numbers import Integral, Real
 from typing import Any
 
 from byzflow import Operator
@@ -61,6 +61,21 @@ def check_metric_options(function_metrics: Any, strategy_metrics: Any, is_plain_
         raise SpecError(f"strategy_metrics must be 'own', 'clipped', 'median' or None, got {strategy_metrics!r}")
     if strategy_metrics == "clipped" and is_plain_mean:
         raise SpecError("strategy_metrics='clipped' needs f > 0, and the plain mean has f=0: take 'own' or 'median'")
+
+
+def parse_node_ids(nodes: object) -> tuple[int, ...]:
+    """Return the ids of `exclude_nodes` in order. Raises ArgumentError for anything but integers."""
+    ids: list[Any] = list(nodes) if isinstance(nodes, Iterable) and not isinstance(nodes, str | bytes) else [None]
+    if not all(isinstance(node, Integral) and not isinstance(node, bool) for node in ids):
+        raise ArgumentError(f"exclude_nodes must be a list of node ids, such as [4711], got {nodes!r:.80}")
+    return tuple(sorted(set(map(int, ids))))
+
+
+def check_kept_checkpoints(keep_checkpoints: object, checkpoint: object) -> None:
+    if not isinstance(keep_checkpoints, bool):
+        raise ArgumentError(f"keep_checkpoints must be True or False, got {keep_checkpoints!r:.80}")
+    if keep_checkpoints and checkpoint is None:
+        raise SpecError('keep_checkpoints needs the folder of the run: pass checkpoint="run-1"')
 
 
 def parse_patterns(name: str, patterns: object) -> tuple[str, ...]:

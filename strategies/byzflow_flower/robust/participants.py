@@ -1,6 +1,6 @@
 """The nodes that take part in a round: connected, sampled and asked."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from flwr.app import Message
 
@@ -13,6 +13,7 @@ class Participants:
     departed: tuple[int, ...] = ()
     """The nodes that were connected in the round before, and no longer are."""
     has_warned_of_growth = False
+    names: Mapping[int, str] = {}
 
     def __init__(self, sizes: NodeSizes | None) -> None:
         self.sizes = sizes

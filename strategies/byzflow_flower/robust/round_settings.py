@@ -118,6 +118,17 @@ class RoundSettings:
             )
         raise TooFewClients(str(operator), needed, sampled, message)
 
+    def check_remaining_nodes(self, sampled: int, connected: int, set_aside: int, rounds: int) -> None:
+        """Raise TooFewClients if the connected nodes are too few without those that are set aside."""
+        needed, remaining = self.count_needed(sampled, connected, rounds), connected - set_aside
+        if remaining < needed:
+            operator = self.build_operator(self.choose_f(sampled, connected, rounds))
+            message = (
+                f"exclude_nodes leaves {remaining} of {connected} connected nodes, {operator} needs {needed}: "
+                "start more nodes, set fewer aside, or lower f"
+            )
+            raise TooFewClients(str(operator), needed, remaining, message)
+
     def __str__(self) -> str:
         if self.f != "auto":
             return str(self.build_operator(self.f))

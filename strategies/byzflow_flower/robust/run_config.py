@@ -35,10 +35,13 @@ KEYS: Mapping[str, tuple[tuple[type, ...], str]] = {
     "robust-sizes": ((str,), "sizes"),
     "robust-function-metrics": ((str,), "function_metrics"),
     "robust-strategy-metrics": ((str,), "strategy_metrics"),
+    "robust-exclude-nodes": ((str, int), "exclude_nodes"),
+    "robust-keep-checkpoints": ((bool,), "keep_checkpoints"),
+    "robust-node-names": ((str,), "node_names"),
 }
 UNSET_IF_EMPTY = (
     "aggregator", "examples-cap", "exclude-after", "audit-file", "tensorboard-dir", "robust-checkpoint", "robust-sizes",
-    "robust-function-metrics", "robust-strategy-metrics",
+    "robust-function-metrics", "robust-strategy-metrics", "robust-exclude-nodes", "robust-node-names",
 )  # fmt: skip
 WORDS = {str: "a string", int: "an integer", float: "a number", bool: "true or false"}
 MODEL_SUFFIXES = (
@@ -66,6 +69,10 @@ def read_options(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
             options[name] = value
     if "sizes" in options:
         options["sizes"] = _parse_sizes(options["sizes"])
+    if "exclude_nodes" in options:
+        options["exclude_nodes"] = _parse_node_ids(str(options["exclude_nodes"]))
+    if "node_names" in options:
+        options["node_names"] = _parse_names(options["node_names"])
     if folder := _read_bare_checkpoint(run_config):
         options["checkpoint"] = folder
     if options.get("f", "auto") != "auto":
@@ -86,6 +93,26 @@ def _parse_sizes(text: str) -> dict[int, float]:
     if len(sizes) < len(pairs):
         raise SpecError(f"run-config: robust-sizes names a node twice, got {text!r:.80}")
     return sizes
+
+
+def _parse_node_ids(text: str) -> list[int]:
+    """Return the ids of a text such as "4711, 815". Raises SpecError."""
+    try:
+        return [int(node) for node in text.split(",")]
+    except ValueError:
+        raise SpecError(f'run-config: robust-exclude-nodes must be "NODE_ID, NODE_ID", got {text!r:.80}') from None
+
+
+def _parse_names(text: str) -> dict[int, str]:
+    """Return the names of a text such as "4711:Leeds, 815:York". Raises SpecError."""
+    pairs = [pair.partition(":") for pair in text.split(",")]
+    try:
+        names = {int(node): name.strip() for node, _, name in pairs}
+    except ValueError:
+        raise SpecError(f'run-config: robust-node-names must be "NODE_ID:NAME, ...", got {text!r:.80}') from None
+    if len(names) < len(pairs):
+        raise SpecError(f"run-config: robust-node-names names a node twice, got {text!r:.80}")
+    return names
 
 
 def _check_spelling(run_config: Mapping[str, Scalar]) -> None:

@@ -18,7 +18,7 @@ class StartCall:
     Values in `*args` have Flower's names if the parameters before them do.
     """
 
-    def __init__(self, kind: type[Strategy], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    def __init__(self, kind: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         own = signature(kind.start)
         own.bind(None, *args, **kwargs)
         self.args = list(args)

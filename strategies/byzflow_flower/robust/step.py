@@ -37,6 +37,7 @@ from byzflow.rows import Rows, Shifted
 from byzflow_flower.arrays.arithmetic import compute_norm
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
+from byzflow_flower.audit.names import insert_names
 from byzflow_flower.audit.round_audit import Rejection, RoundAudit
 from byzflow_flower.robust.differences import Reading, ReplyReader
 from byzflow_flower.robust.participants import Participants
@@ -137,13 +138,14 @@ class RoundAggregator:
         sample = _sample_changed_arrays(origin, models, names)
         view_rows = partial(origin.view_updates, models, names)
         if text := self._concentration.check_round(settings.operator, settings.f, senders, view_rows):
-            logger.warning("aggregate_train: %s", text)
+            logger.warning("aggregate_train: %s", insert_names(text, self.participants.names))
         sizes = self.participants.list_declared_sizes(senders) or [reply.examples for reply in compared]
         losses = [_read_loss(reply) for reply in compared]
         members = self.participants.connected
         evidence = suspects.judge_updates(sample, senders, evidence, members, sizes[: len(senders)], losses)
         warning = self._disagreement.warning(step, settings.f, compute_norm(step.value), sample)
         audit = replace(audit, sizes=self._find_sizes(accepted, settings.examples_cap))
+        audit = _add_claims(audit, accepted)
         has_changes = bool(sample.any()) or any(distances.values())
         return RoundResult(accepted, dict(step.value), state, audit, warning, evidence, has_changes)
 
@@ -290,6 +292,11 @@ def _read_loss(reply: Reply) -> float:
         if isinstance(loss := reply.metrics.get(name), float):
             return loss
     return math.nan
+
+
+def _add_claims(audit: RoundAudit, replies: Sequence[Reply]) -> RoundAudit:
+    losses = {reply.node_id: loss for reply in replies if math.isfinite(loss := _read_loss(reply))}
+    return replace(audit, losses=losses, examples={reply.node_id: reply.examples for reply in replies})
 
 
 def _compute_server_update(

@@ -15,15 +15,18 @@ from flwr.serverapp.strategy import Result, Strategy
 
 import byzflow
 from byzflow.aggregation import state as memory
+from byzflow.aggregation.kept_checkpoints import make_notes
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
 from byzflow.errors import ArgumentError, ByzflowError, FederationError, SpecError
 from byzflow.registry.auto import STORED_KEY as AUTO_KEY
 from byzflow.registry.auto import describe_choice
+from byzflow.verdicts.rounds import name_node
 from byzflow.verdicts.verdict import Verdict
 from byzflow_flower import deprecated
 from byzflow_flower.audit import reputation
+from byzflow_flower.audit.names import check_names
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import check_flower
@@ -36,9 +39,11 @@ from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
 from byzflow_flower.robust.log_filter import install_log_filters, log_verdict_after, log_verdict_at_end
 from byzflow_flower.robust.options import (
     DEFAULT_BUFFERS,
+    check_kept_checkpoints,
     check_metric_options,
     check_options,
     is_default,
+    parse_node_ids,
     parse_patterns,
 )
 from byzflow_flower.robust.participants import Participants
@@ -75,13 +80,21 @@ def get_claim_guard(strategy: Robust) -> ClaimGuard:
 
 
 def wait_for_training(
-    strategy: Robust, sampling: Sampling, list_nodes: Callable[[], Collection[Any]], grid: Grid | None = None
+    strategy: Robust,
+    sampling: Sampling,
+    list_nodes: Callable[[], Collection[Any]],
+    grid: Grid | None = None,
+    get_node_id: Callable[[Any], int] = int,
 ) -> None:
-    """Wait for the nodes of a round of training."""
+    """Wait for the nodes of a round of training. Those that are set aside do not help the aggregator."""
     nodes = strategy._round_nodes
 
     def count_needed(sampled: int, connected: int) -> int:
-        return strategy.rule.count_needed(sampled, max(connected, nodes.max_connected), strategy._rounds)
+        needed = strategy.rule.count_needed(sampled, max(connected, nodes.max_connected), strategy._rounds)
+        if not strategy._trail.set_aside:
+            return needed
+        set_aside = sum(get_node_id(node) in strategy._trail.set_aside for node in list_nodes())
+        return needed + set_aside if connected - set_aside < needed else needed
 
     sampling.wait_for_nodes(list_nodes, grid, count_needed, len(nodes.connected) if strategy.audit else 0)
     if strategy.rule.f == "auto" and strategy.rule.fraction and sampling.fraction:
@@ -207,6 +220,11 @@ class Robust(Strategy):
     differences : shell patterns of the arrays for which clients send a difference or a gradient, as in SCAFFOLD: "*"
         for all, () for none. Your strategy gets their robust average, and adds it to its model. By default, Robust
         finds out in the first rounds whether all replies are such, and warns if they are.
+    exclude_nodes : ids of nodes to set aside. They stay connected, and get no messages. They count as missing, and f
+        stays the same. To take one back, resume the run without it here.
+    keep_checkpoints : keep earlier rounds in the folder `checkpoint`, so that `byzflow rewind` can go back to one. The
+        last 8 rounds stay, and 4 more for each doubling of the age.
+    node_names : a name for each node id, such as {4711: "Leeds"}, for the log, the verdict and the pages.
 
     Attributes
     ----------
@@ -251,6 +269,9 @@ class Robust(Strategy):
         function_metrics: Literal["capped", "raw", "median"] = "capped",
         strategy_metrics: Literal["own", "clipped", "median"] | None = None,
         differences: Sequence[str] | None = None,
+        exclude_nodes: Collection[int] = (),
+        keep_checkpoints: bool = False,
+        node_names: Mapping[int, str] | None = None,
     ) -> None:
         check_flower()
         install_log_filters()
@@ -273,6 +294,9 @@ class Robust(Strategy):
         check_metric_options(function_metrics, strategy_metrics, is_plain_mean)
         if not audit and (audit_file is not None or tensorboard_dir is not None):
             raise SpecError("audit_file and tensorboard_dir need the audit: remove them, or remove audit=False")
+        check_kept_checkpoints(keep_checkpoints, checkpoint)
+        set_aside = parse_node_ids(exclude_nodes)
+        node_names = {} if node_names is None else check_names(node_names)
         self.examples_cap = examples_cap
         self.buffers = buffers if self._noise is None else "server"
         self.buffer_names = None if buffer_names is None else parse_patterns("buffer_names", buffer_names)
@@ -281,10 +305,14 @@ class Robust(Strategy):
         self._round_nodes = nodes = Participants(None if sizes is None else NodeSizes(sizes, self.operator, self.f))
         self._trail = AuditTrail(exclude_after, audit_file, tensorboard_dir)
         self._checkpoint = None if checkpoint is None else prepare_checkpoint_file(checkpoint)
+        self._trail.set_aside = set_aside
+        if keep_checkpoints and self._checkpoint is not None:
+            self._trail.kept_folder = str(self._checkpoint.parent)
         self._run: ResumableRun | None = None
         self._rounds = round_settings.DEFAULT_NUM_ROUNDS
         self._model = model = ServerModel(tied)
         guard = ClaimGuard(function_metrics, None if nodes.sizes is None else nodes.sizes.get_declared())
+        self._trail.names = nodes.names = guard.names = node_names
         self._wrapped = InnerStrategy(strategy, model, nodes, self._noise, is_plain_mean, strategy_metrics, guard)
         self._reply_validator = ReplyValidator(model, nodes, self._noise is not None)
         check_votes = self._wrapped.check_missing_votes
@@ -374,6 +402,8 @@ class Robust(Strategy):
             self._uses_flower_loop = True
             if rounds is None:
                 self._rounds = max(1, loop_call.get_argument("num_rounds"))
+            if (evaluate := loop_call.get_argument("evaluate_fn")) is not None:
+                loop_call.set_argument("evaluate_fn", self._trail.record_results(evaluate))
             if self._run is not None:
                 self._run.prepare_call(loop_call)
 
@@ -381,7 +411,8 @@ class Robust(Strategy):
             if self._checkpoint is not None:
                 result = self._start_resumable(self._checkpoint, call, prepare_loop)
             elif type(self.strategy).start is Strategy.start:
-                result = super().start(*args, **kwargs)
+                prepare_loop(call)
+                result = super().start(*call.args, **call.kwargs)
             else:
                 result = wrap_with_outer_steps(self.strategy, self, prepare_loop).start(*args, **kwargs)
             if not self._uses_flower_loop:  # it may have called no step at all
@@ -402,12 +433,18 @@ class Robust(Strategy):
     def _start_resumable(self, file: Path, call: StartCall, prepare_loop: Callable[[StartCall], None]) -> Result:
         if self._run is not None:
             raise FederationError(f"{file} holds one run: make another Robust, with another folder, for the next one")
-        self._run = ResumableRun(self, file, self._get_run_state, self._set_run_state, self._noise)
+        get_notes = self._make_checkpoint_notes if self._trail.kept_folder else None
+        self._run = ResumableRun(self, file, self._get_run_state, self._set_run_state, self._noise, get_notes)
+        self._trail.abandoned = self._run.abandoned
         self._run.prepare_call(call)
         try:
             return wrap_with_outer_steps(self.strategy, self._run, prepare_loop).start(*call.args, **call.kwargs)
         finally:
             self._run.close()
+
+    def _make_checkpoint_notes(self) -> dict[str, Any]:
+        suspects = self.audit[-1].suspects if self.audit else None
+        return make_notes([name_node(node, self._trail.names.get(node)) for node in suspects or ()], self._trail.file)
 
     def _get_run_state(self) -> dict[str, Any]:
         """Return the state that a resumed run needs besides the model."""
@@ -451,7 +488,7 @@ class Robust(Strategy):
             wait_for_training(self, Sampling(self.strategy, "train", "nodes"), lambda: set(grid.get_node_ids()), grid)
         names, nodes = frozenset(arrays), self._round_nodes
         nodes.requests = list(self.strategy.configure_train(server_round, arrays, config, grid))
-        messages = nodes.select_requests("train", nodes.requests, self._trail.excluded)
+        messages = nodes.select_requests("train", nodes.requests, self._trail.unasked)
         if nodes.requests:
             self._model.record_sent_model(nodes.requests, names, self.trained, self.buffer_names)
             if is_first_round:
@@ -476,7 +513,7 @@ class Robust(Strategy):
         evidence = self._trail.evidence
         result = self._round_aggregator.aggregate_replies(server_round, valid, rejected, self, is_first, evidence)
         self.state, self._trail.evidence = result.state, result.evidence or evidence
-        self._trail.members = self._round_nodes.connected or None
+        self._trail.members = self._round_nodes.connected.difference(self._trail.set_aside) or None
         log_verdict_at_end(self._trail)
         self._trail.record_training(replace(result.audit, departed=self._round_nodes.departed), self.f, result.warning)
         has_update = result.has_changes and any(values.any() for values in reversed(result.update.values()))
@@ -518,7 +555,7 @@ class Robust(Strategy):
         if isinstance(grid, Grid):
             Sampling(self.strategy, "evaluate", "nodes").wait_for_nodes(lambda: set(grid.get_node_ids()), grid)
         sampled = list(self.strategy.configure_evaluate(server_round, arrays, config, grid))
-        return self._round_nodes.select_requests("evaluate", sampled, self._trail.excluded)
+        return self._round_nodes.select_requests("evaluate", sampled, self._trail.unasked)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Return the metrics that the wrapped strategy reports: medians, unless the app has a function for them."""
@@ -527,7 +564,13 @@ class Robust(Strategy):
         valid, rejected = self._reply_validator.validate_evaluation(replies, self.weighted_by_key, self.f)
         operator = "mean of metrics" if self._wrapped.is_plain_mean else "median of metrics"
         self._trail.record_evaluation(RoundAudit(server_round, operator, {}, tuple(rejected), step="evaluate"))
-        return self._wrapped.finish_evaluation(server_round, valid, self) if valid else None
+        metrics = None
+        try:
+            if valid:
+                metrics = self._wrapped.finish_evaluation(server_round, valid, self)
+        finally:
+            self._trail.finish_evaluation(metrics)
+        return metrics
 
     def _choose_private_aggregator(self, strategy: Strategy, aggregator: Any, has_f: bool) -> Any:
         return privacy.choose_private_aggregator(strategy, aggregator, has_f)
@@ -547,4 +590,17 @@ class Robust(Strategy):
             if self.rule.auto_rule:
                 log(INFO, "configure_train: %s", describe_choice(self.operator, self.rule.auto_rule))
             self.rule.check_enough_clients(num_sampled, num_connected, self._rounds)
+            self._check_set_aside(num_sampled)
             round_settings.warn_if_flower_may_hang(self._wrapped.innermost, self.f, num_connected)
+
+    def _check_set_aside(self, num_sampled: int) -> None:
+        connected, set_aside = self._round_nodes.connected, set(self._trail.set_aside)
+        if present := set_aside & connected:
+            self.rule.check_remaining_nodes(num_sampled, len(connected), len(present), self._rounds)
+        if absent := ", ".join(map(str, sorted(set_aside - connected))):
+            log(
+                WARNING,
+                "configure_train: exclude_nodes has %s, which is not connected: check the id. A SuperNode without a "
+                "registered key gets a new one at each start",
+                absent,
+            )

@@ -1,0 +1,164 @@
+"""The earlier checkpoints of a server, and a new folder that resumes from one of them.
+
+They lie in a folder beside the newest checkpoint. Each is a second name of the file that its round wrote.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import os
+import re
+import shutil
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from byzflow.aggregation.history_file import EARLIER, get_history_path
+from byzflow.aggregation.state import as_checkpoint_error, link_or_copy, load_state, read_state_file, save_state
+from byzflow.common.output_files import replace_file
+from byzflow.common.system import sync_folder
+from byzflow.errors import CheckpointError, NotWritten
+
+KEPT_PER_DOUBLING = 4  # of the age; so going back loses at most a quarter more rounds than it must
+NOTES, ABANDONED, ACCOUNTANT = "notes", "abandoned", "accountant"
+"""Keys of a checkpoint: `make_notes`, the first and last round that a new folder has left behind, and spent privacy."""
+
+
+def get_kept_folder(checkpoint: Path) -> Path:
+    return checkpoint.with_name(f"{checkpoint.name}.kept")
+
+
+def list_kept_rounds(checkpoint: Path) -> dict[int, Path]:
+    """Return the files by their number of finished rounds, the earliest first."""
+    files = get_kept_folder(checkpoint).glob("*.safetensors")
+    return dict(sorted((int(file.stem), file) for file in files if re.fullmatch("[0-9]+", file.stem)))
+
+
+def make_notes(suspects: Iterable[str], rounds_file: str | Path | None) -> dict[str, Any]:
+    """Return the entry of a checkpoint for the list of `byzflow rewind`. `rounds_file` gives the run's verdict."""
+    time = datetime.now(UTC).isoformat(timespec="seconds")
+    file = "" if rounds_file is None else str(Path(rounds_file).absolute())
+    return {NOTES: {"time": time, "suspects": ", ".join(suspects), "rounds_file": file}}
+
+
+def select_outdated_rounds(rounds: Collection[int], newest: int) -> list[int]:
+    """Return the rounds to drop. The last 8 stay, then each second of 8 more, each fourth of 16 more, and so on."""
+    outdated, before = [], -1
+    for number in sorted(rounds):
+        level = max(0, (max(0, newest - number) // KEPT_PER_DOUBLING).bit_length() - 1)
+        span_start = number >> level << level
+        if before >= span_start:
+            outdated.append(number)
+        else:
+            before = number
+    return outdated
+
+
+def keep_checkpoint(checkpoint: Path, rounds: int) -> None:
+    """Keep the checkpoint that was just written, and drop outdated ones. Raises NotWritten."""
+    folder = get_kept_folder(checkpoint)
+    try:
+        folder.mkdir(exist_ok=True)
+        link_or_copy(checkpoint, temporary := folder / ".new")
+        temporary.replace(folder / f"{rounds:06}.safetensors")
+        kept = list_kept_rounds(checkpoint)
+        for number in select_outdated_rounds(kept, rounds):
+            kept[number].unlink()
+    except OSError as error:
+        raise NotWritten(f"round {rounds} is saved, but not kept in {folder}: {error.strerror}") from None
+
+
+def move_kept_of_earlier_run(checkpoint: Path) -> None:
+    """Rename the kept checkpoints if a run starts anew, so that two runs never mix. Raises NotWritten."""
+    if last := max(list_kept_rounds(checkpoint), default=0):
+        folder = get_kept_folder(checkpoint)
+        try:
+            folder.rename(find_free_name(folder.with_name(f"{checkpoint.name}.after-{last}-rounds.kept")))
+        except OSError as error:
+            raise NotWritten(f"{folder} belongs to an earlier run: {error.strerror}; move it away") from None
+
+
+def find_free_name(path: Path) -> Path:
+    """Return the path, or if it exists, the first free one with a number."""
+    numbered = (path.with_stem(f"{path.stem}-{number}") for number in count(2))
+    return next(name for name in numbered if not os.path.lexists(name)) if os.path.lexists(path) else path
+
+
+def read_abandoned(saved: Mapping[str, Any]) -> tuple[int, ...]:
+    """Return the first and the last abandoned round, if `rewind_run` wrote this checkpoint; else ()."""
+    return (int(saved[ABANDONED]["first"]), int(saved[ABANDONED]["last"])) if ABANDONED in saved else ()
+
+
+def has_privacy(saved: Mapping[str, Any]) -> bool:
+    return bool(saved.get(ACCOUNTANT) or _find_own_accountants(saved))
+
+
+def rewind_run(checkpoint: Path, rounds: int, folder: Path) -> None:
+    """Make a folder that resumes after a kept round, with the privacy that the whole run has spent.
+
+    No existing file changes, and the folder appears as a whole or not at all. Raises CheckpointError.
+    """
+    if os.path.lexists(folder) and (not folder.is_dir() or any(folder.iterdir())):
+        raise CheckpointError(f"{folder} exists already: name a new folder with --to")
+    kept = list_kept_rounds(checkpoint)
+    saved, newest = read_state_file(kept[rounds]), load_state(checkpoint)
+    with as_checkpoint_error(checkpoint):
+        if has_privacy(newest):
+            _check_newest_budget(checkpoint, folder)
+            saved[ACCOUNTANT] = newest.get(ACCOUNTANT)
+            for (layer, name), accountant in _find_own_accountants(newest).items():
+                saved["strategy"][layer][name] = accountant
+        saved[ABANDONED] = {"first": rounds + 1, "last": max([int(newest["rounds"]), *read_abandoned(newest)])}
+        history_bytes = int(saved[EARLIER]["bytes"]) if EARLIER in saved else 0
+    unfinished = folder.with_name(f".{folder.name}.rewinding")  # a fixed name: it replaces that of a killed process
+    file = unfinished / checkpoint.name
+    try:
+        shutil.rmtree(unfinished, ignore_errors=True)
+        get_kept_folder(file).mkdir(parents=True)
+        for number in kept:
+            if number <= rounds:
+                link_or_copy(kept[number], get_kept_folder(file) / kept[number].name)
+        if history_bytes and (history := get_history_path(checkpoint)).exists():
+            replace_file(get_history_path(file), history.read_bytes()[:history_bytes])  # no link: the new run appends
+        save_state(file, saved)
+        with suppress(FileNotFoundError):
+            folder.rmdir()
+        unfinished.rename(folder)
+    except (OSError, NotWritten) as error:
+        reason = str(error).removesuffix("; the one before it still counts")
+        raise NotWritten(f"{folder} was not made, and {checkpoint.parent} is unchanged: {reason}") from None
+    finally:
+        shutil.rmtree(unfinished, ignore_errors=True)
+    sync_folder(folder.parent)
+
+
+def _find_own_accountants(saved: Mapping[str, Any]) -> dict[tuple[str, str], Any]:
+    """Return the saved attributes of a Flower app's own strategies that are named as accountants."""
+    layers = saved.get("strategy", {}).items()
+    return {(layer, name): value for layer, values in layers for name, value in values.items() if ACCOUNTANT in name}
+
+
+def _check_newest_budget(checkpoint: Path, target: Path) -> None:
+    """Raise CheckpointError if the checkpoint lacks spent privacy: it is damaged, or a folder beside it went on."""
+    try:
+        newest = read_state_file(checkpoint)
+    except CheckpointError as error:
+        raise CheckpointError(f"{error}; an earlier one would count too little epsilon: restore this file") from None
+    first = next(iter(list_kept_rounds(checkpoint).values()))  # all folders of a run share it
+    for parent in {checkpoint.parent.parent, target.parent}:
+        for other in parent.glob(f"*/{checkpoint.name}"):
+            twin = get_kept_folder(other) / first.name
+            with suppress(OSError):  # another run, or the folder of another user
+                is_later = other.stat().st_mtime_ns > checkpoint.stat().st_mtime_ns
+                if is_later and filecmp.cmp(first, twin, shallow=False) and _has_gone_on(other, newest):
+                    raise CheckpointError(
+                        f"{other.parent} continues this run, and has spent more privacy: go back from that folder"
+                    )
+
+
+def _has_gone_on(other: Path, newest: Mapping[str, Any]) -> bool:
+    saved = read_state_file(other)
+    return ABANDONED not in saved or saved.get(ACCOUNTANT) != newest.get(ACCOUNTANT)

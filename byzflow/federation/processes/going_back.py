@@ -1,0 +1,89 @@
+"""The part of a server among processes that lets its owner go back: kept checkpoints, and files of abandoned rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from byzflow.aggregation import kept_checkpoints, suspects
+from byzflow.aggregation.state import save_state
+from byzflow.common.output_files import copy_mode, replace_file
+from byzflow.errors import NotWritten
+from byzflow.federation.processes.deployment import Deployment
+from byzflow.federation.round_report import RoundReport, node_sort_key
+from byzflow.federation.runtime.checkpoint import OUTDATED_MODEL
+from byzflow.federation.runtime.model_writer import ModelWriter
+from byzflow.verdicts.rounds import name_node
+
+
+class GoingBack:
+    """Keeps a server's checkpoints, and continues from a folder of `byzflow rewind`."""
+
+    def __init__(self, deployment: Deployment) -> None:
+        self._deployment = deployment
+        self._done = 0  # before this process
+        self._abandoned: tuple[int, ...] = ()
+        self._abandoned_model: Path | None = None
+
+    def resume(self, saved: Mapping[str, Any], writer: ModelWriter | None) -> None:
+        """Go on from a checkpoint. The model's file keeps its best round, unless that round is abandoned."""
+        self._done = int(saved["rounds"])
+        self._abandoned = kept_checkpoints.read_abandoned(saved)
+        if writer is None:
+            return
+        if self._abandoned and writer.find_written_round() > self._done:
+            self._abandoned_model = Path(writer.file)
+        else:
+            writer.resume(bool(saved.get(OUTDATED_MODEL)))
+
+    def prepare_files(self, say: Callable[[str], None]) -> bool:
+        """Keep the files that the next rounds would replace. Return whether to save round 0. Raises NotWritten."""
+        checkpoint, rounds_file = self._deployment.checkpoint.file, self._deployment.rounds_file
+        if self._abandoned_model is not None:
+            say(f"the model of the abandoned rounds is now {self._keep_file(self._abandoned_model, is_copy=False)}")
+        if self._abandoned and rounds_file is not None and Path(rounds_file).is_file():
+            say(f"the abandoned rounds stay in {self._keep_file(Path(rounds_file), is_copy=True)}")
+        if checkpoint is None or self._done or self._abandoned:
+            return False
+        kept_checkpoints.move_kept_of_earlier_run(checkpoint)
+        return self._deployment.keep_checkpoints
+
+    def _keep_file(self, file: Path, is_copy: bool) -> Path:
+        first, last = self._abandoned
+        kept = kept_checkpoints.find_free_name(file.with_stem(f"{file.stem}-abandoned-{first}-to-{last}"))
+        try:
+            if is_copy:
+                replace_file(kept, file.read_bytes())
+                copy_mode(file, kept)
+            else:
+                file.rename(kept)
+        except OSError as error:
+            raise NotWritten(f"{file} holds abandoned rounds, and cannot be kept as {kept}: {error.strerror}") from None
+        return kept
+
+    def save_checkpoint(self, file: Path, content: Mapping[str, Any]) -> None:
+        """Write a checkpoint, and keep it if the run asks for that. Raises NotWritten."""
+        if not self._deployment.keep_checkpoints:
+            save_state(file, content)
+            return
+        run = self._deployment.run
+        names = {node: name for name, node in self._deployment.map_key_names_to_ids().items()}
+        nodes = suspects.list_suspects(content["memory"].get(suspects.STATE_KEY, {}), run.contributors - run.set_aside)
+        named = [name_node(node, names.get(node)) for node in nodes or ()]
+        save_state(file, {**content, **kept_checkpoints.make_notes(named, self._deployment.rounds_file)})
+        kept_checkpoints.keep_checkpoint(file, content["rounds"])
+
+    def complete_report(self, report: RoundReport) -> RoundReport:
+        """Return a report that tells the abandoned rounds, and in which no worker is missing for being set aside."""
+        file, set_aside = self._deployment.checkpoint.file, self._deployment.run.set_aside
+        return replace(
+            report,
+            missing=tuple(node for node in report.missing if node not in set_aside),
+            absent={node: reason for node, reason in report.absent.items() if node not in set_aside},
+            refused={node: counts for node, counts in report.refused.items() if node not in set_aside},
+            set_aside=tuple(sorted(set_aside, key=node_sort_key)),
+            abandoned=self._abandoned if report.round == self._done else (),
+            kept_folder=str(file.absolute().parent) if file is not None and self._deployment.keep_checkpoints else "",
+        )

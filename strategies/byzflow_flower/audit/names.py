@@ -1,0 +1,35 @@
+"""The names that the server's owner gives to node ids."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from numbers import Integral
+from typing import Any
+
+from byzflow.errors import ArgumentError, SpecError
+
+MAX_NAME_CHARS = 60
+NODE_IN_TEXT = re.compile(r"\bnode[ -]([0-9]+)\b")
+
+
+def check_names(names: Any) -> dict[int, str]:
+    """Return the names by node id. Raises ArgumentError for other types, and SpecError for an unusable name."""
+    is_mapping = isinstance(names, Mapping)
+    if not is_mapping or not all(isinstance(node, Integral) and isinstance(name, str) for node, name in names.items()):
+        raise ArgumentError(f'node_names must map node ids to texts, such as {{4711: "Leeds"}}, got {names!r:.80}')
+    used: set[str] = set()
+    for name in names.values():
+        if not name.strip() or not name.isprintable() or len(name) > MAX_NAME_CHARS:
+            raise SpecError(f"a name in node_names needs 1 to {MAX_NAME_CHARS} printable characters, got {name!r:.80}")
+        if name in used or NODE_IN_TEXT.fullmatch(name):
+            raise SpecError(f"the name {name!r} in node_names could mean another node: give each its own name")
+        used.add(name)
+    return {int(node): name for node, name in names.items()}
+
+
+def insert_names(text: str, names: Mapping[int, str]) -> str:
+    """Return a line of the log with a name in place of each "node ID" that has one."""
+    if not names:
+        return text
+    return NODE_IN_TEXT.sub(lambda match: names.get(int(match[1][:30]), match[0]), text)
