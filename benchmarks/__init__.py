@@ -10,6 +10,7 @@
     large       `python -m benchmarks.large`: the same with large and pretrained models, and with Adam
     rule_cost   `python -m benchmarks.rule_cost`: the time and memory of the advised rule
     verdicts    `python -m benchmarks.verdicts`: the suspects in ordinary runs, with and without faults
+    graphs      `python -m benchmarks.graphs`: the price in peace and the worst case of gossip
     ddp_attacks   `python -m benchmarks.ddp_attacks`: attacks that search for harm, against `RobustDDP`
     site_tables   `python -m benchmarks.site_tables`: the model "linear" beside pooled scikit-learn
     site_coefficients  `python -m benchmarks.site_coefficients`: its coefficients beside pooled statsmodels

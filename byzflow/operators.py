@@ -145,7 +145,7 @@ class ClampedMixing(RowsOperator):
     """
 
     def weights(self, gram: Gram, powers: Floats) -> ClampedSum:
-        """Return the weights and the fences. `powers`, (n, 2), has each row's sums of |x| and of x^4."""
+        """Return the weights and the fences. `powers`, (n, 2), has each row's sums of `|x|` and of x^4."""
         raise NotImplementedError(f"{type(self).__name__} needs a method weights(gram, powers)")
 
     def produce(self, rows: AnyRows, **extras: Any) -> list[Flat]:
