@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation import kept_checkpoints, suspects
-from byzflow.aggregation.state import save_state
+from byzflow.aggregation import state as memory
 from byzflow.common.output_files import copy_mode, replace_file
 from byzflow.errors import NotWritten
 from byzflow.federation.processes.deployment import Deployment
@@ -66,13 +66,13 @@ class GoingBack:
     def save_checkpoint(self, file: Path, content: Mapping[str, Any]) -> None:
         """Write a checkpoint, and keep it if the run asks for that. Raises NotWritten."""
         if not self._deployment.keep_checkpoints:
-            save_state(file, content)
+            memory.save_state(file, content)
             return
         run = self._deployment.run
         names = {node: name for name, node in self._deployment.map_key_names_to_ids().items()}
         nodes = suspects.list_suspects(content["memory"].get(suspects.STATE_KEY, {}), run.contributors - run.set_aside)
         named = [name_node(node, names.get(node)) for node in nodes or ()]
-        save_state(file, {**content, **kept_checkpoints.make_notes(named, self._deployment.rounds_file)})
+        memory.save_state(file, {**content, **kept_checkpoints.make_notes(named, self._deployment.rounds_file)})
         kept_checkpoints.keep_checkpoint(file, content["rounds"])
 
     def complete_report(self, report: RoundReport) -> RoundReport:

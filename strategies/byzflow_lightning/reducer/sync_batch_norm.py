@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from byzflow.errors import ModelError
 from byzflow_lightning.reducer.collectives import all_gather_rows
 from byzflow_lightning.reducer.program_collectives import hide_collectives, note_collective
 
@@ -45,7 +46,7 @@ def _run_layer(layer: Any, input: Tensor) -> Tensor:
     if not (_TOLERATED and layer.training and dist.is_initialized()):
         return _forward_of_torch(layer, input)
     if input.dim() < 2 or input.shape[1] != layer.num_features:
-        raise ValueError(f"SyncBatchNorm expected {layer.num_features} channels, got the shape {tuple(input.shape)}")
+        raise ModelError(f"SyncBatchNorm expected {layer.num_features} channels, got the shape {tuple(input.shape)}")
     group: Any = layer.process_group or dist.group.WORLD
     f = min(max(_TOLERATED.values()), (group.size() - 1) // 2)
     apply: Any = _Normalize.apply
