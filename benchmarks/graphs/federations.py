@@ -19,7 +19,7 @@ class Graph:
     attackers: int
     data: str
     alpha: float
-    """Of each node's Dirichlet shares of the classes: a smaller one gives more unlike nodes."""
+    """The Dirichlet parameter of each node's classes. A smaller one makes the nodes more unlike."""
     rounds: int = 50
     churn: float = 0.0
     """The chance that an honest node is away in a round."""

@@ -38,13 +38,13 @@ class Federation:
     """The width of the hidden layer; 0 for a linear model."""
     lr: float
     alpha: float
-    """Of each site's Dirichlet shares of the classes: a smaller one gives more unlike sites."""
+    """The Dirichlet parameter of each site's classes. A smaller one makes the sites more unlike."""
     size_spread: float
     """The standard deviation of the logarithm of a site's size."""
     steps: int | None
     """Local steps. None is `epochs`, so a large site takes more steps."""
     reports: Literal["nothing", "size", "size and loss"]
-    """What the server learns besides the update: nothing in `run` and `node`, and at least the size in Flower."""
+    """The claims that come with an update: none in `run` and `node`, and at least the size in Flower."""
     epochs: int = 1
     size: int = 80
     batch_size: int = 20

@@ -56,7 +56,7 @@ def _get_node_id(name: str, node_ids: Mapping[str, str]) -> str:
 
 
 def format_exclusion(rounds: Sequence[Round]) -> str:
-    """Return the setting that sets the suspects aside, with those that are aside already; "" if there are none."""
+    """Return the setting that sets the suspects aside, with those that are aside already; "" without any."""
     last = rounds[-1]
     aside = [_get_node_id(name, last.node_ids) for name in last.set_aside]
     ids = list(dict.fromkeys([*aside, *_find_suspects(rounds).values()]))

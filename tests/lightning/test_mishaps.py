@@ -1,4 +1,4 @@
-"""What plain DDP bears, RobustDDP bears too. `test_mishaps_crossed.py` crosses more options, once a week."""
+"""RobustDDP survives each mishap that DDP does. `test_mishaps_crossed.py` crosses more options, once a week."""
 
 import sys
 

@@ -77,13 +77,20 @@ class GoingBack:
 
     def complete_report(self, report: RoundReport) -> RoundReport:
         """Return a report that tells the abandoned rounds, and in which no worker is missing for being set aside."""
-        file, set_aside = self._deployment.checkpoint.file, self._deployment.run.set_aside
+        file = self._deployment.checkpoint.file
+        set_aside = self._deployment.run.set_aside
+        missing = tuple(node for node in report.missing if node not in set_aside)
+        absent = {node: reason for node, reason in report.absent.items() if node not in set_aside}
+        refused = {node: counts for node, counts in report.refused.items() if node not in set_aside}
+        kept_folder = ""
+        if file is not None and self._deployment.keep_checkpoints:
+            kept_folder = str(file.absolute().parent)
         return replace(
             report,
-            missing=tuple(node for node in report.missing if node not in set_aside),
-            absent={node: reason for node, reason in report.absent.items() if node not in set_aside},
-            refused={node: counts for node, counts in report.refused.items() if node not in set_aside},
+            missing=missing,
+            absent=absent,
+            refused=refused,
             set_aside=tuple(sorted(set_aside, key=node_sort_key)),
             abandoned=self._abandoned if report.round == self._done else (),
-            kept_folder=str(file.absolute().parent) if file is not None and self._deployment.keep_checkpoints else "",
+            kept_folder=kept_folder,
         )
