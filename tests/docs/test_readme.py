@@ -66,3 +66,10 @@ def test_the_accuracies_of_large_models_are_those_of_the_benchmark() -> None:
     assert f'`"auto"` keeps {worst[ADVISED["server"]]} %' in README
     assert "`arc | caf`, keeps {} %".format(worst[r"arc \| caf"]) in README
     assert f"honest clients alone {worst['oracle']} %" in README
+
+
+def test_the_speed_of_the_advised_rule_is_that_of_the_benchmark() -> None:
+    page = (ROOT / "benchmarks" / "results" / "large.md").read_text(encoding="utf-8")
+    ratios = dict(re.findall(r"^\| (\d+) \| 1,000,000 \| \S+ \| \S+ \| (\S+) \|", page, re.MULTILINE))
+    assert f"{ratios['10']} times as long as with FedAvg" in README
+    assert f"With 100 clients, it takes {ratios['100']} times" in README
