@@ -2,7 +2,8 @@
 
 A part begins with a comment such as `<!-- operators attack -->`, and ends with `<!-- end -->`. A comment `<!-- names`
 lists public names, one a line; a constant has no docstring, so its summary stands below it. With `linked`, an entry
-also links to its detailed page, which only Sphinx builds. `<!-- arguments NAME -->` shows a call's arguments.
+also links to its detailed page, which only Sphinx builds. `<!-- names brief` has its summaries only there.
+`<!-- arguments NAME -->` shows a call's arguments.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import inspect
 import re
 import textwrap
-from collections import ChainMap
+from collections import ChainMap, Counter, defaultdict
 from collections.abc import Iterator
 from importlib import import_module
 from importlib.metadata import EntryPoint, entry_points
@@ -34,13 +35,18 @@ PARAMETERS = re.compile(r"^Parameters\n-+\n((?:.+\n?)+)", re.MULTILINE)
 PARAMETER = re.compile(r"^(\w[\w, ]*) : (.*(?:\n .*)*)", re.MULTILINE)
 NAME = re.compile(r"^   (byzflow[\w.]+)$(?:\n      (.+))?", re.MULTILINE)
 NAMES_PER_LINE = 8
+NAMES_PER_BRIEF_LINE = 24
 SIGNATURE_WIDTH = 80
 COMMON_HELP = {
     "rows that may be Byzantine",
+    "number of neighbours that may be Byzantine",
     "Number of Byzantine updates to produce.",
     "The updates that the attackers see.",
 }
 """The texts of `f` and `knowledge` that most operators share. The page explains these once."""
+COMMON_NEED = "Needs n >= 2f + 1."
+MIN_SHARING_OPERATORS = 3
+"""A parameter that so many operators describe alike stands once, before them."""
 
 
 def find_own_entry_points(group: str) -> tuple[EntryPoint, ...]:
@@ -103,36 +109,65 @@ def _make_sentence(text: str) -> str:
     return escape_prose(text).removesuffix(".") + "."
 
 
+def format_parameter(parameter: dict[str, Any]) -> str:
+    """Return a parameter as an item of a list. The page says once that a value is a number, unless it has a type."""
+    values = parameter["accepts"].replace("a finite number >", ">").replace("an int", "int")
+    return f"* `{parameter['name']}` ({escape_prose(values)}): {_make_sentence(parameter['help'])}"
+
+
+def list_parameter_items(operator: dict[str, Any]) -> dict[str, str]:
+    """Return the item of each parameter by its name, except for those that the page explains itself."""
+    own = (each for each in operator["parameters"] if each["help"] not in COMMON_HELP and each["name"] != "seed")
+    return {each["name"]: format_parameter(each) for each in own}
+
+
+def find_shared_items(operators: list[dict[str, Any]]) -> list[str]:
+    """Return the items that several operators have in common, at most one for each name of a parameter."""
+    counts = Counter(pair for operator in operators for pair in list_parameter_items(operator).items())
+    shared: dict[str, str] = {}
+    for (name, item), count in counts.most_common():
+        if count >= MIN_SHARING_OPERATORS and name not in ("f", "knowledge"):
+            shared.setdefault(name, item)
+    return sorted(shared.values())
+
+
+def format_summary(operator: dict[str, Any], linked: bool) -> str:
+    """Return the first paragraph about an operator."""
+    summary = escape_prose(operator["summary"])
+    said = [summary.removesuffix(f" {COMMON_NEED}")]
+    if operator["needs"] and "Needs" not in summary:
+        said.append(f"Needs {escape_prose(operator['needs'])}.")
+    if operator["aliases"]:
+        said.append(f"Also called {', '.join(f'`{alias}`' for alias in operator['aliases'])}.")
+    if operator["paper"]:
+        said.append(f"[Paper]({operator['paper']}).")
+    if linked:
+        said.append(f"[Example and details](operators/{operator['name']}.md).")
+    return "\n".join(sentence for sentence in said if sentence != COMMON_NEED)
+
+
 def format_operators(kind: str, linked: bool) -> Iterator[str]:
     """Yield the paragraphs about the operators of one kind."""
     operators = list_operators(kind.strip())
     links = [f"[`{each['name']}`](#{each['name']})" for each in operators]
     yield "\n".join(f"- {', '.join(links[k : k + NAMES_PER_LINE])}" for k in range(0, len(links), NAMES_PER_LINE))
+    shared = find_shared_items(operators)
+    if shared:
+        yield "These parameters have one meaning, unless an operator gives another:"
+        yield "\n".join(shared)
     for operator in operators:
-        name, summary, parameters = operator["name"], operator["summary"], operator["parameters"]
-        said = [escape_prose(summary)]
-        if operator["needs"] and "Needs" not in summary:
-            said.append(f"Needs {escape_prose(operator['needs'])}.")
-        if operator["aliases"]:
-            said.append(f"Also called {', '.join(f'`{alias}`' for alias in operator['aliases'])}.")
-        if operator["paper"]:
-            said.append(f"[Paper]({operator['paper']}).")
-        if linked:
-            said.append(f"[Example and details](operators/{name}.md).")
+        name, parameters = operator["name"], operator["parameters"]
         call = ", ".join(each["name"] + ("" if each["required"] else f"={each['default']}") for each in parameters)
-        yield from (f"### {name}", "\n".join(said), f"`{name}({call})`")
-        yield "\n".join(
-            f"* `{each['name']}` ({escape_prose(each['accepts'])}): {_make_sentence(each['help'])}"
-            for each in parameters
-            if each["help"] not in COMMON_HELP
-        )
+        yield from (f"### {name}", format_summary(operator, linked), f"`{name}({call})`")
+        yield "\n".join(item for item in list_parameter_items(operator).values() if item not in shared)
 
 
 def format_keys(argument: str, linked: bool) -> Iterator[str]:
     """Yield a heading and a list of keys for each section of a federation's file."""
     for section, rows in groupby(describe_keys(), lambda row: row[0].partition(".")[0]):
         yield f"### `[{section}]`"
-        yield "\n".join(f"* `{key}` ({escape_prose(kind)}): {escape_prose(text)}" for key, kind, _, text in rows)
+        items = (f"* `{key}` ({escape_prose(kind)}): {escape_prose(text)}" for key, kind, _, text in rows)
+        yield "\n".join(item.removesuffix(" Default: none.") for item in items)
 
 
 def format_option(option: click.Option) -> str:
@@ -181,8 +216,24 @@ def format_commands(argument: str, linked: bool) -> Iterator[str]:
         yield from (heading, f"[{usage}](commands/{name}.md)" if linked else usage, *rest)
 
 
+def format_modules(names: str) -> str:
+    """Return a list of modules, each with its names."""
+    members = defaultdict(list)
+    for name, _ in NAME.findall(names):
+        module, _, last = name.rpartition(".")
+        members[module].append(f"`{last}`")
+    lines = []
+    for module, found in members.items():
+        for start in range(0, len(found), NAMES_PER_BRIEF_LINE):
+            lines.append(f"* `{module}`: {', '.join(found[start : start + NAMES_PER_BRIEF_LINE])}")
+    return "\n".join(lines)
+
+
 def format_names(names: str, linked: bool) -> Iterator[str]:
-    """Yield a list of names, each with its summary."""
+    """Yield a list of names, each with its summary. A brief list has summaries only with `linked`."""
+    if names.startswith(" brief") and not linked:
+        yield format_modules(names)
+        return
     lines = []
     for name, summary in NAME.findall(names):
         label = f"[`{name}`](api/{name}.rst)" if linked and has_page(name) else f"`{name}`"

@@ -94,6 +94,25 @@ def test_an_argument_without_a_text_is_an_error(monkeypatch: pytest.MonkeyPatch)
     ]
 
 
+@pytest.mark.parametrize("kind", ["aggregator", "pre-aggregator", "attack"])
+def test_each_parameter_is_described_under_its_operator_or_before_all(kind: str) -> None:
+    shared, *entries = "\n".join(reference_tables.format_operators(kind, linked=False)).split("\n### ")
+    for operator, entry in zip(reference_tables.list_operators(kind), entries, strict=True):
+        for name, item in reference_tables.list_parameter_items(operator).items():
+            lines = (entry + "\n" + shared).splitlines()
+            assert next(line for line in lines if line.startswith(f"* `{name}` ")) == item
+        has_f = any(parameter["name"] == "f" for parameter in operator["parameters"])
+        if kind != "attack" and has_f and "Needs" not in entry:
+            assert "n >= 2f + 1" in f"{operator['needs']} {operator['summary']}"
+
+
+def test_a_brief_list_has_its_summaries_only_in_html() -> None:
+    names = " brief\n   byzflow.gram.dot\n   byzflow.gram.matvec\n"
+    assert list(reference_tables.format_names(names, linked=False)) == ["* `byzflow.gram`: `dot`, `matvec`"]
+    (linked,) = reference_tables.format_names(names, linked=True)
+    assert reference_tables.summarize_name("byzflow.gram.dot") in linked
+
+
 def test_prose_is_no_markup() -> None:
     assert reference_tables.escape_prose("a*b*c <name> a_b\n  `x*y`") == r"a\*b\*c \<name> a_b `x*y`"
 
