@@ -392,10 +392,7 @@ def pages(records: Sequence[Record]) -> dict[str, dict[str, str]]:
             **dict(zip(("flower", "large") if has_large else ("flower",), steps, strict=False)),
             "speed": ran + markdown(speed_table(record, others)),
         },
-        "benchmarks/results/operators.md": {
-            "goals": "\n".join([about(record), markdown(goals(record)._replace(title=""))]),
-            "tables": summarize(record),
-        },
+        "benchmarks/results/operators.md": {"tables": "\n".join([about(record), summarize(record)])},
     }
 
 

@@ -104,7 +104,9 @@ def test_the_pages_have_the_rows_of_each_table():
 
     text = "".join(page.read_text(encoding="utf-8") for page in PAGES)
     written = {name: list_titles(table) for name, table in tables(text).items()}
-    assert written == {name: list_titles(table.format({})) for name, table in TABLES.items()}
+    in_words = {"bounded", "lasting", "held-out", "server", "others"}
+    assert written == {name: list_titles(table.format({})) for name, table in TABLES.items() if name not in in_words}
+    assert [name for name in in_words if f"(`{name}`)" not in text] == []
 
 
 def test_a_table_is_written_only_into_its_own_page(monkeypatch, tmp_path):
@@ -112,6 +114,6 @@ def test_a_table_is_written_only_into_its_own_page(monkeypatch, tmp_path):
     for page, copy in zip(PAGES, copies, strict=True):
         copy.write_bytes(page.read_bytes())
     monkeypatch.setattr("benchmarks.backdoors.__main__.PAGES", copies)
-    main(["server", "--tasks", "--file", str(tmp_path / "runs.jsonl"), "--write"])
+    main(["peace", "--tasks", "--file", str(tmp_path / "runs.jsonl"), "--write"])
     assert copies[0].read_bytes() == PAGES[0].read_bytes()
-    assert tables(copies[1].read_text(encoding="utf-8"))["server"] == TABLES["server"].format({})
+    assert tables(copies[1].read_text(encoding="utf-8"))["peace"] == TABLES["peace"].format({})

@@ -1,4 +1,4 @@
-"""`byzflow run` on the tables and images of tests/data/inputs/tables/files, whose README has the right results."""
+"""`byzflow run` on the tables and images of tests/data/inputs/tables/files."""
 
 import json
 from pathlib import Path
