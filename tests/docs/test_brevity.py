@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
 from difflib import SequenceMatcher
 from itertools import combinations
+
+import pytest
 
 from tests.docs.manual import read_contents, remove_generated
 from tests.docs.pages import PAGES, ROOT, blocks
@@ -12,6 +15,7 @@ TEXTS = {page.stem: page.read_text() for page in (*PAGES, ROOT / "SECURITY.md")}
 MOST_SHARED = 12  # lines of two blocks, without imports and empty lines
 MOST_GUIDE_WORDS = 15_000  # as `wc -w` counts them, with code and tables
 MOST_WRITTEN_WORDS = 35_000
+MOST_WORDS_OF_ALL_PAGES = 78_000
 
 
 def shared_lines(one: str, other: str) -> int:
@@ -50,6 +54,17 @@ def test_the_guide_is_short() -> None:
 def test_the_written_pages_are_short() -> None:
     words = {page.stem: len(remove_generated(TEXTS[page.stem]).split()) for page in (ROOT / "docs").glob("*.md")}
     assert sum(words.values()) <= MOST_WRITTEN_WORDS, words
+
+
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="only git knows the committed files")
+def test_all_pages_together_are_short() -> None:
+    """A move into an example or a report is no cut. Only the records of releases do not count."""
+    command = ["git", "ls-files", "-z", "--", "*.md", ":!tests/data/released"]
+    listing = subprocess.run(command, cwd=ROOT, capture_output=True, encoding="utf-8", check=True)
+    names = filter(None, listing.stdout.split("\0"))
+    words = {name: len((ROOT / name).read_text(encoding="utf-8").split()) for name in names}
+    assert "examples/README.md" in words
+    assert sum(words.values()) <= MOST_WORDS_OF_ALL_PAGES, words
 
 
 def test_only_generated_parts_are_not_counted() -> None:

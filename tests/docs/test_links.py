@@ -48,8 +48,8 @@ def test_no_link_is_dead() -> None:
     listing = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, encoding="utf-8", check=True)
     files = [ROOT / name for name in listing.stdout.split("\0") if name]
     committed = {path for file in files for path in (file, *file.parents) if path.is_relative_to(ROOT)}
-    pages = [file for file in files if file.suffix == ".md" and file.parent in (ROOT, ROOT / "docs")]
-    dead = [f"{page.name}: {link}" for page in pages for link in find_dead_links(page, committed)]
+    pages = [file for file in files if file.suffix == ".md" and not file.is_relative_to(ROOT / "tests" / "data")]
+    dead = [f"{page.relative_to(ROOT)}: {link}" for page in pages for link in find_dead_links(page, committed)]
     assert pages
     assert not dead, "\n".join(dead)
 
