@@ -34,10 +34,13 @@ MAX_LENGTH_FACTOR = 4.0  # the direction of a long update counts up to so many t
 MAX_LENGTH = 3.5  # times the median length, for the same work
 MAX_GROWTH = 2.0  # times the sender's usual norm; a shorter update only looks long, because the others have converged
 MAX_WORK = 6.0  # times the median work: no number of examples explains more
-MIN_EXTREME_LENGTH, EXTREME_STRENGTH = 10.0, 1.9  # so one such update makes no suspect, but one in five rounds does
+MIN_EXTREME_LENGTH = 10.0  # times the median length, for the same work
+EXTREME_STRENGTH = 1.9  # so one extreme update makes no suspect, but one in five rounds does
 
-SCORE_DECAY, USUAL_DECAY = 0.8, 0.9  # in each round
-MIN_SUSPECT_SCORE, MIN_UNUSUAL_SCORE = 0.4, 0.12
+SCORE_DECAY = 0.8  # in each round
+USUAL_DECAY = 0.9  # the same for a sender's usual norm
+MIN_SUSPECT_SCORE = 0.4  # three rounds in a row with strong evidence reach it
+MIN_UNUSUAL_SCORE = 0.12  # a suspect stays one until its score falls below it
 MIN_UNUSUAL_LENGTH = 2.5  # times the median length, in the recent rounds
 MIN_LARGE_SIZE = 1.5  # times the median number of examples; it is told as the cause of a length
 MIN_UNUSUAL_LOSS = 2.5  # times the median of the reported losses
@@ -45,7 +48,8 @@ MIN_SHARE_OF_FIRST_LOSS = 0.6  # a lower loss shows that the model has learned t
 MAX_CLAIM = 1e6  # times the median claim
 MAX_RATIO = 10.0  # of a length or loss in its mean, so that one round does not decide
 
-MIN_NOISE_COORDINATES, MAX_NOISE_KURTOSIS = 200, 3.5  # Gaussian noise has 3, and gradients have far more
+MIN_NOISE_COORDINATES = 200  # the kurtosis of fewer varies too much
+MAX_NOISE_KURTOSIS = 3.5  # Gaussian noise has 3, and gradients have far more
 NEW_SENDER = {
     "rounds": 0,
     "score": 0.0,
@@ -85,7 +89,8 @@ def count_rounds(state: Mapping[Any, Any]) -> int:
 
 def choose_coordinates(size: int, number: int = 0) -> slice:
     """Return sample `number`: coordinates at equal distances. A run keeps the first, so that its rounds add up."""
-    stride = -(-size // SAMPLE_COORDINATES) | 1  # odd, to vary the column of a matrix
+    stride = -(-size // SAMPLE_COORDINATES)  # rounded up
+    stride |= 1  # odd, to vary the column of a matrix
     return slice(number % stride, size, stride)
 
 
@@ -163,9 +168,13 @@ def _compare_losses(losses: Sequence[float], first_loss: float) -> list[float]:
     median_loss = _find_median(losses)
     if not median_loss:
         return []
-    return [
-        _compare_claim(loss, median_loss) if loss > MIN_SHARE_OF_FIRST_LOSS * first_loss else 1.0 for loss in losses
-    ]
+    ratios = []
+    for loss in losses:
+        if loss > MIN_SHARE_OF_FIRST_LOSS * first_loss:
+            ratios.append(_compare_claim(loss, median_loss))
+        else:
+            ratios.append(1.0)
+    return ratios
 
 
 def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequence[float]) -> list[_Update]:
