@@ -59,34 +59,59 @@ def aggregate(
     if isinstance(operator, Attack):
         raise SpecError(f"{operator.name} is an attack: call byzflow.attack")
     if buffer_names is not None and "buffer_names" in operator.accepts:  # a plugin's own argument
-        extras, buffer_names = extras | {"buffer_names": buffer_names}, None
+        extras = extras | {"buffer_names": buffer_names}
+        buffer_names = None
     missing: list[int] = []
     if nonfinite == "vote" and isinstance(updates, list | tuple):
         missing = [i for i, update in enumerate(updates) if update is None]
         updates = [update for update in updates if update is not None]
-    if not is_record(updates):
-        if buffer_names is not None:
-            raise SpecError("buffer_names needs updates that are lists or mappings of arrays")
-        return _apply_operator(operator, updates, nonfinite, missing, extras)
-    robust = operator.made_for is not None or operator.bounds(3, 1, None).breakdown != 0
-    records = Records(updates, buffer_names if robust or buffer_names is not None else ())
-    median = parse("median", f=min(operator.declared, (len(updates) + len(missing) - 1) // 2))
+    if is_record(updates):
+        return _aggregate_records(operator, updates, buffer_names, nonfinite, missing, extras)
+    if buffer_names is not None:
+        raise SpecError("buffer_names needs updates that are lists or mappings of arrays")
+    return _apply_operator(operator, updates, nonfinite, missing, extras)
+
+
+def _aggregate_records(
+    operator: Operator,
+    updates: Any,
+    buffer_names: Sequence[str | int] | None,
+    nonfinite: Policy,
+    missing: list[int],
+    extras: Mapping[str, Any],
+) -> Any:
+    """Aggregate updates that consist of several arrays: the weights by the operator, and the buffers by the median."""
+    is_robust = operator.made_for is not None or operator.bounds(3, 1, None).breakdown != 0
+    if buffer_names is None and not is_robust:  # the plain mean averages the buffers too
+        buffer_names = ()
+    records = Records(updates, buffer_names)
+    n = len(updates) + len(missing)
+    median = parse("median", f=min(operator.declared, (n - 1) // 2))
 
     def restore_record(weights: Any) -> Any:
         return records.restore(weights, lambda arrays: _aggregate_statistics(median, arrays, nonfinite, missing))
 
-    if operator.needs_server_loss and callable(server_loss := extras.get(SERVER_LOSS)):
-        extras = extras | {SERVER_LOSS: lambda weights: server_loss(restore_record(weights))}
+    server_loss = extras.get(SERVER_LOSS)
+    if operator.needs_server_loss and callable(server_loss):
+        extras = {**extras, SERVER_LOSS: lambda weights: server_loss(restore_record(weights))}
     return restore_record(_aggregate_weights(operator, records, nonfinite, missing, extras))
 
 
 def _aggregate_statistics(median: Operator, rows: list[Arrays], nonfinite: Policy, missing: list[int]) -> Arrays:
     """Return the median of each array. A row with NaN or Inf in one array still counts in the others."""
-    devices = {array.device if isinstance(array, torch.Tensor) else CPU for array in rows[0].values()}
+    devices = {_get_device(array) for array in rows[0].values()}
     if len(devices) == 1 and CPU not in devices and not missing:  # the host would wait for each array
         with suppress(NonFiniteRows):
             return dict(median(rows, nonfinite="raise"))
-    return {name: _apply_operator(median, [row[name] for row in rows], nonfinite, missing, {}) for name in rows[0]}
+    medians = {}
+    for name in rows[0]:
+        arrays = [row[name] for row in rows]
+        medians[name] = _apply_operator(median, arrays, nonfinite, missing, {})
+    return medians
+
+
+def _get_device(array: Any) -> torch.device:
+    return array.device if isinstance(array, torch.Tensor) else CPU
 
 
 def _aggregate_weights(
@@ -96,11 +121,9 @@ def _aggregate_weights(
 
     def aggregate_with(policy: Policy) -> Any:
         vectors = {name: records.select_weights(extras[name]) for name in operator.vectors if name in extras}
-        return (
-            _apply_operator(operator, records.weights, policy, missing, {**extras, **vectors})
-            if records.weight_names
-            else {}
-        )
+        if not records.weight_names:
+            return {}
+        return _apply_operator(operator, records.weights, policy, missing, {**extras, **vectors})
 
     if nonfinite in ("reject", "raise"):
         with suppress(NonFiniteRows):
