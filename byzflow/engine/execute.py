@@ -113,14 +113,22 @@ def execute_operator(
     if nonfinite not in ("reject", "raise", "keep"):
         expected = "'reject', 'raise' or 'keep', or 'vote' in byzflow.aggregate"
         raise ExtraError(f"nonfinite must be {expected}, got {nonfinite!r}")
-    are_tensors = type(rows[0] if type(rows) is list and rows else rows) is Tensor
+    is_list = type(rows) is list and len(rows) > 0
+    are_tensors = type(rows[0] if is_list else rows) is Tensor
     if not are_tensors and not isinstance(rows, AnyRows):
-        must_hold = operator.needs_server_loss or (audit is not None and operator.vector_names)  # a callback, or state
-        plain = read_plain_rows(rows, borrow=True) if type(rows) is list and rows and not must_hold else None
+        returns_vectors = audit is not None and operator.vector_names  # in its state
+        must_hold = operator.needs_server_loss or returns_vectors  # the user's code may keep a view of the rows
+        plain = None
+        if is_list and not must_hold:
+            plain = read_plain_rows(rows, borrow=True)
         rows = Rows.of(rows) if plain is None else Rows(*plain)
-    if (are_tensors or isinstance(rows, Rows)) and (result := run_small_call(operator, rows, extras, audit)):
-        return result
-    return _run_on_rows(operator, Rows.of(rows) if are_tensors else rows, nonfinite, extras, audit)
+    if are_tensors or isinstance(rows, Rows):
+        result = run_small_call(operator, rows, extras, audit)
+        if result is not None:
+            return result
+    if are_tensors:
+        rows = Rows.of(rows)
+    return _run_on_rows(operator, rows, nonfinite, extras, audit)
 
 
 @create_on_cpu
@@ -153,7 +161,8 @@ def _run_on_host(
     operator: Operator, rows: AnyRows, nonfinite: Nonfinite, extras: Mapping[str, Any], audit: bool | None
 ) -> Aggregation:
     """Run the operator on a copy of the rows. The value and the vectors of the state return to the rows' device."""
-    if operator.needs_server_loss and callable(loss := extras.get("server_loss")):
+    loss = extras.get("server_loss")
+    if operator.needs_server_loss and callable(loss):
         extras = {**extras, "server_loss": lambda candidate: loss(move_tensors(candidate, rows.layout.device))}
     result = execute_operator(operator, copy_rows_to_host(rows), nonfinite, move_tensors(extras, CPU), audit)
     vectors = {name: value for name, value in result.state.items() if name in operator.vector_names}
@@ -169,7 +178,8 @@ def check_shardable(operator: Operator, has_named_leaves: bool = False) -> None:
     for stage in operator.parts:
         if isinstance(stage, ClampedMixing):
             continue
-        needs_whole_rows = isinstance(stage, RowsOperator) and not (has_named_leaves and stage.by_leaf)
+        runs_by_leaf = has_named_leaves and isinstance(stage, RowsOperator) and stage.by_leaf
+        needs_whole_rows = isinstance(stage, RowsOperator) and not runs_by_leaf
         has_finish = isinstance(stage, Mixing) and type(stage).finish is not Mixing.finish
         if needs_whole_rows or has_finish or stage.needs_matrices:
             raise RowsError(f"{stage} needs whole rows, and here each place has some of their coordinates")
@@ -189,8 +199,10 @@ def _run_coordinate_wise(
         answers, bad = reduce_columns(rows, lambda tile: tile[0])
         first_error = error
     (bad,) = rows.layout.everywhere(bad)
-    if first_error is not None and (nonfinite != "reject" or not bool(bad.any())):
-        raise first_error
+    if first_error is not None:
+        will_reject_rows = nonfinite == "reject" and bool(bad.any())
+        if not will_reject_rows:
+            raise first_error
     call = _apply_nonfinite_policy(operator, rows, bad, nonfinite, extras)
     assert isinstance(call.operator, CoordinateWise)
     if call.rows is not rows or call.infinite is not None:
@@ -254,11 +266,13 @@ def _run_with_gram(
         for name, pivot in stage.pivots.items():
             if name not in mixer.names:
                 mixer.add_vector(name, _make_pivot_row(rows_in, pivot, call))
-        inputs.append(_StageInput(rows_in, gram := mixer.update_gram()))
+        gram = mixer.update_gram()
+        inputs.append(_StageInput(rows_in, gram))
         return compute_stage_weights(stage, gram, call.extras, call.rows.n)
 
     mixer.apply_stages(stages, weigh_stage, extras=call.extras)
-    last, influence = stages[-1], mixer.mixing
+    last = stages[-1]
+    influence = mixer.mixing
     if not isinstance(last, Mixing):
         check_stage_extras(last, call.extras, mixer.rows.n, call.rows.n)
         inputs.append(_StageInput(mixer.rows, None))
@@ -266,7 +280,8 @@ def _run_with_gram(
         vectors = {name: call.vectors[name] for name in last.vectors if name in call.vectors}
         answers, influence = _run_rows_operator(last, mixer, call.get_extras(last) | vectors, audit)
     elif isinstance(last, CoordinateWise):
-        columns, rule = call.bind_columns(last), call.get_kernel_rule(last, mixer.rows.n)
+        columns = call.bind_columns(last)
+        rule = call.get_kernel_rule(last, mixer.rows.n)
         answers, _ = compute_columns(mixer.rows, columns, rule=rule)
     else:
         answers = materialize_rows(mixer.rows)
@@ -320,13 +335,20 @@ def _run_rows_operator(
     output = call_on_rows(mixer.rows.layout.device, method, mixer.rows, **extras)
     answers, weights = output if audit else (output, None)
     sizes = [leaf.numel for leaf in mixer.rows.layout.leaves]
-    if not isinstance(answers, list) or any([*map(torch.numel, row)] != sizes for row in answers):
+    if not _has_leaf_sizes(answers, sizes):
         expected = f"a list of rows, each a list of flat tensors with {' and '.join(map(str, sizes))} numbers"
         raise ContractError(f"{operator.name}: produce(rows) must return {expected}")
     if weights is None:
         return answers, None
     shares = weights.numpy()[None]
     return answers, shares if mixer.mixing is None else shares @ mixer.mixing
+
+
+def _has_leaf_sizes(answers: Any, sizes: list[int]) -> bool:
+    """Return whether `answers` is a list of rows, each with tensors of these sizes."""
+    if not isinstance(answers, list):
+        return False
+    return all(list(map(torch.numel, row)) == sizes for row in answers)
 
 
 def _can_detect_nonfinite_in_result(rows: AnyRows) -> bool:
@@ -339,8 +361,12 @@ def _can_detect_nonfinite_in_result(rows: AnyRows) -> bool:
 
 def _proves_rows_finite(mixer: RowsChainMixer, answers: list[Flat]) -> bool:
     """Return whether the answers prove that all rows are finite: each row has a weight, and all sums are finite."""
-    uses_all_rows = mixer.mixing is not None and bool(mixer.mixing[:, : mixer.parts[0].n].any(0).all())
-    return uses_all_rows and all(bool(leaf.sum().isfinite()) for answer in answers for leaf in answer)
+    if mixer.mixing is None:
+        return False
+    uses_all_rows = bool(mixer.mixing[:, : mixer.parts[0].n].any(0).all())
+    if not uses_all_rows:
+        return False
+    return all(bool(leaf.sum().isfinite()) for answer in answers for leaf in answer)
 
 
 def _prepare_call(
@@ -350,7 +376,9 @@ def _prepare_call(
     vectors = collect_extra_vectors(operator, rows, extras, rows.n)
     first = operator.stages[0] if isinstance(operator, Chain) else operator
     pivoted = isinstance(first, Mixing) and bool(first.pivots)  # then another Gram follows, of the rows that are left
-    norms_only = not vectors and (pivoted or needs_norms_at_most(operator))
+    norms_only = False
+    if not vectors:
+        norms_only = pivoted or needs_norms_at_most(operator)
     if skip_gram:  # NaN, so that no rule can mistake it for a measurement
         inner = torch.full((rows.n + 1,) * 2, torch.nan, dtype=torch.float64)
         bad = torch.zeros(rows.n, dtype=torch.bool)
@@ -358,9 +386,8 @@ def _prepare_call(
         local_sums = compute_gram_diagonal(rows) if norms_only else compute_inner_products(rows, list(vectors.values()))
         inner, bad = rows.layout.everywhere(*local_sums)
     source = rows if rows.layout.total is None else None
-    gram = Gram(
-        inner, rows.n, {name: vector.n for name, vector in vectors.items()}, norms_only=norms_only, source=source
-    )
+    counts = {name: vector.n for name, vector in vectors.items()}
+    gram = Gram(inner, rows.n, counts, norms_only=norms_only, source=source)
     for name in vectors:
         points = list(gram.points(name))
         if not bool(torch.isfinite(inner[points, points]).all()):
@@ -370,8 +397,11 @@ def _prepare_call(
         remaining = [*call.indices]
         for name, vector in vectors.items():
             points = list(gram.points(name))
-            remaining += [points[i] for i in call.indices] if name in operator.memories else points
-            vectors[name] = vector.take(call.indices) if name in operator.memories else vector
+            if name in operator.memories:  # it has one vector for each row
+                remaining += [points[i] for i in call.indices]
+                vectors[name] = vector.take(call.indices)
+            else:
+                remaining += points
         index = torch.tensor([*remaining, gram.origin])
         counts = {name: vector.n for name, vector in vectors.items()}
         gram = Gram(inner[index][:, index], len(call.indices), counts, norms_only=norms_only)
@@ -379,7 +409,9 @@ def _prepare_call(
         gram = replace(gram, infinite=call.infinite)
     parts = [call.rows, *vectors.values()]
     mixer = RowsChainMixer(gram, None, parts, gram.vectors, call.infinite)
-    return replace(call, vectors=vectors) if vectors else call, mixer
+    if vectors:
+        call = replace(call, vectors=vectors)
+    return call, mixer
 
 
 def collect_extra_vectors(operator: Operator, rows: AnyRows, extras: Mapping[str, Any], n: int) -> dict[str, Rows]:
@@ -389,7 +421,11 @@ def collect_extra_vectors(operator: Operator, rows: AnyRows, extras: Mapping[str
         if len(extras[name]) != n:
             raise ExtraError(f"{name} needs one vector a row: {n}, got {len(extras[name])}")
         zero = rows.layout.restore([torch.zeros_like(leaf) for leaf in rows.layout.empty(1)[0]])
-        vectors[name] = rows.vectors(name, [zero if vector is None else vector for vector in extras[name]])
+        memories = list(extras[name])
+        for row, vector in enumerate(memories):
+            if vector is None:
+                memories[row] = zero
+        vectors[name] = rows.vectors(name, memories)
     return vectors
 
 
@@ -398,8 +434,11 @@ def _apply_nonfinite_policy(
 ) -> Call:
     """Apply `nonfinite`, then check that the operator is valid for the rows that are left."""
     flags = bad.tolist()
-    rejected = tuple([i for i, flag in enumerate(flags) if flag]) if True in flags else ()
-    indices, bound = tuple(range(len(flags))), operator.made_for
+    rejected: tuple[int, ...] = ()
+    if True in flags:
+        rejected = tuple(i for i, flag in enumerate(flags) if flag)
+    indices = tuple(range(len(flags)))
+    bound = operator.made_for
     if rejected and nonfinite == "raise":
         subject = f"row {rejected[0]} holds" if len(rejected) == 1 else f"rows {', '.join(map(str, rejected))} hold"
         raise NonFiniteRows(f"{subject} NaN or Inf", rejected)
@@ -420,19 +459,24 @@ def _apply_nonfinite_policy(
 
 
 def _make_pivot_row(rows: AnyRows, pivot: CoordinateWise, call: Call) -> Ranked:
-    columns, rule = call.bind_columns(pivot), call.get_kernel_rule(pivot, rows.n)
+    columns = call.bind_columns(pivot)
+    rule = call.get_kernel_rule(pivot, rows.n)
     return Ranked(rows, lambda part: compute_columns(part, columns, rule=rule)[0][0][0])
 
 
 def _restore_result(last_stage: Operator, rows: AnyRows, answers: Sequence[Flat]) -> Any:
     """Return the result in the form of the input: one row, m rows, or the f rows of an attack."""
     if isinstance(last_stage, Attack) and len(answers) == 1:
-        copies = ([leaf.clone() for leaf in answers[0]] for _ in range(last_stage.f - 1))
-        answers = [answers[0], *copies][: last_stage.f]
-    has_many_rows = isinstance(last_stage, PreAggregator | Attack) or (
-        isinstance(last_stage, RowsOperator) and last_stage.many
-    )
-    return rows.layout.restore_all(answers) if has_many_rows else rows.layout.restore(list(answers[0]))
+        first = answers[0]
+        copies = []
+        for _ in range(last_stage.f - 1):
+            copies.append([leaf.clone() for leaf in first])
+        answers = [first, *copies][: last_stage.f]
+    if isinstance(last_stage, PreAggregator | Attack):
+        return rows.layout.restore_all(answers)
+    if isinstance(last_stage, RowsOperator) and last_stage.many:
+        return rows.layout.restore_all(answers)
+    return rows.layout.restore(list(answers[0]))
 
 
 def _build_aggregation(
