@@ -33,7 +33,7 @@ def merge_claims(
 
     `late` is the number of sites whose claims have not arrived. Raises DataError if no model can learn from such data.
     """
-    claims = [claim for claim in claims if claim.label.classes or claim.label.centre is not None]  # have samples
+    claims = [claim for claim in claims if _has_samples(claim)]
     if len(claims) <= f:
         raise DataError(f"{len(claims)} sites described their data, and more than f={f} are needed")
     label = _merge_labels([claim.label for claim in claims], f, late, trusted_classes)
@@ -46,6 +46,10 @@ def merge_claims(
     return description
 
 
+def _has_samples(claim: Description) -> bool:
+    return bool(claim.label.classes) or claim.label.centre is not None
+
+
 def format_claim(claim: Description) -> list[str]:
     """Return all that a claim holds: a line for the label, and one for each column or for the array."""
     parts = [("label", claim.label), *(("column", column) for column in claim.columns), ("array", claim.array)]
@@ -55,19 +59,29 @@ def format_claim(claim: Description) -> list[str]:
 def list_disputes(description: Description, claims: Sequence[Description], f: int) -> list[str]:
     """Return the parts in which the claims differ; none if the description fits more than f, and so an honest site."""
     agreed = defaultdict(float, _list_facts(description))
-    misfits = [{key[0] for key, size in own.items() if _is_far(size, agreed[key])} for own in map(_list_facts, claims)]
-    return [] if misfits.count(set()) > f else sorted(set().union(*misfits))
+    disputed: set[str] = set()
+    num_fitting = 0
+    for claim in claims:
+        misfits = {key[0] for key, size in _list_facts(claim).items() if _is_far(size, agreed[key])}
+        disputed |= misfits
+        if not misfits:
+            num_fitting += 1
+    return [] if num_fitting > f else sorted(disputed)
 
 
 def _list_facts(description: Description) -> dict[tuple[str, ...], float]:
     """Return each scale and size, and 1 for each word and class. A key begins with the name of its part."""
-    label, array = description.label, description.array
+    label = description.label
+    array = description.array
     facts: dict[tuple[str, ...], float] = {("the label", "class", _fold_class(name)): 1 for name in label.classes}
     facts.pop(("the label", "class", RARE), None)
-    facts |= {("the label", "name", fold_name(label.name)): 1, ("the label", "scale"): label.scale or 0}
+    facts["the label", "name", fold_name(label.name)] = 1
+    facts["the label", "scale"] = label.scale or 0
     for name, column in _index_by_folded_name(description.columns).items():
-        words = (*column.words, *column.missing) if column.words or column.scale else ()
-        facts |= {(name,): column.scale or 0} | {(name, fold_word(word)): 1 for word in words}
+        facts[(name,)] = column.scale or 0
+        if column.words or column.scale:
+            for word in (*column.words, *column.missing):
+                facts[name, fold_word(word)] = 1
     if array is not None:
         facts["the samples", "images" if array.images else str(array.shape)] = array.high - array.low
         facts |= {("the samples", "axis", str(axis)): size for axis, size in enumerate(array.shape[1:])}
@@ -80,21 +94,39 @@ def _is_far(a: float, b: float) -> bool:
 
 def _merge_labels(labels: Sequence[Label], f: int, late: int, trusted_classes: Sequence[str]) -> Label:
     name = _pick_most_common(label.name for label in labels)
-    moments = [(label.centre, label.scale) for label in labels if label.centre is not None and label.scale is not None]
-    if 2 * sum(label.scale is not None for label in labels) > len(labels):
+    is_regression = 2 * sum(label.scale is not None for label in labels) > len(labels)
+    if is_regression:
+        moments = _list_moments(labels)
         if not moments:
             return Label(name=name, classes=(RARE,))
         centre, scale = _merge_moments(moments, f, late)
         return Label(name=name, centre=centre, scale=scale)
-    named = [[word for word in label.classes if word != RARE] for label in labels]
+    named = [_list_named_classes(label.classes) for label in labels]
     withheld = [RARE in label.classes for label in labels]
-    classes = _merge_words(named, withheld, f, _fold_class, [word for word in trusted_classes if word != RARE])
-    # Withheld classes are taken for those that others name, unless a site has more classes than all have named.
-    has_more = any(
-        label.classes.count(RARE) > len({*map(_fold_class, classes)} - {*map(_fold_class, label.classes)})
-        for label in labels
-    )
-    return Label(name=name, classes=(*sort_words(classes), *[RARE] * has_more))
+    classes = _merge_words(named, withheld, f, _fold_class, _list_named_classes(trusted_classes))
+    all_classes = sort_words(classes)
+    if any(_withholds_further_class(label, classes) for label in labels):
+        all_classes = (*all_classes, RARE)
+    return Label(name=name, classes=all_classes)
+
+
+def _list_named_classes(classes: Sequence[str]) -> list[str]:
+    return [word for word in classes if word != RARE]
+
+
+def _withholds_further_class(label: Label, named: Sequence[str]) -> bool:
+    """Withheld classes are taken for those that others name, unless a site has more classes than all have named."""
+    named_by_others = set(map(_fold_class, named)) - set(map(_fold_class, label.classes))
+    return label.classes.count(RARE) > len(named_by_others)
+
+
+def _list_moments(parts: Iterable[Label | Input]) -> list[tuple[float, float]]:
+    """Return the centre and the scale of each label or column that has both."""
+    moments = []
+    for part in parts:
+        if part.centre is not None and part.scale is not None:
+            moments.append((part.centre, part.scale))
+    return moments
 
 
 def merge_columns(claims: Sequence[Description], f: int, late: int = 0) -> tuple[Input, ...]:
@@ -108,18 +140,21 @@ def merge_columns(claims: Sequence[Description], f: int, late: int = 0) -> tuple
 
 def _index_by_folded_name(columns: Sequence[Input]) -> dict[str, Input]:
     """Return a site's columns, each name once. Names that differ only in letter case, such as t and T, keep it."""
-    counts = Counter(fold_name(name) for name in {column.name for column in columns})
-    return {column.name if counts[fold_name(column.name)] > 1 else fold_name(column.name): column for column in columns}
+    names = {column.name for column in columns}
+    counts = Counter(map(fold_name, names))
+    by_name = {}
+    for column in columns:
+        folded = fold_name(column.name)
+        key = column.name if counts[folded] > 1 else folded
+        by_name[key] = column
+    return by_name
 
 
 def _merge_column(columns: Sequence[Input], f: int, late: int) -> Input:
     name = _pick_most_common(column.name for column in columns)
-    moments = [
-        (column.centre, column.scale)
-        for column in columns
-        if column.kind == "number" and column.centre is not None and column.scale is not None
-    ]
-    words = [column.words for column in columns if column.kind == "word" and column.words]
+    moments = _list_moments(column for column in columns if column.kind == "number")
+    word_columns = [column for column in columns if column.kind == "word"]
+    words = [column.words for column in word_columns if column.words]
     reasons = [column.reason for column in columns if column.kind == "unused"]
     votes = Counter(word for column in columns for word in set(column.missing))
     missing = tuple(sorted(word for word, count in votes.items() if count > f))
@@ -129,17 +164,27 @@ def _merge_column(columns: Sequence[Input], f: int, late: int) -> Input:
             return Input(name=name, kind="number", centre=centre, scale=scale, missing=missing)
         reason = CONSTANT_REASON
     elif len(words) > max(len(moments), len(reasons)):
-        voters = [column for column in columns if column.kind == "word" and (column.words or column.reason)]
-        withheld = [bool(column.reason) for column in voters]
-        if merged := _merge_words([column.words for column in voters], withheld, f, fold_word)[:MAX_WORDS]:
+        merged = _merge_column_words(word_columns, f)
+        if merged:
             return Input(name=name, kind="word", words=sort_words(merged), missing=missing)
         reason = f"at most f={f} sites have values in it"
     elif len(reasons) >= max(len(moments), len(words)):
-        reasons = reasons or [column.reason for column in columns if column.reason]
+        if not reasons:
+            reasons = [column.reason for column in columns if column.reason]
         reason = _pick_most_common(reasons) if reasons else f"{NO_VALUES_REASON}, or at each site too few"
     else:
         reason = "some sites have numbers in it, and as many have words"
     return Input(name=name, kind="unused", reason=reason)
+
+
+def _merge_column_words(columns: Sequence[Input], f: int) -> list[str]:
+    words_by_site = []
+    withheld = []
+    for column in columns:
+        if column.words or column.reason:  # a reason tells that the site withholds rare words
+            words_by_site.append(column.words)
+            withheld.append(bool(column.reason))
+    return _merge_words(words_by_site, withheld, f, fold_word)[:MAX_WORDS]
 
 
 def _merge_moments(moments: Sequence[tuple[float, float]], f: int, late: int) -> tuple[float, float]:
@@ -152,8 +197,14 @@ def _merge_moments(moments: Sequence[tuple[float, float]], f: int, late: int) ->
     means = [mean for mean, _ in moments]
     centre = _trimmed_mean(means, f) if can_trim else median(means)
     squares = [deviation**2 + (mean - centre) ** 2 for mean, deviation in moments]
-    rank = f if len(moments) > max(f, 2 * f - late) else -1
-    variance = (_trimmed_mean(squares, f) if can_trim else sorted(squares)[rank]) or max(squares)
+    if can_trim:
+        variance = _trimmed_mean(squares, f)
+    elif len(moments) > max(f, 2 * f - late):  # there would be enough with the late sites
+        variance = sorted(squares)[f]
+    else:
+        variance = sorted(squares)[-1]
+    if not variance:
+        variance = max(squares)
     return round_moments(centre, math.sqrt(variance))
 
 
@@ -170,29 +221,44 @@ def _merge_words(
     trusted: Sequence[str] = (),
 ) -> list[str]:
     """Return the accepted words, ordered by the number of sites that name them."""
-    sites = [{fold(word): word for word in words} for words in words_by_site]
+    sites = [_index_words(words, fold) for words in words_by_site]
     votes = Counter(key for site in sites for key in site)
-    trusted_words = {fold(word): word for word in trusted}
+    trusted_words = _index_words(trusted, fold)
     confirmed = {key for key, count in votes.items() if count > f} | trusted_words.keys()
-    lengths = [max(len(site), MAX_WORDS * has_rare) for site, has_rare in zip(sites, withheld, strict=True)]
-    honest_length = sorted(lengths, reverse=True)[f] if len(sites) > f else 0
-    keys = confirmed.union(*(site for site in sites if len(site.keys() - confirmed) <= honest_length))
-    spellings = {key: _pick_most_common(site[key] for site in (*sites, trusted_words) if key in site) for key in keys}
-    return [spellings[key] for key in sorted(keys, key=lambda key: (-votes[key], key))]
+    lengths = []
+    for site, has_rare in zip(sites, withheld, strict=True):
+        lengths.append(max(len(site), MAX_WORDS) if has_rare else len(site))
+    honest_length = sorted(lengths, reverse=True)[f] if len(sites) > f else 0  # an honest site has so many words
+    keys = set(confirmed)
+    for site in sites:
+        if len(site.keys() - confirmed) <= honest_length:
+            keys.update(site)
+    accepted = []
+    for key in sorted(keys, key=lambda key: (-votes[key], key)):
+        spellings = [site[key] for site in (*sites, trusted_words) if key in site]
+        accepted.append(_pick_most_common(spellings))
+    return accepted
+
+
+def _index_words(words: Sequence[str], fold: Callable[[str], str]) -> dict[str, str]:
+    return {fold(word): word for word in words}
 
 
 def _merge_arrays(arrays: Sequence[Array], f: int) -> Array:
     """Return the median size of images, in colour if more than f sites have it; of other arrays the usual shape."""
     trim = min(f, (len(arrays) - 1) // 2)
-    images = [array for array in arrays if array.images and len(array.shape) == 3]
-    if 2 * len(images) > len(arrays):
-        channels = sorted((array.shape[0] for array in images), reverse=True)[trim]
-        shape: tuple[int, ...] = (channels, *(median_low(array.shape[axis] for array in images) for axis in (1, 2)))
+    images = [array for array in arrays if array.images]
+    image_shapes = [array.shape for array in images if len(array.shape) == 3]
+    are_images = 2 * len(image_shapes) > len(arrays)
+    if are_images:
+        channels, heights, widths = zip(*image_shapes, strict=True)
+        shape: tuple[int, ...] = (sorted(channels, reverse=True)[trim], median_low(heights), median_low(widths))
     else:
-        shape = max(sorted(counts := Counter(array.shape for array in arrays)), key=counts.__getitem__)
+        counts = Counter(array.shape for array in arrays)
+        shape = max(sorted(counts), key=counts.__getitem__)
     low = sorted(array.low for array in arrays)[trim]
     high = sorted((array.high for array in arrays), reverse=True)[trim]
-    return Array(shape=shape, low=low, high=high, images=2 * len(images) > len(arrays))
+    return Array(shape=shape, low=low, high=high, images=are_images)
 
 
 def _fold_class(word: str) -> str:
