@@ -8,27 +8,60 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from byzflow.learning.description.schema import RARE, fold_word, join_words, parse_number
 
+Moments = tuple[float, float]  # mean and deviation
+MIN_UNIT_FACTOR = 2  # between two means; pounds and kilograms differ by 2.2
+LARGE_FACTOR = 8  # from here on, the values of both sites may overlap
+HUGE_FACTOR = 15  # from here on, the deviations need to grow only roughly with the means
+MIN_GAP = 1.5  # between two means with a smaller factor, in deviations
+MIN_SHIFT_GAP = 20  # in deviations; it finds a unit with another zero, such as Fahrenheit
+
 
 def list_odd_units(column: str, moments: Mapping[str, tuple[float, float]]) -> Iterator[str]:
     """Yield a line for each site whose mean and deviation are a multiple of those at the median site."""
-    moments = {site: (mean, deviation) for site, (mean, deviation) in moments.items() if mean and deviation}
+    moments = {site: own for site, own in moments.items() if 0 not in own}
     for site, own in moments.items():
         usual = sorted(moments.values())[(len(moments) - 1) // 2]
-        (low, low_deviation), (high, high_deviation) = sorted((own, usual), key=lambda pair: abs(pair[0]))
-        if (factor := high / low) < 2:
-            continue
-        spread, gap = high_deviation / low_deviation / factor, abs(high - low) / max(low_deviation, high_deviation)
-        is_multiple = 1 / 3 < spread < 3 if factor >= 15 else 2 / 3 < spread < 1.5 and (gap > 1.5 or factor >= 8)
-        if is_multiple or gap > 20:  # the gap finds a unit with another zero, such as Fahrenheit
+        if _has_other_unit(own, usual):
             yield f"{site} has a mean of {own[0]:.3g} in column {column}, and others {usual[0]:.3g}: check the unit"
+
+
+def _has_other_unit(own: Moments, usual: Moments) -> bool:
+    smaller, larger = sorted((own, usual), key=lambda pair: abs(pair[0]))
+    low, low_deviation = smaller
+    high, high_deviation = larger
+    factor = high / low
+    if factor < MIN_UNIT_FACTOR:
+        return False
+    spread = high_deviation / low_deviation / factor  # 1 if the deviation grows with the mean
+    gap = abs(high - low) / max(low_deviation, high_deviation)
+    if gap > MIN_SHIFT_GAP:
+        return True
+    if factor >= HUGE_FACTOR:
+        return 1 / 3 < spread < 3
+    are_apart = gap > MIN_GAP or factor >= LARGE_FACTOR
+    return are_apart and 2 / 3 < spread < 1.5
 
 
 def list_odd_classes(classes: Mapping[str, Iterable[str]]) -> Iterator[str]:
     """Yield a line for each site that shares no class with the others. One class counts only in another notation."""
-    sites = {site: own for site, names in classes.items() if (own := {*map(fold_word, names)} - {RARE})}
+    sites = {}
+    for site, names in classes.items():
+        own = set(map(fold_word, names)) - {RARE}
+        if own:
+            sites[site] = own
     votes = Counter(name for own in sites.values() for name in own)
-    for site, own in sites.items() if len(sites) == 2 or max(votes.values(), default=0) > 1 else ():
-        if all(votes[name] == 1 for name in own):
-            notations = [{math.isnan(parse_number(name)) for name in names} for names in (own, votes.keys() - own)]
-            if len(own) > 1 or notations[0].isdisjoint(notations[1]):
-                yield f"{site} shares no class with the others, it has {join_words(sorted(own))}: write them alike"
+    has_shared_class = max(votes.values(), default=0) > 1
+    if len(sites) != 2 and not has_shared_class:  # each site may have its own classes by design
+        return
+    for site, own in sites.items():
+        if any(votes[name] > 1 for name in own):
+            continue
+        if len(own) > 1 or _find_notations(own).isdisjoint(_find_notations(votes.keys() - own)):
+            yield f"{site} shares no class with the others, it has {join_words(sorted(own))}: write them alike"
+
+
+def _find_notations(classes: Iterable[str]) -> set[str]:
+    notations = set()
+    for name in classes:
+        notations.add("word" if math.isnan(parse_number(name)) else "number")
+    return notations
