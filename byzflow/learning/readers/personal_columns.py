@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.learning.samples import Column, Kind, Words
 
-NUMBER_IDS, WORD_IDS, FREE_TEXT = "its numbers look like ids", "it looks like ids or names", "it looks like free text"
+NUMBER_IDS = "its numbers look like ids"
+WORD_IDS = "it looks like ids or names"
+FREE_TEXT = "it looks like free text"
 FOLLOWS_PERSON = "it follows the person one to one"
 PERSONAL_KINDS: dict[str, Kind] = {NUMBER_IDS: "number", WORD_IDS: "word", FREE_TEXT: "word"}
 """The kind of a column, by the reason for which it is not used."""
 MIN_LONG_ID = 10_000
+MIN_SERIES_VALUES = 5  # fewer distinct numbers are codes of categories
 
 # Names of columns, as words in lower case.
 _ROLE = "(pat|patient|subject|person|participant|customer|client|user|member|employee|student|case|record|account)"
@@ -49,19 +53,47 @@ def explain_if_personal(name: str, column: Column) -> str:
     """Return why a column looks like ids, names or free text, as a key of `PERSONAL_KINDS`; else ""."""
     if isinstance(column, Words):
         return explain_by_name(name, column) or _explain_by_spelling(name, column)
-    is_id = is_id_name(name)
+    return NUMBER_IDS if _are_numbers_ids(name, column.values) else ""
+
+
+def _are_numbers_ids(name: str, numbers: NDArray[Any]) -> bool:
+    has_id_name = is_id_name(name)
     name = _split_name(name)
-    is_category = bool(_CATEGORY_NAME.search(name))
-    is_role = bool(re.fullmatch(_ROLE, name))
-    if not (is_id or is_role or _PHONE_NAME.search(name) or (column.values[:100] >= MIN_LONG_ID).all()):
-        return ""
-    values, counts = np.unique(column.values[np.isfinite(column.values)].astype(np.float64), return_counts=True)
-    if not len(values) or values[-1] <= 1 or (not is_id and np.mod(values, 1).any()):
-        return ""
-    is_long, is_dense = values[0] >= MIN_LONG_ID, np.ptp(values) < 2 * len(values)
-    repeats_evenly = 1 < counts.min() == counts.max() and values[-1] < 10 * values[0] and np.mod(values, 10).any()
-    is_series = len(values) >= 5 and (is_role or (is_long and not is_category and (is_dense or repeats_evenly)))
-    return NUMBER_IDS if is_id or is_series or (is_long and _PHONE_NAME.search(name)) else ""
+    has_role_name = bool(re.fullmatch(_ROLE, name))
+    has_phone_name = bool(_PHONE_NAME.search(name))
+    starts_long = (numbers[:100] >= MIN_LONG_ID).all()
+    if not (has_id_name or has_role_name or has_phone_name or starts_long):  # most columns need no sorting
+        return False
+    values, counts = np.unique(numbers[np.isfinite(numbers)].astype(np.float64), return_counts=True)
+    if len(values) == 0 or values[-1] <= 1:  # an empty column, or flags
+        return False
+    if has_id_name:
+        return True
+    if np.mod(values, 1).any():  # fractions are measurements
+        return False
+    is_long = bool(values[0] >= MIN_LONG_ID)
+    if is_long and has_phone_name:
+        return True
+    if len(values) < MIN_SERIES_VALUES:
+        return False
+    if has_role_name:
+        return True
+    if not is_long or _CATEGORY_NAME.search(name):
+        return False
+    return _is_dense_series(values) or _repeats_evenly(values, counts)
+
+
+def _is_dense_series(values: NDArray[np.float64]) -> bool:
+    """Return whether the distinct numbers fill more than half of their range, as serial numbers do."""
+    return bool(np.ptp(values) < 2 * len(values))
+
+
+def _repeats_evenly(values: NDArray[np.float64], counts: NDArray[np.intp]) -> bool:
+    """Return whether each number has as many rows, as a person with several visits has. Prices are often round."""
+    have_equal_counts = 1 < counts.min() == counts.max()
+    have_one_magnitude = values[-1] < 10 * values[0]
+    are_round = not np.mod(values, 10).any()
+    return bool(have_equal_counts and have_one_magnitude and not are_round)
 
 
 def is_id_name(name: str) -> bool:
