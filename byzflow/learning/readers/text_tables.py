@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -25,7 +26,12 @@ from byzflow.learning.readers.text_rows import SheetNumber, TextTable
 from byzflow.learning.samples import MAX_WORDS, Column, Numbers, ReadOptions, Words
 
 MAX_SPELLINGS = 20 * MAX_WORDS  # of a column whose kind is open; several spellings can be one word
-USUAL_SCALES, MAX_SCALES = 10, 100  # from a column's centre to its largest number: in most tables, and in nearly all
+USUAL_SCALES = 10  # from a column's centre to its largest number, in most tables
+MAX_SCALES = 100  # the same in nearly all tables
+KIND_SAMPLE_ROWS = 10_000  # in which the distinct numbers of a column are counted
+MAX_RANGES = 4  # so few distinct cells such as "<5" are names of ranges
+MAX_LABELLED_RANGES = 10  # the same for cells with a unit, and for the label
+MIN_NUMBER_SHARE = 0.8  # of the cells of a column in which words are mistakes
 NO_LIMIT = 2**31 - 2
 OTHER_MARK = {".": ",", ",": "."}
 NEVER_LABELS = MISSING - {"-", "None", "NA"}
@@ -43,50 +49,55 @@ class _TextReader:
     def __init__(self, paths: Sequence[Path], options: ReadOptions) -> None:
         expected_names = {*LABEL_NAMES, options.label, options.group, *(name for name, _ in options.kinds)}
         expected_names |= {options.person, *(options.inputs or ())}
-        self.files = [TextTable(path, options.header, {name.casefold() for name in expected_names}) for path in paths]
+        folded_names = {name.casefold() for name in expected_names}
+        self.files = [TextTable(path, options.header, folded_names) for path in paths]
         names = [rename_duplicates(file.names) for file in self.files]
         self.names = [align_names(file_names, names[0]) for file_names in names]
         self.is_prediction = options.trained_decimal is not None
         check_same_names(paths, self.names)
         self.path = paths[0] if len(paths) == 1 else paths[0].parent
-        self.options, self.layout = options, Layout(self.path, self.names[0], options, self.files[0].named)
+        self.options = options
+        self.layout = Layout(self.path, self.names[0], options, self.files[0].named)
         self.guesses: dict[str, dict[str, str]] = {}
         """For each kind of guess, the columns in which it is made, each with an example."""
-        self.rows_by_file, self.unlabelled = list[int](), Counter[str]()
+        self.rows_by_file: list[int] = []
+        self.unlabelled: Counter[str] = Counter()
         self.numbers: dict[str, NumberBuilder] = {}
         self.words: dict[str, WordBuilder] = {}
         self.hidden: dict[str, Column] = {}
         self.kept: dict[str, list[str]] = {name: [] for name in self.layout.kept}
 
     def read(self) -> tuple[Table, str]:
-        layout, rows = self.layout, sum(file.count_lines() for file in self.files)
+        layout = self.layout
+        rows = sum(file.count_lines() for file in self.files)
         narrow = rows * len(layout.names) > FLOAT64_CELLS and not self.is_prediction
-        for name in layout.used:
-            if layout.get_kind(name) != "word" or name == layout.label:
-                self.numbers[name] = NumberBuilder(layout.get_missing(name), "", rows, narrow and name != layout.label)
-                self.numbers[name].is_strict = self.is_prediction or bool(self.options.decimal)
-            if layout.get_kind(name) == "word" or name in (layout.label, layout.group):
-                self.words[name] = WordBuilder(MAX_SPELLINGS if name == layout.label else NO_LIMIT)
-        hidden_names = [name for name in layout.names if layout.counts_people and name not in layout.used]
+        self._create_builders(rows, narrow)
+        hidden_names = []
+        if layout.counts_people:
+            hidden_names = [name for name in layout.names if name not in layout.used]
         self.words |= {name: self._make_word_builder() for name in hidden_names}
         self._feed_builders(self.numbers, self.words, is_first=True)
         for name in hidden_names:
             self._hide_column(name, self.words.pop(name))
         if self.is_prediction:  # columns that the model lacks are ignored
-            self.numbers = {n: column for n, column in self.numbers.items() if layout.get_kind(n) or n == layout.label}
+            self.numbers = {name: column for name, column in self.numbers.items() if self._is_in_model(name)}
         numeric = {name for name in self.numbers if self._is_numeric(name)}
         detect_thousands = self._apply_trained_mark if self.is_prediction else self._detect_thousands_marks
         decimals = {mark for name in numeric for mark in self.numbers[name].decimals}
-        numbers = {
-            name: NumberBuilder(layout.get_missing(name), marks, rows, narrow)
-            for name in layout.used
-            if name in numeric and (marks := detect_thousands(name, decimals))
-        }
+        numbers = {}  # the columns that are read again, without their marks of thousands
+        for name in layout.used:
+            if name in numeric:
+                marks = detect_thousands(name, decimals)
+                if marks:
+                    numbers[name] = NumberBuilder(layout.get_missing(name), marks, rows, narrow)
         for name in numeric:
             thousands = numbers[name].thousands if name in numbers else ""
-            decimals |= {OTHER_MARK[mark] if mark in thousands else mark for mark in self.numbers[name].ambiguous}
-        unread = [name for name in layout.used if name not in numeric and name not in self.words]
-        words = {name: self._make_word_builder() for name in unread}
+            for mark in self.numbers[name].ambiguous:
+                decimals.add(OTHER_MARK[mark] if mark in thousands else mark)
+        words = {}  # the columns that are read again as words
+        for name in layout.used:
+            if name not in numeric and name not in self.words:
+                words[name] = self._make_word_builder()
         if layout.label in self.words and layout.label not in numeric and self.words[layout.label].has_overflowed:
             words[layout.label] = WordBuilder(NO_LIMIT)
         if numbers or words:
@@ -99,7 +110,23 @@ class _TextReader:
         empty_rows = sum(file.empty_rows for file in self.files)
         table = Table(layout, columns, self.rows_by_file, self.unlabelled, notes, kept=self.kept, empty_rows=empty_rows)
         table.hidden = self.hidden
-        return table, decimals.pop() if len(decimals) == 1 else ""
+        decimal = decimals.pop() if len(decimals) == 1 else ""
+        return table, decimal
+
+    def _create_builders(self, rows: int, narrow: bool) -> None:
+        """Give each used column a builder of numbers, of words, or both if it is the label or the group."""
+        layout = self.layout
+        for name in layout.used:
+            is_label = name == layout.label
+            has_words = layout.get_kind(name) == "word"
+            if is_label or not has_words:
+                self.numbers[name] = NumberBuilder(layout.get_missing(name), "", rows, narrow and not is_label)
+                self.numbers[name].is_strict = self.is_prediction or bool(self.options.decimal)
+            if has_words or is_label or name == layout.group:
+                self.words[name] = WordBuilder(MAX_SPELLINGS if is_label else NO_LIMIT)
+
+    def _is_in_model(self, name: str) -> bool:
+        return bool(self.layout.get_kind(name)) or name == self.layout.label
 
     def _make_word_builder(self) -> WordBuilder:
         return WordBuilder(MAX_SPELLINGS, keeps_hashes=self.layout.counts_people)
@@ -111,43 +138,35 @@ class _TextReader:
 
     def _merge_spellings(self, name: str, words: WordBuilder) -> Words:
         missing = self.layout.get_missing(name)
-        cells = map(normalize_cell, words.spellings)
-        absent = {cell for cell in cells if cell in MISSING or cell.casefold() in missing}
+        absent = _select_absent(map(normalize_cell, words.spellings), MISSING, missing)
         return merge_words(words.build_column(), absent, ignore_case=not self.is_prediction)
 
     def _format_guess_notes(self) -> Iterator[str]:
         for examples in self.guesses.values():
             name, example = next(iter(examples.items()))
-            yield f"in column {name}" + f" and {len(examples) - 1:,} more" * (len(examples) > 1) + f", {example}"
+            others = f" and {len(examples) - 1:,} more" if len(examples) > 1 else ""
+            yield f"in column {name}{others}, {example}"
 
     def _feed_builders(self, numbers: dict[str, NumberBuilder], words: dict[str, WordBuilder], is_first: bool) -> None:
         """Feed the builders. In the first scan, a column whose first rows hold words gets a builder of words."""
         label = self.layout.label if self.options.labelled else None
-        no_labels = NEVER_LABELS | self.layout.get_missing(label or "")
-        self.rows_by_file, self.unlabelled = [], Counter()
+        self.rows_by_file = []
+        self.unlabelled = Counter()
         is_first_chunk = is_first
         for file, names in zip(self.files, self.names, strict=True):
             self.rows_by_file.append(0)
             for chunk in file.read_chunks():
                 if label is not None:  # such a row may be a sum or a remark, and must not decide any kind
-                    index = names.index(label)
-                    absent = {
-                        cell
-                        for cell in {row[index] for _, row in chunk}
-                        if cell.strip() in no_labels or cell.strip().casefold() in self.layout.get_missing(label)
-                    }
-                    if absent:
-                        self.unlabelled.update(row[index].strip() for _, row in chunk if row[index] in absent)
-                        chunk[:] = [(line, row) for line, row in chunk if row[index] not in absent]
+                    self._remove_unlabelled_rows(chunk, label, names.index(label))
                 if not chunk:
                     continue
                 lines, rows = zip(*chunk, strict=True)
                 for name, cells in zip(names, zip(*rows, strict=True), strict=True):
                     if is_first and name in self.kept:
                         self.kept[name] += cells
-                    if (builder := numbers.get(name)) is not None:
-                        typed = enumerate(cells if file.excel else ())
-                        builder.add(cells, lines, {i: float(c) for i, c in typed if type(c) is SheetNumber})
+                    builder = numbers.get(name)
+                    if builder is not None:
+                        builder.add(cells, lines, _find_sheet_numbers(cells) if file.excel else {})
                         if is_first_chunk and builder.forms:
                             words.setdefault(name, self._make_word_builder())
                         only_words = builder.words > MAX_SPELLINGS and not builder.count
@@ -160,22 +179,38 @@ class _TextReader:
                 del rows
                 chunk.clear()  # before the next one is read
 
+    def _remove_unlabelled_rows(self, chunk: list[Any], label: str, index: int) -> None:
+        """Count the rows without a label, and remove them from the chunk. `index` is the place of the label."""
+        missing = self.layout.get_missing(label)
+        no_labels = NEVER_LABELS | missing
+        absent = set()
+        for cell in {row[index] for _, row in chunk}:
+            if cell.strip() in no_labels or cell.strip().casefold() in missing:
+                absent.add(cell)
+        if absent:
+            self.unlabelled.update(row[index].strip() for _, row in chunk if row[index] in absent)
+            chunk[:] = [(line, row) for line, row in chunk if row[index] not in absent]
+
     def _is_numeric(self, name: str) -> bool:
         """Return whether a column is one of numbers. Raises DataError for numbers with a few words among them."""
-        builder, kind = self.numbers[name], self.layout.get_kind(name)
+        builder = self.numbers[name]
+        kind = self.layout.get_kind(name)
         if not builder.forms:
             return True
-        strays, values = builder.list_stray_cells(), builder.values[:10_000]
-        distinct = len(np.unique(values[values == values]))
+        strays = builder.list_stray_cells()
+        values = builder.values[:KIND_SAMPLE_ROWS]
+        distinct = len(np.unique(values[~np.isnan(values)]))
         if not strays:
-            forms = {form for form, unit in builder.forms if form != "unit" or unit not in f"%{CURRENCIES}"}
-            if kind == "number" or not forms - {"bool"}:
-                return True
-            return distinct > (10 if "unit" in forms or name == self.layout.label else 4)  # else they name ranges
-        share = 1 - max(builder.words, sum(stray.count for stray in strays)) / (builder.count + builder.words)
-        codes = share <= 0 or len(strays) > MAX_WORDS // 2 or name in (self.layout.label, self.layout.group)
-        mostly_numbers = (distinct >= 5 and share >= 0.8) or (distinct > 10 and len(strays) <= 5)
-        if kind == "number" or (mostly_numbers and not codes):
+            return kind == "number" or not self._names_ranges(name, distinct)
+        num_words = max(builder.words, sum(stray.count for stray in strays))
+        share = 1 - num_words / (builder.count + builder.words)  # of the cells that are numbers
+        is_label_or_group = name in (self.layout.label, self.layout.group)
+        has_codes = share <= 0 or len(strays) > MAX_WORDS // 2 or is_label_or_group
+        has_few_word_cells = distinct >= 5 and share >= MIN_NUMBER_SHARE
+        has_few_distinct_words = distinct > 10 and len(strays) <= 5
+        is_mostly_numbers = has_few_word_cells or has_few_distinct_words
+        are_words_mistakes = is_mostly_numbers and not has_codes
+        if kind == "number" or are_words_mistakes:
             stray = min(strays, key=lambda stray: (stray.count, stray.line))
             problem = "has numbers, and" if builder.count else "must hold numbers, got"
             raise DataError(
@@ -184,22 +219,41 @@ class _TextReader:
             )
         return False
 
+    def _names_ranges(self, name: str, distinct: int) -> bool:
+        """Return whether a column has so few cells such as "<5" or "10 mg" that they are names, and no numbers."""
+        forms = set()
+        for form, unit in self.numbers[name].forms:
+            is_percent_or_money = form == "unit" and unit in f"%{CURRENCIES}"
+            if form != "bool" and not is_percent_or_money:
+                forms.add(form)
+        if not forms:
+            return False
+        if "unit" in forms or name == self.layout.label:
+            return distinct <= MAX_LABELLED_RANGES
+        return distinct <= MAX_RANGES
+
     def _detect_thousands_marks(self, name: str, file_decimals: set[str]) -> str:
         """Return the marks that separate thousands in cells such as 22,161. Raises DataError if they are ambiguous."""
-        builder, file, marks = self.numbers[name], self.files[0], ""
+        builder = self.numbers[name]
+        file = self.files[0]
+        usual = self._usual_decimal
+        decimals = set(builder.decimals) or file_decimals
+        if self.options.decimal:
+            decimals = {self.options.decimal}
+        marks = ""
         for mark, example in builder.ambiguous.items():
-            usual = "," if file.separator == ";" else "."
-            decimals = {self.options.decimal} - {""} or set(builder.decimals) or file_decimals
-            if decimals and (len(decimals) == 1 or mark in builder.decimals):
+            is_excel_comma = file.excel and mark == ","
+            may_be_thousands = mark != usual or mark == ","
+            if len(decimals) == 1 or mark in builder.decimals:  # the option or other cells decide
                 thousands = mark not in decimals
-            elif file.separator == "," or (file.excel and mark == ","):
+            elif file.separator == "," or is_excel_comma:
                 thousands = mark == ","
             elif file.excel or not builder.plain:  # all cells have three decimals
                 thousands = False
                 if file.excel or mark != usual:
                     guess = f"{example.cell} is read as a fraction: for thousands, set data.decimal"
                     self.guesses.setdefault("fraction", {})[name] = guess
-            elif example.count >= 3 and (mark != usual or mark == ","):  # decimals would have other lengths, too
+            elif example.count >= 3 and may_be_thousands:  # decimals would have other lengths, too
                 thousands = True
             elif example.count < 3 and mark == usual:
                 thousands = False
@@ -275,22 +329,14 @@ class _TextReader:
 
     def _build_column(self, name: str, numeric: bool) -> Column | str:
         """Return a column, or the reason why it is not used."""
-        numbers, words = self.numbers.pop(name, None), self.words.pop(name, None)
-        missing = self.layout.get_missing(name)
-        if name in (self.layout.label, self.layout.group) and words is not None and not words.has_overflowed:
-            spelt = words.build_column()
-            cells = {normalize_cell(cell) for cell in spelt.words}
-            absent = {cell for cell in cells if cell in NEVER_LABELS or cell.casefold() in missing}
-            if not numeric or (numbers is not None and not numbers.count):
-                return merge_words(spelt, absent | _find_missing_markers(cells - absent), ignore_case=False)
-            absent |= {cell for cell in cells if cell.casefold() in MISSING_NUMBERS}
-            if {cell.casefold() for cell in cells - absent} <= BOOLEANS.keys():
-                titled = Words(
-                    spelt.codes, tuple(c if c in absent else c.title() for c in map(normalize_cell, spelt.words))
-                )
-                return merge_words(titled, absent, ignore_case=False)
-            if self.layout.get_kind(name) != "number" and _is_code_set(cells - absent):
-                return merge_words(spelt, absent, ignore_case=False)
+        numbers = self.numbers.pop(name, None)
+        words = self.words.pop(name, None)
+        is_label_or_group = name in (self.layout.label, self.layout.group)
+        if is_label_or_group and words is not None and not words.has_overflowed:
+            is_empty = numbers is not None and not numbers.count
+            classes = self._build_classes(name, words.build_column(), has_numbers=numeric and not is_empty)
+            if classes is not None:
+                return classes
         if numeric:
             assert numbers is not None
             if limit := numbers.forms.get(("limit", "")):
@@ -298,29 +344,63 @@ class _TextReader:
             return Numbers(numbers.values)
         assert words is not None
         if words.has_overflowed:
-            dates = sum(is_date(cell.strip()) for cell in words.spellings) > MAX_SPELLINGS / 2
-            column: Column | str = DATES_REASON if dates else MANY_WORDS_REASON
+            has_dates = sum(is_date(cell.strip()) for cell in words.spellings) > MAX_SPELLINGS / 2
+            column: Column | str = DATES_REASON if has_dates else MANY_WORDS_REASON
         else:
             column = self.layout.as_input(name, self._merge_spellings(name, words))
-        if isinstance(column, str) and name not in (self.layout.label, self.layout.group):
+        if isinstance(column, str) and not is_label_or_group:
             self._hide_column(name, words)
         return column
+
+    def _build_classes(self, name: str, spelt: Words, has_numbers: bool) -> Words | None:
+        """Return the label or the group as words; None if its cells are numbers, and no truth values or codes."""
+        cells = {normalize_cell(cell) for cell in spelt.words}
+        absent = _select_absent(cells, NEVER_LABELS, self.layout.get_missing(name))
+        if not has_numbers:
+            return merge_words(spelt, absent | _find_missing_markers(cells - absent), ignore_case=False)
+        absent |= {cell for cell in cells if cell.casefold() in MISSING_NUMBERS}
+        if {cell.casefold() for cell in cells - absent} <= BOOLEANS.keys():
+            titled = []
+            for cell in map(normalize_cell, spelt.words):
+                titled.append(cell if cell in absent else cell.title())
+            return merge_words(Words(spelt.codes, tuple(titled)), absent, ignore_case=False)
+        if self.layout.get_kind(name) != "number" and _is_code_set(cells - absent):
+            return merge_words(spelt, absent, ignore_case=False)
+        return None
+
+
+def _select_absent(cells: Iterable[str], markers: Container[str], folded_markers: Container[str]) -> set[str]:
+    """Return the cells that mean "missing": `markers` as they are spelt, and `folded_markers` in any letter case."""
+    absent = set()
+    for cell in cells:
+        if cell in markers or cell.casefold() in folded_markers:
+            absent.add(cell)
+    return absent
+
+
+def _find_sheet_numbers(cells: Sequence[str]) -> dict[int, float]:
+    """Return the cells that an Excel sheet stores as numbers, by their place."""
+    return {index: float(cell) for index, cell in enumerate(cells) if type(cell) is SheetNumber}
 
 
 def _find_missing_markers(classes: set[str]) -> set[str]:
     """Return the labels that mean "missing" here. "-" is a class beside "+", and NA among codes such as EU."""
     others = classes - {"-", "NA"}
     missing = set()
-    if len(others) > 1 and not any("+" in name for name in others):
+    has_plus = any("+" in name for name in others)
+    if len(others) > 1 and not has_plus:
         missing.add("-")
-    if not others or not all(re.fullmatch("[A-Z]{2}", name) for name in others):
+    are_codes = all(re.fullmatch("[A-Z]{2}", name) for name in others)
+    if not others or not are_codes:
         missing.add("NA")
     return missing
 
 
 def _is_code_set(cells: set[str]) -> bool:
     """Return whether labels are codes such as 007, or would be one number, as 2.1 and 2.10 would. 1.0 is 1."""
-    if len(set(map(len, cells))) == 1 and any(re.fullmatch(r"0\d+", cell) for cell in cells):
+    have_one_length = len(set(map(len, cells))) == 1
+    has_leading_zero = any(re.fullmatch(r"0\d+", cell) for cell in cells)
+    if have_one_length and has_leading_zero:
         return True
     spellings = {re.sub(r"^\+|\.0*$", "", cell) for cell in cells}
     try:
