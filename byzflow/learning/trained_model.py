@@ -31,8 +31,11 @@ from byzflow.learning.readers.text_columns import align_names
 from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words
 
 log = logging.getLogger("byzflow.data")
-DESCRIPTION, LAYERS, DECIMAL = "description", "layers", "decimal"
-"""The keys in the metadata of a model's file."""
+# The keys in the metadata of a model's file.
+DESCRIPTION = "description"
+LAYERS = "layers"
+DECIMAL = "decimal"
+ABSENT_TEXTS = MISSING | {"NaT"}
 BATCH_NUMBERS = 1 << 20
 
 
@@ -60,7 +63,8 @@ class TrainedModel:
     _decimal = ""
 
     def __init__(self, module: nn.Module, description: Description) -> None:
-        self.module, self.description = module.eval(), description
+        self.module = module.eval()
+        self.description = description
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -79,8 +83,10 @@ class TrainedModel:
 
     def encode(self, data: Any) -> Tensor:
         """Return the inputs (n, ...) of `module`. Raises DataError for a missing column, or a word among numbers."""
-        inputs, findings = encode_inputs(self.description, samples := self._as_samples(data))
-        if absent := findings.absent:
+        samples = self._as_samples(data)
+        inputs, findings = encode_inputs(self.description, samples)
+        absent = findings.absent
+        if absent:
             hint = suggest_columns(absent, [*samples.columns, *samples.unused], self.description.columns)
             raise DataError(f"the columns {join_words(absent)} are missing: add them, even if they are empty{hint}")
         for name, words in findings.unknown.items():
@@ -91,18 +97,26 @@ class TrainedModel:
     @torch.no_grad()
     def compute_scores(self, data: Any) -> Tensor:
         """Return the outputs (n, classes) of `module`, on the CPU; (n, 1) for a regression."""
-        inputs, outputs = self.encode(data), self.description.outputs
-        batches = torch.split(inputs, max(1, BATCH_NUMBERS // math.prod(self.description.shape))) if len(inputs) else ()
+        inputs = self.encode(data)
+        outputs = self.description.outputs
+        batches: Sequence[Tensor] = ()
+        if len(inputs) > 0:
+            batch_size = max(1, BATCH_NUMBERS // math.prod(self.description.shape))
+            batches = torch.split(inputs, batch_size)
         device = get_module_device(self.module)
+        scores = [torch.empty(0, outputs, device="cpu")]
         try:
-            scores = (self.module(move_batch(batch, device)).reshape(len(batch), -1) for batch in batches)
-            return torch.cat([torch.empty(0, outputs, device="cpu"), *(part[:, :outputs].cpu() for part in scores)])
+            for batch in batches:
+                part = self.module(move_batch(batch, device)).reshape(len(batch), -1)
+                scores.append(part[:, :outputs].cpu())
+            return torch.cat(scores)
         except RuntimeError as error:
             raise ModelError(f"the model fails on inputs {tuple(inputs.shape)}: {format_error(error)}") from error
 
     def decode(self, scores: Tensor) -> NDArray[Any]:
         """Return the classes or numbers (n,) that the outputs of `module` mean."""
-        if (target := self.description.target_scale) is not None:
+        target = self.description.target_scale
+        if target is not None:
             return scores[:, 0].cpu().double().numpy() * target[1] + target[0]
         return np.array(self.classes, dtype=object).take(scores.argmax(1).cpu().numpy())
 
@@ -119,8 +133,9 @@ class TrainedModel:
         options = ReadOptions(header=header, decimal=decimal, labelled=False, keep=tuple(keep))
         options = replace(self.description.adapt_read_options(options), trained_decimal=self._decimal)
         samples, test = read_raw(path, replace(options, trained_moments=_list_moments(self.description)))
-        for note in samples.notes if samples.columns else ():
-            log.warning("%s: %s", path, note)
+        if samples.columns:
+            for note in samples.notes:
+                log.warning("%s: %s", path, note)
         return samples if test is None else test
 
     def _as_samples(self, data: Any) -> Samples:
@@ -128,10 +143,11 @@ class TrainedModel:
             return data
         if isinstance(data, str | PathLike):
             return self.read(data)
-        if (array := self.description.array) is None:
+        array = self.description.array
+        if array is None:
             return _convert_table_to_samples(data, self.description, self._decimal)
         if array.images and not isinstance(data, np.ndarray | Tensor):
-            images = [Path(image) if isinstance(image, str) else image for image in _as_list(data)]
+            images = list(map(_as_image_or_path, _as_list(data)))
             channels, height, width = array.shape
             return Samples(array=decode_images(images, (channels, height, width)), images=True)
         return Samples(array=_as_array(data))
@@ -217,7 +233,15 @@ def _warn_of_far_numbers(description: Description, samples: Samples) -> None:
 
 def _list_moments(description: Description) -> tuple[tuple[str, float, float], ...]:
     parts: list[Label | Input] = [description.label, *description.columns]
-    return tuple((part.name, part.centre, part.scale) for part in parts if part.centre is not None and part.scale)
+    moments = []
+    for part in parts:
+        if part.centre is not None and part.scale:
+            moments.append((part.name, part.centre, part.scale))
+    return tuple(moments)
+
+
+def _as_image_or_path(image: Any) -> Any:
+    return Path(image) if isinstance(image, str) else image
 
 
 def _as_list(data: Any) -> list[Any]:
@@ -248,42 +272,109 @@ def _convert_table_to_samples(data: Any, description: Description, decimal: str)
         data = data.to_pydict()
     elif hasattr(data, "columns"):  # of pandas or polars
         data = {name: [*data[name]] for name in data.columns}
-    if isinstance(data, Mapping) and not all(np.ndim(cells) == 1 for cells in data.values()):
+    if _is_one_row(data):
         data = [data]
-    if isinstance(data, Sequence) and data and all(isinstance(row, Mapping) for row in data):
-        rows = [row if row.keys() <= specs.keys() else align(row) for row in data]
-        data = {name: [row.get(name) for row in rows] for name in dict.fromkeys(name for row in rows for name in row)}
+    if _is_list_of_rows(data):
+        rows = []
+        for row in data:
+            has_known_names = row.keys() <= specs.keys()
+            rows.append(row if has_known_names else align(row))
+        data = _transpose_rows(rows)
     if not isinstance(data, Mapping):
         return as_table(Samples(array=_as_array(data).astype(np.float64)))
-    if len(lengths := {len(cells) for cells in data.values()}) > 1:
+    lengths = {len(cells) for cells in data.values()}
+    if len(lengths) > 1:
         raise DataError(f"the columns must have one length, got {sorted(lengths)}")
     columns = {name: _make_column([*cells], specs.get(name), decimal) for name, cells in align(data).items()}
     return Samples(columns=columns)
 
 
+def _is_one_row(data: Any) -> bool:
+    if not isinstance(data, Mapping):
+        return False
+    return any(np.ndim(cells) != 1 for cells in data.values())
+
+
+def _is_list_of_rows(data: Any) -> bool:
+    if not isinstance(data, Sequence) or not data:
+        return False
+    return all(isinstance(row, Mapping) for row in data)
+
+
+def _transpose_rows(rows: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
+    """Return each column that any row has, with None for the rows that lack it."""
+    columns = {}
+    for name in dict.fromkeys(name for row in rows for name in row):
+        columns[name] = [row.get(name) for row in rows]
+    return columns
+
+
 def _make_column(cells: list[Any], spec: Input | None, decimal: str) -> Column:
     """Return a column in which each cell has the meaning that it would have alone."""
-    cells = [cell.item() if isinstance(cell, np.generic | Tensor) else cell for cell in cells]
-    kind, words = (spec.kind, {*map(fold_word, spec.words)}) if spec else ("unused", set())
-    cells = [int(cell) if isinstance(cell, bool) and fold_word(str(cell)) not in words else cell for cell in cells]
-    if spec and kind == "number":
+    kind = "unused"
+    words: set[str] = set()
+    if spec is not None:
+        kind = spec.kind
+        words = set(map(fold_word, spec.words))
+    cells = [_as_plain_cell(cell, words) for cell in cells]
+    if spec is not None and kind == "number":
         cells = _resolve_ambiguous_cells(cells, spec.name, decimal)
-    absent = MISSING | {"NaT"}
-    texts = [format_number(cell) if isinstance(cell, float) else str(cell).strip() for cell in cells]
-    cells = [None if text in absent else cell for cell, text in zip(cells, texts, strict=True)]
-    if kind != "word" and all(cell is None or isinstance(cell, int | float) for cell in cells):
-        return Numbers(np.array([math.nan if cell is None else cell for cell in cells], dtype=np.float64))
+    texts = list(map(_format_cell, cells))
+    if kind != "word":
+        numbers = _read_numbers(cells, texts)
+        if numbers is not None:
+            return Numbers(np.array(numbers, dtype=np.float64))
     indices: dict[str, int] = {}
-    codes = [-1 if text in absent else indices.setdefault(text, len(indices)) for text in texts]
+    codes = []
+    for text in texts:
+        if text in ABSENT_TEXTS:
+            codes.append(-1)
+        else:
+            codes.append(indices.setdefault(text, len(indices)))
     return Words(np.array(codes, dtype=np.int64), tuple(indices))
+
+
+def _as_plain_cell(cell: Any, words: set[str]) -> Any:
+    """Return a value of Python. A truth value becomes 0 or 1, unless it is one of the column's words."""
+    if isinstance(cell, np.generic | Tensor):
+        cell = cell.item()
+    if isinstance(cell, bool) and fold_word(str(cell)) not in words:
+        return int(cell)
+    return cell
+
+
+def _format_cell(cell: Any) -> str:
+    return format_number(cell) if isinstance(cell, float) else str(cell).strip()
+
+
+def _read_numbers(cells: Sequence[Any], texts: Sequence[str]) -> list[float] | None:
+    """Return the cells with NaN for missing ones; None if any other is no number."""
+    numbers = []
+    for cell, text in zip(cells, texts, strict=True):
+        if cell is None or text in ABSENT_TEXTS:
+            numbers.append(math.nan)
+        elif isinstance(cell, int | float):
+            numbers.append(cell)
+        else:
+            return None
+    return numbers
 
 
 def _resolve_ambiguous_cells(cells: list[Any], name: str, decimal: str) -> list[Any]:
     """Return the cells with numbers for texts such as "22.161". Without `decimal`, "22,161" stays a text."""
-    numbers = {cell: parse_number(normalize_cell(cell)) for cell in cells if isinstance(cell, str)}
-    marks, thousands = (".", ",") if decimal else (".",), "." if decimal == "," else ","
-    values = {cell: n.resolve(thousands) for cell, n in numbers.items() if n and n.ambiguous in marks}
-    is_point = (decimal or "".join({n.decimal for n in numbers.values() if n})) == "."
-    if cell := next((cell for cell in values if not is_point or "," in cell), ""):
-        log.warning("in column %s, %r is read as %s: if not, pass a number", name, cell, format_number(values[cell]))
-    return [values.get(cell, cell) if isinstance(cell, str) else cell for cell in cells]
+    parsed = {cell: parse_number(normalize_cell(cell)) for cell in cells if isinstance(cell, str)}
+    numbers = {cell: number for cell, number in parsed.items() if number}
+    marks = (".", ",") if decimal else (".",)
+    thousands = "." if decimal == "," else ","
+    values = {cell: number.resolve(thousands) for cell, number in numbers.items() if number.ambiguous in marks}
+    shown_marks = "".join({number.decimal for number in numbers.values()})
+    is_point = (decimal or shown_marks) == "."
+    for cell, value in values.items():
+        if not is_point or "," in cell:
+            log.warning("in column %s, %r is read as %s: if not, pass a number", name, cell, format_number(value))
+            break
+    resolved = list(cells)
+    for index, cell in enumerate(cells):
+        if isinstance(cell, str) and cell in values:
+            resolved[index] = values[cell]
+    return resolved
