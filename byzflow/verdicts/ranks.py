@@ -25,7 +25,10 @@ def convert_fault(fault: Fault) -> Round:
 
 def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verdict:
     """Return the verdict of these faults, before the findings of `others`. Without `others`, there must be a fault."""
-    verdict = others or Verdict(min(f.step for f in faults), max(f.step for f in faults), None, unit="step")
+    verdict = others
+    if verdict is None:
+        fault_steps = [fault.step for fault in faults]
+        verdict = Verdict(min(fault_steps), max(fault_steps), None, unit="step")
     all_summaries = summarize_faults(faults)
     wandering = select_wandering_faults(all_summaries, verdict.participants)
     rare_samples = [summary for summary in all_summaries if summary.kind == RARE_SAMPLE]
@@ -55,7 +58,8 @@ def select_wandering_faults(summaries: Sequence[FaultSummary], n: int | None) ->
     min_ranks = MIN_WANDERING_RANKS if n is None else min(MIN_WANDERING_RANKS, max(2, (n + 1) // 2))
     wandering = []
     for kind in BATCH_KINDS:
-        alike = [summary for summary in summaries if summary.kind == kind and not _is_lasting(summary)]
+        alike = [summary for summary in summaries if summary.kind == kind]
+        alike = [summary for summary in alike if not _is_lasting(summary)]
         if not alike:
             continue
         max_count = MAX_COUNT_RATIO * median_low(summary.count_at_least for summary in alike)
