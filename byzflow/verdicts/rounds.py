@@ -11,10 +11,13 @@ from typing import Any
 MAX_LOW_SHARE = 0.5  # of its part in the mean; below it, half of the honest sites were served 5 points worse
 MAX_IGNORED_SHARE = 0.25
 MIN_COMPARED_ROUNDS = 3  # before a participant can be suspect
-MIN_SHARE_ROUNDS, MIN_WINDOW_ROUNDS = 3, 10
+MIN_SHARE_ROUNDS = 3  # before a share can be low
+MIN_WINDOW_ROUNDS = 10  # of a participant, over which its share is averaged
 WINDOW_ROUNDS_PER_PARTICIPANT = 5
-SOLVER_RUNNING, SOLVER_CONVERGED = "running", "converged"
-FLOWER, NODE = "flower", "node"
+SOLVER_RUNNING = "running"
+SOLVER_CONVERGED = "converged"
+FLOWER = "flower"
+NODE = "node"
 
 
 @dataclass(frozen=True)
@@ -63,17 +66,26 @@ class Round:
 
     def compute_shares(self) -> dict[str, float]:
         """Return each weight divided by its part in the mean, so 1 is the usual share; {} if weights are no shares."""
+        if self.solver:  # it gives a large site a small factor
+            return {}
         weights = {name: weight for name, weight in self.weights.items() if name not in self.rejected}
         total = sum(weights.values())
         total_size = sum(self.sizes.get(name, 1.0) for name in weights)
-        if self.solver or not (0 < total < math.inf and total_size > 0):  # a solver gives a large site a small factor
+        has_shares = 0 < total < math.inf and total_size > 0
+        if not has_shares:
             return {}
-        sizes = ((name, weight, self.sizes.get(name, 1.0)) for name, weight in weights.items())
-        return {name: weight / total * total_size / size for name, weight, size in sizes if size > 0}
+        shares = {}
+        for name, weight in weights.items():
+            size = self.sizes.get(name, 1.0)
+            if size > 0:
+                shares[name] = weight / total * total_size / size
+        return shares
 
 
 def name_node(node: object, site_name: str | None = None) -> str:
-    return site_name if site_name and site_name != f"node-{node}" else f"node {node}"
+    if site_name and site_name != f"node-{node}":
+        return site_name
+    return f"node {node}"
 
 
 def convert_report(report: Mapping[str, Any]) -> Round:
@@ -88,36 +100,48 @@ def convert_report(report: Mapping[str, Any]) -> Round:
 
     aside = report.get("set_aside") or ()
     connected = [get_name(node) for node in report.get("connected", ()) if node not in aside]
-    weights = rename(_average_received_weights(report.get("moved") or {}) or report.get("weights", {}))
-    present, absent = set(connected), rename(report.get("absent", {}))
+    present = set(connected)
+    graph_weights = _average_received_weights(report.get("moved") or {})
+    weights = rename(graph_weights or report.get("weights", {}))
+    weights = {name: weight for name, weight in weights.items() if name in present}  # not a peer's own weight
+    suspects = None if report.get("suspects") is None else rename(report["suspects"])
+    absent = rename(report.get("absent", {}))
     failed = rename(report.get("errors", {}))
-    missing = [name for name in map(get_name, report.get("missing", ())) if name not in failed]
+    missing = {}
+    for name in map(get_name, report.get("missing", ())):
+        if name not in failed:
+            missing[name] = absent.get(name, "did not answer in time")
+    attackers = [get_name(node) for node in report.get("byzantine", ())]
+    sites = {name: _restore_nan(metrics) for name, metrics in rename(report.get("sites", {})).items()}
+    server = "" if report.get("set_aside") is None else NODE
+    node_ids = {get_name(node): node for node in site_names}
     return Round(
         number=report["round"] + 1,
         participants=connected,
-        weights={name: weight for name, weight in weights.items() if name in present},  # not a peer's own weight
+        weights=weights,
         sizes=rename(report.get("sizes", {})),
-        suspects=None if report.get("suspects") is None else rename(report["suspects"]),
+        suspects=suspects,
         unusual=rename(report.get("unusual", {})),
         rejected=rename(report.get("rejected", {})),
-        missing={name: absent.get(name, "did not answer in time") for name in missing},
+        missing=missing,
         failed=failed,
         problem=report.get("problem", ""),
         metrics=_restore_nan(report.get("metrics", {})),
         seconds=report.get("seconds"),
-        attackers=[get_name(node) for node in report.get("byzantine", ())],
+        attackers=attackers,
         solver=report.get("solver", ""),
-        sites={name: _restore_nan(metrics) for name, metrics in rename(report.get("sites", {})).items()},
-        server="" if report.get("set_aside") is None else NODE,
+        sites=sites,
+        server=server,
         set_aside=[get_name(node) for node in aside],
         abandoned=report.get("abandoned", ()),
         kept_folder=report.get("kept_folder", ""),
-        node_ids={get_name(node): node for node in site_names},
+        node_ids=node_ids,
         time=report.get("time", ""),
     )
 
 
 def _restore_nan(metrics: Mapping[str, float | None]) -> dict[str, float]:
+    """Return the metrics with NaN for None, which stands for it in JSON."""
     return {name: math.nan if value is None else value for name, value in metrics.items()}
 
 
@@ -127,8 +151,9 @@ def _average_received_weights(by_receiver: Mapping[Any, Mapping[Any, float]]) ->
     for receiver, weights in by_receiver.items():
         others = {sender: weight for sender, weight in weights.items() if sender != receiver}
         total = sum(others.values())
-        for sender, weight in others.items() if total > 0 else ():
-            relative[sender].append(weight * len(others) / total)
+        if total > 0:
+            for sender, weight in others.items():
+                relative[sender].append(weight * len(others) / total)
     return {sender: sum(values) / len(values) / len(relative) for sender, values in relative.items()}
 
 
@@ -140,7 +165,7 @@ def find_low_shares(rounds: Sequence[Round], limit: float = MAX_LOW_SHARE) -> di
     """
     latest = next((round.weights for round in reversed(rounds) if round.weights), {})
     window = max(MIN_WINDOW_ROUNDS, WINDOW_ROUNDS_PER_PARTICIPANT * len(latest))
-    selects = 2 * sum(weight > 0 for weight in latest.values()) <= len(latest)
+    selects_few = 2 * sum(weight > 0 for weight in latest.values()) <= len(latest)
     series = defaultdict[str, list[float]](list)
     for round in rounds:
         for name, share in round.compute_shares().items():
@@ -149,7 +174,11 @@ def find_low_shares(rounds: Sequence[Round], limit: float = MAX_LOW_SHARE) -> di
     for name, shares in series.items():
         recent = shares[-window:]
         mean = sum(recent) / len(recent)
-        if (len(recent) == window and mean <= 0) if selects else (len(recent) >= MIN_SHARE_ROUNDS and mean < limit):
+        if selects_few:
+            is_low = len(recent) == window and mean <= 0
+        else:
+            is_low = len(recent) >= MIN_SHARE_ROUNDS and mean < limit
+        if is_low:
             low[name] = mean, len(recent)
     return dict(sorted(low.items(), key=lambda item: item[1]))
 
@@ -183,6 +212,7 @@ class RoundLog:
 
 def describe_changes(before: Mapping[str, str] | None, after: Mapping[str, str] | None) -> list[str]:
     """Return a line for each participant that has become suspect, and for each that no longer is."""
-    before, after = before or {}, after or {}
+    before = before or {}
+    after = after or {}
     lines = [f"{name} is suspect: {evidence}" for name, evidence in after.items() if name not in before]
     return lines + [f"{name} is no longer suspect" for name in before if name not in after]
