@@ -9,21 +9,25 @@ from itertools import pairwise
 from byzflow.common.metric_names import RECALL, hides_rare_classes
 from byzflow.verdicts.rounds import SOLVER_CONVERGED, Round
 
-MIN_TREND_ROUNDS, MIN_TREND_LOSSES = 10, 4
-MIN_LOSS_DECLINE, MIN_SHARE_OF_DECLINE = 0.005, 0.05  # of the loss, and of its decline in all rounds
+MIN_TREND_ROUNDS = 10  # before the loss can show a trend
+MIN_TREND_LOSSES = 4  # finite ones, in those rounds
+MIN_LOSS_DECLINE = 0.005  # of the loss, in the last fifth of the rounds
+MIN_SHARE_OF_DECLINE = 0.05  # of the decline in all rounds
 MAX_LOSS_GROWTH = 3.0  # times the first loss
 MAX_SLOW_DECLINE = 0.05  # of the first loss, in all rounds
 MIN_GAIN_OVER_CHANCE = 0.02  # of the balanced accuracy
 MIN_AUC_ERRORS = 3.0  # below 0.5, at a site that is served badly
 MIN_RANKING_AUC = 0.6  # above it, a model that predicts one class has still learned
 MIN_SITE_SAMPLES = 20
-MAX_SHARE_OF_CHANCE, MAX_SITE_R2 = 0.8, -0.5  # of a site that is served badly; both lie clearly below a constant
+MAX_SHARE_OF_CHANCE = 0.8  # of the balanced accuracy, at a site that is served badly: clearly below a constant
+MAX_SITE_R2 = -0.5  # the same for a regression, where a constant has 0
 
 
 def select_kept_rounds(rounds: Sequence[Round], kept_round: int | None) -> Sequence[Round]:
     """Return the rounds up to the one that the model's file holds; all of them if that one has no results here."""
     for place, round in enumerate(rounds):
-        if round.number == kept_round and (round.metrics or round.sites):
+        has_results = round.metrics or round.sites
+        if round.number == kept_round and has_results:
             return rounds[: place + 1]
     return rounds
 
@@ -37,23 +41,28 @@ def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int 
     last = next((round.metrics for round in reversed(kept_rounds) if round.metrics), evaluated[-1])
     solver = rounds[-1].solver
     losses = [metrics.get("loss", math.nan) for metrics in evaluated]  # a node leaves out what is not finite
-    remedy = "check the columns and the labels" if solver else "try a tenth of training.lr, and check the labels"
-    remedy = "raise training.lr tenfold" if not solver and _is_falling_slowly(losses) else remedy
-    remedy = f"check that f covers all attackers, or try another aggregator; else {remedy}" if has_suspects else remedy
+    remedy = _choose_remedy(losses, bool(solver), has_suspects)
     has_loss = any("loss" in metrics for metrics in evaluated)
-    if has_loss and (not math.isfinite(losses[-1]) or losses[-1] > MAX_LOSS_GROWTH * losses[0] > 0):
+    if has_loss and _has_diverged(losses):
         finding = f"The loss has diverged, from {losses[0]:.3g} to {losses[-1]:.3g}"
         if len(kept_rounds) < len(rounds):
             finding += f", but the model's file has round {kept_round}"
         return {"diverged": f"{finding}. Next: {remedy}."}
     states = {}
-    decline, start = (0.0, 0) if solver == SOLVER_CONVERGED else _measure_late_decline(rounds)
-    is_early = solver != SOLVER_CONVERGED and len(rounds) < MIN_TREND_ROUNDS and losses[-1] <= losses[0]
+    decline = 0.0
+    start = 0
+    is_early = False
+    if solver != SOLVER_CONVERGED:
+        decline, start = _measure_late_decline(rounds)
+        is_early = len(rounds) < MIN_TREND_ROUNDS and losses[-1] <= losses[0]
     evidence = _describe_constant_model(last)
+    recalls = _select_recalls(last)
     if evidence and not _serves_other_sites(kept_rounds):
-        step = "raise federation.rounds" if (decline or is_early) and not has_suspects else remedy
-        states["constant"] = f"The model is no better than a constant: {evidence}. Next: {step}."
-    elif hides_rare_classes(last) and not decline and (recalls := _select_recalls(last)):
+        may_need_rounds = decline or is_early
+        if may_need_rounds and not has_suspects:
+            remedy = "raise federation.rounds"
+        states["constant"] = f"The model is no better than a constant: {evidence}. Next: {remedy}."
+    elif hides_rare_classes(last) and not decline and recalls:
         worst = min(recalls, key=recalls.__getitem__)
         finding = f'The model finds {recalls[worst]:.0%} of class "{worst}", which the accuracy hides.'
         states["missed class"] = f"{finding} Next: if it is rare, give it more weight by training.class_weights."
@@ -61,6 +70,25 @@ def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int 
         finding = f"the loss fell by {decline:.1%} since round {start}"
         states["improving"] = f"The model is still improving: {finding}. Next: raise federation.rounds."
     return states
+
+
+def _choose_remedy(losses: Sequence[float], has_solver: bool, has_suspects: bool) -> str:
+    """Return the next step for a model that has diverged or has learned nothing."""
+    if has_solver:  # it has no learning rate
+        remedy = "check the columns and the labels"
+    elif _is_falling_slowly(losses):
+        remedy = "raise training.lr tenfold"
+    else:
+        remedy = "try a tenth of training.lr, and check the labels"
+    if has_suspects:
+        return f"check that f covers all attackers, or try another aggregator; else {remedy}"
+    return remedy
+
+
+def _has_diverged(losses: Sequence[float]) -> bool:
+    if not math.isfinite(losses[-1]):
+        return True
+    return losses[0] > 0 and losses[-1] > MAX_LOSS_GROWTH * losses[0]
 
 
 def describe_badly_served(rounds: Sequence[Round]) -> dict[str, str]:
@@ -71,8 +99,10 @@ def describe_badly_served(rounds: Sequence[Round]) -> dict[str, str]:
     sites = _get_last_sites(rounds)
     evidence = {}
     for name, metrics in sites.items():
-        if metrics.get("samples", 0) >= MIN_SITE_SAMPLES and (text := _describe_worse_model(metrics)):
-            evidence[name] = f"the model is worse than a constant on its test data: {text}"
+        if metrics.get("samples", 0) >= MIN_SITE_SAMPLES:
+            text = _describe_worse_model(metrics)
+            if text:
+                evidence[name] = f"the model is worse than a constant on its test data: {text}"
     return evidence if 2 * len(evidence) <= len(sites) else {}
 
 
@@ -83,8 +113,11 @@ def _get_last_sites(rounds: Sequence[Round]) -> Mapping[str, Mapping[str, float]
 def _serves_other_sites(rounds: Sequence[Round]) -> bool:
     """Return whether some sites are served badly, and so spoil the metrics of a model that serves most others."""
     badly_served = describe_badly_served(rounds)
+    if not badly_served:
+        return False
     others = [metrics for name, metrics in _get_last_sites(rounds).items() if name not in badly_served]
-    return bool(badly_served) and 2 * sum(not _describe_constant_model(metrics) for metrics in others) > len(others)
+    num_served = sum(not _describe_constant_model(metrics) for metrics in others)
+    return 2 * num_served > len(others)
 
 
 def _describe_worse_model(metrics: Mapping[str, float]) -> str:
@@ -110,7 +143,9 @@ def _estimate_auc_error(metrics: Mapping[str, float]) -> float:
 
 
 def _is_falling_slowly(losses: Sequence[float]) -> bool:
-    is_falling = len(losses) > 2 and all(later < loss for loss, later in pairwise(losses))
+    if len(losses) <= 2:
+        return False
+    is_falling = all(later < loss for loss, later in pairwise(losses))
     return is_falling and losses[-1] > (1 - MAX_SLOW_DECLINE) * losses[0]
 
 
@@ -119,18 +154,22 @@ def _measure_late_decline(rounds: Sequence[Round]) -> tuple[float, int]:
     evaluated = [round for round in rounds if math.isfinite(round.metrics.get("loss", math.nan))]
     if len(rounds) < MIN_TREND_ROUNDS or len(evaluated) < MIN_TREND_LOSSES:
         return 0.0, 0
-    losses, end = [round.metrics["loss"] for round in evaluated], len(evaluated) * 4 // 5
+    losses = [round.metrics["loss"] for round in evaluated]
+    end = len(evaluated) * 4 // 5
     lowest = min(losses[:end])
     limit = max(MIN_LOSS_DECLINE * lowest, MIN_SHARE_OF_DECLINE * (losses[0] - losses[-1]))
     is_falling = lowest - losses[-1] > limit > 0 and lowest > 0
-    return (1 - losses[-1] / losses[end - 1], evaluated[end - 1].number) if is_falling else (0.0, 0)
+    if not is_falling:
+        return 0.0, 0
+    return 1 - losses[-1] / losses[end - 1], evaluated[end - 1].number
 
 
 def _describe_constant_model(metrics: Mapping[str, float]) -> str:
     """Return the evidence that one fixed prediction does as well as the model, or ""."""
     if metrics.get("r2", 1.0) <= 0:
         return f"r2 is {metrics['r2']:.3g}, and the mean of the targets has 0"
-    classes, balanced = len(_select_recalls(metrics)), metrics.get("balanced_accuracy", 1.0)
+    classes = len(_select_recalls(metrics))
+    balanced = metrics.get("balanced_accuracy", 1.0)
     if classes < 2 or balanced > 1 / classes + MIN_GAIN_OVER_CHANCE:
         return ""
     if hides_rare_classes(metrics) and metrics.get("auc", 0.0) > MIN_RANKING_AUC:
