@@ -80,25 +80,33 @@ class Verdict:
 
     def lines(self) -> list[str]:
         """Return ten lines at most. Findings without room share a line, which has their names."""
-        ending = [*filter(None, [self.advice]), *self.training.values()]
-        groups = [group for kind in KINDS if (group := [f for f in self.findings if f.kind == kind])]
-        room, lines = MAX_LINES - 1 - len(ending), [self._format_headline()]
+        ending = list(self.training.values())
+        if self.advice:
+            ending.insert(0, self.advice)
+        groups = _group_by_kind(self.findings)
+        room = MAX_LINES - 1 - len(ending)  # for the findings, after the headline
+        lines = [self._format_headline()]
         for index, group in enumerate(groups):
-            later_lines = sum(min(len(later), max(1, room // len(groups))) for later in groups[index + 1 :])
-            lines += _format_findings(group, max(1, room + 1 - len(lines) - later_lines))
+            fair_share = max(1, room // len(groups))
+            later_lines = sum(min(len(later), fair_share) for later in groups[index + 1 :])
+            free_lines = room + 1 - len(lines) - later_lines
+            lines += _format_findings(group, max(1, free_lines))
         return [sanitize_line(line, MAX_LINE_CHARS) for line in (*lines, *ending)][:MAX_LINES]
 
     def __str__(self) -> str:
         return "\n".join(self.lines())
 
     def _format_headline(self) -> str:
-        span = f"{self.unit}s {self.first_round} to {self.last_round}"
-        start = f"Verdict of {span if self.last_round > self.first_round else f'{self.unit} {self.last_round}'}:"
+        if self.last_round > self.first_round:
+            start = f"Verdict of {self.unit}s {self.first_round} to {self.last_round}:"
+        else:
+            start = f"Verdict of {self.unit} {self.last_round}:"
         noun = "ranks" if self.unit == "step" else "participants"
         total = f"the {noun}" if self.participants is None else f"{self.participants:,} {noun}"
         if "ended early" in self.training:
             start += " the run ended early, and"
-        if count := len({finding.participant for finding in self.findings}):
+        count = len({finding.participant for finding in self.findings})
+        if count:
             headline = f"{start} {count:,} of {total} stood out."
         elif "ended early" in self.training:
             headline = f"{start} the evidence points to none of {total}."
@@ -114,10 +122,21 @@ class Verdict:
         return headline + rare if self.rarely_compared else headline
 
 
+def _group_by_kind(findings: Sequence[Finding]) -> list[list[Finding]]:
+    """Return the findings of each kind that occurs, in the order of KINDS."""
+    groups = []
+    for kind in KINDS:
+        group = [finding for finding in findings if finding.kind == kind]
+        if group:
+            groups.append(group)
+    return groups
+
+
 def _format_findings(findings: Sequence[Finding], max_lines: int) -> list[str]:
     """Return lines for findings of one kind. The last line also names those without a line."""
     lines = [f"{finding.kind}: {finding.participant}: {finding.evidence}" for finding in findings[:max_lines]]
-    if others := [finding.participant for finding in findings[max_lines:]]:
+    others = [finding.participant for finding in findings[max_lines:]]
+    if others:
         lines[-1] += f". Also {findings[0].kind}: {join_names(others, MAX_NAMES)}"
     return lines
 
@@ -139,10 +158,13 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     suspects = _describe_suspects(rounds)
     findings = []
     for name, evidence in suspects.items():
-        findings.append(Finding(name, SUSPECT, f"{evidence}; {low_shares[name]}" if name in low_shares else evidence))
+        if name in low_shares:
+            evidence += f"; {low_shares[name]}"
+        findings.append(Finding(name, SUSPECT, evidence))
     reasons = {kind: _describe_reasons(rounds, kind) for kind in (REJECTED, FAILED, MISSING)}
     for name, departure in _describe_departures(rounds).items():
-        reasons[MISSING][name] = "; ".join(filter(None, [reasons[MISSING].get(name), departure]))
+        reason = reasons[MISSING].get(name)
+        reasons[MISSING][name] = f"{reason}; {departure}" if reason else departure
     findings += [Finding(name, kind, reason) for kind in reasons for name, reason in reasons[kind].items()]
     findings += [Finding(name, LOW_SHARE, evidence) for name, evidence in low_shares.items() if name not in suspects]
     badly_served = describe_badly_served(select_kept_rounds(rounds, kept_round))
@@ -150,10 +172,12 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     unusual = {name: fact for name, fact in rounds[-1].unusual.items() if name not in suspects}
     findings += [Finding(name, UNUSUAL, fact) for name, fact in unusual.items()]
     advised = {SERVED_BADLY: badly_served, LOW_SHARE: low_shares, SUSPECT: suspects, UNUSUAL: unusual}
+    advice = next((ADVICE[kind] for kind, names in advised.items() if names), "")  # for the first kind that occurs
     attackers = list(dict.fromkeys(name for round in rounds for name in round.attackers))
     named = {finding.participant for finding in findings}
     training = judge_training([*earlier, *rounds], bool(suspects or attackers), kept_round)
-    if problems := [round.problem for round in rounds if round.problem]:
+    problems = [round.problem for round in rounds if round.problem]
+    if problems:
         training["idle"] = f"The model did not change in {_format_count(len(problems))}: {problems[-1]}"
     training |= describe_recovery(rounds)
     if attackers:
@@ -166,7 +190,7 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         participants=_count_participants(rounds, named),
         findings=tuple(findings),
         is_compared=any(round.suspects is not None for round in rounds),
-        advice=next((ADVICE[kind] for kind, names in advised.items() if names), ""),
+        advice=advice,
         training=training,
         rarely_compared=_count_rarely_compared([*earlier, *rounds], named),
     )
@@ -181,7 +205,8 @@ def _describe_reasons(rounds: Sequence[Round], kind: str) -> dict[str, str]:
 
 def _describe_departures(rounds: Sequence[Round]) -> dict[str, str]:
     """Return the last departure of each participant that left, and its next round."""
-    texts, away = dict[str, str](), set[str]()
+    texts: dict[str, str] = {}
+    away: set[str] = set()
     for round in rounds:
         texts |= dict.fromkeys(round.departed, f"it left before round {round.number}")
         away.update(round.departed)
@@ -211,11 +236,16 @@ def _describe_suspects(rounds: Sequence[Round]) -> dict[str, str]:
         evidence |= round.suspects or {}
         for name in round.suspects or ():
             numbers.setdefault(name, []).append(round.number)
-    texts, places = {}, {round.number: place for place, round in enumerate(rounds)}
+    texts = {}
+    places = {round.number: place for place, round in enumerate(rounds)}
     for name, own in sorted(numbers.items(), key=lambda item: -len(item[1])):
-        span = f"since round {own[0]}" if own[-1] == rounds[-1].number else f"from round {own[0]} to {own[-1]}"
-        has_gaps = len(own) < places[own[-1]] - places[own[0]] + 1
-        texts[name] = f"{evidence[name]}, in {len(own)} rounds {span}" if has_gaps else f"{evidence[name]}, {span}"
+        first = own[0]
+        last = own[-1]
+        span = f"since round {first}" if last == rounds[-1].number else f"from round {first} to {last}"
+        has_gaps = len(own) < places[last] - places[first] + 1
+        if has_gaps:
+            span = f"in {len(own)} rounds {span}"
+        texts[name] = f"{evidence[name]}, {span}"
     return texts
 
 
