@@ -13,10 +13,17 @@ MAX_NAME_CHARS = 60
 NODE_IN_TEXT = re.compile(r"\bnode[ -]([0-9]+)\b")
 
 
+def _maps_ids_to_texts(names: Any) -> bool:
+    if not isinstance(names, Mapping):
+        return False
+    has_ids = all(isinstance(node, Integral) for node in names)
+    has_texts = all(isinstance(name, str) for name in names.values())
+    return has_ids and has_texts
+
+
 def check_names(names: Any) -> dict[int, str]:
     """Return the names by node id. Raises ArgumentError for other types, and SpecError for an unusable name."""
-    is_mapping = isinstance(names, Mapping)
-    if not is_mapping or not all(isinstance(node, Integral) and isinstance(name, str) for node, name in names.items()):
+    if not _maps_ids_to_texts(names):
         raise ArgumentError(f'node_names must map node ids to texts, such as {{4711: "Leeds"}}, got {names!r:.80}')
     used: set[str] = set()
     for name in names.values():
