@@ -38,7 +38,8 @@ class ClaimGuard:
     names: Mapping[int, str] = {}
 
     def __init__(self, mode: str, sizes: Mapping[int, float] | None = None) -> None:
-        self.mode, self.f = mode, 0
+        self.mode = mode
+        self.f = 0
         self.sizes = sizes or {}
         self._reported: set[Hashable] = set()
 
@@ -46,7 +47,9 @@ class ClaimGuard:
         """Return the values for a metric function. Those of a client that did not change are the same object."""
         if self.mode == "median":
             return [{examples_key: 1} | values for values in protect_claims(claims, self.f).values]
-        return list(claims) if self.mode == "raw" else self.cap_claims(nodes, claims, examples_key)
+        if self.mode == "raw":
+            return list(claims)
+        return self.cap_claims(nodes, claims, examples_key)
 
     @np.errstate(all="ignore")
     def cap_claims(
@@ -57,7 +60,8 @@ class ClaimGuard:
         `warn` takes the warnings in place of `warn_once`.
         """
         warn = warn or self.warn_once
-        capped, f = list(claims), self.f
+        capped = list(claims)
+        f = self.f
         if not f or not claims:
             return capped
         examples = np.array([as_float(values[examples_key]) for values in claims])
@@ -65,17 +69,14 @@ class ClaimGuard:
         declared = np.array([self.sizes.get(node, 0.0) for node in nodes], np.float64)
         caps = np.maximum(common_cap, declared)
         metrics = list(_read_metrics(claims, examples_key, examples, f))
-        is_inflated = examples.sum() > MAX_INFLATION * np.minimum(examples, caps).sum()
-        if (examples > caps).any() and (is_inflated or any(metric.needs_cap(examples, caps, f) for metric in metrics)):
+        if _needs_cap(metrics, examples, caps, f):
             for client in np.flatnonzero(examples > caps).tolist():
                 cap = float(caps[client])
-                counts = {
-                    metric.key: metric.scale_count(client, claims[client][metric.key], examples[client], cap)
-                    for metric in metrics
-                    if metric.is_count and client in metric.clients
-                }
-                capped[client] = {**claims[client], **counts, examples_key: int(cap) if cap.is_integer() else cap}
-                if 2 * examples[client] >= examples.max():
+                scaled = _scale_counts(metrics, client, claims[client], examples[client], cap)
+                scaled[examples_key] = int(cap) if cap.is_integer() else cap
+                capped[client] = scaled
+                is_among_largest = 2 * examples[client] >= examples.max()
+                if is_among_largest:
                     warn(
                         (nodes[client], examples_key),
                         f"node {nodes[client]} claims {examples[client]:g} examples. To protect the metrics with f={f},"
@@ -132,7 +133,9 @@ class _Metric:
         """Return a client's value for `cap` examples. One that did not grow with its examples, such as an id, stays."""
         numbers = self.values[self.clients.index(client)]
         total = np.abs(numbers).sum()
-        if not (total > 2 * self.usual and total / examples > self.usual_rate / MAX_INFLATION):
+        is_large = total > 2 * self.usual
+        grew_with_examples = total / examples > self.usual_rate / MAX_INFLATION
+        if not (is_large and grew_with_examples):
             return value
         scaled = (numbers * (cap / examples)).tolist()
         return scaled if isinstance(value, list) else scaled[0]
@@ -141,11 +144,30 @@ class _Metric:
         """Return at most f clients that each move the mean much. A count must do so per example too."""
         if len(self.clients) <= 2 * f:
             return []
-        examples, weights = examples[self.clients], weights[self.clients]
+        examples = examples[self.clients]
+        weights = weights[self.clients]
         rows = _find_extreme_rows(self.values, weights, f)
         if self.is_count:
             rows &= _find_extreme_rows(self.values / examples[:, None], weights, f)
         return [self.clients[row] for row in sorted(rows)]
+
+
+def _needs_cap(metrics: Sequence[_Metric], examples: Floats, caps: Floats, f: int) -> bool:
+    if not (examples > caps).any():
+        return False
+    is_inflated = examples.sum() > MAX_INFLATION * np.minimum(examples, caps).sum()
+    if is_inflated:
+        return True
+    return any(metric.needs_cap(examples, caps, f) for metric in metrics)
+
+
+def _scale_counts(metrics: Sequence[_Metric], client: int, own: Claims, examples: float, cap: float) -> dict[Any, Any]:
+    """Return a copy of a client's values, with the counts that it would have for `cap` examples."""
+    values = dict(own)
+    for metric in metrics:
+        if metric.is_count and client in metric.clients:
+            values[metric.key] = metric.scale_count(client, own[metric.key], examples, cap)
+    return values
 
 
 def _read_metrics(claims: Sequence[Claims], examples_key: Any, examples: Floats, f: int) -> Iterator[_Metric]:
@@ -157,10 +179,20 @@ def _read_metrics(claims: Sequence[Claims], examples_key: Any, examples: Floats,
         smaller = np.argsort(weights, kind="stable")[: max(len(clients) - f, 1)]
         totals = np.nansum(np.abs(values[smaller]), axis=1)
         rates = totals / weights[smaller]
-        as_mean, as_count = (np.median(np.abs(x / np.median(x) - 1)) for x in (totals, rates))
+        as_mean = _compute_relative_spread(totals)
+        as_count = _compute_relative_spread(rates)
         is_whole = 2 * (values % 1 == 0).all(1).sum() > len(clients)
-        is_count = not CLEAR_FIT * as_mean < as_count if is_whole else CLEAR_FIT * as_count < as_mean
+        if is_whole:  # in doubt, and with NaN, whole numbers are counts
+            is_clearly_mean = CLEAR_FIT * as_mean < as_count
+            is_count = not is_clearly_mean
+        else:
+            is_count = CLEAR_FIT * as_count < as_mean
         yield _Metric(key, clients, values, bool(is_count), float(np.median(totals)), float(np.median(rates)))
+
+
+def _compute_relative_spread(numbers: Floats) -> float:
+    """Return how far the numbers usually are from their median, as a share of it."""
+    return float(np.median(np.abs(numbers / np.median(numbers) - 1)))
 
 
 def _find_extreme_rows(values: Floats, weights: Floats, f: int) -> set[int]:
@@ -181,8 +213,11 @@ def _sort_by_deviation(values: Floats) -> NDArray[np.intp]:
 
 def _compute_tolerance(usual: Floats, spreads: float) -> float:
     """Return the largest change of a mean that is not much: a part of the usual values, or `spreads` of their range."""
-    high, low = np.fmax.reduce(usual), np.fmin.reduce(usual)
-    return float(np.fmax.reduce(np.fmax(MIN_CHANGE * np.abs(high + low) / 2, spreads * (high - low)), initial=0))
+    high = np.fmax.reduce(usual)
+    low = np.fmin.reduce(usual)
+    by_size = MIN_CHANGE * np.abs(high + low) / 2
+    by_range = spreads * (high - low)
+    return float(np.fmax.reduce(np.fmax(by_size, by_range), initial=0))
 
 
 def _format_numbers(value: Any) -> str:
