@@ -59,30 +59,39 @@ def protect_claims(
         value = _find_agreed_value(reported, form, f)
         if form is str and _has_distinct_labels(reported, len(claims), f):
             protected.labels.append(name)
-            values = [label if _is_label(label := client.get(name)) else NO_LABEL for client in claims]
+            values = [_get_label(client, name) for client in claims]
         elif value is None:
             protected.withheld.append(name)
             continue
         else:
             values = [value] * len(claims)
             if clip and _is_numeric(form):
-                trim = (len(reported) - 1) // 2 if keep_plausible and not f else f
-                clipped, plausible = _clip_to_honest_range(reported, value, trim), _find_plausible(reported, trim)
-                for client, own, bounded, is_plausible in zip(reporters, reported, clipped, plausible, strict=True):
-                    values[client] = own if keep_plausible and is_plausible else bounded
-                    if keep_plausible and not is_plausible and own != bounded:
-                        protected.replaced.append((client, name))
+                if keep_plausible:
+                    own_values, replaced = _clip_implausible(reported, value, f)
+                    protected.replaced.extend((reporters[index], name) for index in replaced)
+                else:
+                    own_values = _clip_to_honest_range(reported, value, f)
+                for client, own in zip(reporters, own_values, strict=True):
+                    values[client] = own
         for client_values, client_value in zip(protected.values, values, strict=True):
             client_values[name] = list(client_value) if isinstance(client_value, list) else client_value
     return protected
+
+
+def omit_metric(metrics: Claims, name: str) -> dict[Any, Any]:
+    return {key: value for key, value in metrics.items() if key != name}
 
 
 def compute_median_metrics(claims: Sequence[Claims], f: int) -> dict[Any, Any]:
     """Return the median of the finite values of each number that most clients report, or more than 2f of them."""
     medians: dict[Any, Any] = {}
     for (name, form), reporters in _group_clients_by_form(claims).items():
-        if _is_numeric(form) and (2 * len(reporters) > len(claims) or len(reporters) > 2 * f > 0):
-            median = _compute_finite_median(_as_matrix([claims[client][name] for client in reporters])).tolist()
+        is_majority = 2 * len(reporters) > len(claims)
+        outvotes_malicious = f > 0 and len(reporters) > 2 * f
+        has_enough_reporters = is_majority or outvotes_malicious
+        if _is_numeric(form) and has_enough_reporters:
+            numbers = _as_matrix([claims[client][name] for client in reporters])
+            median = _compute_finite_median(numbers).tolist()
             medians.setdefault(name, median[0] if form == NUMBER else median)
     return medians
 
@@ -98,11 +107,12 @@ def compute_mean_metrics(claims: Sequence[Claims], weights: Sequence[float]) -> 
 
 def list_numeric_claims(claims: Sequence[Claims]) -> list[tuple[Any, list[int], NDArray[np.float64]]]:
     """Return the name, the clients and the values of each number or list. Values that are not finite are NaN."""
-    return [
-        (name, reporters, _as_matrix([claims[client][name] for client in reporters]))
-        for (name, form), reporters in _group_clients_by_form(claims).items()
-        if _is_numeric(form)
-    ]
+    numeric = []
+    for (name, form), reporters in _group_clients_by_form(claims).items():
+        if _is_numeric(form):
+            numbers = _as_matrix([claims[client][name] for client in reporters])
+            numeric.append((name, reporters, numbers))
+    return numeric
 
 
 def compute_finite_mean(numbers: NDArray[np.float64], weights: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -129,8 +139,11 @@ def as_float(value: float) -> float:
 def _get_form(value: Any) -> Any:
     """Return the type of a value; for a list, the type of its items and its length."""
     if isinstance(value, list):
-        return _get_form(value[0]) if value else None, len(value)
-    return NUMBER if isinstance(value, int | float) and not isinstance(value, bool) else type(value)
+        item_form = _get_form(value[0]) if value else None
+        return item_form, len(value)
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        return NUMBER
+    return type(value)
 
 
 def _is_numeric(form: Hashable) -> bool:
@@ -149,7 +162,8 @@ def _group_clients_by_form(claims: Sequence[Claims]) -> dict[tuple[Any, Hashable
 def _find_agreed_value(reported: Sequence[Any], form: Hashable, f: int) -> Any:
     """Return a value that an honest client reports, or that lies between honest ones; None without such a value."""
     value, votes = _find_most_common(reported)
-    is_backed = votes > f if f else 2 * votes >= len(reported)
+    min_votes = f + 1 if f else len(reported) / 2  # one honest client, or half of all if none is malicious
+    is_backed = votes >= min_votes
     if not _is_numeric(form):
         return value if is_backed else None
     numbers = _as_matrix(reported)
@@ -157,15 +171,27 @@ def _find_agreed_value(reported: Sequence[Any], form: Hashable, f: int) -> Any:
     if is_backed and 2 * votes > len(reported):
         return value  # the median, with all its digits
     finite = np.isfinite(numbers).sum(0)
-    if not ((finite > 2 * f) | (len(reported) - finite > 2 * f)).all():
+    has_median = finite > 2 * f
+    is_honestly_nan = len(reported) - finite > 2 * f
+    if not (has_median | is_honestly_nan).all():
         return value if is_backed else None
-    return _cast_like(reported, np.where(finite > 2 * f, _compute_finite_median(numbers), np.nan))
+    return _cast_like(reported, np.where(has_median, _compute_finite_median(numbers), np.nan))
 
 
 def _find_most_common(reported: Sequence[Any]) -> tuple[Any, int]:
-    keys = [tuple((type(item), item) for item in _as_list(value)) for value in reported]
+    keys = [_make_typed_key(value) for value in reported]
     ((key, votes),) = Counter(keys).most_common(1)
     return reported[keys.index(key)], votes
+
+
+def _make_typed_key(value: Any) -> Hashable:
+    """Return a key under which 1, 1.0 and True differ."""
+    return tuple((type(item), item) for item in _as_list(value))
+
+
+def _get_label(claims: Claims, name: Any) -> Any:
+    label = claims.get(name)
+    return label if _is_label(label) else NO_LABEL
 
 
 def _is_label(value: object) -> bool:
@@ -173,7 +199,11 @@ def _is_label(value: object) -> bool:
 
 
 def _has_distinct_labels(reported: Sequence[str], clients: int, f: int) -> bool:
-    return 2 * sum(map(_is_label, reported)) > clients and len(reported) - _find_most_common(reported)[1] > f
+    """Return whether most clients report a label, and more than f differ from the most common one."""
+    if 2 * sum(map(_is_label, reported)) <= clients:
+        return False
+    _, votes = _find_most_common(reported)
+    return len(reported) - votes > f
 
 
 def _clip_to_honest_range(reported: Sequence[Any], agreed: Any, f: int) -> list[Any]:
@@ -181,6 +211,20 @@ def _clip_to_honest_range(reported: Sequence[Any], agreed: Any, f: int) -> list[
     numbers = _as_matrix(reported)
     clipped = np.clip(numbers, *_find_honest_range(numbers, f))
     return [_cast_like([agreed], row) for row in np.where(np.isfinite(clipped), clipped, _as_matrix([agreed]))]
+
+
+def _clip_implausible(reported: Sequence[Any], agreed: Any, f: int) -> tuple[list[Any], list[int]]:
+    """Return each client's own numbers if they are plausible, else clipped ones, and the indices of those changed."""
+    trim = f or (len(reported) - 1) // 2  # for f = 0, only the median is left of the range
+    clipped = _clip_to_honest_range(reported, agreed, trim)
+    values = list(reported)
+    replaced = []
+    for index, is_plausible in enumerate(_find_plausible(reported, trim)):
+        if not is_plausible:
+            values[index] = clipped[index]
+            if reported[index] != clipped[index]:
+                replaced.append(index)
+    return values, replaced
 
 
 def _find_plausible(reported: Sequence[Any], f: int) -> list[bool]:
@@ -193,9 +237,11 @@ def _find_plausible(reported: Sequence[Any], f: int) -> list[bool]:
 
 def _find_honest_range(numbers: NDArray[np.float64], f: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Return the ends of each column without its f lowest and f highest finite values, or NaN if none is left."""
-    ordered, finite = np.sort(numbers, axis=0), np.isfinite(numbers).sum(0)
+    ordered = np.sort(numbers, axis=0)  # NaN comes last
+    finite = np.isfinite(numbers).sum(0)
     columns = np.arange(numbers.shape[1])
-    low, high = ordered[min(f, len(ordered) - 1), columns], ordered[np.maximum(finite - 1 - f, 0), columns]
+    low = ordered[min(f, len(ordered) - 1), columns]
+    high = ordered[np.maximum(finite - 1 - f, 0), columns]
     return np.where(finite > 2 * f, low, np.nan), np.where(finite > 2 * f, high, np.nan)
 
 
@@ -205,21 +251,26 @@ def _as_list(value: Any) -> Iterable[Any]:
 
 def _as_matrix(reported: Sequence[Any]) -> NDArray[np.float64]:
     """Return numbers or lists of one length as (clients, length), with NaN for all that is not finite."""
-    numbers = np.array([[as_float(item) for item in _as_list(value)] for value in reported])
+    numbers = np.array([list(map(as_float, _as_list(value))) for value in reported])
     return np.where(np.isfinite(numbers), numbers, np.nan)
 
 
 def _compute_finite_median(numbers: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return the median of the finite values of each column, or NaN."""
-    ordered, finite = np.sort(numbers, axis=0), np.isfinite(numbers).sum(0)  # NaN comes last
+    ordered = np.sort(numbers, axis=0)  # NaN comes last
+    finite = np.isfinite(numbers).sum(0)
     columns = np.arange(numbers.shape[1])
     median: NDArray[np.float64] = ordered[(finite - 1) // 2, columns] / 2 + ordered[finite // 2, columns] / 2
     return median
 
 
+def _has_only_integers(value: Any) -> bool:
+    return all(isinstance(item, int) for item in _as_list(value))
+
+
 def _cast_like(reported: Sequence[Any], numbers: NDArray[np.float64]) -> Any:
     """Return numbers as a list or a single one, and as integers if most of the reported values are."""
-    integers = sum(all(isinstance(item, int) for item in _as_list(value)) for value in reported)
+    integers = sum(map(_has_only_integers, reported))
     values = numbers.tolist()
     if 2 * integers > len(reported) and np.isfinite(numbers).all():
         values = [round(value) for value in values]
