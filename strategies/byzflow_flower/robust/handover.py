@@ -24,6 +24,7 @@ from byzflow_flower.robust.claims import (
     compute_mean_metrics,
     compute_median_metrics,
     get_value_layout,
+    omit_metric,
     protect_claims,
 )
 from byzflow_flower.robust.metric_functions import (
@@ -77,48 +78,64 @@ class Handover:
         weights: Sequence[float] | None,
         guard: ClaimGuard,
     ) -> None:
-        self._weighted_by, self._f, self._guard = weighted_by, f, guard
+        self._weighted_by = weighted_by
+        self._f = f
+        self._guard = guard
         self._warnings: dict[Hashable, str] = {}  # of changed values; they matter only to a step that reads them
         self._examples_key = (MAIN_RECORD, MetricRecord, weighted_by)
-        self._weights = weights and {id(reply): weight for reply, weight in zip(replies, weights, strict=True)}
-        names = Counter((reply.arrays_name, reply.metrics_name) for reply in replies).most_common(1)
-        self._arrays_name, self._metrics_name = names[0][0] if names else ("arrays", "metrics")
+        self._weights: dict[int, float] = {}
+        if weights:
+            self._weights = {id(reply): weight for reply, weight in zip(replies, weights, strict=True)}
+        self._arrays_name, self._metrics_name = _find_usual_record_names(replies)
+        self._protected = self._protect_values(replies, protection)
+        self._clients: list[_Client] = []
+        self._messages: list[WatchedReply] = []
+        for reply, protected in zip(replies, self._protected.values, strict=True):
+            if protection == "own":
+                content = RecordDict({**reply.message.content, reply.metrics_name: MetricRecord(dict(reply.metrics))})
+            else:
+                content = self._build_content(protected)
+            self._clients.append(_Client(reply, content))
+            self._messages.append(WatchedReply.copy_message(reply.message, content))
+
+    def _protect_values(self, replies: Sequence[Reply], protection: Protection) -> ProtectedClaims:
         claims: list[Claims] = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
-        if clip := protection in ("clipped", "plausible"):
-            claims = [{**own, **_flatten_arrays(r.message.content)} for own, r in zip(claims, replies, strict=True)]
-        if protection == "plausible":
-            nodes = [reply.node_id for reply in replies]
-            claims = guard.cap_claims(nodes, claims, self._examples_key, self._warnings.__setitem__)
-        self._protected = protect_claims(claims, f, clip=clip, keep_plausible=protection == "plausible")
-        if protection == "plausible":
-            self._restore_declared_claims(replies, claims)
-        for client, key in self._protected.replaced:
-            node = replies[client].node_id
+        if protection == "agreed":
+            return protect_claims(claims, self._f)
+        if protection == "own":  # nothing is withheld, and only `pad_replies` uses the agreed values
+            return ProtectedClaims(protect_claims(claims, self._f).values, withheld=[], labels=[])
+        arrays = [_flatten_arrays(reply.message.content) for reply in replies]
+        claims = [{**values, **own_arrays} for values, own_arrays in zip(claims, arrays, strict=True)]
+        if protection == "clipped":
+            return protect_claims(claims, self._f, clip=True)
+        return self._keep_plausible_values(replies, claims)
+
+    def _keep_plausible_values(self, replies: Sequence[Reply], claims: Sequence[Claims]) -> ProtectedClaims:
+        """Cap the numbers of examples, clip only the numbers that are far too large, and note a warning for each."""
+        nodes = [reply.node_id for reply in replies]
+        claims = self._guard.cap_claims(nodes, claims, self._examples_key, self._warnings.__setitem__)
+        protected = protect_claims(claims, self._f, clip=True, keep_plausible=True)
+        self._restore_declared_claims(protected, nodes, claims)
+        for client, key in protected.replaced:
+            node = nodes[client]
             self._warnings[node, key, "clipped"] = (
                 f"aggregate_evaluate gets {key[-1]!r:.40} of node {node} clipped, because it is not between 0 and "
                 f'{MAX_OWN_FACTOR} times the usual values. If you trust the clients, pass strategy_metrics="own"'
             )
-        self._clients, self._messages = list[_Client](), list[WatchedReply]()
-        for reply, protected in zip(replies, self._protected.values, strict=True):
-            content = self._build_content(protected)
-            if protection == "own":
-                content = RecordDict({**reply.message.content, reply.metrics_name: MetricRecord(dict(reply.metrics))})
-            self._clients.append(_Client(reply, content))
-            self._messages.append(WatchedReply.copy_message(reply.message, content))
-        if protection == "own":
-            self._protected = ProtectedClaims(self._protected.values, withheld=[], labels=[])
+        return protected
 
-    def _restore_declared_claims(self, replies: Sequence[Reply], claims: Sequence[Claims]) -> None:
+    def _restore_declared_claims(self, protected: ProtectedClaims, nodes: list[int], claims: Sequence[Claims]) -> None:
         """Give a site that is as large as declared its number of examples back, and the counts that grew with it."""
-        protected, growths = self._protected, dict[int, float]()
+        growths: dict[int, float] = {}
         for client, key in protected.replaced:
-            reply = replies[client]
-            if key == self._examples_key and claims[client][key] <= self._guard.sizes.get(reply.node_id, 0):
+            declared = self._guard.sizes.get(nodes[client], 0)
+            if key == self._examples_key and claims[client][key] <= declared:
                 growths[client] = claims[client][key] / protected.values[client][key]
         for client, key in list(protected.replaced):
             if client not in growths:
                 continue
-            own, bounded = np.array(claims[client][key], object), np.array(protected.values[client][key], np.float64)
+            own = np.array(claims[client][key], object)
+            bounded = np.array(protected.values[client][key], np.float64)
             if np.all((own >= 0) & (own <= MAX_OWN_FACTOR * growths[client] * bounded)):
                 protected.values[client][key] = claims[client][key]
                 protected.replaced.remove((client, key))
@@ -142,8 +159,10 @@ class Handover:
 
     def call_strategy(self, strategy: Any, step: Step, server_round: int) -> Any:
         """Return the result of the strategy's `aggregate_train` or `aggregate_evaluate`. Raises StepFailed."""
-        layers, name = list_nested_strategies(strategy), f"{step}_metrics_aggr_fn"
-        if all(is_from_flower(vars(layer)[name]) for layer in layers if callable(vars(layer).get(name))):
+        layers = list_nested_strategies(strategy)
+        name = f"{step}_metrics_aggr_fn"
+        functions = [vars(layer).get(name) for layer in layers]
+        if all(is_from_flower(function) for function in functions if callable(function)):
             for client in self._clients:  # Flower's loop holds them until the next round's replies are all there
                 client.reply.release_arrays()
         try:
@@ -172,13 +191,14 @@ class Handover:
         return bool(self._protected.withheld) and len(self._clients) > 3 * self._f
 
     def _explain_failure(self) -> str:
-        if withheld := ", ".join(repr(name[:40]) for _, _, name in self._protected.withheld[:3]):
+        if self._protected.withheld:
+            withheld = _format_names(self._protected.withheld)
             return (
                 f"it does not get {withheld}, because no value of the {len(self._clients)} replies is safe with "
                 f"f={self._f}: report numbers, which need {2 * self._f + 1} replies, or read it in a metric function"
             )
-        if labels := ", ".join(repr(name[:40]) for _, _, name in self._protected.labels[:3]):
-            return f"a client may have sent an unknown {labels}"
+        if self._protected.labels:
+            return f"a client may have sent an unknown {_format_names(self._protected.labels)}"
         return f"{len(self._clients)} replies are too few to agree on names of records and metrics with f={self._f}"
 
     def _aggregate_metrics(
@@ -192,22 +212,19 @@ class Handover:
             return MetricRecord(function(contents, weighted_by))
         replies = [by_content[id(content)].reply for content in contents]
         if is_from_flower(function) or not replies:
-            claims = [{name: value for name, value in r.metrics.items() if name != weighted_by} for r in replies]
+            claims = [omit_metric(reply.metrics, weighted_by) for reply in replies]
             if not self._weights:
                 return MetricRecord(compute_median_metrics(claims, self._f))
             return MetricRecord(compute_mean_metrics(claims, [self._weights[id(reply)] for reply in replies]))
         sent = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
         chosen = self._guard.select_for_function([reply.node_id for reply in replies], sent, self._examples_key)
-        claimed = [
-            reply.message.content if values is own else _replace_values(reply, values)
-            for reply, own, values in zip(replies, sent, chosen, strict=True)
-        ]
-        result = call_with_fallbacks(
-            lambda items: function(items, weighted_by),
-            claimed,
-            contents,
-            lambda item: get_value_layout(_flatten_values(item)),
-        )
+        claimed = []
+        for reply, own, values in zip(replies, sent, chosen, strict=True):
+            if values is own:
+                claimed.append(reply.message.content)
+            else:
+                claimed.append(_replace_values(reply, values))
+        result = call_with_fallbacks(lambda items: function(items, weighted_by), claimed, contents, _get_layout)
         return MetricRecord() if result is None else result
 
     def _build_content(self, values: Mapping[Any, Any]) -> RecordDict:
@@ -219,34 +236,56 @@ class Handover:
                 continue
             elif isinstance(kind, tuple):
                 dtype, shape = kind
-                records.setdefault(record_name, ArrayRecord())[name] = encode_array(
-                    np.array(value, dtype).reshape(shape)
-                )
+                array = np.array(value, dtype).reshape(shape)
+                records.setdefault(record_name, ArrayRecord())[name] = encode_array(array)
             else:
                 records.setdefault(record_name, kind())[name] = copy.copy(value)
         records[self._metrics_name].setdefault(self._weighted_by, 1)
         return RecordDict(records)
 
 
+def _find_usual_record_names(replies: Sequence[Reply]) -> tuple[str, str]:
+    """Return the names that most replies give their record of arrays and that of metrics."""
+    if not replies:
+        return "arrays", "metrics"
+    counts = Counter((reply.arrays_name, reply.metrics_name) for reply in replies)
+    names, _ = counts.most_common(1)[0]
+    return names
+
+
+def _format_names(keys: Sequence[Any]) -> str:
+    """Return the first names of values for a message. Clients choose them, so they are cut."""
+    return ", ".join(repr(name[:40]) for _, _, name in keys[:3])
+
+
+def _get_layout(content: RecordDict) -> frozenset[tuple[Any, Hashable]]:
+    return get_value_layout(_flatten_values(content))
+
+
 def _flatten_values(content: RecordDict, metrics_name: str | None = None) -> dict[Any, Any]:
     """Return all values besides arrays, by the name and type of their record and their own name."""
-    return {
-        (MAIN_RECORD if record_name == metrics_name else record_name, kind, name): value
-        for record_name, record in content.items()
-        for kind in (MetricRecord, ConfigRecord)
-        if isinstance(record, kind)
-        for name, value in record.items()
-    }
+    values = {}
+    for record_name, record in content.items():
+        place = MAIN_RECORD if record_name == metrics_name else record_name
+        for kind in (MetricRecord, ConfigRecord):
+            if isinstance(record, kind):
+                for name, value in record.items():
+                    values[place, kind, name] = value
+    return values
 
 
 def _replace_values(reply: Reply, values: Claims) -> RecordDict:
     """Return the reply's records with its arrays, and with these values in the form of `_flatten_values`."""
-    records: dict[str, Any] = {
-        name: record if isinstance(record, ArrayRecord) else type(record)()
-        for name, record in reply.message.content.items()
-    }
+    records: dict[str, Any] = {}
+    for record_name, sent in reply.message.content.items():
+        if isinstance(sent, ArrayRecord):
+            records[record_name] = sent
+        else:
+            records[record_name] = type(sent)()
     for (record_name, kind, name), value in values.items():
-        record = records.setdefault(reply.metrics_name if record_name is MAIN_RECORD else record_name, kind())
+        if record_name is MAIN_RECORD:
+            record_name = reply.metrics_name
+        record = records.setdefault(record_name, kind())
         if isinstance(record, kind):
             record[name] = value
     return RecordDict(records)
