@@ -20,7 +20,7 @@ from byzflow_flower.arrays.buffers import compute_mean_buffers, compute_median_b
 from byzflow_flower.arrays.sent_model import Arrays
 from byzflow_flower.robust import wrapping
 from byzflow_flower.robust.claim_guard import ClaimGuard
-from byzflow_flower.robust.claims import MAX_OWN_FACTOR, compute_mean_metrics, compute_median_metrics
+from byzflow_flower.robust.claims import MAX_OWN_FACTOR, compute_mean_metrics, compute_median_metrics, omit_metric
 from byzflow_flower.robust.handover import Handover, Protection, Step, StepFailed
 from byzflow_flower.robust.metric_functions import is_from_flower
 from byzflow_flower.robust.participants import Participants
@@ -74,8 +74,12 @@ class InnerStrategy:
         guard: ClaimGuard,
     ) -> None:
         is_plain = is_plain and metrics != "median"
-        self._metrics, self.guard = metrics, guard
-        self._model, self._participants, self._noise, self.is_plain_mean = model, nodes, noise, is_plain
+        self._metrics = metrics
+        self.guard = guard
+        self._model = model
+        self._participants = nodes
+        self._noise = noise
+        self.is_plain_mean = is_plain
         self._strategy = strategy
         self._privacy_wrappers = find_privacy_wrappers(strategy)
         averages = (wrapping.AVERAGING_CLASSES | {FIXED_CLIPPING}) if noise else wrapping.AVERAGING_CLASSES
@@ -104,8 +108,10 @@ class InnerStrategy:
         for text in (self._describe_own_evaluate(), self._describe_own_loop()):
             if text:
                 logger.info("%s", text)
-        if not self._own_train and (other := wrapping.find_unknown_aggregate_method(self._strategy)):
-            logger.info("%s", _describe_unknown_step(other))
+        if not self._own_train:
+            other = wrapping.find_unknown_aggregate_method(self._strategy)
+            if other:
+                logger.info("%s", _describe_unknown_step(other))
 
     def warn_of_own_loop(self) -> None:
         """Warn once that the strategy's `start` does not leave the rounds to Flower's loop."""
@@ -155,8 +161,11 @@ class InnerStrategy:
         sent = self._model.sent
         if self._model.differences:
             raise RowsError('too few replies, and the clients seem to send differences: pass differences="*"')
-        for reply in replies if self._own_train else ():
+        if not self._own_train:
+            return
+        for reply in replies:
             weights = {name: reply.arrays[name] for name in sent.weights if name in reply.arrays}
+            # A difference lies much nearer to zero than to the model that was sent.
             if 2 * compute_norm(weights) < compute_norm(sent.compute_update(weights)) < math.inf:
                 raise RowsError(f"too few replies for {self._own_train}, whose clients seem to send differences")
 
@@ -169,20 +178,23 @@ class InnerStrategy:
         """
         if result.audit.kept_model:
             return self._get_unchanged_model(), None
-        replies, f = result.replies, settings.f
+        replies = result.replies
+        f = settings.f
         array_f = choose_array_f(settings.operator, f, len(replies))
         if self._noise is None:
             self._model.match_returned_arrays(replies, array_f)
         sizes = self._participants.list_declared_sizes([reply.node_id for reply in replies])
-        examples = (sizes or self._cap_claimed_examples(replies, settings.examples_cap))[: len(replies)]
+        examples = sizes or self._cap_claimed_examples(replies, settings.examples_cap)
+        examples = examples[: len(replies)]  # declared sizes go on with those of missing nodes
         self._model.buffers = self._compute_buffers(buffer_rule, replies, array_f, examples)
         model = self._model.apply_update(result.update, all_floats=bool(self._privacy_wrappers))
         self.guard.f = f
-        has_mean_buffers = buffer_rule == "mean" and any(v.dtype.kind == "f" for v in self._model.buffers.values())
+        has_mean_buffers = False
+        if buffer_rule == "mean":
+            has_mean_buffers = any(values.dtype.kind == "f" for values in self._model.buffers.values())
         self._warn_of_means("train", replies, examples, has_mean_buffers)
-        is_own = self._gets_own_replies or (self._metrics == "own" and not self.is_plain_mean)
         weights = examples if self.is_plain_mean else None
-        handover = Handover(replies, self.weighted_by_key, f, "own" if is_own else "agreed", weights, self.guard)
+        handover = Handover(replies, self.weighted_by_key, f, self._choose_training_protection(), weights, self.guard)
         if self._gets_own_replies:
             handover.set_models(self._model.with_client_arrays(reply, model) for reply in replies)
             handover.set_num_examples(examples)
@@ -190,13 +202,11 @@ class InnerStrategy:
             handover.set_models(model for _ in replies)
         if self._noise is not None:
             handover.pad_replies(self._noise.clients, model, self._participants.requests[0])
+        # FedAdam subtracts Inf from Inf in constant arrays.
+        invalid_numbers = np.errstate(invalid="ignore" if self._model.sent.constants else None)
+        noise_source = nullcontext() if self._noise is None else self._noise.replace_generator()
         try:
-            # FedAdam subtracts Inf from Inf in constant arrays.
-            with (
-                np.errstate(invalid="ignore" if self._model.sent.constants else None),
-                allow_zero_step(self._privacy_wrappers),
-                nullcontext() if self._noise is None else self._noise.replace_generator(),
-            ):
+            with invalid_numbers, allow_zero_step(self._privacy_wrappers), noise_source:
                 arrays, metrics = handover.call_strategy(self._make_view(), "train", result.audit.server_round)
         except StepFailed as error:
             if is_first and handover.has_honest_disagreement:
@@ -205,11 +215,16 @@ class InnerStrategy:
                 logger.warning("aggregate_train: round %d changes nothing: %s", result.audit.server_round, error)
             return self._get_unchanged_model(), None
         can_pass_on = bool(self._own_train) and wrapping.can_pass_on(self._strategy)
-        if self._gets_own_replies and (handover.was_read or not can_pass_on):
+        is_affected = handover.was_read or not can_pass_on
+        if self._gets_own_replies and is_affected:
             self._warn_of_means("train", replies, examples, True)
-        if can_pass_on and handover.was_read and (text := self._describe_own_train()):
-            self.guard.warn_once("own train", text)
-        return None if arrays is None else self._model.finalize_model(arrays), metrics
+        if can_pass_on and handover.was_read:
+            text = self._describe_own_train()
+            if text:
+                self.guard.warn_once("own train", text)
+        if arrays is None:
+            return None, metrics
+        return self._model.finalize_model(arrays), metrics
 
     def finish_evaluation(
         self, server_round: int, replies: Sequence[Reply], settings: AggregatorSettings
@@ -226,12 +241,15 @@ class InnerStrategy:
                 handover.set_num_examples(examples)
             metrics = handover.call_strategy(self._make_view(), "evaluate", server_round)
             is_affected = handover.was_read or not wrapping.can_pass_on(self._strategy)
-            if is_affected and (text := self._describe_own_evaluate()):
-                self.guard.warn_once("own evaluate", text)
+            if is_affected:
+                text = self._describe_own_evaluate()
+                if text:
+                    self.guard.warn_once("own evaluate", text)
             return cast(MetricRecord | None, metrics)
 
         try:
-            if (protection := self._choose_evaluation_protection(f)) != "plausible":
+            protection = self._choose_evaluation_protection(f)
+            if protection != "plausible":
                 return call_strategy(protection)
             try:
                 return call_strategy("plausible")
@@ -250,6 +268,13 @@ class InnerStrategy:
         """Return the strategy for one call. Its class is made at run time, so it could not be copied or pickled."""
         return wrapping.wrap_with_robust_average(self._strategy, self._model.finalize_model)
 
+    def _choose_training_protection(self) -> Protection:
+        if self._gets_own_replies:
+            return "own"
+        if self._metrics == "own" and not self.is_plain_mean:
+            return "own"
+        return "agreed"
+
     def _choose_evaluation_protection(self, f: int) -> Protection:
         if self.is_plain_mean:
             return "own" if self._own_evaluate else "clipped"
@@ -267,7 +292,7 @@ class InnerStrategy:
             return
         function = getattr(self.innermost, f"{step}_metrics_aggr_fn", None)
         if function is None or is_from_flower(function):
-            claims = [{k: v for k, v in reply.metrics.items() if k != self.weighted_by_key} for reply in replies]
+            claims = [omit_metric(reply.metrics, self.weighted_by_key) for reply in replies]
             medians = compute_median_metrics(claims, 0)
             means = compute_mean_metrics(claims, examples)
             differs |= not all(np.allclose(medians[name], means[name], equal_nan=True) for name in medians)
@@ -280,7 +305,9 @@ class InnerStrategy:
 
     def _get_unchanged_model(self) -> ArrayRecord | None:
         """Return the model that was sent, or None for a custom step, which may return a difference and no model."""
-        return None if self._own_train or self._model.differences else self._model.record
+        if self._own_train or self._model.differences:
+            return None
+        return self._model.record
 
     def _cap_claimed_examples(self, replies: Sequence[Reply], cap: float | None) -> list[float]:
         """Return the numbers of examples up to `cap`. Without one, all replies get the lower median."""
@@ -296,5 +323,7 @@ class InnerStrategy:
         origin = self._model.origin
         if rule == "median":
             return compute_median_buffers(origin, replies, f)
-        buffers = compute_mean_buffers(origin, replies, examples).items()
-        return {name: values for name, values in buffers if not (self._gets_own_replies and values.dtype.kind == "f")}
+        buffers = compute_mean_buffers(origin, replies, examples)
+        if self._gets_own_replies:  # the strategy averages the floating ones itself
+            return {name: values for name, values in buffers.items() if values.dtype.kind != "f"}
+        return buffers
