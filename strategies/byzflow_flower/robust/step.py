@@ -51,7 +51,8 @@ SERVER = "server"
 """The argument of aggregators for the server's own update."""
 LOSS_METRICS = ("train_loss", "train-loss", "loss")  # as Flower's examples name it
 MIN_CHANGED_SHARE = 0.05  # of a sample; with less, too few coordinates are left to compare
-SAMPLED_SPANS, SPAN_WIDTH = 64, 1 << 11  # coordinates from which the distances in a large model are estimated
+SAMPLED_SPANS = 64  # the distances in a large model are estimated from so many spans
+SPAN_WIDTH = 1 << 11  # coordinates
 
 
 class AggregatorSettings(Protocol):
@@ -113,33 +114,37 @@ class RoundAggregator:
         evidence: Mapping[int, Any],
     ) -> RoundResult:
         """Return the result of round `number`. Raises FederationError if all clients fail in the first round."""
-        operator, describe_fault = str(settings.operator), self._describe_fault
+        operator = str(settings.operator)
         nodes = [reply.node_id for reply in replies]
         try:
             step = self._run_aggregator(replies, nodes, settings)
         except (NotEnoughSenders, RowsError) as error:
-            faults = [Rejection(reply.node_id, fault) for reply in replies if (fault := describe_fault(reply.arrays))]
+            faults = self._reject_non_finite(replies)
             if is_first:
                 self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, settings.f)
             reason = str(error) if self.noise is None else ""  # a model without noise would reveal that all failed
             return RoundResult([], {}, settings.state, RoundAudit(number, operator, {}, (*rejected, *faults), reason))
         state = memory.index_state_by_node(step.state, nodes, settings.state, self.participants.connected)
-        faults = [Rejection(nodes[index], describe_fault(replies[index].arrays)) for index in step.rejected]
+        faults = [Rejection(nodes[index], self._describe_fault(replies[index].arrays)) for index in step.rejected]
         if is_first:
             self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, settings.f)
-        weights, distances = (_sum_by_node(nodes, values, step.rejected) for values in (step.weights, step.distances))
+        weights = _sum_by_node(nodes, step.weights, step.rejected)
+        distances = _sum_by_node(nodes, step.distances, step.rejected)
         audit = RoundAudit(number, operator, weights, (*rejected, *faults), distances=distances, votes=step.votes)
         accepted = [reply for index, reply in enumerate(replies) if index not in step.rejected]
         if not self.needs_audit:
             return RoundResult(accepted, dict(step.value), state, audit)
         compared, names = self._select_compared_part(accepted)
-        senders, models = [reply.node_id for reply in compared], [reply.arrays for reply in compared]
+        senders = [reply.node_id for reply in compared]
+        models = [reply.arrays for reply in compared]
         origin = self.model.origin
         sample = _sample_changed_arrays(origin, models, names)
         view_rows = partial(origin.view_updates, models, names)
         if text := self._concentration.check_round(settings.operator, settings.f, senders, view_rows):
             logger.warning("aggregate_train: %s", insert_names(text, self.participants.names))
-        sizes = self.participants.list_declared_sizes(senders) or [reply.examples for reply in compared]
+        sizes = self.participants.list_declared_sizes(senders)
+        if not sizes:
+            sizes = [reply.examples for reply in compared]
         losses = [_read_loss(reply) for reply in compared]
         members = self.participants.connected
         evidence = suspects.judge_updates(sample, senders, evidence, members, sizes[: len(senders)], losses)
@@ -152,11 +157,20 @@ class RoundAggregator:
     def _describe_fault(self, arrays: Arrays) -> str:
         return self.model.origin.describe_non_finite_update(arrays)
 
+    def _reject_non_finite(self, replies: Sequence[Reply]) -> list[Rejection]:
+        rejections = []
+        for reply in replies:
+            fault = self._describe_fault(reply.arrays)
+            if fault:
+                rejections.append(Rejection(reply.node_id, fault))
+        return rejections
+
     def _select_compared_part(self, replies: Sequence[Reply]) -> tuple[list[Reply], list[str]]:
         """Return one reply of each node that sent the part with the most senders, and the arrays of that part."""
-        sent, once = self.model.origin, list({reply.node_id: reply for reply in replies}.values())
-        indices, names = max(_group_weights_by_senders(sent, once).items(), key=lambda part: len(part[0]))
-        return [once[index] for index in indices], names
+        once = list({reply.node_id: reply for reply in replies}.values())
+        parts = _group_weights_by_senders(self.model.origin, once)
+        indices = max(parts, key=len)
+        return [once[index] for index in indices], parts[indices]
 
     def _find_sizes(self, replies: Sequence[Reply], examples_cap: float | None) -> dict[int, float]:
         nodes = [reply.node_id for reply in replies]
@@ -165,16 +179,19 @@ class RoundAggregator:
         return dict(zip(nodes, self.participants.list_declared_sizes(nodes) or (), strict=False))
 
     def _run_aggregator(self, replies: list[Reply], nodes: list[int], settings: AggregatorSettings) -> Aggregation:
-        sent, extras = self.model.sent, memory.state_to_extras(settings.state, nodes)
-        reading = self.reader.read_replies(sent, replies, choose_array_f(settings.operator, settings.f, len(replies)))
+        sent = self.model.sent
+        extras = memory.state_to_extras(settings.state, nodes)
+        array_f = choose_array_f(settings.operator, settings.f, len(replies))
+        reading = self.reader.read_replies(sent, replies, array_f)
         self._mark_differences(reading, replies, settings)
-        if (cap := settings.examples_cap) is not None:
-            extras["sample_weights"] = np.minimum(np.array([reply.examples for reply in replies]) / cap, 1)
+        if settings.examples_cap is not None:
+            examples = np.array([reply.examples for reply in replies])
+            extras["sample_weights"] = np.minimum(examples / settings.examples_cap, 1)
         if self.server_update is not None:
             extras[SERVER] = _compute_server_update(self.server_update, self.model.record, sent)
         if self.server_loss is not None and replies:
-            f, keeps_buffers = choose_array_f(settings.operator, settings.f, len(replies)), settings.buffers == "server"
-            extras[SERVER_LOSS] = make_update_loss(self.server_loss, self.model, replies, f, keeps_buffers)
+            keeps_buffers = settings.buffers == "server"
+            extras[SERVER_LOSS] = make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
         step = self._aggregate_parts(replies, extras, settings.operator, settings.f)
         if step.votes and self.reader.patterns is None:
             self.check_missing_votes(replies)
@@ -217,7 +234,9 @@ class RoundAggregator:
         """
         if not replies:
             raise RowsError("no reply can be used")
-        sent, audit, missing = self.model.origin, self.needs_audit, self.participants.max_sampled - len(replies)
+        sent = self.model.origin
+        audit = self.needs_audit
+        missing = self.participants.max_sampled - len(replies)
         sizes = self.participants.list_declared_sizes([reply.node_id for reply in replies])
         parts = _group_weights_by_senders(sent, replies)
         models = [reply.arrays for reply in replies]
@@ -232,8 +251,10 @@ class RoundAggregator:
             if SERVER in part_extras:
                 part_extras[SERVER] = {name: part_extras[SERVER][name] for name in names}
             absent = missing + len(replies) - len(indices)
-            order = [*indices, *sorted(set(range(len(replies) + missing)) - set(indices))]
-            declared = None if sizes is None else [sizes[index] for index in order]
+            declared = None
+            if sizes is not None:  # those of the senders come first
+                others = sorted(set(range(len(replies) + missing)) - set(indices))
+                declared = [sizes[index] for index in [*indices, *others]]
             try:
                 result = aggregate_round(operator, rows, absent, f=f, audit=audit, extras=part_extras, sizes=declared)
             except RowsError as error:  # this part stays unchanged: its only sender must not stop the others
@@ -246,9 +267,9 @@ class RoundAggregator:
             raise failures[0]
         if len(parts) == 1 and len(indices) == len(replies):
             return result
-        faulty = {
-            index for index, reply in enumerate(replies) if failures and sent.describe_non_finite_update(reply.arrays)
-        }
+        faulty = set()
+        if failures:
+            faulty = {index for index, reply in enumerate(replies) if sent.describe_non_finite_update(reply.arrays)}
         return _join_parts(results, len(replies), faulty)
 
     def _raise_if_all_failed(self, num_accepted: int, rejected: Sequence[Rejection], f: int) -> None:
@@ -256,12 +277,15 @@ class RoundAggregator:
 
         A missing reply is no such reason. Otherwise f malicious clients could end the run when others are silent.
         """
-        fault = find_common_rejection([*(rejection.reason for rejection in rejected), *[""] * num_accepted], f)
+        reasons = [rejection.reason for rejection in rejected]
+        fault = find_common_rejection(reasons + [""] * num_accepted, f)
         if fault in ("", NO_REPLY):
             return
-        sent, num_asked = self.model.sent, len(self.participants.asked["train"])
-        if problem := describe_non_finite({name: sent.arrays[name] for name in sent.weights}):
+        sent = self.model.sent
+        problem = describe_non_finite({name: sent.arrays[name] for name in sent.weights})
+        if problem:
             raise FederationError(f"the initial model cannot be trained: {problem}. Give other initial_arrays")
+        num_asked = len(self.participants.asked["train"])
         num_failed = sum(rejection.reason != NO_REPLY for rejection in rejected)
         raise FederationError(f"{num_failed} of {num_asked} clients failed alike in the first round: {fault}")
 
@@ -277,25 +301,32 @@ def _sample_changed_arrays(origin: SentModel, models: Sequence[Arrays], names: l
         sent = origin.arrays[name]
         probe = slice(None, None, sent.size // suspects.SAMPLE_COORDINATES | 1)
         values = sent.flat[probe]
-        return 2 * sum(bool((model[name].flat[probe] != values).any()) for model in models) > len(models)
+        num_changed = sum(bool((model[name].flat[probe] != values).any()) for model in models)
+        return 2 * num_changed > len(models)
 
     sample = sample_arrays(names)
     is_whole = sample.shape[1] == sum(origin.arrays[name].size for name in names)
     if is_whole or np.count_nonzero(sample) > MIN_CHANGED_SHARE * sample.size:
         return sample
-    return sample_arrays([name for name in names if is_changed(name)] or names)
+    changed = [name for name in names if is_changed(name)]
+    return sample_arrays(changed or names)
 
 
 def _read_loss(reply: Reply) -> float:
     """Return the loss that a client reports with its update, or NaN."""
     for name in LOSS_METRICS:
-        if isinstance(loss := reply.metrics.get(name), float):
+        loss = reply.metrics.get(name)
+        if isinstance(loss, float):
             return loss
     return math.nan
 
 
 def _add_claims(audit: RoundAudit, replies: Sequence[Reply]) -> RoundAudit:
-    losses = {reply.node_id: loss for reply in replies if math.isfinite(loss := _read_loss(reply))}
+    losses = {}
+    for reply in replies:
+        loss = _read_loss(reply)
+        if math.isfinite(loss):
+            losses[reply.node_id] = loss
     return replace(audit, losses=losses, examples={reply.node_id: reply.examples for reply in replies})
 
 
@@ -307,9 +338,8 @@ def _compute_server_update(
     try:
         if not isinstance(returned, ArrayRecord):
             raise BadArray(f"got {type(returned).__name__}, not an ArrayRecord")
-        arrays = sent.read_arrays(
-            ArrayRecord({k: v for k, v in returned.items() if k not in sent.untrained}), allow_partial=True
-        )
+        trained = {name: array for name, array in returned.items() if name not in sent.untrained}
+        arrays = sent.read_arrays(ArrayRecord(trained), allow_partial=True)
     except BadArray as error:
         raise FederationError(f"server_update must return the model that it got, after training: {error}") from None
     if fault := sent.describe_non_finite_update(arrays):
@@ -321,9 +351,13 @@ def check_state_shapes(state: Mapping[str, Any], sent: SentModel) -> None:
     """Raise FederationError if vectors that were loaded belong to another model. Each round would then be lost."""
     shapes = {name: sent.arrays[name].shape for name in sent.weights}
     for name, value in state.items():
-        for entry in value.values() if isinstance(value, memory.ByNode) else [value]:
-            arrays = entry.items() if isinstance(entry, Mapping) else ()
-            if wrong := next((key for key, array in arrays if tuple(array.shape) != shapes.get(key)), ""):
+        entries = list(value.values()) if isinstance(value, memory.ByNode) else [value]
+        for entry in entries:
+            if not isinstance(entry, Mapping):
+                continue
+            differing = (key for key, array in entry.items() if tuple(array.shape) != shapes.get(key))
+            wrong = next(differing, "")
+            if wrong:
                 problem = f"the {name} that load_state read belongs to another model (array {wrong!r} differs)"
                 raise FederationError(f"{problem}: start with the model that it was saved with, or load no state")
 
@@ -343,9 +377,11 @@ def _estimate_distances(rows: Shifted, value: Any) -> Tensor:
     d = rows.layout.d
     if d <= 2 * SAMPLED_SPANS * SPAN_WIDTH:
         return measure_distances(rows, result)
-    squares, coordinates = torch.zeros(rows.n, dtype=torch.float64, device="cpu"), 0
+    squares = torch.zeros(rows.n, dtype=torch.float64, device="cpu")
+    coordinates = 0
     ends = np.cumsum([leaf.numel for leaf in rows.layout.leaves])
-    for index in (SystemRandom().randrange(d) for _ in range(SAMPLED_SPANS)):  # numpy's generators take 3 MB to import
+    for _ in range(SAMPLED_SPANS):
+        index = SystemRandom().randrange(d)  # numpy's generators take 3 MB to import
         leaf = int(np.searchsorted(ends, index, side="right"))
         end = rows.layout.leaves[leaf].numel
         start = index - int(ends[leaf]) + end
@@ -358,7 +394,8 @@ def _estimate_distances(rows: Shifted, value: Any) -> Tensor:
 def _group_weights_by_senders(sent: SentModel, replies: Sequence[Reply]) -> dict[tuple[int, ...], list[str]]:
     parts: dict[tuple[int, ...], list[str]] = {}
     for name in sent.weights:
-        if indices := tuple(index for index, reply in enumerate(replies) if name in reply.arrays):
+        indices = tuple(index for index, reply in enumerate(replies) if name in reply.arrays)
+        if indices:
             parts.setdefault(indices, []).append(name)
     return parts
 
@@ -375,18 +412,23 @@ def _join_parts(results: Mapping[tuple[int, ...], Aggregation], n: int, faulty: 
         size = sum(values.size for values in result.value.values())
         update |= result.value
         rows = list(indices)
-        weights[rows] += size * (0 if result.weights is None else result.weights)
-        squares[rows] += 0 if result.distances is None else result.distances.square()
+        if result.weights is not None:
+            weights[rows] += size * result.weights
+        if result.distances is not None:
+            squares[rows] += result.distances.square()
         sizes[rows] += size
         rejected |= {indices[row] for row in result.rejected}
     total = sum(values.size for values in update.values())
-    audited = result.distances is not None
+    mean_weights = distances = None
+    if result.distances is not None:  # the round has an audit
+        mean_weights = weights / total
+        distances = (squares * total / sizes).sqrt()
     return replace(
         result,
         value=update,
         n=n - len(rejected),
-        weights=weights / total if audited else None,
-        distances=(squares * total / sizes).sqrt() if audited else None,
+        weights=mean_weights,
+        distances=distances,
         rejected=tuple(sorted(rejected)),
         votes=max(part.votes for part in results.values()),
     )
