@@ -94,9 +94,13 @@ def wait_for_training(
         if not strategy._trail.set_aside:
             return needed
         set_aside = sum(get_node_id(node) in strategy._trail.set_aside for node in list_nodes())
-        return needed + set_aside if connected - set_aside < needed else needed
+        if connected - set_aside < needed:
+            return needed + set_aside
+        return needed
 
-    sampling.wait_for_nodes(list_nodes, grid, count_needed, len(nodes.connected) if strategy.audit else 0)
+    is_first_round = len(strategy.audit) == 0
+    connected_before = 0 if is_first_round else len(nodes.connected)
+    sampling.wait_for_nodes(list_nodes, grid, count_needed, connected_before)
     if strategy.rule.f == "auto" and strategy.rule.fraction and sampling.fraction:
         _guard_share_of_nodes(strategy, sampling, list_nodes, grid)
 
@@ -108,7 +112,8 @@ def _guard_share_of_nodes(
 
     The server cannot know how many nodes will come, and attackers can be the first.
     """
-    nodes, count_malicious = strategy._round_nodes, strategy.rule.count_malicious
+    nodes = strategy._round_nodes
+    count_malicious = strategy.rule.count_malicious
     advice = f"give f as a number, or set {sampling.available_setting} to nearly all nodes"
     if not nodes.max_connected:
         may_grow = wait_for_last_node(list_nodes, grid)
@@ -292,7 +297,8 @@ class Robust(Strategy):
         check_server_loss(self.operator, server_loss)
         is_plain_mean = [stage.name for stage in self.operator.parts] == ["mean"]
         check_metric_options(function_metrics, strategy_metrics, is_plain_mean)
-        if not audit and (audit_file is not None or tensorboard_dir is not None):
+        writes_audit = audit_file is not None or tensorboard_dir is not None
+        if writes_audit and not audit:
             raise SpecError("audit_file and tensorboard_dir need the audit: remove them, or remove audit=False")
         check_kept_checkpoints(keep_checkpoints, checkpoint)
         set_aside = parse_node_ids(exclude_nodes)
@@ -317,21 +323,26 @@ class Robust(Strategy):
         self._reply_validator = ReplyValidator(model, nodes, self._noise is not None)
         check_votes = self._wrapped.check_missing_votes
         patterns = None if differences is None else parse_patterns("differences", differences)
-        if patterns is None and (is_plain_mean or self._noise is not None):
-            patterns = ()  # the mean is the same for both readings, and replies must not change what epsilon covers
+        # The mean is the same for both readings, and replies must not change what epsilon covers.
+        reads_only_weights = is_plain_mean or self._noise is not None
+        if patterns is None and reads_only_weights:
+            patterns = ()
         reader = ReplyReader(patterns, strategy)
         self._round_aggregator = RoundAggregator(
             model, nodes, self._noise, server_update, audit, check_votes, server_loss, reader
         )
         self._wrapped.log_own_steps()
-        if hidden := [name for name in RESERVED_NAMES if hasattr(strategy, name)]:
+        hidden = [name for name in RESERVED_NAMES if hasattr(strategy, name)]
+        if hidden:
             names = " and ".join(hidden)
             log(WARNING, "Robust has its own %s: reach those of your strategy as .strategy.%s", names, hidden[0])
         self.strategy = strategy  # from here on, its attributes can be set through this object
 
     def _set_rule(self, rule: round_settings.RoundSettings) -> None:
         self.rule = rule
-        first_f = rule.f if rule.f != "auto" else int(rule.fraction != 0)
+        first_f = rule.f
+        if first_f == "auto":  # the first round chooses the real one
+            first_f = 0 if rule.fraction == 0 else 1
         self.operator = rule.build_operator(first_f)
         self.f: int = self.operator.declared or first_f or 0
 
@@ -395,14 +406,17 @@ class Robust(Strategy):
         self._rounds = round_settings.DEFAULT_NUM_ROUNDS if rounds is None else max(1, rounds)
         if self._round_aggregator.reader.patterns and type(self) is Robust:  # a subclass may add them itself
             check_strategy_adds_replies(self.strategy)
-        if rounds is not None and (grid := call.get_argument("grid")) is not None:
-            self._check_fixed_grid(grid)
+        if rounds is not None:
+            grid = call.get_argument("grid")
+            if grid is not None:
+                self._check_fixed_grid(grid)
 
         def prepare_loop(loop_call: StartCall) -> None:
             self._uses_flower_loop = True
             if rounds is None:
                 self._rounds = max(1, loop_call.get_argument("num_rounds"))
-            if (evaluate := loop_call.get_argument("evaluate_fn")) is not None:
+            evaluate = loop_call.get_argument("evaluate_fn")
+            if evaluate is not None:
                 loop_call.set_argument("evaluate_fn", self._trail.record_results(evaluate))
             if self._run is not None:
                 self._run.prepare_call(loop_call)
@@ -422,7 +436,8 @@ class Robust(Strategy):
     def _check_fixed_grid(self, grid: Grid) -> None:
         """Raise TooFewClients before the server evaluates, if no more nodes can come."""
         sampling = Sampling(self.strategy, "train", "nodes")
-        if sampling.is_certain and sampling.fraction and not self.audit and not choose_patience(grid):
+        is_first_round = len(self.audit) == 0
+        if is_first_round and sampling.is_certain and sampling.fraction and choose_patience(grid) == 0:
             connected = len(set(grid.get_node_ids()))
             if connected >= sampling.minimum:
                 self.rule.check_enough_clients(sampling.predict_size(connected), connected, self._rounds)
@@ -443,8 +458,10 @@ class Robust(Strategy):
             self._run.close()
 
     def _make_checkpoint_notes(self) -> dict[str, Any]:
-        suspects = self.audit[-1].suspects if self.audit else None
-        return make_notes([name_node(node, self._trail.names.get(node)) for node in suspects or ()], self._trail.file)
+        names = []
+        if self.audit and self.audit[-1].suspects:
+            names = [name_node(node, self._trail.names.get(node)) for node in self.audit[-1].suspects]
+        return make_notes(names, self._trail.file)
 
     def _get_run_state(self) -> dict[str, Any]:
         """Return the state that a resumed run needs besides the model."""
@@ -486,7 +503,8 @@ class Robust(Strategy):
             self._wrapped.warn_of_own_loop()
         if isinstance(grid, Grid):  # the older API has waited already
             wait_for_training(self, Sampling(self.strategy, "train", "nodes"), lambda: set(grid.get_node_ids()), grid)
-        names, nodes = frozenset(arrays), self._round_nodes
+        names = frozenset(arrays)
+        nodes = self._round_nodes
         nodes.requests = list(self.strategy.configure_train(server_round, arrays, config, grid))
         messages = nodes.select_requests("train", nodes.requests, self._trail.unasked)
         if nodes.requests:
@@ -508,15 +526,18 @@ class Robust(Strategy):
         """Aggregate the valid replies into one robust update, and let the wrapped strategy apply it."""
         if not self._round_nodes.requests:  # no reply counts, and a wrapper for privacy must still close its round
             return self.strategy.aggregate_train(server_round, [])
-        is_first = not self.audit
+        is_first = len(self.audit) == 0
         valid, rejected = self._reply_validator.validate_training(replies, self.weighted_by_key, self.operator, self.f)
         evidence = self._trail.evidence
         result = self._round_aggregator.aggregate_replies(server_round, valid, rejected, self, is_first, evidence)
-        self.state, self._trail.evidence = result.state, result.evidence or evidence
+        self.state = result.state
+        self._trail.evidence = result.evidence or evidence
         self._trail.members = self._round_nodes.connected.difference(self._trail.set_aside) or None
         log_verdict_at_end(self._trail)
         self._trail.record_training(replace(result.audit, departed=self._round_nodes.departed), self.f, result.warning)
-        has_update = result.has_changes and any(values.any() for values in reversed(result.update.values()))
+        has_update = False
+        if result.has_changes:
+            has_update = any(values.any() for values in reversed(result.update.values()))
         has_step = has_update or self._noise is not None
         arrays, metrics = self._wrapped.finish_training(result, self, self._buffer_rule, is_first)
         if arrays is None or not has_step:
@@ -541,7 +562,8 @@ class Robust(Strategy):
         state = {name: value for name, value in saved.items() if name not in own_keys}
         if self.rule.auto_rule and saved.get(AUTO_KEY, self.rule.auto_rule) != self.rule.auto_rule:
             self._set_rule(replace(self.rule, auto_rule=str(saved[AUTO_KEY])))
-        if unknown := state.keys() - self.operator.accepts:
+        unknown = state.keys() - self.operator.accepts
+        if unknown:
             raise ByzflowError(f"{file} holds {', '.join(sorted(unknown))}, which {self.operator} does not remember")
         self.state = state
         self._round_aggregator.reader.set_state(saved)
@@ -580,13 +602,16 @@ class Robust(Strategy):
 
     @property
     def _buffer_rule(self) -> str:
-        return "mean" if self._wrapped.is_plain_mean and is_default(self.buffers) else self.buffers
+        if self._wrapped.is_plain_mean and is_default(self.buffers):
+            return "mean"
+        return self.buffers
 
     def _choose_round_aggregator(self, num_sampled: int, num_connected: int) -> None:
         f = self.rule.choose_f(num_sampled, self._round_nodes.max_connected, self._rounds)
         self.operator = self.rule.build_operator(f)
         self.f = self.operator.declared or f or 0
-        if not self.audit:
+        is_first_round = len(self.audit) == 0
+        if is_first_round:
             if self.rule.auto_rule:
                 log(INFO, "configure_train: %s", describe_choice(self.operator, self.rule.auto_rule))
             self.rule.check_enough_clients(num_sampled, num_connected, self._rounds)
@@ -594,13 +619,16 @@ class Robust(Strategy):
             round_settings.warn_if_flower_may_hang(self._wrapped.innermost, self.f, num_connected)
 
     def _check_set_aside(self, num_sampled: int) -> None:
-        connected, set_aside = self._round_nodes.connected, set(self._trail.set_aside)
-        if present := set_aside & connected:
+        connected = self._round_nodes.connected
+        set_aside = set(self._trail.set_aside)
+        present = set_aside & connected
+        absent = set_aside - connected
+        if present:
             self.rule.check_remaining_nodes(num_sampled, len(connected), len(present), self._rounds)
-        if absent := ", ".join(map(str, sorted(set_aside - connected))):
+        if absent:
             log(
                 WARNING,
                 "configure_train: exclude_nodes has %s, which is not connected: check the id. A SuperNode without a "
                 "registered key gets a new one at each start",
-                absent,
+                ", ".join(map(str, sorted(absent))),
             )
