@@ -47,16 +47,24 @@ def choose_patience(source: Any) -> float:
     return DEPLOYMENT_SECONDS if is_from_flower(type(source)) else SHORT_SECONDS
 
 
+def _choose_patience_of_nodes(nodes: Collection[Any], grid: Any) -> float:
+    if grid is None:  # in the older API, any client shows the kind of its server
+        return choose_patience(next(iter(nodes), None))
+    return choose_patience(grid)
+
+
 def wait_for_last_node(list_nodes: Callable[[], Collection[Any]], grid: Any = None) -> bool:
     """Wait while nodes connect one after another. Return whether more may connect later, unlike in a simulation."""
-    most, start = -1, time.monotonic()
+    most = -1
+    start = time.monotonic()
     since = start
     while True:
         nodes = list_nodes()
-        patience = choose_patience(next(iter(nodes), None) if grid is None else grid)
+        patience = _choose_patience_of_nodes(nodes, grid)
         now = time.monotonic()
         if len(nodes) > most:
-            most, since = len(nodes), now
+            most = len(nodes)
+            since = now
         if now - since >= min(patience, QUIET_SECONDS) or now - start >= MAX_ARRIVAL_SECONDS:
             return patience > SIMULATION_SECONDS
         time.sleep(POLL_SECONDS)
@@ -69,14 +77,18 @@ class Sampling:
     """
 
     def __init__(self, strategy: Any, step: str, unit: str) -> None:
-        self.step, self.setting = f"configure_{step}", f"min_available_{unit}"
+        self.step = f"configure_{step}"
+        self.setting = f"min_available_{unit}"
         self.available_setting = self.setting
         layers = [layer for layer in list_nested_strategies(strategy) if hasattr(layer, f"min_{step}_{unit}")]
         method: Any = getattr(type(layers[0]), self.step, None) if layers else None
         self.is_certain = method is not None and is_from_flower(method)
         names = set(getattr(getattr(inspect.unwrap(method), "__code__", None), "co_names", ()))
         usual_names = ({self.step}, {f"num_{step}_{unit}"}, {f"fraction_{step}", f"min_{step}_{unit}"})
-        known = layers[0] if self.is_certain or (layers and any(usual <= names for usual in usual_names)) else None
+        uses_settings = any(usual <= names for usual in usual_names)
+        known = None  # the layer whose settings tell the size of the sample
+        if self.is_certain or uses_settings:
+            known = layers[0]
         self.fraction = float(getattr(known, f"fraction_{step}", 1))
         self.smallest = int(getattr(known, f"min_{step}_{unit}", 0))
         self.minimum = max(self.smallest, int(getattr(known, self.setting, 0)))
@@ -100,28 +112,41 @@ class Sampling:
         """
 
         def lacks_nodes(connected: int) -> bool:
-            return count_needed(size := self.predict_size(connected), connected) > size
+            size = self.predict_size(connected)
+            return count_needed(size, connected) > size
 
-        most, since = -1, 0.0
+        def has_waited_before() -> bool:  # one wait for each loss of nodes
+            return before > 0 and lacks_nodes(before)
+
+        most = -1
+        since = 0.0
         while self.fraction:
-            connected = len(nodes := list_nodes())
-            patience = choose_patience(next(iter(nodes), None) if grid is None else grid)
-            is_fixed = patience == 0 or (patience == SIMULATION_SECONDS and connected > 0)
+            nodes = list_nodes()
+            connected = len(nodes)
+            patience = _choose_patience_of_nodes(nodes, grid)
+            has_simulation_started = patience == SIMULATION_SECONDS and connected > 0
+            is_fixed = patience == 0 or has_simulation_started
             if connected < self.minimum:
                 reason = f"{self.setting} is {self.minimum}"
-                patience = patience if is_fixed else MINIMUM_SECONDS
-            elif lacks_nodes(connected) and not (before and lacks_nodes(before)):  # one wait for each loss of nodes
+                if not is_fixed:
+                    patience = MINIMUM_SECONDS
+            elif lacks_nodes(connected) and not has_waited_before():
                 size = self.predict_size(connected)
                 reason = f"a sample has {size} and the aggregator needs {count_needed(size, connected)} for its f"
-                patience = min(patience, RETURN_SECONDS) if before else patience
-                patience = min(patience, SHORT_SECONDS) if lacks_nodes(10 * max(connected, 100)) else patience
+                if before:
+                    patience = min(patience, RETURN_SECONDS)
+                many_more = 10 * max(connected, 100)
+                if lacks_nodes(many_more):  # the fraction is far too small
+                    patience = min(patience, SHORT_SECONDS)
             else:
                 return
             if connected > most:
-                most, since = connected, time.monotonic()
+                most = connected
+                since = time.monotonic()
                 if patience:
                     message = "%s: %d nodes are connected, %s: waiting up to %d s for the next one"
-                    message += ". If no more nodes exist, stop the run and lower f" * (connected >= self.minimum)
+                    if connected >= self.minimum:
+                        message += ". If no more nodes exist, stop the run and lower f"
                     logger.info(message, self.step, connected, reason, patience)
             if time.monotonic() - since >= patience:
                 if is_fixed and self.is_certain and connected < self.minimum:
