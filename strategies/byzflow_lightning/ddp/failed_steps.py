@@ -25,12 +25,16 @@ class FailureHandler:
     """Runs the steps of one run of a Trainer. If it `is_sharded`, as with FSDP, each step needs all ranks."""
 
     def __init__(self, strategy: Any, run: RunAgreement, tracker: BackwardTracker | None, is_sharded: bool) -> None:
-        self._strategy, self._module, self._tracker = strategy, strategy.lightning_module, tracker
-        self.run, self.is_sharded = run, is_sharded
+        self._strategy = strategy
+        self._module = strategy.lightning_module
+        self._tracker = tracker
+        self.run = run
+        self.is_sharded = is_sharded
         self._last_batches: dict[Any, Any] = {}  # by stage
         self.missing_batch: MissingBatch | None = None  # why the batch of this step is not a new one
         self._error: Exception | None = None  # since the last step of an optimizer
-        self._failed_steps = self._skipped_steps = 0  # in a row: with an error here, and without any rank's gradient
+        self._failed_steps = 0  # in a row, with an error on this rank
+        self._skipped_steps = 0  # in a row, without any rank's gradient
         self._failed_evaluations = 0
         self._returned_none = False  # as training_step may
         self._error_counts: Counter[type] = Counter()
@@ -112,7 +116,8 @@ class FailureHandler:
         return output
 
     def run_backward(self, backward: Method, loss: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
-        reducer, earlier_failures = self._strategy.reducer, self._failed_steps
+        reducer = self._strategy.reducer
+        earlier_failures = self._failed_steps
         was_usable = reducer.has_usable_gradient and self.missing_batch is None
         if self._tracker is not None:
             self._tracker.begin_backward()
@@ -140,7 +145,8 @@ class FailureHandler:
         if isinstance(error, MissingBatch) and isinstance(error.__cause__, Exception):
             error = error.__cause__
         self._raise_if_error_lasts(error)
-        self._error, self._failed_steps = error, self._failed_steps + 1
+        self._error = error
+        self._failed_steps += 1
         if self._failed_steps > self._strategy.max_errors and not isinstance(error, MissingBatch):  # data may end
             log.error("rank %d ends the run after %d errors in a row", self._strategy.global_rank, self._failed_steps)
             raise error
@@ -151,34 +157,43 @@ class FailureHandler:
     def _print_error(self, error: Exception) -> None:
         """Show an error before this rank waits for the others, which may never come. Rank 0 reports it later."""
         self._error_counts[type(error)] += 1
-        if self._error_counts[type(error)].bit_count() == 1:
+        is_power_of_two = self._error_counts[type(error)].bit_count() == 1
+        if is_power_of_two:
             log.warning("rank %d skips a step after %s", self._strategy.global_rank, format_error(error))
 
     def _raise_if_error_lasts(self, error: Exception) -> None:
         """End the run if the device can no longer compute: then this rank cannot join the others in any step."""
-        if is_lasting_error(error, device := self._strategy.root_device):
+        device = self._strategy.root_device
+        if is_lasting_error(error, device):
             self._strategy.reducer.fault_log.report_fatal_error(error)
             fault = f"rank {self._strategy.global_rank} cannot skip this step, because {device} has a lasting error"
             raise ByzflowError(f"{fault}: {format_error(error)}. Next: {RESTART}") from error
 
     def raise_if_all_ranks_fail(self, is_step_skipped: bool, loss_scale: float) -> None:
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         if is_step_skipped and error is not None:
             raise error  # no rank has a gradient, so the error is in the program
-        count = self._skipped_steps = self._skipped_steps + 1 if is_step_skipped and loss_scale <= 1 else 0
-        is_due = count and count % self._strategy.max_errors == 0
+        if is_step_skipped and loss_scale <= 1:  # a GradScaler with a larger scale may still lower it
+            self._skipped_steps += 1
+        else:
+            self._skipped_steps = 0
+        count = self._skipped_steps
+        is_due = count > 0 and count % self._strategy.max_errors == 0
         if is_due and self.run.gather_counts(self._returned_none).count(0) > self.run.f:  # f ranks cannot end the run
             reason = "the loss or the gradient is NaN or Inf"
             raise ByzflowError(f"no rank had a usable gradient in {count} steps in a row: {reason}")
 
     def run_evaluation_step(self, step: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
-        missing, self.missing_batch, output = self.missing_batch, None, None
+        missing = self.missing_batch
+        self.missing_batch = None
         if self.is_sharded:  # an error ends the run: the other ranks wait for this one
             if isinstance(batch, MissingBatch):
                 raise batch.__cause__ or batch
             with nullcontext() if missing is None else self.run.exclude_from_metrics():
                 return step(batch, *args, **kwargs)
-        error = missing and missing.__cause__
+        output = None
+        error = None if missing is None else missing.__cause__
         self.collectives.begin_pass()
         if missing is None:
             try:
@@ -196,7 +211,8 @@ class FailureHandler:
             self._raise_if_error_lasts(error)
             self.run.note_failure(error)
             self._failed_evaluations += 1
-            if self._failed_evaluations.bit_count() == 1:
+            is_power_of_two = self._failed_evaluations.bit_count() == 1
+            if is_power_of_two:
                 log.warning("rank %d has no metrics of a batch: %r", self._strategy.global_rank, error)
         elif missing is not None:
             self.run.note_failure()
