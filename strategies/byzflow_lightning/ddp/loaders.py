@@ -54,12 +54,15 @@ class EvenLoader:
         count = failures = 0
         while self.length is None or count < self.length:
             try:
-                batch, failures = next(batches), 0
+                batch = next(batches)
+                failures = 0
             except StopIteration:
                 batch = MissingBatch("no more data")
             except Exception as error:
-                batch, failures = MissingBatch.from_error(error), failures + 1
-            ended = (isinstance(batch, MissingBatch) and batch.is_filler) or failures > MAX_FAILED_BATCHES
+                batch = MissingBatch.from_error(error)
+                failures += 1
+            has_no_data = isinstance(batch, MissingBatch) and batch.is_filler
+            ended = has_no_data or failures > MAX_FAILED_BATCHES
             if self.length is None and not self.should_continue(not ended):
                 return
             yield batch
@@ -83,16 +86,26 @@ def wrap_loader(loader: Any, run: RunAgreement, is_sharded: bool) -> Any:
         length = -1
     if trainer.predicting and not is_sharded:
         return loader
-    lengths, is_evaluating = run.gather_counts(length), trainer.evaluating or trainer.sanity_checking
+    lengths = run.gather_counts(length)
+    is_evaluating = trainer.evaluating or trainer.sanity_checking
     if trainer.predicting:
         if len(set(lengths)) > 1:
             raise SpecError(f"with FSDP, all ranks must predict as many batches, got {lengths}: pad the data")
         return loader
-    if is_evaluating and not is_sharded:  # a rank without any batch would skip the hooks
-        return EvenLoader(loader, None, bool) if length < 0 else SizedLoader(loader, length or int(any(lengths)), bool)
+    if is_evaluating and not is_sharded:
+        if length < 0:
+            return EvenLoader(loader, None, bool)
+        if length == 0 and any(lengths):  # a rank without any batch would skip the hooks
+            length = 1
+        return SizedLoader(loader, length, bool)
     f = 0 if is_evaluating else run.f
+
+    def should_continue(has_batch: bool) -> bool:
+        ranks_with_batch = sum(count > 0 for count in run.gather_counts(has_batch))
+        return ranks_with_batch > f
+
     if max(lengths) < 0:
-        return EvenLoader(loader, None, lambda has_batch: sum(count > 0 for count in run.gather_counts(has_batch)) > f)
+        return EvenLoader(loader, None, should_continue)
     steps = int(combine_robustly(lengths, len(lengths), f, "max"))
     if trainer.is_global_zero and len(set(lengths)) > 1:
         log.warning("ranks have %s batches: all make %d steps, without a gradient where data lack", lengths, steps)
