@@ -13,7 +13,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from itertools import chain, zip_longest
+from itertools import chain, repeat, zip_longest
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -57,8 +57,9 @@ class MetricStates:
         self._unsynced: list[Any] = []
         self._states: list[State | None] = []
         torchmetrics = sys.modules.get("torchmetrics")
-        for name, metric in module.named_modules() if torchmetrics else ():
-            assert torchmetrics is not None
+        if torchmetrics is None:
+            return
+        for name, metric in module.named_modules():
             if isinstance(metric, torchmetrics.Metric):
                 internals.check_torchmetrics()
                 if internals.get_reductions(metric):
@@ -88,7 +89,11 @@ class MetricStates:
     def find_estimate(self, result: float, metric: Any = None) -> Estimate | None:
         """Return this rank's estimate of a number, if that metric or any other has just computed it."""
         tables = self.estimates.values() if metric is None else [self.estimates.get(id(metric), {})]
-        return next((table[_round_as_logged(result)] for table in tables if _round_as_logged(result) in table), None)
+        for table in tables:
+            estimate = table.get(_round_as_logged(result))
+            if estimate is not None:
+                return estimate
+        return None
 
     def _compute_across_ranks(self, name: str, compute: Callable[[], Any]) -> Any:
         metric = self.metrics[name]
@@ -98,8 +103,11 @@ class MetricStates:
         if was_called and not self._pools:
             return internals.compute_without_sync(metric, compute, internals.count_updates(metric))
         self.agreement.exchange({}, Topic.METRIC, name)
-        states, self._states = self._states, []
-        local, f, has_samples = _get_state(metric), self.agreement.f, internals.count_updates(metric) > 0
+        states = self._states
+        self._states = []
+        local = _get_state(metric)
+        f = self.agreement.f
+        has_samples = internals.count_updates(metric) > 0
         states[self.agreement.group.rank()] = local if has_samples else None  # with its autograd graph
         pooled = _select_usable_states(metric, states, f) or [local]
         if not f:
@@ -109,13 +117,17 @@ class MetricStates:
         if has_samples:
             with warnings.catch_warnings():  # such as of a class that this rank has not seen
                 warnings.simplefilter("ignore")
-                copies = 1 if is_score and internals.list_growing_entries(metric) else len(pooled)
+                copies = len(pooled)  # as if each rank had these samples
+                if is_score and internals.list_growing_entries(metric):
+                    copies = 1
                 estimate = _try_compute_merged(metric, compute, [local] * copies)
-        result = None if self.estimates_only and estimate is not None else _try_compute_merged(metric, compute, pooled)
+        result = None
+        if estimate is None or not self.estimates_only:
+            result = _try_compute_merged(metric, compute, pooled)
         if result is None:  # another rank's state must not end the run
             result = _compute_merged(metric, compute, pooled) if estimate is None else estimate
         internals.set_cached_result(metric, result if metric.compute_with_cache else None)
-        estimates = chain(_iter_loggable_numbers(estimate), iter(lambda: math.nan, None))
+        estimates = chain(_iter_loggable_numbers(estimate), repeat(math.nan))
         self.estimates[id(metric)] = {
             _round_as_logged(number): Estimate(local_value, is_score, was_called)
             for number, local_value in zip(_iter_loggable_numbers(result), estimates, strict=False)
@@ -124,13 +136,17 @@ class MetricStates:
 
     def _exchange_states(self, name: str) -> None:
         """Exchange the states of a metric. All ranks call this when one of them computes it."""
-        metric, agreement = self.metrics.get(name), self.agreement
+        metric = self.metrics.get(name)
+        agreement = self.agreement
         message = None
         if metric is not None and internals.count_updates(metric):
-            message = {key: [_encode_tensor(part) for part in parts] for key, parts in _get_state(metric).items()}
+            message = _encode_state(_get_state(metric))
         schema = dict[str, list[EncodedTensor]]
         messages = exchange_messages(message, schema, agreement.f, agreement.group, agreement.device)
-        self._states = [None if metric is None else _decode_state(encoded, metric) for encoded in messages]
+        if metric is None:
+            self._states = [None] * len(messages)
+        else:
+            self._states = [_decode_state(encoded, metric) for encoded in messages]
 
 
 def _is_concatenated(metric: Any, key: str) -> bool:
@@ -149,6 +165,10 @@ def _get_state(metric: Any) -> State:
     return state
 
 
+def _encode_state(state: State) -> dict[str, list[EncodedTensor]]:
+    return {key: list(map(_encode_tensor, parts)) for key, parts in state.items()}
+
+
 def _encode_tensor(tensor: Tensor) -> EncodedTensor:
     data = view_as_bytes(tensor).cpu().numpy().tobytes() if tensor.numel() else b""
     return str(tensor.dtype), list(tensor.shape), data
@@ -160,10 +180,13 @@ def _decode_state(message: dict[str, list[EncodedTensor]] | None, metric: Any) -
     if any(len(parts) != 1 for key, parts in message.items() if key not in internals.list_growing_entries(metric)):
         return None
     device = "cpu" if metric.compute_on_cpu else metric.device
+    state = {}
     try:
-        return {key: [_decode_tensor(*part).to(device) for part in parts] for key, parts in message.items()}
+        for key, parts in message.items():
+            state[key] = [_decode_tensor(*part).to(device) for part in parts]
     except (KeyError, ValueError, RuntimeError, TypeError):
         return None
+    return state
 
 
 def _decode_tensor(dtype: str, shape: list[int], data: bytes) -> Tensor:
@@ -177,12 +200,19 @@ def _select_usable_states(metric: Any, states: list[State | None], f: int) -> li
     if not present:
         return []
     ((keys, _),) = Counter(tuple(state) for state in present).most_common(1)
-    magnitudes = [_compute_magnitude(metric, state, f) if tuple(state) == keys else math.nan for state in present]
+    magnitudes = []
+    for state in present:
+        has_usual_keys = tuple(state) == keys
+        magnitudes.append(_compute_magnitude(metric, state, f) if has_usual_keys else math.nan)
     usable = [k for k, is_plausible in enumerate(mark_plausible(magnitudes, f)) if is_plausible]
     if not usable or len(present) - len(usable) > max(f, 1):  # the model has diverged
         return present
-    typical = present[sorted(usable, key=magnitudes.__getitem__)[(len(usable) - 1) // 2]]
-    return [state if k in usable else typical for k, state in enumerate(present)]
+    by_magnitude = sorted(usable, key=magnitudes.__getitem__)
+    typical = present[by_magnitude[(len(usable) - 1) // 2]]
+    selected = [typical] * len(present)
+    for k in usable:
+        selected[k] = present[k]
+    return selected
 
 
 def _compute_magnitude(metric: Any, state: State, f: int) -> float:
@@ -192,10 +222,14 @@ def _compute_magnitude(metric: Any, state: State, f: int) -> float:
         is_extreme = getattr(internals.get_reductions(metric)[key], "__name__", "") in ("dim_zero_max", "dim_zero_min")
         for part in parts:
             values = part.detach().cpu()
-            values = (values.abs() if values.is_complex() else values).double().abs()
+            if values.is_complex():
+                values = values.abs()
+            values = values.double().abs()
             if key in internals.list_growing_entries(metric) and not f:
                 values = values.nan_to_num(0, 0)
-            magnitude += float((values.nan_to_num(math.nan, 0) if is_extreme else values).sum())
+            if is_extreme:
+                values = values.nan_to_num(math.nan, 0)
+            magnitude += float(values.sum())
     return magnitude
 
 
@@ -204,13 +238,16 @@ def _compute_merged(metric: Any, compute: Callable[[], Any], states: list[State]
     saved = {key: getattr(metric, key) for key in states[0]}
     try:
         for key, original in saved.items():
-            reduce, parts = internals.get_reductions(metric)[key], [state[key] for state in states]
+            reduce = internals.get_reductions(metric)[key]
+            parts = [state[key] for state in states]
             merged: Any = [part for row in zip_longest(*parts) for part in row if part is not None]
             if not isinstance(original, list):
                 merged = torch.stack(merged)
             elif not merged and _is_concatenated(metric, key):
                 merged = [torch.empty(0, device=metric.device, dtype=metric.dtype)]
-            setattr(metric, key, reduce(merged) if reduce is not None and len(merged) else merged)
+            if reduce is not None and len(merged) > 0:
+                merged = reduce(merged)
+            setattr(metric, key, merged)
         count = internals.count_updates(metric) or len(states) - 1  # no warning if only this rank has no samples
         return internals.compute_without_sync(metric, compute, count)
     finally:
@@ -227,13 +264,18 @@ def _try_compute_merged(metric: Any, compute: Callable[[], Any], states: list[St
 
 def _iter_loggable_numbers(result: Any) -> Iterator[float]:
     """Yield the numbers of a result that a program may log: its elements, and their mean and sum."""
-    if isinstance(result, Mapping | tuple | list):
-        for part in result.values() if isinstance(result, Mapping) else result:
+    if isinstance(result, Mapping):
+        result = list(result.values())
+    if isinstance(result, tuple | list):
+        for part in result:
             yield from _iter_loggable_numbers(part)
     elif isinstance(result, Tensor) and not result.is_complex():
         values = result.detach().flatten()
-        yield from (float(values.float().mean()), float(values.sum())) if len(values) > 1 else ()
-        yield from map(float, values.tolist()) if len(values) <= MAX_ESTIMATED_ELEMENTS else ()
+        if len(values) > 1:
+            yield float(values.float().mean())
+            yield float(values.sum())
+        if len(values) <= MAX_ESTIMATED_ELEMENTS:
+            yield from map(float, values.tolist())
 
 
 def _round_as_logged(number: float) -> float:
