@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.metric_states import MetricStates
+from byzflow_lightning.ddp.metric_states import Estimate, MetricStates
 from byzflow_lightning.reducer.agreement import Numbers, combine_robustly, has_outlier, mark_plausible, sum_robustly
 from byzflow_lightning.reducer.host.copies import JoinedCopy
 
@@ -58,8 +58,11 @@ class LoggedMetrics:
     """
 
     def __init__(self, trainer: Any, states: MetricStates, rule: MetricRule = None) -> None:
-        self.trainer, self.states, self.rule = trainer, states, rule
-        self.f, self.n = states.agreement.f, states.agreement.group.size()
+        self.trainer = trainer
+        self.states = states
+        self.rule = rule
+        self.f = states.agreement.f
+        self.n = states.agreement.group.size()
         self.is_muted = False  # whether `log` does nothing
         self._tensors: dict[str, tuple[Tensor, float]] = {}  # each with this rank's own value
         self._started: tuple[list[NewValue], JoinedCopy] = [], JoinedCopy([])
@@ -77,7 +80,8 @@ class LoggedMetrics:
         if sync_dist and options.get("sync_dist_group") not in (None, dist.group.WORLD):
             log(*args, sync_dist=True, **options)
         elif not self.is_muted:
-            log(*args, **options | {"sync_dist": True, "sync_dist_fn": mark_synced if sync_dist else mark_unsynced})
+            marker = mark_synced if sync_dist else mark_unsynced
+            log(*args, **options | {"sync_dist": True, "sync_dist_fn": marker})
 
     def start_copy(self) -> None:
         """Begin to copy the new values of this step to the host."""
@@ -86,7 +90,8 @@ class LoggedMetrics:
 
     def _read_numbers(self, values: list[NewValue]) -> list[float]:
         """Return the numbers of all values, with at most one wait for the device."""
-        (started, copy), self._started = self._started, ([], JoinedCopy([]))
+        started, copy = self._started
+        self._started = [], JoinedCopy([])
         started_ids = {id(value.cache) for value in started}
         rest = [value for value in values if id(value.cache) not in started_ids]
         rest_on_host = JoinedCopy([value.tensor for value in rest]).read()
@@ -96,29 +101,40 @@ class LoggedMetrics:
     def collect_new_values(self, on_step: bool, synced_only: bool = False) -> Numbers:
         """Return the newly logged values as "reduction name", some with a "weight name" or an "estimate name"."""
         numbers: dict[str, float] = {}
-        self._tensors, self._maybe_derived = {}, set()
+        self._tensors = {}
+        self._maybe_derived = set()
         values = list(self._iter_new_values(on_step, synced_only))
         for (entry, names, tensor, cache), value in zip(values, self._read_numbers(values), strict=True):
-            vars(entry)[f"agreed on_step={on_step}"], meta = cache, entry.meta  # a sum that is summed again would grow
-            reduction = meta.reduce_fx.__name__ if meta.sync.fn is mark_synced and entry.is_tensor else "own"
-            details = {}
+            vars(entry)[f"agreed on_step={on_step}"] = cache  # a sum that is summed again would grow
+            reduction = _get_reduction(entry)
+            by_kind = {reduction: value}
             if reduction == "mean" and not on_step:
-                details["weight"] = float(entry.cumulated_batch_size)
-            estimate = None
-            if not entry.is_tensor:
-                if not on_step:  # a metric that is composed of others has no estimate of its own
-                    estimate = self.states.find_estimate(value, entry.value) or self.states.find_estimate(value)
-            elif reduction in ("own", "mean") and (on_step or "_epoch_end" in meta.fx) and self.states.estimates:
-                estimate = self.states.find_estimate(value)
-            if estimate is None and not on_step and self.states.estimates:
-                self._maybe_derived.update(names if "_epoch_end" in meta.fx or not entry.is_tensor else ())
+                by_kind["weight"] = float(entry.cumulated_batch_size)
+            estimate = self._find_estimate(entry, value, reduction, on_step)
             if estimate is not None:
-                details["score" if estimate.is_score else "estimate"] = estimate.value
-                self._always_pooled.update(() if estimate.was_called else names)
+                kind = "score" if estimate.is_score else "estimate"
+                by_kind[kind] = estimate.value
+                if not estimate.was_called:
+                    self._always_pooled.update(names)
+            elif not on_step and self.states.estimates and _is_computed_at_end(entry):
+                self._maybe_derived.update(names)
             for name in names:
                 self._tensors[name] = tensor, value
-                numbers |= {f"{kind} {name}": number for kind, number in {reduction: value, **details}.items()}
+                numbers |= {f"{kind} {name}": number for kind, number in by_kind.items()}
         return numbers
+
+    def _find_estimate(self, entry: Any, value: float, reduction: str, on_step: bool) -> Estimate | None:
+        """Return this rank's estimate of a logged value, if a metric of torchmetrics computed it over all ranks."""
+        if not entry.is_tensor:
+            if on_step:
+                return None
+            # A metric that is composed of others has no estimate of its own.
+            return self.states.find_estimate(value, entry.value) or self.states.find_estimate(value)
+        if reduction not in ("own", "mean") or not self.states.estimates:
+            return None
+        if on_step or _is_computed_at_end(entry):
+            return self.states.find_estimate(value)
+        return None
 
     def _iter_new_values(self, on_step: bool, synced_only: bool) -> Iterator[NewValue]:
         results = internals.get_active_results(self.trainer)
@@ -142,7 +158,8 @@ class LoggedMetrics:
             senders = [numbers for numbers in rank_numbers if key in numbers]
             if reduction not in REDUCTIONS or len(senders) <= self.f:
                 continue
-            value = self._combine_rank_values(reduction, name, senders, _strip_step_or_epoch(name) in monitored)
+            is_monitored = _strip_step_or_epoch(name) in monitored
+            value = self._combine_rank_values(reduction, name, senders, is_monitored)
             if self.rule is None and self.f and name not in self._always_pooled:
                 self._warn_if_not_trimmed(reduction, name, senders, value)
             if math.isfinite(value):
@@ -152,9 +169,10 @@ class LoggedMetrics:
             if tensor is None:
                 if has_failed or not stays_local:
                     self.trainer.callback_metrics[name] = torch.tensor(value)
-            elif not (stays_local and math.isfinite(own)) and (tensor.is_floating_point() or math.isfinite(value)):
-                with torch.inference_mode(tensor.is_inference()):
-                    tensor.data.fill_(value if tensor.is_floating_point() else round(value))
+                continue
+            keeps_own_value = stays_local and math.isfinite(own)
+            if not keeps_own_value:
+                _fill_tensor(tensor, value)
 
     def _warn_if_not_trimmed(self, reduction: str, name: str, senders: list[Numbers], value: float) -> None:
         estimates = _list_estimates(reduction, name, senders)
@@ -173,30 +191,57 @@ class LoggedMetrics:
                 )
 
     def _combine_rank_values(self, reduction: str, name: str, senders: list[Numbers], is_monitored: bool) -> float:
-        n, f, key = self.n, self.f, f"{reduction} {name}"
+        """Return the value for all ranks. The first rule that applies decides."""
+        n = self.n
+        f = self.f
+        key = f"{reduction} {name}"
         values = [numbers[key] for numbers in senders]
-        trimmed = partial(combine_robustly, n=n, f=f, last=self._last.get(key))
-        is_pooled = sum(f"score {name}" in numbers or f"estimate {name}" in numbers for numbers in senders) > f
+        last = self._last.get(key)
+        trimmed = partial(combine_robustly, n=n, f=f, last=last)
+        is_pooled = _count_senders(senders, f"score {name}", f"estimate {name}") > f
         if self.rule == "trimmed" and reduction != "sum" and not is_pooled:
             return trimmed(values, reduction=reduction)
         if is_monitored and name in self._maybe_derived and max(map(values.count, values)) >= n - f:
             self.states.estimates_only = True  # equal values on all ranks come from a result over all ranks
-        if reduction in ("own", "mean"):
-            estimates = _list_estimates(reduction, name, senders)
-            is_score = sum(f"score {name}" in numbers for numbers in senders) > f
-            estimates = [estimate for estimate in estimates if not math.isnan(estimate)]  # as of a rank without samples
-            if estimates and (is_monitored or (is_score and has_outlier(estimates, f))):
-                return trimmed(estimates if len(estimates) > f else values)
-        if reduction == "sum" and not (f and is_monitored) and self.rule != "trimmed":
-            return sum_robustly(values, n, f)
-        if reduction == "mean" and not (f and self.trainer.state.fn == "fit") and not has_outlier(values, f):
-            weights = [numbers.get(f"weight {name}", 1.0) for numbers in senders]
-            if all(mark_plausible(weights, f)) and min(weights) > 0:
-                return math.fsum(w * value for w, value in zip(weights, values, strict=True)) / math.fsum(weights)
         if reduction == "sum":
-            last = self._last.get(key)
-            return combine_robustly(values, n, f, "sum", None if last is None else last / n)
+            return self._combine_sums(values, last, is_monitored)
+        if reduction in ("max", "min"):
+            return trimmed(values, reduction=reduction)
+        estimates = self._select_estimates(reduction, name, senders, is_monitored)
+        if len(estimates) > f:
+            return trimmed(estimates)
+        if estimates:  # too few to be trusted
+            return trimmed(values)
+        if reduction == "mean":
+            weights = [numbers.get(f"weight {name}", 1.0) for numbers in senders]
+            if self._can_use_exact_mean(values, weights):
+                total = math.fsum(weight * value for weight, value in zip(weights, values, strict=True))
+                return total / math.fsum(weights)
         return trimmed(values, reduction=reduction)
+
+    def _combine_sums(self, values: list[float], last: float | None, is_monitored: bool) -> float:
+        controls_run = self.f > 0 and is_monitored
+        if not controls_run and self.rule != "trimmed":
+            return sum_robustly(values, self.n, self.f)
+        last_of_one_rank = None if last is None else last / self.n
+        return combine_robustly(values, self.n, self.f, "sum", last_of_one_rank)
+
+    def _select_estimates(self, reduction: str, name: str, senders: list[Numbers], is_monitored: bool) -> list[float]:
+        """Return the ranks' own estimates if the value controls the run, or is a score with an outlier; else none."""
+        estimates = _list_estimates(reduction, name, senders)
+        estimates = [estimate for estimate in estimates if not math.isnan(estimate)]  # as of a rank without samples
+        if is_monitored or not estimates:
+            return estimates
+        is_score = _count_senders(senders, f"score {name}") > self.f
+        if is_score and has_outlier(estimates, self.f):
+            return estimates
+        return []
+
+    def _can_use_exact_mean(self, values: list[float], weights: list[float]) -> bool:
+        may_control_run = self.f > 0 and self.trainer.state.fn == "fit"
+        if may_control_run or has_outlier(values, self.f):
+            return False
+        return all(mark_plausible(weights, self.f)) and min(weights) > 0
 
     def _find_monitored_names(self) -> set[str]:
         if not self.f or self.trainer.state.fn != "fit":
@@ -204,6 +249,33 @@ class LoggedMetrics:
         controllers = (*self.trainer.callbacks, *self.trainer.lr_scheduler_configs)
         monitors = (getattr(controller, "monitor", None) for controller in controllers)
         return {_strip_step_or_epoch(monitor) for monitor in monitors if isinstance(monitor, str)}
+
+
+def _get_reduction(entry: Any) -> str:
+    """Return which of REDUCTIONS a logged value has."""
+    if entry.meta.sync.fn is mark_synced and entry.is_tensor:
+        return str(entry.meta.reduce_fx.__name__)
+    return "own"
+
+
+def _is_computed_at_end(entry: Any) -> bool:
+    """Return whether an entry is a metric of torchmetrics, or a number that was logged at the end of an epoch."""
+    return "_epoch_end" in entry.meta.fx or not entry.is_tensor
+
+
+def _fill_tensor(tensor: Tensor, value: float) -> None:
+    """Write a value into a logged tensor. An integer tensor cannot hold NaN or Inf, and then stays as it is."""
+    if not tensor.is_floating_point():
+        if not math.isfinite(value):
+            return
+        value = round(value)
+    with torch.inference_mode(tensor.is_inference()):
+        tensor.data.fill_(value)
+
+
+def _count_senders(senders: list[Numbers], *keys: str) -> int:
+    """Return how many ranks sent any of these keys."""
+    return sum(not numbers.keys().isdisjoint(keys) for numbers in senders)
 
 
 def _differs_by_chance(pooled: float, estimates: list[float], is_score: bool) -> bool:
