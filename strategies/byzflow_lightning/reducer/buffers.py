@@ -14,7 +14,6 @@ import math
 from collections import Counter
 from collections.abc import Collection, Container
 from contextlib import suppress
-from functools import partial
 from logging import getLogger
 from typing import Any, Literal
 
@@ -49,7 +48,8 @@ RanksByName = dict[str, list[int]]
 Message = tuple[bool, dict[str, Layout], dict[bytes, bytes]]
 """Whether a rank's gradient is usable, its changed single buffers, and the changes of each flat vector by its key."""
 MAX_RADIUS_RATIO = 2.0  # how much farther from the others a rank's buffer may be than those of most ranks are
-FIRST_LOOKS, LOOK_EVERY_CALLS = 2, 20  # for the first buffer of a model: at the start, after one step, and then seldom
+FIRST_LOOKS = 2  # for the first buffer of a model: at the start, and after one step
+LOOK_EVERY_CALLS = 20  # from then on
 
 
 class BufferAgreement:
@@ -75,7 +75,10 @@ class BufferAgreement:
         rule: BufferRule = None,
     ) -> None:
         """Agree for the first time. Every rank must call this."""
-        self.f, self.group, self.shared, self.ignored = f, group, shared, ignored
+        self.f = f
+        self.group = group
+        self.shared = shared
+        self.ignored = ignored
         self._module = module
         self._statistics: set[str] = set()
         self._takes_medians = False
@@ -87,7 +90,8 @@ class BufferAgreement:
             buffers = self._filter_buffers(self._list_buffers(), ())
             self._statistics = {name for name, value in buffers.items() if value.isfinite().all()}
         self._should_warn = rule is None and f > 0 and group.rank() == 0
-        self._device, self._copies = get_compute_device(module), BufferCopies()
+        self._device = get_compute_device(module)
+        self._copies = BufferCopies()
         self._median = resolve_aggregator("median", f)
         self._last: dict[str, Tensor] = {}
         self._unrounded: dict[str, Tensor] = {}  # the last medians, flat and in float64
@@ -119,8 +123,8 @@ class BufferAgreement:
         """Begin to copy the buffers from a GPU, which saves `agree_on_values` a wait. They must stay as they are."""
         if self._has_buffers and self._device.type != "cpu":
             buffers = self._list_buffers()
-            flat_names = set[str]().union(*(flat.names for flat in self._flats if flat.start(buffers)))
-            self._copies.start(self._filter_buffers(buffers, flat_names))
+            flats = [flat for flat in self._flats if flat.start(buffers)]
+            self._copies.start(self._filter_buffers(buffers, _collect_names(flats)))
 
     def agree_on_values(self, is_usable: bool = True, is_step_skipped: bool = False) -> None:
         """Agree on each buffer that has changed on any rank. Every rank must call this.
@@ -131,16 +135,21 @@ class BufferAgreement:
             return
         if self._tree.has_changed():
             self._find_owners()
-        buffers, self.distances = self._list_buffers(), None
-        flats = [flat for flat in self._flats if flat.has_started(buffers) or flat.start(buffers)]
-        local = self._copies.read(self._filter_buffers(buffers, set[str]().union(*(flat.names for flat in flats))))
+        buffers = self._list_buffers()
+        self.distances = None
+        flats = []
+        for flat in self._flats:
+            if flat.has_started(buffers) or flat.start(buffers):
+                flats.append(flat)
+        local = self._copies.read(self._filter_buffers(buffers, _collect_names(flats)))
         messages = self._exchange_changes(is_usable, local, {flat.key: flat.read_changes() for flat in flats})
         agreed_keys = self._agree_on_flats(flats, messages)
-        if any(message[2].keys() - agreed_keys for message in messages):
+        if any(flat_changes.keys() - agreed_keys for _, _, flat_changes in messages):  # agree on them one by one
             for flat in flats:
-                local |= {} if flat.key in agreed_keys else flat.view_local_values()
+                if flat.key not in agreed_keys:
+                    local |= flat.view_local_values()
             messages = self._exchange_changes(is_usable, local, {})
-        layouts = self._find_majority_layouts([message[1] for message in messages])
+        layouts = self._find_majority_layouts([changes for _, changes, _ in messages])
         if not layouts:
             return
         rows, usable = self._gather_buffers(local, layouts)
@@ -151,7 +160,7 @@ class BufferAgreement:
         medians = set(values)
         if self._should_warn:
             self._warn_of_selection({name: rows[name][usable[name]] for name in rows if name not in self._statistics})
-        order = sorted(range(len(messages)), key=lambda rank: not messages[rank][0])
+        order = sorted(range(len(messages)), key=lambda rank: not messages[rank][0])  # usable gradients first
         values |= self._select_rank_values({name: rows[name] for name in rows if name not in medians}, usable, order)
         for name, value in values.items():
             self._last[name] = value
@@ -165,26 +174,33 @@ class BufferAgreement:
     def _exchange_changes(self, is_usable: bool, local: Tensors, flat_changes: dict[bytes, bytes]) -> list[Message]:
         changes = {name: _get_layout(t) for name, t in local.items() if not is_bitwise_equal(t, self._last.get(name))}
         messages = exchange_messages((is_usable, changes, flat_changes), Message, self.f, self.group, self._device)
-        return [message or (False, {}, {}) for message in messages]
+        invalid: Message = (False, {}, {})
+        return [invalid if message is None else message for message in messages]
 
     def _agree_on_flats(self, flats: list[FlatBuffers], messages: list[Message]) -> set[bytes]:
         """Agree on the flat vectors that need no decision for single buffers, and return their keys."""
-        common = [flat for flat in flats if all(flat.key in message[2] for message in messages)]
-        keys = {flat.key for flat in common}
-        selections = {flat: flat.select_coordinates([message[2][flat.key] for message in messages]) for flat in common}
+        claims = [flat_changes for _, _, flat_changes in messages]
+        keys = {flat.key for flat in flats}.intersection(*claims)  # all ranks have these
+        selections = {}
+        for flat in flats:
+            if flat.key in keys:
+                selections[flat] = flat.select_coordinates([claim[flat.key] for claim in claims])
         parts = {flat: flat.read_bytes(chosen) for flat, chosen in selections.items() if chosen is not None}
         if not parts:
             return keys
         gathered = gather_on_host(torch.cat(list(parts.values())), self.group, self._device)
-        first = next((rank for rank, message in enumerate(messages) if message[0]), 0)
+        first = next((rank for rank, (is_usable, _, _) in enumerate(messages) if is_usable), 0)
         values = {}
         for flat, data in zip(parts, gathered.split_with_sizes(list(map(len, parts.values())), 1), strict=True):
-            if (value := self._combine_flat_rows(flat, selections[flat], data, first)) is None:
+            value = self._combine_flat_rows(flat, selections[flat], data, first)
+            if value is None:
                 keys.remove(flat.key)
             else:
                 values[flat] = value
-        if not self.f and any(message[1] or message[2].keys() - keys for message in messages):
-            return set()  # the other buffers may rule out the first rank
+        if not self.f:
+            for _, changes, flat_changes in messages:
+                if changes or flat_changes.keys() - keys:
+                    return set()  # the other buffers may rule out the first rank
         for flat, value in values.items():
             flat.keep_values(selections[flat], value, self.shared or flat.unrounded is not None)
         return keys
@@ -192,13 +208,18 @@ class BufferAgreement:
     def _combine_flat_rows(self, flat: FlatBuffers, coordinates: Any, data: Tensor, first: int) -> Tensor | None:
         """Return the agreed values from the ranks' bytes. It is None for NaN or Inf, or if a rank must be chosen."""
         is_aligned = data.storage_offset() % flat.dtype.itemsize == data.stride(0) % flat.dtype.itemsize == 0
-        rows = (data if is_aligned else data.clone(memory_format=torch.contiguous_format)).view(flat.dtype)
+        if not is_aligned:
+            data = data.clone(memory_format=torch.contiguous_format)
+        rows = data.view(flat.dtype)
         if flat.unrounded is None:
             needs_choice = self.f and (data != data[0]).any()
-            return None if needs_choice or not rows.isfinite().all() else rows[first]
+            if needs_choice or not rows.isfinite().all():
+                return None
+            return rows[first]
         last = torch.from_numpy(flat.unrounded.numpy()[coordinates])
+        rows = rows.double()
         with suppress(RowsError):
-            result = aggregate_round(self._median, Shifted(rows := rows.double(), last), audit=False)
+            result = aggregate_round(self._median, Shifted(rows, last), audit=False)
             if not result.rejected:
                 median: Tensor = last + result.value
                 if self.group.rank() == 0:
@@ -216,14 +237,17 @@ class BufferAgreement:
         kept = {tuple(flat.names): flat for flat in self._flats if changed_names.isdisjoint(flat.names)}
         self._flats = []
         for (_, gets_median), values in groups.items():
-            if (flat := kept.get(tuple(values))) is None:
+            flat = kept.get(tuple(values))
+            if flat is None:
                 flat = FlatBuffers(values, self._unrounded if gets_median else None)
                 self._last |= flat.view_by_name(flat.last)
-                self._unrounded |= {} if flat.unrounded is None else flat.view_by_name(flat.unrounded)
+                if flat.unrounded is not None:
+                    self._unrounded |= flat.view_by_name(flat.unrounded)
             self._flats.append(flat)
 
     def _gets_median(self, name: str) -> bool:
-        return bool(self.f or self._takes_medians) and name in self._statistics
+        uses_medians = self.f > 0 or self._takes_medians
+        return uses_medians and name in self._statistics
 
     def _warn_of_selection(self, rows: Tensors) -> None:
         for name, values in rows.items():
@@ -242,10 +266,15 @@ class BufferAgreement:
 
     def _filter_buffers(self, buffers: dict[str, Any], flat_names: Container[str]) -> Tensors:
         """Return the buffers that are agreed one by one."""
-        rest = {name: value for name, value in buffers.items() if name not in flat_names and value is not None}
-        if self._takes_medians:
-            rest = {name: value for name, value in rest.items() if value.dtype.is_floating_point}
-        return {name: value for name, value in rest.items() if name not in self.ignored and is_dense(value)}
+        singles = {}
+        for name, value in buffers.items():
+            if value is None or name in flat_names or name in self.ignored:
+                continue
+            if self._takes_medians and not value.dtype.is_floating_point:
+                continue
+            if is_dense(value):
+                singles[name] = value
+        return singles
 
     def _find_majority_layouts(self, changes: list[dict[str, Layout]]) -> dict[str, Layout]:
         layouts = {}
@@ -258,13 +287,16 @@ class BufferAgreement:
 
     def _gather_buffers(self, local: Tensors, layouts: dict[str, Layout]) -> tuple[Tensors, RanksByName]:
         """Return each buffer as (n, *shape), and the ranks that have it in that shape."""
-        matches = [name in local and _get_layout(local[name]) == layout for name, layout in layouts.items()]
         sizes = [math.prod(shape) * DTYPES[dtype].itemsize for dtype, shape in layouts.values()]
-        make_bytes = partial(torch.zeros, dtype=torch.uint8, device="cpu")
-        parts = [
-            view_as_bytes(local[name]) if match else make_bytes(size)
-            for name, match, size in zip(layouts, matches, sizes, strict=True)
-        ]
+        matches = []
+        parts = []
+        for (name, layout), size in zip(layouts.items(), sizes, strict=True):
+            has_layout = name in local and _get_layout(local[name]) == layout
+            matches.append(has_layout)
+            if has_layout:
+                parts.append(view_as_bytes(local[name]))
+            else:
+                parts.append(torch.zeros(size, dtype=torch.uint8, device="cpu"))
         flags = torch.tensor(matches, dtype=torch.uint8, device="cpu")
         gathered = gather_on_host(torch.cat([*parts, flags]), self.group, self._device)
         *received, flags = gathered.split_with_sizes([*sizes, len(matches)], 1)
@@ -272,8 +304,10 @@ class BufferAgreement:
             name: data.flatten().clone().view(DTYPES[dtype]).view(-1, *shape)
             for (name, (dtype, shape)), data in zip(layouts.items(), received, strict=True)
         }
-        ranks = [[rank for rank, match in enumerate(column) if match] for column in flags.T.tolist()]
-        return rows, dict(zip(layouts, ranks, strict=True))
+        ranks = {}
+        for name, column in zip(layouts, flags.T.tolist(), strict=True):
+            ranks[name] = [rank for rank, has_layout in enumerate(column) if has_layout]
+        return rows, ranks
 
     def _compute_medians(self, rows: Tensors, usable: RanksByName) -> Tensors:
         """Return the medians of the running statistics. Those with the same usable ranks take one call."""
@@ -315,8 +349,11 @@ class BufferAgreement:
         points = rows[ranks]
         if last is not None and _get_layout(last) == _get_layout(rows[0]):
             votes = count_neutral_votes(self._median, self.f, len(ranks), len(rows) - len(ranks))
-            points = torch.cat([points, last.expand(votes, *last.shape)]) if votes else points
-        points = (torch.view_as_real(points) if points.is_complex() else points).reshape(len(points), -1)
+            if votes:
+                points = torch.cat([points, last.expand(votes, *last.shape)])
+        if points.is_complex():
+            points = torch.view_as_real(points)
+        points = points.reshape(len(points), -1)
         points = points[:, (points != points[0]).any(0)].double()
         if not points.numel():
             return ranks
@@ -325,6 +362,10 @@ class BufferAgreement:
         limit = MAX_RADIUS_RATIO * radii.kthvalue(honest).values
         near = ((radii <= limit) & radii.isfinite()).tolist()
         return [rank for rank, is_near in zip(ranks, near, strict=False) if is_near]
+
+
+def _collect_names(flats: list[FlatBuffers]) -> set[str]:
+    return set[str]().union(*(flat.names for flat in flats))
 
 
 def _compute_distances(points: Tensor, point: Tensor) -> Tensor:
