@@ -24,23 +24,31 @@ from byzflow_lightning.reducer.step_audit import MIN_RELATIVE_WEIGHT
 FloatArray = NDArray[np.float64]
 Mask = NDArray[np.bool_]
 
-JUMP_RATIO, JUMP_HISTORY_STEPS = 100.0, 100  # to the largest gradient of any rank in so many earlier steps
-WARMUP_JUMP_RATIO, JUMP_WARMUP_STEPS = 1e4, 10  # to the median gradient, until there are so many earlier steps
+JUMP_RATIO = 100.0  # to the largest gradient of any rank in the history
+JUMP_HISTORY_STEPS = 100
+WARMUP_JUMP_RATIO = 1e4  # to the median gradient, while the history is too short
+JUMP_WARMUP_STEPS = 10  # a history of fewer steps is too short
 COMPARABLE_RATIO = 10.0  # a jump so near to its limit is weak; one so near to those of other ranks is no fault
 MAX_REPEAT_PROBABILITY = 0.02  # that the first rare samples of a training all fall on one rank
 MAX_WITHDRAWN_JUMPS = 3  # of one rank; more do not all come before the first rare sample of the others
 DIVERGED_STEPS = 10  # after NaN or a jump on most ranks: until then, one on a single rank is a consequence
-GROSS_SIZE_RATIO, GROSS_WINDOW = 10.0, 5  # to the median gradient, in so many steps in a row
+GROSS_SIZE_RATIO = 10.0  # to the median gradient
+GROSS_WINDOW = 5  # steps in a row with such a size name a rank
 MAX_SIZE_RATIO = 2.5  # to the median gradient; unequal data may give 2.2
-STREAK_WINDOWS, MIN_STREAK_SHARE, MAX_STREAK_PROBABILITY = (16, 20, 40, 80), 0.75, 2e-8
+STREAK_WINDOWS = (16, 20, 40, 80)  # steps
+MIN_STREAK_SHARE = 0.75  # of the steps of a window, in which a rank is flagged
+MAX_STREAK_PROBABILITY = 2e-8  # that a healthy rank is flagged so often
 STEADY_WINDOWS = (16, 48)
 STEADY_DECAY = 0.8  # of the sum of a rank's earlier deviations, in each step
 MIN_STEADY_COSINE = 0.2  # of a rank's deviation with that sum, as the mean of a window
-MIN_STEADY_T, MIN_STEADY_Z = 7.0, 5.5  # that mean, in standard errors: from its own window, or from all ranks and steps
+MIN_STEADY_T = 7.0  # that mean, in standard errors from its own window
+MIN_STEADY_Z = 5.5  # or in standard errors from all ranks and steps
 MIN_STEADY_RATIO = 1.5  # that mean, to the median of the other ranks
 MIN_STEADY_SHARE = 0.8  # that mean, of the highest one: a faulty rank shifts the mean, so all others deviate a little
 MIN_DEVIATION = 1e-3  # of a gradient of length 1 from the mean: less may be a rounding error
-MIN_SKETCH_WIDTH, MAX_SKETCH_WIDTH, MAX_SKETCH_ELEMENTS = 256, 2048, 1 << 16
+MIN_SKETCH_WIDTH = 256  # coordinates of one rank
+MAX_SKETCH_WIDTH = 2048
+MAX_SKETCH_ELEMENTS = 1 << 16  # of all ranks together
 
 CHECK_BATCH_AND_DEVICE = f"check this step's batch; {CHECK_DEVICE}"
 CHECK_DEVICE_AND_DATA = "test or replace the device, and check this rank's data"
@@ -71,7 +79,9 @@ class Streaks:
         if not flags.any():
             return streaks
         history = np.array(self._flags)
-        for window in (window for window in STREAK_WINDOWS if window <= len(history)):
+        for window in STREAK_WINDOWS:
+            if window > len(history):
+                continue
             counts = history[-window:].sum(0)
             for rank in list_ranks(flags & (counts >= MIN_STREAK_SHARE * window)):
                 chance = max(float(counts.mean()) / window, 1 / len(flags))
@@ -86,7 +96,10 @@ class RankStatistics:
     _reported_jumps: Mapping[int, tuple[int, float]] = {}  # their number and their largest ratio, by rank
 
     def __init__(self, n: int, memory_steps: int = 1) -> None:
-        self.n, self._memory_steps, self._steps, self._next_weighed_step = n, memory_steps, 0, 0
+        self.n = n
+        self._memory_steps = memory_steps
+        self._steps = 0
+        self._next_weighed_step = 0
         self._peak_ratios = np.zeros(n)  # to the median, without strong jumps
         self._waiting_jumps: dict[int, list[float]] = {}  # ratios, by rank
         self._has_rare_samples = False
@@ -94,13 +107,16 @@ class RankStatistics:
         self._diverged_steps = 0  # that are left
         self._gross_steps = np.zeros(n, dtype=int)  # in a row
         self._is_nonfinite: Mask = np.zeros(n, dtype=bool)  # in this step
-        self._overflows, self._large, self._ignored = Streaks(), Streaks(), Streaks()
+        self._overflows = Streaks()
+        self._large = Streaks()
+        self._ignored = Streaks()
         self._deviation_sums: Any = 0.0
         self._cosines: deque[FloatArray] = deque(maxlen=STEADY_WINDOWS[-1])
 
     def add_nonfinite(self, is_nonfinite: Mask, is_scaled: bool) -> list[Finding]:
         """Begin a step with the ranks that have NaN or Inf. With a loss scale, a rank must have most overflows."""
-        self._diverged_steps, self._is_nonfinite = max(0, self._diverged_steps - 1), is_nonfinite
+        self._diverged_steps = max(0, self._diverged_steps - 1)
+        self._is_nonfinite = is_nonfinite
         self._steps += 1
         if 2 * is_nonfinite.sum() > self.n:
             self._diverged_steps = 0 if is_scaled else DIVERGED_STEPS
@@ -118,17 +134,20 @@ class RankStatistics:
     def add_sizes(self, sizes: FloatArray, noun: str = "norm") -> list[Finding]:
         """Add the norm of each gradient, or another size that `noun` names. Sizes that are not finite do not count."""
         is_known = np.isfinite(sizes)
-        if is_known.sum() < 3 or not (median := float(np.median(sizes[is_known]))) > 0:
+        median = _find_median_size(sizes, is_known)
+        if median is None:
             return []
         ratios = np.where(is_known, sizes, 0) / median
         is_jump = is_strong = ratios > WARMUP_JUMP_RATIO
         if len(self._largest_sizes) >= JUMP_WARMUP_STEPS:
             limit = JUMP_RATIO * max(self._largest_sizes) / median
-            is_jump, is_strong = ratios > limit, ratios > COMPARABLE_RATIO * limit
+            is_jump = ratios > limit
+            is_strong = ratios > COMPARABLE_RATIO * limit
         self._peak_ratios = np.maximum(self._peak_ratios, np.where(is_strong, 0, ratios))
         is_jump[is_jump] = [not self._is_common(rank, ratios[rank]) for rank in list_ranks(is_jump)]
         if 2 * is_jump.sum() >= is_known.sum():
-            is_jump[:], self._diverged_steps = False, DIVERGED_STEPS
+            is_jump[:] = False
+            self._diverged_steps = DIVERGED_STEPS
         self._largest_sizes.append(float(sizes[is_known & ~is_jump].max()))
         self._gross_steps = np.where(ratios > GROSS_SIZE_RATIO, self._gross_steps + 1, 0)
         streaks = self._large.add_flags(ratios > MAX_SIZE_RATIO)
@@ -139,7 +158,8 @@ class RankStatistics:
         jumps = {} if self._diverged_steps else self._confirm_jumps(ratios, is_jump, is_strong)
 
         def describe_size(rank: int) -> str:
-            verb = "was, in an earlier step," if rank in jumps and not is_jump[rank] else "is"
+            is_earlier_jump = rank in jumps and not is_jump[rank]
+            verb = "was, in an earlier step," if is_earlier_jump else "is"
             return f"the {noun} of its gradient {verb} {jumps.get(rank, ratios[rank]):.3g} times the median"
 
         findings = [Finding(r, "jump", describe_size(r), CHECK_BATCH_AND_DEVICE) for r in jumps if r not in streaks]
@@ -177,22 +197,31 @@ class RankStatistics:
 
     def _is_common(self, rank: int, ratio: float) -> bool:
         """Return whether two other ranks have had a comparable ratio; or one, where two are no minority."""
-        return bool(sum(np.delete(self._peak_ratios, rank) > ratio / COMPARABLE_RATIO) >= min(2, (self.n - 1) // 2))
+        comparable = np.delete(self._peak_ratios, rank) > ratio / COMPARABLE_RATIO
+        min_ranks = min(2, (self.n - 1) // 2)
+        return bool(sum(comparable) >= min_ranks)
 
     def _confirm_jumps(self, ratios: FloatArray, is_jump: Mask, is_strong: Mask) -> dict[int, float]:
         """Return the ratios to report. A weak jump may be the first rare sample, so it waits for a full history."""
         for rank in list_ranks(is_jump):
             self._waiting_jumps.setdefault(rank, []).append(ratios[rank])
         waiting = {rank: own for rank, own in self._waiting_jumps.items() if not self._is_common(rank, max(own))}
-        self._waiting_jumps, is_due = waiting, is_strong | (len(self._largest_sizes) == JUMP_HISTORY_STEPS)
-        due = [r for r, own in waiting.items() if is_due[r] or self.n ** (1 - len(own)) < MAX_REPEAT_PROBABILITY]
-        return {rank: waiting.pop(rank)[-1] for rank in due}
+        self._waiting_jumps = waiting
+        has_full_history = len(self._largest_sizes) == JUMP_HISTORY_STEPS
+        jumps = {}
+        for rank, own in list(waiting.items()):
+            repeats_too_often = self.n ** (1 - len(own)) < MAX_REPEAT_PROBABILITY
+            if is_strong[rank] or has_full_history or repeats_too_often:
+                jumps[rank] = own[-1]
+                del waiting[rank]
+        return jumps
 
     def add_weights(self, weights: FloatArray, is_usable: Mask) -> list[Finding]:
         """Add each rank's weight in the aggregate. It counts once in `memory_steps`, for which a decision lasts."""
         if self._memory_steps > 1 and self._steps < self._next_weighed_step:
             return []
-        self._next_weighed_step, weights = self._steps + self._memory_steps, weights * self._memory_steps
+        self._next_weighed_step = self._steps + self._memory_steps
+        weights = weights * self._memory_steps
         streaks = self._ignored.add_flags(is_usable & (weights < MIN_RELATIVE_WEIGHT / self.n)).items()
         evidence = "the aggregator ignored its gradient in {} " + ("checks" if self._memory_steps > 1 else "steps")
         return [Finding(rank, "ignored", evidence.format(streak), CHECK_DEVICE_AND_DATA) for rank, streak in streaks]
@@ -204,7 +233,8 @@ class RankStatistics:
         A gradient that is far too large is skipped: it would still be named here after its rank was healed.
         """
         is_usable = is_usable & np.isfinite(sketches).all(1) & (self._gross_steps == 0) & ~self._is_nonfinite
-        is_usable &= ~self._large._flags[-1] if self._has_rare_samples else True  # a few of them look like other data
+        if self._has_rare_samples:  # a few of them look like other data
+            is_usable &= ~self._large._flags[-1]
         if is_usable.sum() < 3:
             return []
         directions = _normalize_rows(np.where(is_usable[:, None], sketches, 0))
@@ -215,10 +245,18 @@ class RankStatistics:
         if isinstance(self._deviation_sums, np.ndarray):
             self._cosines.append(np.einsum("ij,ij->i", deviations, _normalize_rows(self._deviation_sums)))
         self._deviation_sums = STEADY_DECAY * self._deviation_sums + deviations
-        history, findings = np.array(self._cosines), dict[int, Finding]()
-        for window in (window for window in STEADY_WINDOWS if window <= len(history)):
+        return self._find_steady_ranks(is_usable)
+
+    def _find_steady_ranks(self, is_usable: Mask) -> list[Finding]:
+        """Return the ranks whose deviation has followed their earlier ones for a whole window."""
+        history = np.array(self._cosines)
+        findings: dict[int, Finding] = {}
+        for window in STEADY_WINDOWS:
+            if window > len(history):
+                continue
             means = history[-window:].mean(0)
-            for rank in list_ranks(is_usable & (means > max(MIN_STEADY_COSINE, MIN_STEADY_SHARE * means.max()))):
+            min_cosine = max(MIN_STEADY_COSINE, MIN_STEADY_SHARE * means.max())
+            for rank in list_ranks(is_usable & (means > min_cosine)):
                 others = float(np.median(means[is_usable & (np.arange(self.n) != rank)]))
                 pooled_spread = math.sqrt(np.median(history.var(0, ddof=1)[is_usable]))
                 spread = min(MIN_STEADY_T * history[-window:, rank].std(ddof=1), MIN_STEADY_Z * pooled_spread)
@@ -236,7 +274,8 @@ def find_far_statistics(streaks: Streaks, distances: FloatArray, is_usable: Mask
 
     BatchNorm hides the scale and the offset of its inputs from the gradient, so only its statistics show them.
     """
-    if is_usable.sum() < 3 or not (median := float(np.median(distances[is_usable]))) > 0:
+    median = _find_median_size(distances, is_usable)
+    if median is None:
         return []
     ratios = np.where(is_usable, distances, 0) / median
     evidence = "its running statistics deviate {:.3g} times as much as the others', and were far in {} steps"
@@ -244,6 +283,14 @@ def find_far_statistics(streaks: Streaks, distances: FloatArray, is_usable: Mask
         Finding(rank, "statistics", evidence.format(ratios[rank], streak), CHECK_INPUTS)
         for rank, streak in streaks.add_flags(ratios > GROSS_SIZE_RATIO).items()
     ]
+
+
+def _find_median_size(sizes: FloatArray, is_usable: Mask) -> float | None:
+    """Return the median of the usable sizes; None if they are fewer than three, or if it is 0 or NaN."""
+    if is_usable.sum() < 3:
+        return None
+    median = float(np.median(sizes[is_usable]))
+    return median if median > 0 else None
 
 
 def choose_sketch_width(n: int) -> int:
