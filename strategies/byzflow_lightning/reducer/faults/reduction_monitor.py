@@ -40,11 +40,18 @@ from byzflow_lightning.reducer.step_audit import StepAudit, count_memory_steps
 log = getLogger("byzflow_lightning")
 MAX_CAUSE_BYTES = 200
 MIN_VARIANCE_SHARE = 0.25  # of a squared distance; the estimate of one step may even be negative
-NONFINITE, NO_BATCH = "NaN", ""  # causes of a rejection; any other text is an error
+# Causes of a rejection. Any other text is an error.
+NONFINITE = "NaN"
+NO_BATCH = ""
 CHECK_ERROR = "check this rank's batch and memory; the other ranks train on"
 RARE_SAMPLES_RULE = "momentum(beta=0.95) | nnm | caf"
-MIN_LONG_RATIO, MAX_CUT_WEIGHT, MIN_CUT_COSINE = 4.0, 0.5, 0.15  # to the median; of an equal share; between ranks
-MIN_CUTS, MAX_CUTS_PER_RANK, CUT_WINDOW_STEPS, TYPICAL_NORM_STEPS = 24, 8, 1000, 20
+MIN_LONG_RATIO = 4.0  # of a long gradient, to the median
+MAX_CUT_WEIGHT = 0.5  # of an equal share; a long gradient with less was cut
+MIN_CUT_COSINE = 0.15  # between the cut gradients of different ranks, if they point one way
+MIN_CUTS = 24  # before a warning
+MAX_CUTS_PER_RANK = 8  # among them, so that one faulty rank cannot cause the warning
+CUT_WINDOW_STEPS = 1000  # in which they must lie
+TYPICAL_NORM_STEPS = 20  # over which the median norm is averaged
 
 
 class AggregationEvidence:
@@ -55,7 +62,9 @@ class AggregationEvidence:
     """
 
     def __init__(self, n: int, width: int, rank: int) -> None:
-        self.n, self._part_width, self._rank = n, -(-width // n), rank
+        self.n = n
+        self._part_width = -(-width // n)  # rounded up
+        self._rank = rank
         self._samples: list[HostCopy] = []
         self._distances: list[Tensor | None] = []
 
@@ -73,10 +82,15 @@ class AggregationEvidence:
     def pop_step(self) -> tuple[Tensor, Tensor]:
         """Return the distances to the aggregate, (n,) or NaN if unknown, and this rank's part of the sketches, flat."""
         known = [distances for distances in self._distances if distances is not None]
-        is_known = known and len(known) == len(self._distances)
-        distances = torch.stack(known).norm(dim=0) if is_known else torch.full((self.n,), torch.nan, device="cpu")
-        samples = [copy.read() for copy in self._samples] or [torch.zeros(self.n, 1, dtype=torch.float32, device="cpu")]
-        self._samples, self._distances = [], []
+        if known and len(known) == len(self._distances):
+            distances = torch.stack(known).norm(dim=0)
+        else:
+            distances = torch.full((self.n,), torch.nan, device="cpu")
+        samples = [copy.read() for copy in self._samples]
+        if not samples:
+            samples = [torch.zeros(self.n, 1, dtype=torch.float32, device="cpu")]
+        self._samples = []
+        self._distances = []
         return distances, fold_sketch(torch.cat(samples, 1), self._part_width).flatten()
 
 
@@ -91,9 +105,12 @@ def find_faults(statistics: RankStatistics, audit: StepAudit, table: Tensor) -> 
     """Return the faults of ranks that were not rejected, from `join_evidence`."""
     is_usable = np.ones(statistics.n, dtype=bool)
     is_usable[list(audit.rejected)] = False
-    sizes, sketches, noun = table[:, 0].numpy(), table[:, 1:].numpy(), "deviation"
+    sizes = table[:, 0].numpy()
+    sketches = table[:, 1:].numpy()
+    noun = "deviation"
     if np.isnan(sizes).all():  # a coordinate-wise rule measures no distance
-        sizes, noun = np.linalg.norm(sketches, axis=1), "norm"
+        sizes = np.linalg.norm(sketches, axis=1)
+        noun = "norm"
     elif audit.weights:
         sizes = _remove_error_of_mean(np.where(is_usable, sizes, 0), np.array(audit.weights))
     findings = statistics.add_sizes(np.where(is_usable, sizes, np.nan), noun)
@@ -125,24 +142,32 @@ class CutHistory:
 
     def __init__(self) -> None:
         self._cuts: list[tuple[int, int, float, FloatArray]] = []  # step, rank, norm, direction
-        self._step, self._typical_norm, self._peak_norm, self._is_cut = 0, 0.0, 0.0, False
+        self._step = 0
+        self._typical_norm = 0.0
+        self._peak_norm = 0.0
+        self._is_cut = False
 
     def add_step(self, sketches: FloatArray, audit: StepAudit) -> str:
         """Add some coordinates of each gradient, (n, k). Return a warning, or "" if there is no reason for one."""
         norms = np.linalg.norm(sketches, axis=1)
         norms[[*audit.rejected, *np.flatnonzero(~np.isfinite(norms))]] = 0
-        self._step, rank, median = self._step + 1, int(norms.argmax()), float(np.median(norms))
+        self._step += 1
+        rank = int(norms.argmax())
+        median = float(np.median(norms))
         self._typical_norm += (median - self._typical_norm) / TYPICAL_NORM_STEPS
-        self._peak_norm, is_long = max(self._peak_norm, self._typical_norm), norms[rank] > MIN_LONG_RATIO * median > 0
+        self._peak_norm = max(self._peak_norm, self._typical_norm)
+        is_long = median > 0 and norms[rank] > MIN_LONG_RATIO * median
         if is_long and audit.weights:  # else the last answer holds: a Trainer skips weights that cost another pass
             self._is_cut = audit.weights[rank] < MAX_CUT_WEIGHT / len(norms)
         if not (is_long and self._is_cut):
             return ""
-        if len(own := [index for index, cut in enumerate(self._cuts) if cut[1] == rank]) == MAX_CUTS_PER_RANK:
+        own = [index for index, cut in enumerate(self._cuts) if cut[1] == rank]
+        if len(own) == MAX_CUTS_PER_RANK:
             del self._cuts[own[0]]
         self._cuts = [*self._cuts[1 - MIN_CUTS :], (self._step, rank, norms[rank], sketches[rank] / norms[rank])]
         steps, ranks, lengths, directions = map(np.array, zip(*self._cuts, strict=True))
-        if len(steps) < MIN_CUTS or (span := self._step - steps[0] + 1) > CUT_WINDOW_STEPS:
+        span = self._step - steps[0] + 1
+        if len(steps) < MIN_CUTS or span > CUT_WINDOW_STEPS:
             return ""
         cosine = np.einsum("ik,jk->ij", directions, directions)[ranks[:, None] != ranks].mean()
         if cosine < MIN_CUT_COSINE and np.median(lengths) < MIN_LONG_RATIO * self._peak_norm:
@@ -167,9 +192,10 @@ class ReductionMonitor:
 
     def __init__(self, fault_log: FaultLog, exclude_ranks: Iterable[int], audit: bool) -> None:
         ranks = list(exclude_ranks) if isinstance(exclude_ranks, Iterable) else [None]
-        if not all(isinstance(rank, Integral) and not isinstance(rank, bool) and rank >= 0 for rank in ranks):
+        if not all(map(_is_rank, ranks)):
             raise SpecError(f"exclude_ranks must be a list of ints >= 0, such as [3], got {exclude_ranks!r}")
-        self._fault_log, self._should_audit = fault_log, audit
+        self._fault_log = fault_log
+        self._should_audit = audit
         self._excluded = {int(rank) for rank in ranks if rank is not None}
         self.excluded_rows: frozenset[int] = frozenset()
         self.cause: str | None = None
@@ -182,17 +208,20 @@ class ReductionMonitor:
 
     def attach(self, model: nn.Module, group: dist.ProcessGroup, aggregator: Operator, hybrid_mesh: Any = None) -> None:
         """Begin to watch the reductions over a group. Every rank must call this."""
-        ranks, world_size = list_global_ranks(group), dist.get_world_size()
+        ranks = list_global_ranks(group)
+        world_size = dist.get_world_size()
         if self._excluded and max(self._excluded) >= world_size:
             limit = f"exclude_ranks must be below the {world_size} ranks, got {max(self._excluded)}"
             raise SpecError(f"{limit}: an excluded rank still runs, so keep the devices, or remove exclude_ranks")
-        for replica in [ranks] if hybrid_mesh is None else hybrid_mesh.mesh.tolist():
+        replicas = [ranks] if hybrid_mesh is None else hybrid_mesh.mesh.tolist()
+        for replica in replicas:
             if 2 * len(self._excluded.intersection(replica)) >= len(replica):
                 limit = f"fewer than half of the {len(replica)} ranks that aggregate together"
                 raise SpecError(f"exclude_ranks must name {limit}, got {sorted(self._excluded)}")
         self.excluded_rows = frozenset(row for row, rank in enumerate(ranks) if rank in self._excluded)
         self._fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
-        self._device, self._statistics = get_compute_device(model), {}
+        self._device = get_compute_device(model)
+        self._statistics = {}
         self._far_statistics = defaultdict[int, Streaks](Streaks)  # by the id of a model's buffers
         self._memory_steps = count_memory_steps(aggregator)
         self._cuts = dict[tuple[int, ...], CutHistory]()  # by the ranks of a group, until its warning
@@ -203,9 +232,11 @@ class ReductionMonitor:
             log.warning("exclude_ranks: the gradients of ranks %s do not count", sorted(self._excluded))
 
     def start_sample(self, rows: Any) -> HostCopy | None:
-        if self._evidence and (rows := Rows.of(rows)).n in self._evidence:
-            return self._evidence[rows.n].start_sample(rows)
-        return None
+        if not self._evidence:
+            return None
+        rows = Rows.of(rows)
+        evidence = self._evidence.get(rows.n)
+        return None if evidence is None else evidence.start_sample(rows)
 
     def note_aggregation(self, sample: HostCopy | None, result: Aggregation) -> None:
         if sample is not None:
@@ -219,8 +250,11 @@ class ReductionMonitor:
             if self._memory_steps == 1:  # with momentum, a cut gradient still counts in later steps
                 self._cuts[ranks] = CutHistory()
         self._fault_log.note_backward()
-        cause = self.cause or (NONFINITE if is_usable else NO_BATCH)
-        self.cause, causes = None, {}
+        cause = self.cause
+        self.cause = None
+        if not cause:
+            cause = NONFINITE if is_usable else NO_BATCH
+        causes = {}
         rejected = [row for row in audit.rejected if ranks[row] not in self._excluded]
         if rejected and not audit.skipped:
             claims = gather_texts([cause], MAX_CAUSE_BYTES, group, self._device)
@@ -231,16 +265,24 @@ class ReductionMonitor:
         table = self._gather_table(group) if self._should_audit else None
         if table is not None and not audit.skipped and self._fault_log.is_writer:
             findings += find_faults(self._statistics[ranks], audit, table)
-            if ranks in self._cuts and (warning := self._cuts[ranks].add_step(table.numpy()[:, 1:], audit)):
-                del self._cuts[ranks]
-                log.warning("step %d: %s", self._fault_log.step, warning)
+            self._warn_of_cuts(ranks, table, audit)
         for finding in findings:
             self._fault_log.report(ranks[finding.rank], *finding[1:])
+
+    def _warn_of_cuts(self, ranks: tuple[int, ...], table: Tensor, audit: StepAudit) -> None:
+        """Warn once for each group if the aggregator keeps cutting the gradients of rare samples."""
+        if ranks not in self._cuts:
+            return
+        warning = self._cuts[ranks].add_step(table.numpy()[:, 1:], audit)
+        if warning:
+            del self._cuts[ranks]
+            log.warning("step %d: %s", self._fault_log.step, warning)
 
     def judge_statistics(self, buffers: BufferAgreement, audit: StepAudit) -> None:
         """Report the ranks whose running statistics stay far from those of the others. This does not communicate."""
         if self._should_audit and buffers.distances is not None:
-            ranks, streaks = list_global_ranks(buffers.group), self._far_statistics[id(buffers)]
+            ranks = list_global_ranks(buffers.group)
+            streaks = self._far_statistics[id(buffers)]
             is_usable = np.array([row not in audit.rejected for row in range(len(ranks))])
             for finding in find_far_statistics(streaks, buffers.distances, is_usable):
                 self._fault_log.report(ranks[finding.rank], *finding[1:])
@@ -263,16 +305,26 @@ class ReductionMonitor:
         findings = self._statistics[ranks].add_nonfinite(is_nonfinite, loss_scale > 1)
         errors = {row: cause for row, cause in causes.items() if cause not in (NONFINITE, NO_BATCH)}
         findings += [Finding(row, "error", f"its step raised {error}", CHECK_ERROR) for row, error in errors.items()]
-        overflows = {row for row, cause in causes.items() if cause == NONFINITE and loss_scale > 1}
-        if others := sorted(causes.keys() - {finding.rank for finding in findings} - overflows):
+        explained = {finding.rank for finding in findings}
+        if loss_scale > 1:  # overflows are usual then
+            explained |= {row for row, cause in causes.items() if cause == NONFINITE}
+        others = sorted(causes.keys() - explained)
+        if others:
+            noun = "ranks" if len(others) > 1 else "rank"
             listed = ", ".join(str(ranks[row]) for row in others)
-            self._log_without_fault(f"{'ranks' if others[1:] else 'rank'} {listed} without a usable gradient")
+            self._log_without_fault(f"{noun} {listed} without a usable gradient")
         return findings
 
     def _log_without_fault(self, line: str) -> None:
         """Log an event that blames no single rank, such as the end of its data, or NaN on most ranks."""
         if self._fault_log.is_writer and self._log_backoff.should_log(line):
             log.warning("step %d: %s", self._fault_log.step, line)
+
+
+def _is_rank(value: Any) -> bool:
+    if isinstance(value, bool) or not isinstance(value, Integral):
+        return False
+    return int(value) >= 0
 
 
 def list_waiting_jumps(monitor: ReductionMonitor) -> dict[int, str]:
