@@ -55,7 +55,10 @@ class GradientBuffer:
         by_layer: bool,
         group: dist.ProcessGroup,
     ) -> None:
-        self.group, self._aggregate, self._on_step, self._by_layer = group, aggregate, on_step, by_layer
+        self.group = group
+        self._aggregate = aggregate
+        self._on_step = on_step
+        self._by_layer = by_layer
         self._mark_unusable = mark_unusable
         self.vector_names = aggregator.vector_names  # entries of the state that are sharded like the gradient
         self.is_sharded = trust == "shard"
@@ -81,15 +84,16 @@ class GradientBuffer:
         if len(parameters) == len(self.parameters) and all(map(is_, parameters, self.parameters)):
             return
         self.end_step()
-        self.parameters, self.sizes, self.state = parameters, [p.numel() for p in parameters], {}
-        dtypes = {p.dtype for p in parameters} or {torch.float32}
-        wide = torch.float64 if torch.float64 in dtypes else torch.float32
-        dtype = dtypes.pop() if len(dtypes) == 1 else wide
+        self.parameters = parameters
+        self.sizes = [p.numel() for p in parameters]
+        self.state = {}
+        dtype = _choose_common_dtype(parameters)
         device = parameters[0].device if parameters else None
         padded_size = collectives.round_up_to_multiple(self.d, self.group.size())
         self.send_buffer = torch.zeros(padded_size, dtype=dtype, device=device)
         self.recv_buffer = torch.empty_like(self.send_buffer)  # reused, because new memory is slow
-        self._send_views, self._recv_views = map(self._view_as_parameters, (self.send_buffer, self.recv_buffer))
+        self._send_views = self._view_as_parameters(self.send_buffer)
+        self._recv_views = self._view_as_parameters(self.recv_buffer)
         self._has_new_gradient = True
         for _, handle in self._hooks:
             handle.remove()
@@ -125,18 +129,23 @@ class GradientBuffer:
         Returns None, and does nothing, if no rank has a new gradient; unless `always` is set. If no rank has a usable
         gradient, the gradients become Inf.
         """
-        start, n = time.perf_counter(), self.group.size()
+        start = time.perf_counter()
+        n = self.group.size()
         has_gradient = [p.grad is not None for p in self.parameters]
-        flags = [always or self._has_new_gradient, self._accumulates, *[is_usable and has for has in has_gradient]]
+        offered = has_gradient if is_usable else [False] * len(has_gradient)
+        flags = [always or self._has_new_gradient, self._accumulates, *offered]
         table = self._gather_status(torch.tensor(flags, dtype=torch.uint8, device="cpu")).bool()
         self._has_new_gradient = self._accumulates = False
-        if not table[:, 0].any():
+        if not table[:, 0].any():  # no rank has a new gradient
             return None
-        if 2 * int(table[:, 1].sum()) <= n:
+        most_ranks_accumulate = 2 * int(table[:, 1].sum()) > n
+        if not most_ranks_accumulate:
             self.end_step()
         present = table[:, 2:]  # (n, parameters)
         absent = frozenset((~present.any(1)).nonzero().flatten().tolist())
-        self._scale, self.is_unwanted, self._had_gradient = scale, False, has_gradient
+        self._scale = scale
+        self.is_unwanted = False
+        self._had_gradient = has_gradient
         self._fill_send_buffer(is_absent=self.group.rank() in absent)
         aggregate = partial(self._aggregate, extras=self.state, absent=absent)
         exchange = collectives.aggregate_sharded if self.is_sharded else collectives.aggregate_gathered
@@ -146,10 +155,12 @@ class GradientBuffer:
                 raise RowsError("no rank has a gradient")
             result = exchange(aggregate, self.send_buffer, self.recv_buffer, sizes, self.group)
         except RowsError:
-            self.pending, self._next_state = StepAudit.of_none(n), self.state
+            self.pending = StepAudit.of_none(n)
+            self._next_state = self.state
             self.fill_grads_with_inf()
             return self.pending
-        self._next_state, self._holds_inf = result.state, False
+        self._next_state = result.state
+        self._holds_inf = False
         if self.scale != 1.0:
             self.recv_buffer *= self.scale
         self._write_grads(present.any(0).tolist())
@@ -166,12 +177,15 @@ class GradientBuffer:
         """Return whether the gradients of all ranks are usable, and still equal. Every rank must call this."""
         pairs = [(p.grad, size) for p, size in zip(self.parameters, self.sizes, strict=True) if p.grad is not None]
         sums = [compute_sum(gradient) for gradient, size in pairs if size > MAX_JOINED_SIZE]
-        if small := [gradient for gradient, size in pairs if size <= MAX_JOINED_SIZE]:
+        small = [gradient for gradient, size in pairs if size <= MAX_JOINED_SIZE]
+        if small:
             wide = torch.float64 if supports_float64(small[0].device) else torch.float32  # so small changes stay
             sums.append(flatten_tensors(small).detach().sum(dtype=wide))
         checksum = float(torch.stack(sums).cpu().double().sum()) if sums else 0.0
-        changed = self._has_new_gradient or not is_usable or math.isfinite(checksum) == self._holds_inf
-        status = [checksum if math.isfinite(checksum) else 0.0, changed]
+        is_finite = math.isfinite(checksum)
+        was_finite = not self._holds_inf
+        changed = self._has_new_gradient or not is_usable or is_finite != was_finite
+        status = [checksum if is_finite else 0.0, changed]
         table = self._gather_status(torch.tensor(status, dtype=torch.float64, device="cpu").view(torch.int64))
         return bool((table[:, 0] == table[0, 0]).all() and not table[:, 1].any())
 
@@ -180,7 +194,9 @@ class GradientBuffer:
         if self.pending is not None and not self.is_unwanted:
             self.state = self._next_state
             self._on_step(self.pending)
-        self.pending, self._next_state, self._written = None, {}, []
+        self.pending = None
+        self._next_state = {}
+        self._written = []
 
     def discard_pending_aggregate(self) -> None:
         """Forget the pending aggregate. This rank gets its own gradient back, unless the program has changed it."""
@@ -210,7 +226,8 @@ class GradientBuffer:
 
     def _write_grads(self, mask: Sequence[bool]) -> None:
         """Copy the aggregate into the gradients of the parameters in `mask`, which have one on at least one rank."""
-        parameters, views = list(compress(self.parameters, mask)), list(compress(self._recv_views, mask))
+        parameters = list(compress(self.parameters, mask))
+        views = list(compress(self._recv_views, mask))
         gradients = [p.new_empty(p.shape) if p.grad is None else p.grad for p in parameters]
         if gradients:
             with torch.no_grad():
@@ -222,13 +239,14 @@ class GradientBuffer:
 
     def _restore_local_grads(self) -> bool:
         """Give this rank its own gradient back if the gradients are still the aggregate, and return whether so."""
-        written, self._written = self._written, []
+        written = self._written
+        self._written = []
         if written != [p.grad is not None for p in self.parameters]:
             return False
         # By value: DDP may move a gradient to another tensor, and a change through `.data` leaves no version.
-        pairs = zip(self.parameters, self._recv_views, strict=True)
-        if not all(p.grad is None or _are_equal(p.grad, view) for p, view in pairs):
-            return False
+        for p, view in zip(self.parameters, self._recv_views, strict=True):
+            if p.grad is not None and not _are_equal(p.grad, view):
+                return False
         aggregate = self.recv_buffer[: self.d]
         if not (aggregate[:BLOCK_ELEMENTS].any() or aggregate.any()):  # the same as after `zero_grad`
             return False
@@ -245,27 +263,40 @@ class GradientBuffer:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the aggregator's state on the CPU, complete on rank 0 only. Every rank must call this."""
-        state = self.state if self.pending is None or self.is_unwanted else self._next_state
-        return {k: self._gather_state_entry(v) if k in self.vector_names else v for k, v in state.items()}
+        has_pending_state = self.pending is not None and not self.is_unwanted
+        state = dict(self._next_state if has_pending_state else self.state)
+        for name, value in state.items():
+            if name in self.vector_names:
+                state[name] = self._gather_state_entry(value)
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load the `state_dict` of rank 0. Raises SpecError for another gradient or number of ranks."""
-        self.state = {k: self._shard_state_entry(k, v) if k in self.vector_names else v for k, v in state.items()}
+        loaded = dict(state)
+        for name, value in state.items():
+            if name in self.vector_names:
+                loaded[name] = self._shard_state_entry(name, value)
+        self.state = loaded
 
     def _gather_state_entry(self, value: Any) -> Any:
         if isinstance(value, list):  # one vector per rank
             return [self._gather_state_entry(vector) for vector in value]
-        if value is None or not self.is_sharded:
-            return None if value is None else value.cpu()
+        if value is None:
+            return None
+        if not self.is_sharded:
+            return value.cpu()
         n = self.group.size()
         local = value.new_zeros(self.send_buffer.numel() // n)
         local[: value.numel()] = value
-        parts = [torch.empty_like(local) for _ in range(n)] if self.group.rank() == 0 else None
+        parts = None
+        if self.group.rank() == 0:
+            parts = [torch.empty_like(local) for _ in range(n)]
         dist.gather(local, parts, dist.get_global_rank(self.group, 0), self.group)
         return value.cpu() if parts is None else torch.cat(parts)[: self.d].cpu()
 
     def _shard_state_entry(self, name: str, value: Any) -> Any:
-        n, rank = self.group.size(), self.group.rank()
+        n = self.group.size()
+        rank = self.group.rank()
         if isinstance(value, list):
             if len(value) != n:
                 raise SpecError(f"the checkpoint has {name} of {len(value)} ranks, and now there are {n}")
@@ -280,6 +311,13 @@ class GradientBuffer:
         return value.to(self.send_buffer.device, copy=True)
 
 
+def _choose_common_dtype(parameters: list[Tensor]) -> torch.dtype:
+    dtypes = {p.dtype for p in parameters}
+    if len(dtypes) == 1:
+        return dtypes.pop()
+    return torch.float64 if torch.float64 in dtypes else torch.float32
+
+
 def _are_equal(gradient: Tensor, aggregate: Tensor) -> bool:
     """Return whether a gradient has the values of the aggregate, rounded to its dtype."""
     aggregate = aggregate.to(gradient.dtype)
@@ -292,4 +330,5 @@ def _note_new_gradient(buffer_ref: weakref.ref[GradientBuffer], _: Any) -> None:
     """Autograd calls this before it adds to the gradient of a parameter."""
     buffer = buffer_ref()
     if buffer is not None and not buffer._has_new_gradient:
-        buffer._has_new_gradient, buffer._accumulates = True, buffer._restore_local_grads()
+        buffer._accumulates = buffer._restore_local_grads()
+        buffer._has_new_gradient = True
