@@ -17,7 +17,8 @@ from byzflow.layout import send_to_device
 from byzflow_lightning.reducer.host.buffer_copies import Tensors, is_dense
 from byzflow_lightning.reducer.host.copies import HostCopy, view_as_bytes
 
-_get_form, _get_kind = attrgetter("dtype", "shape"), attrgetter("__class__", "layout", "device")
+_get_form = attrgetter("dtype", "shape")
+_get_kind = attrgetter("__class__", "layout", "device")
 
 
 class FlatBuffers:
@@ -27,8 +28,10 @@ class FlatBuffers:
     """
 
     def __init__(self, last: Tensors, unrounded: Tensors | None) -> None:
-        self.names, self._forms = list(last), list(map(_get_form, last.values()))
-        self.dtype, self._shapes = self._forms[0][0], [value.shape for value in last.values()]
+        self.names = list(last)
+        self._forms = list(map(_get_form, last.values()))
+        self.dtype = self._forms[0][0]
+        self._shapes = [value.shape for value in last.values()]
         self.key = hashlib.sha256(repr((self.names, self._forms, unrounded is None)).encode()).digest()[:8]
         self._are_vectors = all(len(shape) == 1 for shape in self._shapes)
         self._sizes = np.array([value.numel() for value in last.values()])
@@ -44,7 +47,8 @@ class FlatBuffers:
 
     def start(self, buffers: dict[str, Any]) -> bool:
         """Begin to copy the buffers to the host. Return False if they no longer have the form of the last values."""
-        self._buffers, self._copy = list(map(buffers.get, self.names)), None
+        self._buffers = list(map(buffers.get, self.names))
+        self._copy = None
         if len(set(map(type, self._buffers))) > 1 or not is_dense(self._buffers[0]):
             return False
         if len(set(map(_get_kind, self._buffers))) > 1 or list(map(_get_form, self._buffers)) != self._forms:
@@ -59,15 +63,20 @@ class FlatBuffers:
     def read_changes(self) -> bytes:
         """End the copy. Return one bit for each buffer: whether it differs from its last value."""
         assert self._copy is not None
-        self._local, self._copy = self._copy.read(), None
+        self._local = self._copy.read()
+        self._copy = None
         return np.packbits(self._compare_with_last()).tobytes()
 
     def select_coordinates(self, changes: list[bytes]) -> NDArray[np.bool_] | slice | None:
         """Return the coordinates of all changed buffers, or None without a change."""
-        width = -(-len(self.names) // 8)
+        width = -(-len(self.names) // 8)  # bytes for one bit of each buffer
         bits = np.stack([np.frombuffer(claim[:width].ljust(width, b"\0"), np.uint8) for claim in changes])
         is_changed = np.unpackbits(bits, axis=1, count=len(self.names)).any(0)
-        return slice(None) if is_changed.all() else is_changed.repeat(self._sizes) if is_changed.any() else None
+        if is_changed.all():
+            return slice(None)
+        if is_changed.any():
+            return is_changed.repeat(self._sizes)
+        return None
 
     def read_bytes(self, coordinates: Any) -> Tensor:
         return torch.from_numpy(_view_as_items(self._local)[coordinates].view(np.uint8))
@@ -77,14 +86,18 @@ class FlatBuffers:
 
     def view_by_name(self, flat: Tensor) -> Tensors:
         parts = flat.split_with_sizes(self._sizes.tolist())
-        return dict(zip(self.names, parts if self._are_vectors else map(Tensor.view, parts, self._shapes), strict=True))
+        views = parts if self._are_vectors else map(Tensor.view, parts, self._shapes)
+        return dict(zip(self.names, views, strict=True))
 
     def keep_values(self, coordinates: Any, values: Tensor, should_write: bool) -> None:
         """Replace last values in place. With `should_write`, the buffers get them too, unseen by autograd."""
         if self.unrounded is not None:
             self.unrounded.numpy()[coordinates] = values.numpy()
         _view_as_items(self.last)[coordinates] = _view_as_items(values.to(self.dtype))
-        if should_write and any(differs := self._compare_with_last().tolist()):
+        if not should_write:
+            return
+        differs = self._compare_with_last().tolist()
+        if any(differs):
             with torch.inference_mode():
                 sources = list(compress(self._stage_last_values(self._buffers[0].device), differs))
                 copy_tensors(list(map(attrgetter("data"), compress(self._buffers, differs))), sources)
