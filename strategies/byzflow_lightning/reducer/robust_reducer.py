@@ -9,7 +9,7 @@ from copy import deepcopy
 from functools import partial
 from logging import getLogger
 from os import PathLike
-from typing import Any, Literal
+from typing import Any, Literal, TypeGuard
 
 import torch
 import torch.distributed as dist
@@ -131,13 +131,16 @@ class RobustReducer(deprecated.RobustReducer):
         self._set_aggregator(resolve_aggregator(aggregator if self._auto is None else self._auto.expand(), f))
         check_choice("aggregate_in", aggregate_in, "backward", "reduce")
         check_choice("buffers", buffers, "select", "median")
-        self._aggregate_in, self._buffer_rule = aggregate_in, buffers
+        self._aggregate_in = aggregate_in
+        self._buffer_rule = buffers
         if trust not in ("shard", "gather"):
             raise SpecError(f"trust must be 'shard' or 'gather', got {trust!r}")
-        if compare_every is not None and (type(compare_every) is not int or compare_every < 1):
+        is_interval = type(compare_every) is int and compare_every >= 1
+        if compare_every is not None and not is_interval:
             raise SpecError(f"compare_every must be an int >= 1 or None, got {compare_every!r}")
         self.f = self.aggregator.made_for if f is None else f
-        self.trust, self.compare_every = trust, compare_every
+        self.trust = trust
+        self.compare_every = compare_every
         self.has_usable_gradient = self.weigh = True
         self._should_audit = audit
         self.is_loss_nan: HostCopy | None = None  # see `note_loss`
@@ -176,7 +179,10 @@ class RobustReducer(deprecated.RobustReducer):
     @property
     def record(self) -> Record:
         """The counts of all reductions, by rank."""
-        pending = [b.pending for b in self._deferred.buffers if b.pending is not None and not b.is_unwanted]
+        pending = []
+        for buffer in self._deferred.buffers:
+            if buffer.pending is not None and not buffer.is_unwanted:
+                pending.append(buffer.pending)
         record = deepcopy(self._record) if pending else self._record  # another backward pass may replace them
         for audit in pending:
             record.add(audit)
@@ -210,7 +216,8 @@ class RobustReducer(deprecated.RobustReducer):
         if not replicated and not is_sharded(model):
             kind = type(torch_internals.unwrap_compiled_module(model)).__name__
             raise SpecError(f"{kind} is not distributed: wrap it in DistributedDataParallel, or shard it by FSDP")
-        for module in [module for _, module in replicated] or [model]:
+        modules = [module for _, module in replicated]
+        for module in modules or [model]:
             check_layers(module)
         if self._auto is not None and dist.get_rank() == 0:
             self._auto.log_choice(self.aggregator)
@@ -252,9 +259,11 @@ class RobustReducer(deprecated.RobustReducer):
         if self._state_keys:
             raise SpecError(f"{self.aggregator} remembers earlier steps, which FSDP does not support: use another")
         self.monitor.attach(model, shards.group, self.aggregator, shards.hybrid_mesh)
-        name, aggregate = str(self.aggregator), self._aggregate_rows
+        name = str(self.aggregator)
+        aggregate = self._aggregate_rows
         shards.replace_reduction(aggregate, name, self.f, self._mark_unusable, self._note_backward, self._buffer_rule)
-        self._shards, self.buffer_agreements = shards, [shards.buffers]
+        self._shards = shards
+        self.buffer_agreements = [shards.buffers]
         self._add_checks(shards, model)
         if dist.get_rank() == 0:
             log.warning(
@@ -268,9 +277,13 @@ class RobustReducer(deprecated.RobustReducer):
     def _forget_models(self, parameter_ids: set[int]) -> None:
         """Forget the aggregator's state, the models that are gone, and those with any of these parameters."""
         self._deferred.clear_buffers()
-        self._model, self._active_models, self.buffer_agreements = None, [], []
-        self._current_checks, self._scaler = [], None
-        self._replicas = [r for r in self._replicas if r.ddp() is not None and parameter_ids.isdisjoint(r.ids)]
+        self._model = None
+        self._active_models = []
+        self.buffer_agreements = []
+        self._current_checks = []
+        self._scaler = None
+        living = [replica for replica in self._replicas if replica.ddp() is not None]
+        self._replicas = [replica for replica in living if parameter_ids.isdisjoint(replica.ids)]
 
     def withstands(self, n: int) -> int:
         """Return the declared f, or else the number of ranks out of n that the aggregator withstands."""
@@ -301,7 +314,8 @@ class RobustReducer(deprecated.RobustReducer):
             for optimizer in optimizers:
                 self.get_gradient_buffer(optimizer)
 
-    slot, load_slots = get_gradient_buffer, load_gradient_buffers
+    slot = get_gradient_buffer
+    load_slots = load_gradient_buffers
 
     def _make_gradient_buffer(self, group: dist.ProcessGroup) -> GradientBuffer:
         callbacks = self._aggregate_rows, self._record_audit, self._mark_unusable
@@ -350,7 +364,8 @@ class RobustReducer(deprecated.RobustReducer):
     @hide_collectives
     def _end_backward(self) -> None:
         """Aggregate the gradients that are still this rank's own, count the step, and agree on the buffers."""
-        models, self._active_models = self._active_models, []
+        models = self._active_models
+        self._active_models = []
         if not models:
             return
         assert self._scalers is not None
@@ -358,12 +373,14 @@ class RobustReducer(deprecated.RobustReducer):
         self._deferred.loss_scale = self._scalers.pop_scale()
         if self._aggregate_in == "reduce":
             return
-        self._deferred.aggregate_new_gradients([m for m in models if isinstance(m, Replica) and m.overlap is None])
+        self._deferred.aggregate_new_gradients([model for model in models if _is_deferred(model)])
         if self._changes is not None:
-            self._changes.mark_gradients(p for b in self._deferred.buffers if b.holds_aggregate for p in b.parameters)
+            aggregated = (buffer for buffer in self._deferred.buffers if buffer.holds_aggregate)
+            self._changes.mark_gradients(p for buffer in aggregated for p in buffer.parameters)
         for model in models:
             if isinstance(model, ShardReducer):
-                self.note_audit(model.collect_audit(), model.group if model.hybrid_mesh is None else model.hybrid_mesh)
+                group = model.group if model.hybrid_mesh is None else model.hybrid_mesh
+                self.note_audit(model.collect_audit(), group)
                 self._record_audit(self.audit)
                 if self.audit.skipped:  # until the step: a later pass would add to an incomplete gradient
                     self._guard.set_blocked(model.model.parameters(), True)
@@ -375,13 +392,17 @@ class RobustReducer(deprecated.RobustReducer):
             model.buffers.agree_on_values(self.has_usable_gradient and not has_nan, self.audit.skipped)
             self.monitor.judge_statistics(model.buffers, self.audit)
             self._compare_if_due(model)
-        self.has_usable_gradient, self.is_loss_nan = True, None
+        self.has_usable_gradient = True
+        self.is_loss_nan = None
 
     def _compare_if_due(self, model: Replica | ShardReducer) -> None:
         audits = [self.audit]
-        is_pending = isinstance(model, Replica) and model.overlap is None and self._aggregate_in != "reduce"
+        is_pending = _is_deferred(model) and self._aggregate_in != "reduce"
         if is_pending:  # the last audit may be of another group of ranks
-            audits = [b.pending for b in self._deferred.buffers if b.pending and b.group is model.group]
+            audits = []
+            for buffer in self._deferred.buffers:
+                if buffer.pending and buffer.group is model.group:
+                    audits.append(buffer.pending)
         rejected = {rank for audit in audits if not audit.skipped for rank in audit.rejected}
         for check in model.checks:
             if check not in self._current_checks:
@@ -395,7 +416,8 @@ class RobustReducer(deprecated.RobustReducer):
 
     def _aggregate_rows(self, rows: Any, extras: Any = None, absent: Collection[int] = ()) -> Aggregation:
         """Aggregate one row per rank; with the audit where it is requested or costs nothing."""
-        audit = self._should_audit and (self.weigh or self.aggregator.kind == "span")
+        wants_weights = self.weigh or self.aggregator.kind == "span"
+        audit = self._should_audit and wants_weights
         absent = self.monitor.excluded_rows.union(absent)
         sample = self.monitor.start_sample(rows)  # it reaches the host while the aggregation waits for the device
         result = aggregate_round(self.aggregator, rows, absent=absent, f=self.f, audit=audit, extras=extras)
@@ -428,21 +450,24 @@ class RobustReducer(deprecated.RobustReducer):
             for replica in replicas:
                 replica.overlap = None
             self._end_deferred_step(optimizer, replicas, scale)
-        self.has_usable_gradient, self.is_loss_nan = True, None
+        self.has_usable_gradient = True
+        self.is_loss_nan = None
         if scale == 1.0 and self._guard.clear_gradients(optimizer) and not self.audit.skipped:
             self.audit = StepAudit.of_none(dist.get_world_size())  # by an earlier pass
         return self.audit
 
     def _end_deferred_step(self, optimizer: Optimizer, replicas: list[Replica], scale: float) -> None:
-        deferred, buffer = self._deferred, self.get_gradient_buffer(optimizer)
+        deferred = self._deferred
+        buffer = self.get_gradient_buffer(optimizer)
         assert self._scalers is not None
         deferred.loss_scale = self._scalers.pop_scale() or deferred.loss_scale  # of no_sync passes too
         if self._aggregate_in == "reduce" and scale == 1.0:  # the loop may have unscaled its gradients
             deferred.loss_scale = None
-        if (changes := self._changes) is not None:
-            changes.forget_gradients(
-                p for b in deferred.buffers if b.pending and not b.holds_aggregate for p in b.parameters
-            )
+        changes = self._changes
+        if changes is not None:
+            for other in deferred.buffers:
+                if other.pending and not other.holds_aggregate:
+                    changes.forget_gradients(other.parameters)
             changes.compare_gradients(list_trainable_parameters(optimizer))
             buffer.read_flag = changes.has_changed
         with nullcontext() if changes is None else changes.ignore_changes():
@@ -452,8 +477,9 @@ class RobustReducer(deprecated.RobustReducer):
             self._changes = self._scalers.changes = None
             if buffer.group.rank() == 0:
                 log.warning(CHANGED_GRADIENTS)
-        for replica in replicas if self._aggregate_in == "reduce" else ():
-            self._compare_if_due(replica)
+        if self._aggregate_in == "reduce":
+            for replica in replicas:
+                self._compare_if_due(replica)
 
     # Checkpoints
 
@@ -486,21 +512,31 @@ class RobustReducer(deprecated.RobustReducer):
         when training starts. "auto" takes the rule with which the run began. If that is no longer the advised one,
         SpecError is raised unless the state is loaded before `attach`.
         """
-        if self._auto is not None and (stored := self._auto.read_state(state)) != self._auto:
-            aggregator = resolve_aggregator(stored.expand(), stored.f)
-            if aggregator != self.aggregator:
-                if self._replicas or self._shards is not None:
-                    raise SpecError(
-                        f"the checkpoint's run took {stored.rule!r} for auto, and {self.aggregator} is attached "
-                        f"already: name the aggregator {stored.expand()!r} to go on"
-                    )
-                self._set_aggregator(aggregator)
-            self._auto = stored
+        if self._auto is not None:
+            stored = self._auto.read_state(state)
+            if stored != self._auto:
+                self._take_stored_choice(stored)
         self._deferred.checkpoint.load_state_dict(state)
+
+    def _take_stored_choice(self, stored: AutoChoice) -> None:
+        aggregator = resolve_aggregator(stored.expand(), stored.f)
+        if aggregator != self.aggregator:
+            if self._replicas or self._shards is not None:
+                raise SpecError(
+                    f"the checkpoint's run took {stored.rule!r} for auto, and {self.aggregator} is attached "
+                    f"already: name the aggregator {stored.expand()!r} to go on"
+                )
+            self._set_aggregator(aggregator)
+        self._auto = stored
 
     def _run_trial(self, group: dist.ProcessGroup, device: torch.device) -> None:
         result = run_trial(self.aggregator, self._aggregate_rows, self.trust, self._by_layer, group, device)
         self._state_keys = frozenset(result.state)
+
+
+def _is_deferred(model: Replica | ShardReducer) -> TypeGuard[Replica]:
+    """Return whether a model's gradients are aggregated after the backward pass, and not during it."""
+    return isinstance(model, Replica) and model.overlap is None
 
 
 def _unwrap_optimizer(optimizer: Any) -> Optimizer:
