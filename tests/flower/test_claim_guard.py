@@ -192,11 +192,36 @@ def test_a_step_that_raises_on_a_clients_number_gets_clipped_ones(caplog):
 
 @pytest.mark.parametrize(
     ("choice", "first", "steps"),
-    [("own", [0, 1e9], list(twins.STEPS)), ("clipped", [1, 0.93], [5] * 7), ("median", [3, 0.85], [5] * 7)],
+    [
+        ("own", [0, 1e9], list(twins.STEPS)),
+        ("plausible", [0, 0.93], [5] * 7),
+        ("clipped", [1, 0.93], [5] * 7),
+        ("median", [3, 0.85], [5] * 7),
+    ],
 )
 def test_an_option_chooses_the_metrics_of_the_strategy(choice, first, steps):
     state = list_sites((1e9, *ACCURACIES[1:]), f=1, strategy_metrics=choice)["state"]
     assert (state["table"][0], state["steps"]) == (first, steps)
+
+
+class Listing(FedAvg):
+    def aggregate_evaluate(self, server_round, replies):
+        self.table = [reply.content["metrics"]["accuracy"] for reply in replies]
+
+
+class OlderListing(older.FedAvg):
+    def aggregate_evaluate(self, server_round, results, failures):
+        self.table = [result.metrics["accuracy"] for _, result in results]
+        return None, {}
+
+
+@pytest.mark.parametrize("strategy", [Listing, OlderListing])
+def test_plausible_numbers_need_no_call_of_the_base(strategy):
+    accuracies = (5.0, 1e9, *ACCURACIES[2:])
+    highest_honest = max(ACCURACIES[2:])
+    plausible = list_sites(accuracies, strategy, f=2, strategy_metrics="plausible")["state"]["table"]
+    assert sorted(plausible) == sorted([5.0, highest_honest, *ACCURACIES[2:]])
+    assert max(list_sites(accuracies, strategy, f=2)["state"]["table"]) == highest_honest
 
 
 def test_the_loss_of_the_older_api_stays_in_the_honest_range():
@@ -226,7 +251,10 @@ def test_the_plain_mean_is_silent_where_means_equal_medians(caplog):
 
 @pytest.mark.parametrize(
     "config",
-    [{"robust-function-metrics": "own"}, {"robust-strategy-metrics": "raw"}, {"robust-strategy-metrics": "clipped"}],
+    [
+        {"robust-function-metrics": "own"},
+        *({"robust-strategy-metrics": choice} for choice in ("raw", "clipped", "plausible")),
+    ],
 )
 def test_a_wrong_choice_is_refused(config):
     with pytest.raises(SpecError, match=r"(function|strategy)_metrics"):

@@ -74,7 +74,7 @@ def test_the_plain_mean_offers_the_old_version_only_to_a_step_that_reads(caplog)
     [
         (None, 1.0, ["Reading.aggregate_train", "Reading.aggregate_evaluate"]),
         (None, 0.0, ["Reading.aggregate_train"]),
-        *[(choice, 1.0, []) for choice in ("own", "clipped", "median")],
+        *[(choice, 1.0, []) for choice in ("own", "plausible", "clipped", "median")],
     ],
 )
 def test_a_step_that_reads_replies_is_warned_of_once_unless_the_app_has_chosen(choice, fraction, steps, caplog):

@@ -138,7 +138,7 @@ class InnerStrategy:
         if wrapping.extends_fedavg_evaluation(self._strategy):
             return (
                 f"{self._own_evaluate} gets each client's own numbers, up to {MAX_OWN_FACTOR} times the usual ones. "
-                'strategy_metrics="clipped" protects it better, and "own" changes no value'
+                'strategy_metrics="clipped" protects it better, "plausible" accepts that, and "own" changes no value'
             )
         return (
             f"{self._own_evaluate} gets metrics that are clipped to the range of honest ones. "
@@ -282,6 +282,8 @@ class InnerStrategy:
             return "own"
         if not self._own_evaluate or self._metrics == "median":
             return "agreed"
+        if self._metrics == "plausible":
+            return "plausible"
         if self._metrics is None and wrapping.extends_fedavg_evaluation(self._strategy):  # FedAvg's result is a median
             return "plausible"
         return "clipped" if f else "agreed"

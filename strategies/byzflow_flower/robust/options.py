@@ -57,10 +57,12 @@ def check_metric_options(function_metrics: Any, strategy_metrics: Any, is_plain_
     """Raise SpecError for an unknown choice, or one that would be ignored."""
     if function_metrics not in ("capped", "raw", "median"):
         raise SpecError(f"function_metrics must be 'capped', 'raw' or 'median', got {function_metrics!r}")
-    if strategy_metrics not in (None, "own", "clipped", "median"):
-        raise SpecError(f"strategy_metrics must be 'own', 'clipped', 'median' or None, got {strategy_metrics!r}")
-    if strategy_metrics == "clipped" and is_plain_mean:
-        raise SpecError("strategy_metrics='clipped' needs f > 0, and the plain mean has f=0: take 'own' or 'median'")
+    if strategy_metrics not in (None, "own", "plausible", "clipped", "median"):
+        choices = "'own', 'plausible', 'clipped', 'median' or None"
+        raise SpecError(f"strategy_metrics must be {choices}, got {strategy_metrics!r}")
+    if strategy_metrics in ("plausible", "clipped") and is_plain_mean:
+        problem = f"strategy_metrics={strategy_metrics!r} needs f > 0, and the plain mean has f=0"
+        raise SpecError(f"{problem}: take 'own' or 'median'")
 
 
 def parse_node_ids(nodes: object) -> tuple[int, ...]:

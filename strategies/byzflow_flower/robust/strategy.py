@@ -211,17 +211,12 @@ class Robust(Strategy):
         each client and round, and must always use the same samples. The global random generators are restored after
         each call, but not one of your own. A checkpoint does not hold the function.
     function_metrics : the values for the app's metric functions. "raw": exactly as sent, without a warning. "median":
-        the medians for all clients. "capped": each client's own, but numbers of examples are cut until f clients weigh
-        less than half. Metrics that seem to be counts are cut in proportion, and a warning names the client. The cap
-        applies in three cases only. One: it changes a weighted mean by more than 10 %, and by more than the usual
-        clients differ. Two: the claims add up to more than 10 times their capped sum. Three: a client above the cap
-        lacks a number that most clients report.
+        the medians for all clients. "capped": each client's own, but numbers of examples that change a mean much are
+        cut until f clients weigh less than half. Counts are cut in proportion, and a warning names the client.
     strategy_metrics : the values in the replies for the strategy's own steps. "own": exactly as sent, without
         protection. "median": the medians. "clipped": the medians in training, and numbers within the range of honest
-        ones in an evaluation. None is "clipped", with one exception in the Message API: `aggregate_evaluate` of a
-        subclass of FedAvg that calls that of its base. It gets each client's own numbers from 0 to 10 times that range,
-        and capped numbers of examples. If it raises an error, it is called again with clipped numbers. With the plain
-        mean, None is "own", and warns once where "median" differs, which version 0.1 used.
+        ones in an evaluation. "plausible": the same, but numbers from 0 to 10 times that range stay, and numbers of
+        examples are capped. None chooses one by the kind of strategy, and logs it if a step is affected.
     differences : shell patterns of the arrays for which clients send a difference or a gradient, as in SCAFFOLD: "*"
         for all, () for none. Your strategy gets their robust average, and adds it to its model. By default, Robust
         finds out in the first rounds whether all replies are such, and warns if they are.
@@ -272,7 +267,7 @@ class Robust(Strategy):
         checkpoint: str | Path | None = None,
         server_loss: Callable[[ArrayRecord], Any] | None = None,
         function_metrics: Literal["capped", "raw", "median"] = "capped",
-        strategy_metrics: Literal["own", "clipped", "median"] | None = None,
+        strategy_metrics: Literal["own", "plausible", "clipped", "median"] | None = None,
         differences: Sequence[str] | None = None,
         exclude_nodes: Collection[int] = (),
         keep_checkpoints: bool = False,

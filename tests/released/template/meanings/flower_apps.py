@@ -151,7 +151,7 @@ def own_steps_get_protected_replies():
 @program
 def strategy_metrics_are_own_clipped_or_medians():
     figures, accuracies = {}, [*ACCURACIES[:4], 500.0]
-    for way in ("", "own", "clipped", "median"):
+    for way in ("", "own", "plausible", "clipped", "median"):
         strategy = Robust.from_run_config(own := Listing(), {"f": 1, "robust-strategy-metrics": way})
         start(strategy, make_grid(make_app(accuracies=accuracies)))
         figures[way or "default"] = {"losses": own.losses, "accuracies": own.accuracies}
