@@ -52,6 +52,12 @@ def aggregate(
     extras : arrays that some aggregators take, such as `center`. "loss_selection" takes `server_loss`, a function from
         a possible result of this call to its loss on clean samples.
 
+    Returns
+    -------
+    result : one update, of the form of each of `updates`.
+
+    >>> import byzflow
+    >>> import torch
     >>> byzflow.aggregate("nnm | trimmed_mean", [torch.ones(3), torch.zeros(3), torch.ones(3)], f=1)
     tensor([1., 1., 1.])
     """
@@ -154,6 +160,20 @@ def _apply_operator(
 def attack(name: str | Operator, honest: Any, f: int | None = None, *, preset: str | None = None, **extras: Any) -> Any:
     """Return the f updates that malicious participants send, of the same kind as the h updates in `honest`.
 
+    Parameters
+    ----------
+    name : an attack such as "alie" or "sign_flip(scale=4)", or an operator. `byzflow list attacks` shows them.
+    honest : a tensor or an array of shape (h, d), or a list of h tensors, arrays or mappings from names to arrays.
+    f : the number of malicious updates, unless `name` sets it.
+    preset : a library whose default parameters to use, as in `aggregate`.
+    extras : arguments that some attacks take, such as `against`, the aggregator that a search tries to beat.
+
+    Returns
+    -------
+    updates : a tensor or an array of shape (f, d), or a list of f updates.
+
+    >>> import byzflow
+    >>> import torch
     >>> byzflow.attack("sign_flip", torch.ones(4, 2), f=1)
     tensor([[-1., -1.]])
     """

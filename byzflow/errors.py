@@ -19,7 +19,15 @@ MAX_MESSAGE_CHARS = 4000  # characters of an error's message that are sent to an
 
 
 class ByzflowError(Exception):
-    """Base of every error that byzflow raises on purpose."""
+    """Base of every error that byzflow raises on purpose.
+
+    >>> import byzflow
+    >>> try:
+    ...     byzflow.parse("trimmed_mean(f=-1)")
+    ... except byzflow.ByzflowError as error:
+    ...     print(type(error).__name__)
+    SpecError
+    """
 
 
 class SpecError(ByzflowError, ValueError):

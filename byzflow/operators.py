@@ -52,7 +52,19 @@ Knowledge = Literal["omniscient", "colluders", "own"]
 
 @dataclass(frozen=True)
 class Mixing(Operator):
-    """An operator whose result is `weights @ rows`. The weights follow from the Gram of the rows."""
+    """An operator whose result is `weights @ rows`. The weights follow from the Gram of the rows.
+
+    A subclass defines `weights`.
+
+    >>> import byzflow
+    >>> import torch
+    >>> class Shortest(byzflow.Mixing):
+    ...     name = "shortest"
+    ...     def weights(self, gram):
+    ...         return gram.mean_of([int(gram.squared_norms.argmin())])
+    >>> Shortest()(torch.tensor([[1.0], [2.0], [3.0], [100.0]]))
+    tensor([1.])
+    """
 
     kind: ClassVar[str] = "span"
     measures: ClassVar[Measures] = "distances"
@@ -81,7 +93,18 @@ class Mixing(Operator):
 
 @dataclass(frozen=True)
 class PreAggregator(Mixing):
-    """An operator that makes m rows of n rows, for the next stage of a chain. `weights` returns (m, n)."""
+    """An operator that makes m rows of n rows, for the next stage of a chain. `weights` returns (m, n).
+
+    >>> import byzflow
+    >>> import torch
+    >>> class Halve(byzflow.PreAggregator):
+    ...     name = "halve"
+    ...     def weights(self, gram):
+    ...         return torch.eye(gram.n, dtype=torch.float64) / 2
+    >>> chain = Halve() >> byzflow.parse("mean")
+    >>> chain(torch.tensor([[2.0], [6.0]]))
+    tensor([2.])
+    """
 
     drops_rows: ClassVar[bool] = False
     """Whether a line of zeros in its weights drops a row. The next stages keep their f, and get the other rows. As for
@@ -102,7 +125,19 @@ class PreAggregator(Mixing):
 
 @dataclass(frozen=True)
 class CoordinateWise(Operator):
-    """An operator that computes each coordinate from the values that the rows have there."""
+    """An operator that computes each coordinate from the values that the rows have there.
+
+    A subclass defines `columns`.
+
+    >>> import byzflow
+    >>> import torch
+    >>> class Lowest(byzflow.CoordinateWise):
+    ...     name = "lowest"
+    ...     def columns(self, x):
+    ...         return x.amin(0)
+    >>> Lowest()(torch.tensor([[1.0, 5.0], [2.0, 4.0]]))
+    tensor([1., 4.])
+    """
 
     kind: ClassVar[str] = "coordinate"
 
@@ -120,7 +155,22 @@ class CoordinateWise(Operator):
 
 @dataclass(frozen=True)
 class RowsOperator(Operator):
-    """An operator that needs the rows themselves, because it is neither a mixing nor coordinate-wise."""
+    """An operator that needs the rows themselves, because it is neither a mixing nor coordinate-wise.
+
+    A subclass defines `produce`.
+
+    >>> import byzflow
+    >>> import torch
+    >>> class Highest(byzflow.RowsOperator):
+    ...     name = "highest"
+    ...     def produce(self, rows):
+    ...         (result,) = rows.layout.empty(1)
+    ...         for span in rows.layout.spans(width=65_536):
+    ...             result[span.leaf][span.start : span.stop] = rows.tile(span).amax(0)
+    ...         return [result]
+    >>> Highest()(torch.tensor([[1.0, 5.0], [2.0, 4.0]]))
+    tensor([2., 5.])
+    """
 
     kind: ClassVar[str] = "rows"
     many: ClassVar[bool] = False
@@ -174,6 +224,20 @@ class Attack(Operator):
     - "own": each attacker from its own row only. `own` then has f rows.
 
     An attack with the extra `honest` gets the number of honest rows.
+
+    Parameters
+    ----------
+    f : the number of rows to make.
+    knowledge : "omniscient", "colluders" or "own".
+
+    >>> import byzflow
+    >>> import torch
+    >>> class Backwards(byzflow.Attack, byzflow.Mixing):
+    ...     name = "backwards"
+    ...     def weights(self, gram):
+    ...         return -gram.mean_of(range(gram.n))
+    >>> Backwards(f=2)(torch.tensor([[1.0], [3.0]])).tolist()
+    [[-2.0], [-2.0]]
     """
 
     poisons: ClassVar[bool] = False
@@ -264,7 +328,18 @@ def _join_stage_attribute(attribute: str, join: Callable[[Iterable[Any]], Any]) 
 
 @dataclass(frozen=True)
 class Chain(Operator):
-    """Pre-aggregators, then one aggregator. Each stage works on the result of the stage before it."""
+    """Pre-aggregators, then one aggregator. Each stage works on the result of the stage before it.
+
+    Parameters
+    ----------
+    stages : the operators, in their order. `parse("nnm | median")` and `first >> second` make a chain too.
+
+    >>> import byzflow
+    >>> import torch
+    >>> chain = byzflow.Chain((byzflow.parse("nnm", f=1), byzflow.parse("median", f=1)))
+    >>> chain(torch.tensor([[1.0], [2.0], [3.0], [100.0]]))
+    tensor([2.])
+    """
 
     name: ClassVar[str] = "chain"
     stages: tuple[Operator, ...]

@@ -294,8 +294,21 @@ def combine_tile(weights: Tensor, tile: Tensor) -> Tensor:
 class Streamed(_Arranged):
     """n rows that are read a tile at a time, because they are larger than memory or on other machines.
 
-    `read(start, stop)` returns coordinates start to stop of all rows, an (n, stop - start) array or tensor. A pass
-    calls it over all d coordinates, in order. The result is one tensor of d coordinates.
+    The result of an aggregator is then one tensor of d coordinates.
+
+    Parameters
+    ----------
+    read : `read(start, stop)` returns coordinates start to stop of all rows, an (n, stop - start) array or tensor. A
+        pass calls it over all d coordinates, in order.
+    n, d : the number of rows, and of the coordinates of each.
+    dtype : of the result.
+
+    >>> import byzflow
+    >>> import torch
+    >>> stored = torch.tensor([[1.0, 5.0], [2.0, 4.0], [90.0, 90.0]])  # or a numpy.memmap
+    >>> rows = byzflow.Streamed(lambda start, stop: stored[:, start:stop], n=3, d=2)
+    >>> byzflow.aggregate("median", rows, f=1)
+    tensor([2., 5.])
     """
 
     def __init__(self, read: Callable[[int, int], Any], n: int, d: int, dtype: torch.dtype = torch.float32) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-SECTION = re.compile(r"^(Parameters|Attributes|Raises)\n-+\n((?:.+\n?)+)", re.MULTILINE)
+SECTION = re.compile(r"^(Parameters|Returns|Attributes|Raises)\n-+\n((?:.+\n?)+)", re.MULTILINE)
 ENTRY = re.compile(r"^(\S.*?) : ", re.MULTILINE)
 
 

@@ -34,8 +34,25 @@ def kappa_search(
     """Return the largest kappa found over rows (n, d) and honest sets S.
 
     kappa is `||F - x_S||^2` divided by the mean `||x_i - x_S||^2`. The found value is reached by the returned rows; a
-    larger one may exist. The `evaluations` calls of the aggregator are divided among `restarts` climbs. Raises
-    SpecError if there are too many honest sets.
+    larger one may exist. Raises SpecError if there are too many honest sets.
+
+    Parameters
+    ----------
+    spec : the aggregator: a name, a chain or an operator.
+    n, f : the number of rows, and how many of them are malicious.
+    seed : of the random starts and steps.
+    d : the number of coordinates of a row.
+    evaluations : calls of the aggregator in all.
+    restarts : searches from a new start, among which the calls are divided.
+
+    Returns
+    -------
+    result : a `KappaSearchResult` with `kappa`, the `rows`, and the indices of the `honest` ones.
+
+    >>> import byzflow
+    >>> found = byzflow.kappa_search("median", n=5, f=1, evaluations=200)
+    >>> 0 < found.kappa <= byzflow.theory("median", n=5, f=1).kappa_upper
+    True
     """
     operator = parse(spec, f=f)
     operator.check(n)

@@ -45,6 +45,20 @@ class Theory:
 def theory(aggregator: str | Operator, n: int, f: int, d: int | None = None) -> Theory:
     """Return the proven bounds of an aggregator for n updates of d coordinates (any d if None), f of them Byzantine.
 
+    Parameters
+    ----------
+    aggregator : a name, a chain such as "nnm | median", or an operator.
+    n : the number of updates, >= 1.
+    f : how many of them are malicious, 0 to n - 1.
+    d : the number of coordinates. Some bounds grow with it.
+
+    Returns
+    -------
+    theory : a `Theory`. `valid` tells whether the aggregator runs with n and f, and `breakdown` is the malicious share
+        up to which its result stays bounded. `kappa_upper` bounds the squared error, relative to the variance of the
+        honest updates. No aggregator has less than `kappa_lower`. A bound is None if none is proven.
+
+    >>> import byzflow
     >>> byzflow.theory("krum(neighbors=n-f-1)", n=20, f=4).kappa_upper
     8.0
     """

@@ -51,7 +51,17 @@ class Step:
 
 @dataclass(frozen=True)
 class Operator:
-    """Base class of all operators: immutable, thread-safe functions from n rows to one or more rows."""
+    """Base class of all operators: immutable, thread-safe functions from n rows to one or more rows.
+
+    `parse` returns one by its name. A call returns the result, and `explain` returns it with its audit. To write your
+    own, derive from `Mixing`, `CoordinateWise`, `PreAggregator` or `RowsOperator`. Its fields are its parameters.
+
+    >>> import byzflow
+    >>> import torch
+    >>> operator = byzflow.parse("trimmed_mean", f=1)
+    >>> operator(torch.tensor([[1.0], [2.0], [3.0], [100.0]]))
+    tensor([2.5000])
+    """
 
     name: ClassVar[str] = ""
     aliases: ClassVar[tuple[str, ...]] = ()

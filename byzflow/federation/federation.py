@@ -93,6 +93,14 @@ class Federation(deprecated.Federation):
     Raises
     ------
     FederationError, SpecError, NotEnoughSenders : before anything runs, for settings that cannot work.
+
+    >>> import byzflow
+    >>> import torch
+    >>> x, y = torch.randn(64, 2), torch.randint(2, (64,))
+    >>> nodes = [byzflow.LearnerNode(torch.nn.Linear(2, 2), (x, y), seed=k) for k in range(4)]
+    >>> history = byzflow.Federation(nodes, "star", "auto", f=1, begin="copy").train(rounds=2)
+    >>> len(history)
+    2
     """
 
     @deprecated.accept_flat_arguments

@@ -166,7 +166,20 @@ class ByzantineNode(Node):
 class AttackNode(ByzantineNode):
     """A malicious node that runs a registered attack, such as "alie" or "sign_flip(scale=4)", together with the others.
 
-    With a `learner` it knows only its own data. The attack then uses the learner's honest vector, and no other.
+    Parameters
+    ----------
+    attack : the text of an attack, or an operator.
+    learner : an honest node with the attacker's own data. The attack then uses its honest vector, and no other. Without
+        it, the attack sees the vectors of the honest nodes.
+
+    >>> import byzflow
+    >>> import torch
+    >>> x, y = torch.randn(64, 2), torch.randint(2, (64,))
+    >>> nodes = [byzflow.LearnerNode(torch.nn.Linear(2, 2), (x, y), seed=k) for k in range(4)]
+    >>> nodes.append(byzflow.AttackNode("sign_flip(scale=4)"))
+    >>> history = byzflow.Federation(nodes, "star", "auto", f=1, begin="copy").train(rounds=2)
+    >>> history[-1].byzantine
+    (4,)
     """
 
     _layers: Layers | None = None
@@ -327,13 +340,22 @@ class LearnerNode(HonestNode):
 
     Parameters
     ----------
-    learner : a `Learner`, or a module. With a module, `data` and `settings` are those of its `Learner`.
+    learner : a `Learner`, or a module.
+    data : with a module, its training data: tensors (x, y), or a loader.
+    settings : with a module, further arguments of its `Learner`, such as `lr`, `local_steps`, `seed` and `device`.
     test : test data for `evaluate`: (x, y), a `Split` or a loader. Nothing is evaluated without it.
     validation : data for `evaluate` to measure the task's score as "validation", by which settings are chosen.
     site_test, min_site_rows : the test data (x, y) of this site alone, and the samples that `evaluate_site` needs.
     aim : samples with the labels that an attack wants, for `evaluate` to measure "attack_success".
     worker_momentum : if > 0, the node sends a running mean of its gradients, in which less noise hides attacks.
     server_lr, server_momentum : step size and momentum of the step that all nodes take with aggregated updates.
+
+    >>> import byzflow
+    >>> import torch
+    >>> x, y = torch.randn(64, 2), torch.randint(2, (64,))
+    >>> node = byzflow.LearnerNode(torch.nn.Linear(2, 2), (x, y), lr=0.1, local_steps=5)
+    >>> node.local_update().shape  # four weights and two biases
+    torch.Size([6])
     """
 
     def __init__(

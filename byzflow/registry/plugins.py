@@ -175,7 +175,16 @@ def normalize_name(name: str) -> str:
 
 @cache
 def installed() -> Registry:
-    """Return the operators of all installed plugins, which are loaded once in each process."""
+    """Return the operators of all installed plugins, which are loaded once in each process.
+
+    Returns
+    -------
+    registry : a `Registry`. `find(name)` returns the entry of one operator, and `of_kind(kind)` those of one kind.
+
+    >>> import byzflow
+    >>> byzflow.installed().find("krum").kind
+    'aggregator'
+    """
     return load_registry(tuple(entry_points(group=GROUP)))
 
 

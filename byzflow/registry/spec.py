@@ -46,9 +46,27 @@ def parse(
 
     The name "auto" stands for the advised aggregator of a server, and needs f.
 
-    `preset`, one of PRESETS, fills other open parameters with the values that another library uses. It sets parameters
-    only: a definition that a library gets wrong stays right. Raises SpecError for text that cannot be read, and
-    UnknownOperator for an unknown name, with a suggestion of the wanted `kind`.
+    Parameters
+    ----------
+    spec : names with their parameters, joined by "|", or an operator.
+    f : the number of malicious participants to withstand, or of updates that an attack makes.
+    preset : "byzfl", "byzpy", "flower", "garfield" or "paper". It fills other open parameters with the values that this
+        library uses. It sets parameters only: a definition that a library gets wrong stays right.
+    registry : where to look up names. Default: `installed()`.
+    kind : "aggregator" or "attack", to suggest only such names for an unknown one.
+
+    Returns
+    -------
+    operator : an `Operator`, which is a `Chain` for several stages. Its text is a spec again.
+
+    Raises
+    ------
+    SpecError : the text cannot be read.
+    UnknownOperator : no operator has one of the names.
+
+    >>> import byzflow
+    >>> print(byzflow.parse("nnm | trimmed_mean(f=1)", f=2))
+    nnm(f=2) | trimmed_mean(f=1)
     """
     if preset not in (None, STORED, *PRESETS):
         raise UnknownOperator(preset, PRESETS, "preset")

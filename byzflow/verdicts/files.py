@@ -177,9 +177,28 @@ def is_run_file(path: Path) -> bool:
 def make_verdict(run: Any) -> Verdict | None:
     """Return the verdict of a run; None if no round has ended.
 
-    `run` is a `Robust` of either Flower API, a `RobustDDP`, its strategy, a `RobustReducer`, a `RankWatch`, the
-    `History` of a federation, or the path of a file that `byzflow watch` reads. Of several ranks, only the first one
-    has a verdict. Raises ArgumentError for another object, and SpecError for an invalid file.
+    Parameters
+    ----------
+    run : a `Robust` of either Flower API, a `RobustDDP`, its strategy, a `RobustReducer`, a `RankWatch`, the `History`
+        of a federation, or the path of a file that `byzflow watch` reads.
+
+    Returns
+    -------
+    verdict : a `Verdict`, or None. Of several ranks, only the first one has a verdict.
+
+    Raises
+    ------
+    ArgumentError : `run` is another object.
+    SpecError : the file is invalid.
+
+    >>> import byzflow
+    >>> import torch
+    >>> x, y = torch.randn(64, 2), torch.randint(2, (64,))
+    >>> nodes = [byzflow.LearnerNode(torch.nn.Linear(2, 2), (x, y), seed=k) for k in range(4)]
+    >>> nodes.append(byzflow.AttackNode("sign_flip(scale=20)"))
+    >>> history = byzflow.Federation(nodes, "star", "auto", f=1, begin="copy").train(rounds=4)
+    >>> "node 4" in byzflow.make_verdict(history).suspects
+    True
     """
     if isinstance(run, str | PathLike):
         file = RunFile(run)

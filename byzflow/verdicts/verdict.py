@@ -46,7 +46,8 @@ class Verdict:
 
     Attributes
     ----------
-    first_round, last_round : the rounds that it covers. With `unit` "step", they are steps of an optimizer.
+    first_round, last_round : the rounds that it covers.
+    unit : "round", or "step" if these are steps of an optimizer.
     participants : their number; None if it is not known.
     findings : a `Finding` for each participant and kind. The suspects come first.
     is_compared : whether updates were compared. If not, nobody can be suspect.
@@ -57,6 +58,12 @@ class Verdict:
         "ended early" has the error or the signal that ended a training of ranks.
         "recovery" has the commands that remove the suspects, and "recovered" the steps that were taken.
     rarely_compared : the number of participants that took part in too few rounds to be suspect, as with sampling.
+
+    `make_verdict` returns the verdict of a run.
+
+    >>> import byzflow
+    >>> print(byzflow.Verdict(first_round=1, last_round=10, participants=5))
+    Verdict of rounds 1 to 10: nobody of 5 participants stood out. An attacker that imitates the others is not seen.
     """
 
     first_round: int

@@ -46,6 +46,7 @@ def sentences(text: str) -> Iterator[str]:
     text = re.sub(r"^:::+\{.*$|^:[\w-]+:.*$|^:::+$", "", text, flags=re.MULTILINE)
     text = re.sub(r"^\w[\w, ]* : ", "\n\n", text, flags=re.MULTILINE)  # the parameters of a docstring
     text = CODE.sub(" code ", text)
+    text = re.sub(r"^>>> .*(\n.+)*", "", text, flags=re.MULTILINE)  # the example of a docstring
     text = re.sub(r"\]\([^)]*\)|[\[*_]", "", text)
     text = re.sub(r"^\s*([-+]|\d+\.|#+|\|) ", "\n\n", text, flags=re.MULTILINE)
     text = re.sub(r"\|", "\n\n", text)
