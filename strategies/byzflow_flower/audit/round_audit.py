@@ -26,10 +26,20 @@ CLIENT_ERROR = re.compile(r"error (?![345]:)")  # Flower's codes 3 to 5 tell of 
 class Rejection:
     """A node whose reply did not count, and the reason.
 
-    `malformed` is True if no honest client sends such a reply. The node is then one of the f malicious ones. It is
-    False for errors and missing replies, since honest clients crash and are slow too, and for replies that were not
-    requested. `by_comparison` is True if the reply is malformed only compared with the other replies. Then other
-    clients may have caused it.
+    Attributes
+    ----------
+    node_id : the node.
+    reason : a text for people.
+    malformed : True if no honest client sends such a reply. The node is then one of the f malicious ones. It is False
+        for errors and missing replies, since honest clients crash and are slow too, and for replies that were not
+        requested.
+    by_comparison : True if the reply is malformed only compared with the other replies. Then other clients may have
+        caused it.
+
+    >>> from byzflow_flower import Rejection
+    >>> rejected = (Rejection(7, "it holds NaN"), Rejection(8, "no reply", malformed=False))  # as in a RoundAudit
+    >>> [entry.node_id for entry in rejected if entry.malformed]
+    [7]
     """
 
     node_id: int
@@ -47,19 +57,34 @@ class Rejection:
 class RoundAudit(deprecated.RoundAudit):
     """The weights, distances and rejections of one round.
 
-    `weights` gives the share in the result of each node whose reply counted. They sum to 1 for aggregators that
-    average. It is empty for an evaluation, and for the few aggregators without shares. `distances` says how far each
-    update is from the result. Both are empty under `audit=False`. `suspicion` is the running score of every node so
-    far, 0 to 1 (see `Reputation`), and `excluded` lists those that are asked no more. `operator` is the aggregator, and
-    `votes` how many missing clients voted for no change beside the replies, as too few of these were left for it.
-    `kept_model` says why nothing was aggregated; it is empty if something was. `suspects` has the evidence against
-    each suspect node, and is None until updates were compared in three rounds. `sizes` has the weights that a mean
-    would give, if they are not equal. `departed` lists the nodes that have disconnected since the round before.
-    `unusual` has a fact with its likely cause for each node that stands out, but is not suspect.
-    `set_aside` has the nodes of `exclude_nodes`, and `names` the names of the round's nodes. `abandoned` has the first
-    and the last round that the run has left behind, if it went back before this one. `kept_folder` is the folder for
-    `byzflow rewind`, and `time` the end of the round. `losses` and `examples` are claims of the clients.
-    `model_metrics` are the result of an evaluation. In training, they are the server's own, of the model that was sent.
+    Attributes
+    ----------
+    server_round, step : the round, and "train" or "evaluate".
+    operator : the aggregator.
+    weights : the share in the result of each node whose reply counted. They sum to 1 for aggregators that average. It
+        is empty for an evaluation, for the few aggregators without shares, and under `audit=False`.
+    distances : how far each update is from the result. It is empty under `audit=False`.
+    rejected : a `Rejection` for each node whose reply did not count.
+    votes : how many missing clients voted for no change, as too few replies were left for the aggregator.
+    kept_model : why nothing was aggregated; it is empty if something was.
+    suspicion : the running score of every node so far, 0 to 1; see `Reputation`.
+    excluded : the nodes that are asked no more.
+    suspects : the evidence against each suspect node. It is None until updates were compared in three rounds.
+    unusual : a fact with its likely cause for each node that stands out, but is not suspect.
+    sizes : the weights that a mean would give, if they are not equal.
+    departed : the nodes that have disconnected since the round before.
+    set_aside : the nodes of `exclude_nodes`.
+    names : the names of the round's nodes.
+    abandoned : the first and the last round that the run has left behind, if it went back before this one.
+    kept_folder : the folder for `byzflow rewind`.
+    time : the end of the round.
+    losses, examples : claims of the clients.
+    model_metrics : the result of an evaluation. In training, they are the server's own, of the model that was sent.
+
+    >>> from byzflow_flower import Rejection, RoundAudit
+    >>> audit = RoundAudit(1, "mean", {5: 0.5, 6: 0.5}, (Rejection(7, "it holds NaN"),))  # as in Robust.audit
+    >>> audit.totals()["robust-rejected"]
+    1
     """
 
     server_round: int

@@ -32,11 +32,20 @@ DROPPED, KEPT_MODEL = "dropped", "kept-model"
 def gossip_client(app: ClientApp, aggregator: str | byzflow.Operator | None = None, f: int | None = None) -> None:
     """Let an app take part in `GossipStrategy`: answer its messages with `mix`. The app's `train` stays as it is.
 
-        app = ClientApp()
-        gossip_client(app, f=1)
+    Parameters
+    ----------
+    app : the `ClientApp`. It is changed in place, and nothing is returned.
+    aggregator : "auto" for the advised one, a name, a chain or an operator. Default: "ios", or the mean for f = 0.
+    f : the number of malicious neighbours to withstand, among all neighbours of a node.
 
-    f is the number of malicious neighbours to withstand, among all neighbours of a node. Raises ValueError if the app
-    answers these messages already.
+    Raises
+    ------
+    ValueError : the app answers these messages already.
+
+    >>> from byzflow_flower import gossip_client
+    >>> from flwr.clientapp import ClientApp
+    >>> app = ClientApp()
+    >>> gossip_client(app, f=1)
     """
 
     @app.query("mix")
@@ -62,6 +71,23 @@ def mix(
 
     Raises SpecError for settings that are not valid, and NotEnoughSenders if the node has too few neighbours. Raises
     RowsError if the own model holds NaN or Inf. The server logs these as error replies.
+
+    Parameters
+    ----------
+    message : a `query.mix` of `GossipStrategy`.
+    aggregator, f : as in `gossip_client`.
+    buffer_names : shell patterns of floating-point arrays that are buffers, and get their median.
+
+    Returns
+    -------
+    reply : a `Message` with the mixed model as "arrays", and the dropped neighbours in "gossip".
+
+    >>> from byzflow_flower import mix
+    >>> from flwr.clientapp import ClientApp
+    >>> app = ClientApp()
+    >>> @app.query("mix")  # in place of gossip_client, to take f from the run-config
+    ... def mix_neighbours(message, context):
+    ...     return mix(message, f=context.run_config["f"])
     """
     operator = resolve_aggregator(aggregator, f, own=True)
     if operator.needs_server_loss:

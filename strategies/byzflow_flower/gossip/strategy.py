@@ -65,6 +65,22 @@ class GossipStrategy:
     Raises
     ------
     SpecError : the graph is not valid, is directed, changes, is not connected, or joins a node to itself.
+
+    >>> import numpy as np
+    >>> from byzflow_flower import GossipStrategy, LocalGrid, gossip_client
+    >>> from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+    >>> from flwr.clientapp import ClientApp
+    >>> app = ClientApp()
+    >>> @app.train()
+    ... def add_one(message, context):
+    ...     arrays = ArrayRecord([array + 1 for array in message.content["arrays"].to_numpy_ndarrays()])
+    ...     metrics = MetricRecord({"num-examples": 10})
+    ...     return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
+    >>> gossip_client(app, "median", f=1)
+    >>> grid = LocalGrid(dict.fromkeys([1, 2, 3, 4], app))
+    >>> result = GossipStrategy("complete", nodes=4).start(grid, ArrayRecord([np.zeros(2)]), num_rounds=1)
+    >>> result.arrays.to_numpy_ndarrays()
+    [array([1., 1.])]
     """
 
     def __init__(

@@ -62,6 +62,22 @@ class AttackedGrid(Grid):
     ------
     SpecError : `attack` is invalid, or needs `against` and none is given. Both or none of f and nodes are given. In the
         first training round: f attackers leave no honest node.
+
+    >>> import numpy as np
+    >>> from byzflow_flower import AttackedGrid, LocalGrid
+    >>> from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+    >>> from flwr.clientapp import ClientApp
+    >>> from flwr.serverapp.strategy import FedAvg
+    >>> app = ClientApp()
+    >>> @app.train()
+    ... def add_one(message, context):
+    ...     arrays = ArrayRecord([array + 1 for array in message.content["arrays"].to_numpy_ndarrays()])
+    ...     metrics = MetricRecord({"num-examples": 10})
+    ...     return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
+    >>> grid = AttackedGrid(LocalGrid(dict.fromkeys([1, 2, 3, 4], app)), "sign_flip", f=1)
+    >>> result = FedAvg(fraction_evaluate=0.0).start(grid, ArrayRecord([np.zeros(2)]), num_rounds=1)
+    >>> result.arrays.to_numpy_ndarrays()  # three updates of 1, and one of -1
+    [array([0.5, 0.5])]
     """
 
     def __init__(
@@ -202,6 +218,30 @@ def first_partitions(f: int) -> Callable[[Message], bool]:
 
     The server does not know the partitions, so the ClientApp must use the mod `reveal_partition`. The function raises
     ValueError for a reply without it.
+
+    Parameters
+    ----------
+    f : the number of attackers.
+
+    Returns
+    -------
+    is_attacker : a function from a reply to a bool, for `nodes` of `AttackedGrid`.
+
+    >>> import numpy as np
+    >>> from byzflow_flower import AttackedGrid, LocalGrid, first_partitions, reveal_partition
+    >>> from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+    >>> from flwr.clientapp import ClientApp
+    >>> from flwr.serverapp.strategy import FedAvg
+    >>> app = ClientApp(mods=[reveal_partition])
+    >>> @app.train()
+    ... def add_one(message, context):
+    ...     arrays = ArrayRecord([array + 1 for array in message.content["arrays"].to_numpy_ndarrays()])
+    ...     metrics = MetricRecord({"num-examples": 10})
+    ...     return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
+    >>> grid = AttackedGrid(LocalGrid(dict.fromkeys([1, 2, 3, 4], app)), "sign_flip", nodes=first_partitions(1))
+    >>> result = FedAvg(fraction_evaluate=0.0).start(grid, ArrayRecord([np.zeros(2)]), num_rounds=1)
+    >>> result.arrays.to_numpy_ndarrays()  # three updates of 1, and one of -1
+    [array([0.5, 0.5])]
     """
 
     def is_from_first_partitions(reply: Message) -> bool:

@@ -38,6 +38,22 @@ class LocalGrid(Grid):
     Raises
     ------
     SpecError : a message is for a node that is not in `apps`.
+
+    >>> import numpy as np
+    >>> from byzflow_flower import LocalGrid
+    >>> from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+    >>> from flwr.clientapp import ClientApp
+    >>> from flwr.serverapp.strategy import FedAvg
+    >>> app = ClientApp()
+    >>> @app.train()
+    ... def add_one(message, context):
+    ...     arrays = ArrayRecord([array + 1 for array in message.content["arrays"].to_numpy_ndarrays()])
+    ...     metrics = MetricRecord({"num-examples": 10})
+    ...     return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
+    >>> grid = LocalGrid(dict.fromkeys([1, 2, 3, 4], app))
+    >>> result = FedAvg(fraction_evaluate=0.0).start(grid, ArrayRecord([np.zeros(2)]), num_rounds=1)
+    >>> result.arrays.to_numpy_ndarrays()
+    [array([1., 1.])]
     """
 
     def __init__(

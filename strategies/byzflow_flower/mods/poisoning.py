@@ -36,12 +36,56 @@ def backdoor(message: Message, context: Context, call_next: ClientAppCallable) -
 
 
 def wants_label_flip(message: Message) -> bool:
-    """Return whether the mod `label_flip` asks for wrong labels. For train functions."""
+    """Return whether the mod `label_flip` asks for wrong labels. For train functions.
+
+    Parameters
+    ----------
+    message : the one that the train function got.
+
+    Returns
+    -------
+    is_asked : True only in a client in which `label_flip` acts.
+
+    >>> from byzflow_flower import LocalGrid, byzantine, mods, wants_label_flip
+    >>> from flwr.app import Message, RecordDict
+    >>> from flwr.clientapp import ClientApp
+    >>> app = ClientApp(mods=[byzantine(mods.label_flip, f=1)])
+    >>> @app.train()
+    ... def train(message, context):
+    ...     print(context.node_id, wants_label_flip(message))
+    ...     return Message(RecordDict(), reply_to=message)
+    >>> grid = LocalGrid({1: app, 2: app})
+    >>> replies = grid.send_and_receive([Message(RecordDict(), node, "train") for node in (1, 2)])
+    1 True
+    2 False
+    """
     return _is_poisoning_requested(message, LABEL_FLIP)
 
 
 def wants_backdoor(message: Message) -> bool:
-    """Return whether the mod `backdoor` asks for samples with a trigger. For train functions."""
+    """Return whether the mod `backdoor` asks for samples with a trigger. For train functions.
+
+    Parameters
+    ----------
+    message : the one that the train function got.
+
+    Returns
+    -------
+    is_asked : True only in a client in which `backdoor` acts.
+
+    >>> from byzflow_flower import LocalGrid, byzantine, mods, wants_backdoor
+    >>> from flwr.app import Message, RecordDict
+    >>> from flwr.clientapp import ClientApp
+    >>> app = ClientApp(mods=[byzantine(mods.backdoor, f=1)])
+    >>> @app.train()
+    ... def train(message, context):
+    ...     print(context.node_id, wants_backdoor(message))
+    ...     return Message(RecordDict(), reply_to=message)
+    >>> grid = LocalGrid({1: app, 2: app})
+    >>> replies = grid.send_and_receive([Message(RecordDict(), node, "train") for node in (1, 2)])
+    1 True
+    2 False
+    """
     return _is_poisoning_requested(message, BACKDOOR)
 
 

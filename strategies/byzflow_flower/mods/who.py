@@ -38,8 +38,35 @@ def byzantine(mod: Mod, f: int | str) -> Mod:
     In each round, these clients log their node id, by which the audit names them. Of several mods, the first is the
     outermost: it sees the message first and the reply last.
 
-    `f` may be the name of a key in the run-config. Raises SpecError (an error reply) in a client whose node-config has
-    no `partition-id`, and TypeError for other arguments.
+    Parameters
+    ----------
+    mod : the attack or the fault, such as one of `byzflow_flower.mods`.
+    f : the number of malicious clients, or the name of a key in the run-config.
+
+    Returns
+    -------
+    mod : for `ClientApp(mods=[...])`.
+
+    Raises
+    ------
+    SpecError : as an error reply, in a client whose node-config has no `partition-id`.
+    ArgumentError : an argument has another type. It is a TypeError.
+
+    >>> import numpy as np
+    >>> from byzflow_flower import LocalGrid, byzantine, mods
+    >>> from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+    >>> from flwr.clientapp import ClientApp
+    >>> from flwr.serverapp.strategy import FedAvg
+    >>> app = ClientApp(mods=[byzantine(mods.sign_flip, f=1)])
+    >>> @app.train()
+    ... def add_one(message, context):
+    ...     arrays = ArrayRecord([array + 1 for array in message.content["arrays"].to_numpy_ndarrays()])
+    ...     metrics = MetricRecord({"num-examples": 10})
+    ...     return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
+    >>> grid = LocalGrid(dict.fromkeys([1, 2, 3, 4], app))
+    >>> result = FedAvg(fraction_evaluate=0.0).start(grid, ArrayRecord([np.zeros(2)]), num_rounds=1)
+    >>> result.arrays.to_numpy_ndarrays()  # three updates of 1, and one of -1
+    [array([0.5, 0.5])]
     """
     if not callable(mod):
         raise ArgumentError(f"byzantine takes a mod, such as byzflow_flower.mods.nan or send('ipm'), got {mod!r}")
@@ -61,7 +88,20 @@ def byzantine(mod: Mod, f: int | str) -> Mod:
 
 
 def reveal_partition(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-    """Add this client's partition to its reply, for `first_partitions`. Flower allows such an extra record."""
+    """Add this client's partition to its reply, for `first_partitions`. Flower allows such an extra record.
+
+    Parameters
+    ----------
+    message, context, call_next : Flower passes them to each mod.
+
+    Returns
+    -------
+    reply : that of the app. After training, it has the record "byzflow" with the `partition-id`.
+
+    >>> from byzflow_flower import reveal_partition
+    >>> from flwr.clientapp import ClientApp
+    >>> app = ClientApp(mods=[reveal_partition])
+    """
     reply = call_next(message, context)
     if is_training_result(reply):
         reply.content[PARTITION_RECORD] = ConfigRecord({"partition-id": partition(context)})

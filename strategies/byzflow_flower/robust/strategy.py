@@ -240,6 +240,23 @@ class Robust(Strategy):
     FederationError : in the first round, before anything is sent: too few clients for the aggregator and f, and no
         more nodes connect. After it: all replies but f were rejected for one reason, so the app is wrong.
     ByzflowError : the audit cannot be written where it should be.
+
+    >>> import numpy as np
+    >>> from byzflow_flower import LocalGrid, Robust, byzantine, mods
+    >>> from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+    >>> from flwr.clientapp import ClientApp
+    >>> from flwr.serverapp.strategy import FedAvg
+    >>> app = ClientApp(mods=[byzantine(mods.sign_flip, f=1)])
+    >>> @app.train()
+    ... def add_one(message, context):
+    ...     arrays = ArrayRecord([array + 1 for array in message.content["arrays"].to_numpy_ndarrays()])
+    ...     metrics = MetricRecord({"num-examples": 10})
+    ...     return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
+    >>> grid = LocalGrid(dict.fromkeys([1, 2, 3, 4], app))  # a ServerApp gets its grid from Flower
+    >>> strategy = Robust(FedAvg(fraction_evaluate=0.0), "median", f=1)
+    >>> result = strategy.start(grid, ArrayRecord([np.zeros(2)]), num_rounds=1)
+    >>> result.arrays.to_numpy_ndarrays()  # FedAvg alone gives 0.5
+    [array([1., 1.])]
     """
 
     _uses_flower_loop = False
