@@ -65,6 +65,14 @@ class GossipTraining(Federation):
     ------
     SpecError : for a module that is no LightningModule, for invalid arguments of the Trainer, and as `Federation`.
 
+    >>> import torch
+    >>> from byzflow_lightning import GossipTraining
+    >>> from lightning.pytorch.demos.boring_classes import BoringModel
+    >>> loaders = [torch.utils.data.DataLoader(torch.randn(8, 32), batch_size=4) for _ in range(4)]
+    >>> training = GossipTraining(BoringModel(), loaders, "complete", f=1, trainer={})
+    >>> len(training.train(rounds=2))
+    2
+
     Notes
     -----
     - Each node uses one device. Node k draws the random numbers of a Trainer after `seed_everything(k)`.

@@ -29,12 +29,54 @@ class RobustDDP(Callback):
 
         Trainer(strategy="ddp", devices=4, callbacks=[RobustDDP("auto", f=1)])  # or "fsdp", or ModelParallelStrategy()
 
-    It turns a DDPStrategy into a `RobustDDPStrategy`, and others alike. See there for parameters and errors.
+    It turns a DDPStrategy into a `RobustDDPStrategy`, and others alike. That protects gradients, buffers, learning
+    rates, and the metrics by which callbacks and schedulers decide.
 
     Parameters
     ----------
+    aggregator : "auto" for the advised one, a spec such as "nnm | trimmed_mean", or an operator; by default
+        "arc | caf".
+    f : ranks that may be malicious or broken. The default aggregator needs 2f + 1 ranks.
+    trust : "shard" (each rank aggregates its share of the coordinates and is trusted) or "gather" (each rank
+        gets all gradients and trusts no other; n times the memory and the bytes).
+    audit : whether to compute each rank's weight. False saves the time. The log then names only rejected ranks and
+        replicas that differ, and cannot warn of rare samples.
+    max_errors : the run ends after so many steps in a row, >= 1, in which one rank raises. It also ends if all ranks
+        have NaN or Inf in these steps.
+    audit_file : a file that gets the faults of the log as JSON lines, for `byzflow audit`. Default: `faults.jsonl` in
+        the Trainer's log folder. It is created at the first fault. A full disk loses lines, but ends no training.
+        If an error ends the run, its rank writes the line itself. Ranks other than 0 then use this path or the
+        Trainer's `default_root_dir`, on their own machine.
+    exclude_ranks : global ranks whose gradients never count, such as one with corrupt data. They are rejected in each
+        step, and f stays the same. They still run, and their metrics count. They must be fewer than half of the ranks.
+    compare_every : steps from one comparison of the replicas to the next, >= 1; None never compares. A rank whose
+        weights or optimizer state differ from the majority's is named and healed. Each reduction counts as a step.
+        They are also compared at the end of `fit`, and before each checkpoint that no error or signal caused.
+    buffers : "select" takes one rank's value of each buffer, except for running statistics. "median" takes the median
+        of all floating-point buffers and leaves the others alone, as version 0.1 did. None is "select", and warns once
+        if f > 0 and such a buffer differs between the ranks.
+    metrics : "pooled" counts the samples of all ranks in metrics that do not steer the run. "trimmed" makes each logged
+        value the trimmed mean of the ranks' own values, as version 0.1 did; torchmetrics that only get `update`
+        stay pooled. None is "pooled", and warns once if f > 0 and the two differ by more than chance.
     allow_single_device : whether `fit` may run on one device, with a warning that nothing is protected. `validate`,
         `test` and `predict` always may.
+
+    Attributes
+    ----------
+    reducer : the `RobustReducer` in use; its `audit` describes the last step, its `record` all steps.
+
+    Raises
+    ------
+    SpecError : the aggregator is invalid, withstands no malicious rank, or cannot run in this way; or, when training
+        starts, the model, its optimizers or options are not supported.
+    NotEnoughSenders : when training starts: too few ranks for the aggregator.
+
+    >>> from byzflow_lightning import RobustDDP
+    >>> from lightning import Trainer
+    >>> from lightning.pytorch.demos.boring_classes import BoringModel
+    >>> robust = RobustDDP("auto", f=1)
+    >>> trainer = Trainer(accelerator="cpu", devices=3, strategy="ddp_fork", max_steps=2, callbacks=[robust])
+    >>> trainer.fit(BoringModel())  # in a script, take strategy="ddp"
     """
 
     _metric_rule: MetricRule = None

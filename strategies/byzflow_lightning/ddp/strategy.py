@@ -99,6 +99,12 @@ class RobustRanks(Base):
     SpecError : the aggregator is invalid, withstands no malicious rank, or cannot run in this way; or, when training
         starts, the model, its optimizers or options are not supported.
     NotEnoughSenders : when training starts: too few ranks for the aggregator.
+
+    >>> from byzflow_lightning import RobustDDPStrategy
+    >>> from lightning import Trainer
+    >>> from lightning.pytorch.demos.boring_classes import BoringModel
+    >>> strategy = RobustDDPStrategy("auto", f=1, start_method="fork")  # a script needs no start_method
+    >>> Trainer(accelerator="cpu", devices=3, strategy=strategy, max_steps=2).fit(BoringModel())
     """
 
     reducer: RobustReducer

@@ -86,9 +86,25 @@ def client_app(
     count : function that returns the number of samples in a batch, for `num-examples`.
     mods : further mods, which run outside of all others.
 
+    Returns
+    -------
+    app : a `ClientApp` for Flower's runtime, or for a `LocalGrid`.
+
     Raises
     ------
     SpecError : an option or the attack is invalid, or label_flip is used without `poison`.
+
+    >>> from byzflow_flower import LocalGrid, Robust
+    >>> from byzflow_lightning import client_app
+    >>> from flwr.app import ArrayRecord
+    >>> from flwr.serverapp.strategy import FedAvg
+    >>> from lightning.pytorch.demos.boring_classes import BoringDataModule, BoringModel
+    >>> app = client_app(module=lambda _: BoringModel(), datamodule=lambda _: BoringDataModule())
+    >>> grid = LocalGrid(dict.fromkeys([1, 2, 3], app))
+    >>> strategy = Robust(FedAvg(fraction_evaluate=0.0), "auto", f=1)
+    >>> result = strategy.start(grid, ArrayRecord(BoringModel().state_dict()), num_rounds=1)
+    >>> sorted(strategy.audit[0].weights)
+    [1, 2, 3]
     """
     if buffers not in ("send", "received", "local"):
         raise SpecError(f"buffers must be 'send', 'received' or 'local', got {buffers!r}")

@@ -106,6 +106,18 @@ class RobustReducer(deprecated.RobustReducer):
     ------
     SpecError : the aggregator is invalid, withstands no malicious rank, or cannot run in this way.
     NotEnoughSenders : in `attach`: too few ranks for the aggregator.
+
+    >>> import torch
+    >>> from byzflow_lightning import RobustReducer
+    >>> from lightning import Fabric
+    >>> def train(fabric):
+    ...     model = fabric.setup(torch.nn.Linear(1, 1, bias=False))
+    ...     x = torch.tensor([1000.0 if fabric.global_rank == 2 else 1.0])  # one rank is broken
+    ...     fabric.backward(model(x).sum())
+    ...     return model.weight.grad.item()
+    >>> reducer = RobustReducer("median", f=1)
+    >>> Fabric(accelerator="cpu", devices=3, strategy="ddp_fork", callbacks=[reducer]).launch(train)
+    1.0
     """
 
     _aggregate_in: str | None = None

@@ -89,6 +89,16 @@ class VirtualWorkers(Callback):
     SpecError, NotEnoughSenders : at once, if aggregator or attack are not valid for n and f, or do not run.
     SpecError : before training starts, for manual optimization, LBFGS, sharded models, batches smaller than n, a
         `server_loss` of NaN, or another run's checkpoint. In a step, for a batch that cannot be split.
+
+    >>> import torch
+    >>> from byzflow_lightning import VirtualWorkers
+    >>> from lightning import Trainer
+    >>> from lightning.pytorch.demos.boring_classes import BoringModel
+    >>> workers = VirtualWorkers(n=4, f=1, attack="sign_flip", aggregator="auto")
+    >>> trainer = Trainer(max_steps=2, callbacks=[workers], enable_progress_bar=False, enable_model_summary=False)
+    >>> trainer.fit(BoringModel(), torch.utils.data.DataLoader(torch.randn(32, 32), batch_size=16))
+    >>> workers.aggregation.n
+    4
     """
 
     _auto: AutoChoice | None = None

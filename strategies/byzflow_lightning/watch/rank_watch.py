@@ -78,6 +78,12 @@ class RankWatch(Callback):
     Attributes
     ----------
     fault_log : reports faulty ranks. When a loop of your own resumes, set `fault_log.step` to the steps so far.
+
+    >>> from byzflow_lightning import RankWatch
+    >>> from lightning import Trainer
+    >>> from lightning.pytorch.demos.boring_classes import BoringModel
+    >>> trainer = Trainer(accelerator="cpu", devices=3, strategy="ddp_fork", max_steps=2, callbacks=[RankWatch()])
+    >>> trainer.fit(BoringModel())  # in a script, take strategy="ddp"
     """
 
     def __init__(self, every: int = 10, *, audit_file: str | PathLike[str] | None = None) -> None:
