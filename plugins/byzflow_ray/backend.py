@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from typing import Any, Self
 
 from byzflow.actors.backend_api import (
@@ -147,6 +149,12 @@ class Place:
         assert self._link is not None
         await self._link.send(unpack_frame(head, buffers))
 
+    async def put_shared(self, number: int, packed: tuple[bytes, list[Any]]) -> None:
+        """Take a frame that other workers get too, each under its own number."""
+        assert self._link is not None
+        frame = unpack_frame(*packed)
+        await self._link.send(Frame(frame.kind, number, frame.body))
+
     async def take(self) -> tuple[bytes, list[Any]]:
         """Return the next frame for the owner."""
         assert self._link is not None
@@ -163,8 +171,16 @@ class RayLink(Link):
         self.peer, self._actor, self._closed = peer, actor, asyncio.Event()
 
     async def send(self, frame: Frame) -> None:
-        """Send a frame. Raises TypeError for a value that cannot be sent."""
-        await self._call_actor("put", *pack_frame(frame))
+        """Send a frame. Raises TypeError for a value that cannot be sent.
+
+        Links that are given the same request at the same time, as in a broadcast, serialise it once.
+        """
+        with _join_broadcast(frame) as broadcast:
+            await asyncio.sleep(0)  # the other links join now; all frames wait alike, and so keep their order
+        if broadcast.receivers == 1:
+            await self._call_actor("put", *pack_frame(frame))
+        else:
+            await self._call_actor("put_shared", frame.number, broadcast.pack_once(frame))
 
     async def recv(self) -> Frame:
         head, buffers = await self._call_actor("take")
@@ -192,6 +208,60 @@ class RayLink(Link):
         finally:
             closing.cancel()
             call.cancel()
+
+
+MIN_STORED_BYTES = 100 * 1024  # Ray sends a smaller argument within the call, which is faster than its object store
+
+
+@dataclass
+class _Broadcast:
+    """A request that links send at the same time."""
+
+    receivers: int = 0
+    packed: Any = None
+
+    def pack_once(self, frame: Frame) -> Any:
+        """Return the packed frame, or for a large one its reference in Ray's object store."""
+        import ray
+
+        if self.packed is None:
+            head, buffers = pack_frame(frame)
+            size = len(head) + sum(buffer.nbytes for buffer in buffers)
+            if size < MIN_STORED_BYTES:
+                self.packed = (head, [buffer.copy() for buffer in buffers])
+            else:
+                self.packed = ray.put((head, buffers))
+        return self.packed
+
+
+_open_broadcasts: dict[Hashable, _Broadcast] = {}
+
+
+@contextmanager
+def _join_broadcast(frame: Frame) -> Iterator[_Broadcast]:
+    """Yield the broadcast of this request. Others may join it until its first link leaves the block.
+
+    It is packed only after that, so no link sends a value from before its own call.
+    """
+    key = (asyncio.get_running_loop(), frame.kind, _identify_request(frame))
+    broadcast = _open_broadcasts.setdefault(key, _Broadcast())
+    broadcast.receivers += 1
+    try:
+        yield broadcast
+    finally:
+        if _open_broadcasts.get(key) is broadcast:
+            del _open_broadcasts[key]
+
+
+def _identify_request(frame: Frame) -> Hashable:
+    """Return a key that requests share if they hold the same objects. It is valid while the frame exists."""
+    match frame.kind, frame.body:
+        case "deliver", [*parts]:
+            return tuple(map(id, parts))
+        case "call" | "invoke", [*target, list(args), dict(kwargs)]:
+            named_ids = tuple((name, id(value)) for name, value in kwargs.items())
+            return tuple(map(id, target)), tuple(map(id, args)), named_ids
+    return id(frame)
 
 
 def pack_frame(frame: Frame) -> tuple[bytes, list[Any]]:

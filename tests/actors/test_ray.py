@@ -91,6 +91,39 @@ def test_a_killed_actor_is_replaced() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.filterwarnings("ignore")
+def test_a_broadcast_is_serialised_once() -> None:
+    import ray
+    import torch
+
+    from byzflow_ray import backend
+
+    async def main() -> None:
+        async with ActorPool([ActorPoolConfig("ray:", 3)]) as pool:
+            channel = await pool.open_channel("model")
+            sender, *receivers = channel.workers
+            for size, stored_objects in ((10, 0), (100_000, 1)):
+                weights = torch.zeros(size)
+                with (
+                    mock.patch.object(backend, "pack_frame", wraps=backend.pack_frame) as pack,
+                    mock.patch.object(ray, "put", wraps=ray.put) as put,
+                ):
+                    for _ in range(2):  # the same tensor, with other values
+                        weights += 1
+                        assert await channel.broadcast(sender, weights) == {}
+                assert (pack.call_count, put.call_count) == (2, 2 * stored_objects)
+                for name in receivers:
+                    assert [(await channel.recv(name)).mean() for _ in range(2)] == [1, 2]
+
+            with mock.patch.object(backend, "pack_frame", wraps=backend.pack_frame) as pack:
+                sums = await pool.run_many([SubTask(torch.sum, (values,)) for values in (weights, weights, -weights)])
+            assert (sums, pack.call_count) == ([200_000, 200_000, -200_000], 2)
+            errors = await channel.broadcast(sender, (k for k in range(3)))
+            assert [isinstance(error, TypeError) for error in errors.values()] == [True, True]
+
+    asyncio.run(main())
+
+
 def given() -> dict[str, float]:
     import ray
 
