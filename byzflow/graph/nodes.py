@@ -125,6 +125,10 @@ class ComputationGraph:
         used_sources = [source for node in self.nodes.values() for source in node.inputs.values()]
         self.required_inputs = frozenset(source.name for source in used_sources if isinstance(source, GraphInput))
 
+    def nodes_in_order(self) -> list[GraphNode]:
+        """Return the nodes, each after those that it needs."""
+        return list(self.nodes.values())
+
     def sorter(self) -> TopologicalSorter[str]:
         """Return a prepared topological sorter of the node names."""
         sorter = TopologicalSorter({name: node.dependencies() for name, node in self.nodes.items()})

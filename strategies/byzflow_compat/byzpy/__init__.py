@@ -8,25 +8,30 @@ from typing import Any
 from byzflow.errors import suggest_names
 
 NAMES = {
-    "byzflow.actors": "ActorPool SubTask spawn",
+    "byzflow.actors": "SubTask spawn",
     "byzflow.federation.nodes": "ByzantineNode HonestNode Node",
-    "byzflow.graph": "CallableOp ComputationGraph GraphInput GraphNode MessageSource NodeScheduler "
+    "byzflow.graph": "CallableOp ComputationGraph GraphInput GraphNode MessageSource "
     "OpContext Operator make_single_operator_graph",
     "byzflow_compat.byzpy.actors": "ActorPoolConfig ActorRef ByzantineNodeActor GPUActorBackend HonestNodeActor "
     "ProcessActorBackend RemoteActorBackend ThreadActorBackend UCXRemoteActorBackend resolve_backend set_actor "
-    "start_actor_server",
+    "have_ucx open_channel start_actor_server start_ucx_actor_server",
     "byzflow_compat.byzpy.applications": "ByzantineNodeApplication HonestNodeApplication NodeApplication "
-    "OperatorExecutor run_operator",
+    "NodePipeline OperatorExecutor run_operator",
+    "byzflow_compat.byzpy.builder": "GraphBuilder LazyNode",
     "byzflow_compat.byzpy.custom": "Aggregator Attack PreAggregator",
-    "byzflow_compat.byzpy.contexts": "InProcessContext MeshRemoteContext ProcessContext",
+    "byzflow_compat.byzpy.contexts": "InProcessContext MeshRemoteContext NodeContext ProcessContext",
     "byzflow_compat.byzpy.decentralized": "DecentralizedCluster DecentralizedNode MessageRouter",
+    "byzflow_compat.byzpy.node_runners": "NodeCluster NodeRunner ParameterServerRunner",
     "byzflow_compat.byzpy.nodes": "DistributedByzantineNode DistributedHonestNode P2PByzantineMixin P2PHonestMixin",
     "byzflow_compat.byzpy.operators": "ARC Bucketing CAF CenteredClipping Clipping ComparativeGradientElimination "
     "CoordinateWiseMedian CoordinateWiseTrimmedMean EmpireAttack GaussianAttack GeometricMedian InfAttack Krum "
     "LabelFlipAttack LittleAttack MeanOfMedians MimicAttack MinimumDiameterAveraging MoNNA MultiKrum "
     "NearestNeighborMixing SMEA SignFlipAttack",
-    "byzflow_compat.byzpy.runners": "DecentralizedPeerToPeer ParameterServer PeerToPeer Topology train_with_progress",
-    "byzflow_compat.byzpy.steps": "MessageAwareNodeScheduler MessageTriggerOp ParallelScheduler "
+    "byzflow_compat.byzpy.pool": "ActorPool ActorPoolChannel",
+    "byzflow_compat.byzpy.runners": "DecentralizedPeerToPeer Edge ParameterServer PeerToPeer Topology "
+    "train_with_progress",
+    "byzflow_compat.byzpy.session": "ExecutionFuture ExecutionSession",
+    "byzflow_compat.byzpy.steps": "MessageAwareNodeScheduler MessageTriggerOp NodeScheduler ParallelScheduler "
     "RemoteCallableOp graph_input",
 }
 """Module -> its names."""

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Self
 from uuid import uuid4
@@ -14,6 +15,7 @@ from byzflow import actors
 from byzflow.actors.tcp import ActorServer
 from byzflow.errors import ActorError, MessageTimeout
 from byzflow.graph import Mailbox, Message
+from byzflow_compat.byzpy.conventions import accept_alias
 
 
 def translate_backend(backend: Any) -> Any:
@@ -51,6 +53,23 @@ class ActorBackend:
             actor, self._actor = self._actor, None
             await actor.aclose()
 
+    async def get_endpoint(self) -> Endpoint:
+        """Return the address for messages to the object."""
+        scheme, _, address = self.url.partition(":")
+        return Endpoint(scheme, address.strip("/"), self.actor_id, self.mailbox)
+
+    async def chan_open(self, name: str) -> Endpoint:
+        """Return the address for messages to the object. All its channels are always open."""
+        return await self.get_endpoint()
+
+    async def chan_put(self, *, from_ep: Endpoint, to_ep: Endpoint, name: str, payload: Any) -> None:
+        """Do the same as `ChannelRef.send`."""
+        await ChannelRef(from_ep, name).send(to_ep, payload)
+
+    async def chan_get(self, *, ep: Endpoint, name: str, timeout: float | None) -> Any:
+        """Do the same as `ChannelRef.recv`."""
+        return await ChannelRef(ep, name).recv(timeout=timeout)
+
 
 def resolve_backend(spec: str | ActorBackend) -> ActorBackend:
     """Return a worker for "thread", "process", "gpu", "tcp://host:port" or "ucx://host:port"."""
@@ -75,9 +94,17 @@ def UCXRemoteActorBackend(host: str, port: int) -> ActorBackend:
     return ActorBackend(f"ucx://{host}:{port}")
 
 
+class _PoolConfig(actors.ActorPoolConfig):
+    def resolved_capabilities(self) -> tuple[str, ...]:
+        """Return the given capabilities, or else those of such a worker before its start."""
+        if self.capabilities is not None:
+            return tuple(self.capabilities)
+        return tuple(sorted(actors.resolve(self.backend, **self.options).capabilities))
+
+
 def ActorPoolConfig(backend: Any, count: int = 1, *args: Any, **settings: Any) -> actors.ActorPoolConfig:
     """Return the configuration of `count` workers in a pool."""
-    return actors.ActorPoolConfig(translate_backend(backend), count, *args, **settings)
+    return _PoolConfig(translate_backend(backend), count, *args, **settings)
 
 
 @dataclass(frozen=True)
@@ -109,6 +136,11 @@ class ChannelRef:
             return None
 
 
+async def open_channel(backend: ActorBackend, name: str) -> ChannelRef:
+    """Return a channel from the object of this worker to objects on other workers."""
+    return ChannelRef(await backend.get_endpoint(), name)
+
+
 class ActorRef:
     """Reference to the object of a worker: `await ref.method(...)` runs there. `async with` ends the worker."""
 
@@ -126,8 +158,7 @@ class ActorRef:
 
     async def endpoint(self) -> Endpoint:
         """Return the address for messages to this object."""
-        scheme, _, address = self._backend.url.partition(":")
-        return Endpoint(scheme, address.strip("/"), self._backend.actor_id, self._backend.mailbox)
+        return await self._backend.get_endpoint()
 
     async def __aenter__(self) -> Self:
         return self
@@ -145,6 +176,7 @@ class NodeActor(actors.ActorRef):
     """
 
     @classmethod
+    @accept_alias("node_cls", "node_class")
     async def spawn(
         cls,
         node_class: Any,
@@ -181,3 +213,24 @@ async def start_actor_server(
     """
     async with ActorServer(f"tcp://{host}:{port}", allow=allow, keys=keys):
         await asyncio.Event().wait()
+
+
+async def start_ucx_actor_server(
+    host: str = "127.0.0.1",
+    port: int = 0,
+    *,
+    allow: Iterable[Callable[..., Any]] = (),
+    keys: str | Path | None = None,
+    trusted_fabric: bool = False,
+) -> None:
+    """Serve workers of ucx:// until cancelled.
+
+    UCX encrypts nothing, so it needs `trusted_fabric=True`; see `byzflow.actors.tcp.ActorServer`.
+    """
+    async with ActorServer(f"tcp://{host}:{port}", allow=allow, keys=keys, ucx=True, trusted_fabric=trusted_fabric):
+        await asyncio.Event().wait()
+
+
+def have_ucx() -> bool:
+    """Return whether the package for ucx:// is installed."""
+    return find_spec("ucxx") is not None

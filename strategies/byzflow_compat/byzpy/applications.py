@@ -4,18 +4,28 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Self
 
-from byzflow.actors import ActorPool
+from byzflow import actors
 from byzflow.actors import ActorPoolConfig as PoolConfig
 from byzflow.actors.subtask import Pool
 from byzflow.errors import GraphError, suggest_names
-from byzflow.graph import ComputationGraph, Mailbox, NodeScheduler
-from byzflow.graph import run_operator as run_here
-from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler
+from byzflow.graph import ComputationGraph, GraphInput, GraphNode, Mailbox, Operator
+from byzflow_compat.byzpy.conventions import UnknownPipeline
+from byzflow_compat.byzpy.pool import ActorPool
+from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler, NodeScheduler
 
 Metadata = Mapping[str, Any] | None
-Workers = ActorPool | PoolConfig | Sequence[PoolConfig] | None
+Workers = actors.ActorPool | PoolConfig | Sequence[PoolConfig] | None
+
+
+@dataclass(frozen=True)
+class NodePipeline:
+    """A graph with its metadata."""
+
+    graph: ComputationGraph
+    metadata: Metadata = None
 
 
 class NodeApplication:
@@ -31,7 +41,7 @@ class NodeApplication:
     def __init__(self, *, name: str, actor_pool: Workers = None, metadata: Metadata = None) -> None:
         self.name, self.metadata = name, dict(metadata or {})
         workers = actor_pool or None
-        self.pool = workers if workers is None or isinstance(workers, ActorPool) else ActorPool(workers)
+        self.pool = workers if workers is None or isinstance(workers, actors.ActorPool) else ActorPool(workers)
         self._pipelines: dict[str, tuple[ComputationGraph, dict[str, Any]]] = {}
 
     def register_pipeline(self, name: str, graph: ComputationGraph, *, metadata: Metadata = None) -> None:
@@ -52,7 +62,8 @@ class NodeApplication:
         Raises GraphError, with the known names, for an unknown pipeline.
         """
         if name not in self._pipelines:
-            raise GraphError(f"node {self.name!r} has no pipeline {name!r}; {suggest_names(name, self._pipelines)}")
+            suggestion = suggest_names(name, self._pipelines)
+            raise UnknownPipeline(f"node {self.name!r} has no pipeline {name!r}; {suggestion}")
         graph, pipeline_metadata = self._pipelines[name]
         merged = {"node": self.name, "pipeline": name, **self.metadata, **pipeline_metadata, **(metadata or {})}
         if mailbox is None:
@@ -123,6 +134,8 @@ class ByzantineNodeApplication(NodeApplication):
 class OperatorExecutor:
     """Repeated runs of one operator, on a `pool`, or on one from `pool_config`, which `async with` ends."""
 
+    node_name = "result"  # for objects that an earlier version pickled
+
     def __init__(
         self,
         operator: Any,
@@ -134,11 +147,21 @@ class OperatorExecutor:
     ) -> None:
         """Set the names of the inputs, `input_keys`, in the operator's order. Default: all inputs, as given."""
         self.operator, self.input_keys = operator, input_keys
+        self.node_name = node_name or "result"
         self._owned_pool = None if pool_config is None else ActorPool(pool_config)
         self.pool = self._owned_pool if pool is None else pool
 
     async def run(self, inputs: Mapping[str, Any]) -> Any:
-        return await run_here(self.operator, {key: inputs[key] for key in self.input_keys or inputs}, pool=self.pool)
+        """Return the operator's result. A step with an `input_key` gets the only one of `input_keys` by that name."""
+        values = {key: inputs[key] for key in self.input_keys or inputs}
+        is_step_with_key = isinstance(self.operator, Operator) and hasattr(self.operator, "input_key")
+        if is_step_with_key and self.input_keys and len(values) == 1:
+            values = {self.operator.input_key: inputs[self.input_keys[0]]}
+        name = self.node_name
+        sources = {key: GraphInput(f"{name}.{key}") for key in values}  # no input may have the name of the node
+        scheduler = NodeScheduler(ComputationGraph([GraphNode(name, self.operator, sources)]), pool=self.pool)
+        outputs = await scheduler.run({source.name: values[key] for key, source in sources.items()})
+        return outputs[name]
 
     async def __aenter__(self) -> Self:
         return self
@@ -148,9 +171,19 @@ class OperatorExecutor:
             await self._owned_pool.shutdown()
 
 
-async def run_operator(operator: Any, inputs: Mapping[str, Any], **settings: Any) -> Any:
-    """Return the result of one operator. `settings` are those of `OperatorExecutor`."""
-    async with OperatorExecutor(operator, **settings) as executor:
+async def run_operator(
+    operator: Any,
+    inputs: Mapping[str, Any],
+    *,
+    pool_config: PoolConfig | Sequence[PoolConfig] | None = None,
+    input_keys: Sequence[str] | None = None,
+    **settings: Any,
+) -> Any:
+    """Return the result of one operator. It gets `inputs`, and runs on the workers of `pool_config`, if any.
+
+    `input_keys` and `settings` are as for `OperatorExecutor`.
+    """
+    async with OperatorExecutor(operator, pool_config=pool_config, input_keys=input_keys, **settings) as executor:
         return await executor.run(inputs)
 
 

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from byzflow.actors import ActorRef, here, resolve, spawn
 from byzflow.actors.backend import Backend
-from byzflow.actors.mailbox import Message
-from byzflow.errors import FederationError
+from byzflow.actors.mailbox import Mailbox, Message
+from byzflow.errors import FederationError, Stopped
 from byzflow.federation.network.local import LocalNetwork
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.network.protocol import Check, Contract
 from byzflow.federation.network.tcp import TcpNetwork
-from byzflow.federation.rounds.node_context import NodeContext
+from byzflow.federation.rounds import node_context
 from byzflow.transport.keys import Keys
 from byzflow.transport.wire import Limits, encode_frame
 from byzflow_compat.messages import SEND_TIMEOUT_S, copy_detached, make_node_context
@@ -28,18 +30,66 @@ MAX_MESSAGE_NUMBERS = 1 << 24
 MAX_MESSAGE_ARRAYS = 256
 
 
-class InProcessContext:
-    """Context of a node in this process. A `DecentralizedCluster` gives it a network of such nodes."""
+class NodeContext(ABC):
+    """Base class of a node's own way to exchange messages. Write the four abstract methods."""
 
     there: ActorRef | None = None
     """The node itself, if it runs in another process."""
 
+    @abstractmethod
+    async def start(self, node: DecentralizedNode) -> None:
+        """Begin to carry the messages of this node."""
+
+    @abstractmethod
+    async def send_message(self, to_node_id: NodeId, message_type: str, payload: Any) -> None:
+        """Send a message to another node."""
+
+    @abstractmethod
+    def receive_messages(self) -> AsyncIterator[Mapping[str, Any]]:
+        """Yield the messages for this node, with the keys "from", "type" and "payload"."""
+
+    @abstractmethod
+    async def shutdown(self) -> None:
+        """Stop carrying messages."""
+
+    async def receive(self, message_type: str | None = None, timeout: float | None = None) -> Message:
+        """Return the next message, of this type if one is given. Raises MessageTimeout, or Stopped at the end."""
+        return await self._get_mailbox().take(message_type, timeout)
+
+    @cached_property
+    def _own_mailbox(self) -> Mailbox:
+        """The messages of a node that has none of byzflow's networks."""
+        return Mailbox()
+
+    def _get_mailbox(self) -> Mailbox:
+        return self._own_mailbox
+
+    def _put(self, message: Message) -> None:
+        self._get_mailbox().put(message)
+
+
+def put_message(context: NodeContext, message: Message) -> None:
+    """Put a message into the mailbox of a context, past its network. Raises MailboxFull."""
+    context._put(message)
+
+
+def end_waiting_calls(context: NodeContext) -> None:
+    """End the calls that wait at a context's mailbox, and all later ones, by Stopped."""
+    context._get_mailbox().stop()
+
+
+class InProcessContext(NodeContext):
+    """Context of a node in this process. A `DecentralizedCluster` gives it a network of such nodes."""
+
+    _is_started = False
+
     def __init__(self, network: LocalNetwork | None = None) -> None:
         self.network: LocalNetwork | TcpNetwork | None = network
-        self._node: NodeContext | None = None
+        self._node: node_context.NodeContext | None = None
 
     async def start(self, node: DecentralizedNode) -> None:
         """Add the node to the network, if there is one."""
+        self._is_started = True
         if self.network is not None:
             self._node = make_node_context(node.node_id, node, self.network)
 
@@ -52,14 +102,29 @@ class InProcessContext:
 
     async def receive(self, message_type: str | None = None, timeout: float | None = None) -> Message:
         """Return the next message, of this type if one is given. Raises MessageTimeout, or Stopped at the end."""
-        return await self._get_node_context().take(message_type, timeout)
+        if self._node is not None:
+            return await self._node.take(message_type, timeout)
+        if not self._is_started:
+            raise FederationError("the node is not started, so no message can come: start it first")
+        return await super().receive(message_type, timeout)
+
+    async def receive_messages(self) -> AsyncIterator[Mapping[str, Any]]:
+        """Yield the messages that no handler or step takes first, until the node ends."""
+        with suppress(Stopped):
+            while True:
+                message = await self.receive()
+                yield {"from": message.sender, "type": message.type, "payload": message.value}
 
     async def shutdown(self) -> None:
         """Leave the network. May be called twice."""
-        if self._node is not None:
-            self._node.network.mailbox(self._node.id).stop()
+        end_waiting_calls(self)
 
-    def _get_node_context(self) -> NodeContext:
+    def _get_mailbox(self) -> Mailbox:
+        if self._node is None:
+            return self._own_mailbox
+        return self._node.network.mailbox(self._node.id)
+
+    def _get_node_context(self) -> node_context.NodeContext:
         if self._node is None:
             raise FederationError("the node has no network: add it to a DecentralizedCluster, or give its context one")
         return self._node
@@ -93,7 +158,7 @@ class ProcessContext(InProcessContext):
         await self._worker.close()
 
     async def _forward_to_worker(self) -> None:
-        while self._node is not None:
+        while True:
             message = await self.receive()
             await self._worker.deliver(Message(message.type, [message.sender, message.value]))
 
@@ -113,6 +178,9 @@ class _WorkerContext(InProcessContext):
         assert message_type is not None
         sender, payload = (await here().receive(message_type, timeout)).value
         return Message(message_type, payload, sender)
+
+    def _put(self, message: Message) -> None:
+        here().deliver(Message(message.type, [message.sender, message.value]))
 
 
 def _attach_worker_context(node: DecentralizedNode) -> DecentralizedNode:
@@ -164,7 +232,11 @@ class MeshRemoteContext(InProcessContext):
     ) -> None:
         super().__init__()
         self.listen, self.peers = f"tcp://{local_host}:{local_port}", peer_addresses
+        self.local_host = local_host
+        self.local_port = local_port
+        self.peer_addresses = peer_addresses
         self.connect_timeout = connect_timeout
+        self.reconnect_interval = reconnect_interval
         self._contract = Contract("decentralized", "messages", numbers, arrays=MAX_MESSAGE_ARRAYS, dims=Limits.dims)
         self._security: dict[str, Any] = {"keys": keys, "names": names, "plain": plain}
 

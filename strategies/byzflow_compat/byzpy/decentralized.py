@@ -7,16 +7,20 @@ import inspect
 import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from functools import cached_property
 from typing import Any, Self
 
 from byzflow.actors.mailbox import Mailbox, Message, MessageFilter
-from byzflow.errors import FederationError, format_error
+from byzflow.errors import FederationError, NotANeighbour, format_error
 from byzflow.federation.network.local import LocalNetwork
 from byzflow.federation.network.messages import NodeId
+from byzflow.graph import make_single_operator_graph
 from byzflow.topology.repair import remove_node
 from byzflow.topology.topology import Source, Topology, topology
 from byzflow_compat.byzpy.applications import NodeApplication
-from byzflow_compat.byzpy.contexts import InProcessContext
+from byzflow_compat.byzpy.contexts import InProcessContext, NodeContext, end_waiting_calls, put_message
+from byzflow_compat.byzpy.conventions import InvalidId, accept_alias
+from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler
 
 Handler = Callable[[NodeId, Any], Any]
 LOG = logging.getLogger("byzflow.node")
@@ -48,7 +52,11 @@ class MessageRouter:
 
     async def route_direct(self, target_node_id: NodeId, message_type: str, payload: Any, context: Any) -> None:
         """Send to one neighbour. Raises NotANeighbour, and MailboxFull if it has no room for too long."""
+        if _has_own_transport(context) and not self.can_send_to(target_node_id):  # a network checks this itself
+            raise NotANeighbour(f"{self.node_id} may not send to {target_node_id}, which is not its neighbour")
         await context.send_message(target_node_id, message_type, payload)
+
+    route_message = route_direct
 
     async def route_multicast(
         self, target_node_ids: Sequence[NodeId], message_type: str, payload: Any, context: Any
@@ -65,9 +73,15 @@ class MessageRouter:
         """Send to all neighbours, and return the errors by node."""
         return await self.route_multicast(self.get_out_neighbors(), message_type, payload, context)
 
+    @accept_alias("original_message", "original")
     async def route_reply(self, original: Mapping[str, Any], message_type: str, payload: Any, context: Any) -> None:
         """Send to the node that is "from" in a message."""
         await self.route_direct(original["from"], message_type, payload, context)
+
+
+def _has_own_transport(context: Any) -> bool:
+    """Return whether a context carries messages without one of byzflow's networks."""
+    return isinstance(context, NodeContext) and not isinstance(context, InProcessContext)
 
 
 class _Inbox(Mailbox):
@@ -76,6 +90,9 @@ class _Inbox(Mailbox):
     def __init__(self, node: DecentralizedNode) -> None:
         super().__init__()
         self._node = node
+
+    def put(self, message: Message) -> None:
+        put_message(self._node.context, message)
 
     async def take(
         self, type: str | None = None, timeout: float | None = None, fits: MessageFilter = lambda message: True
@@ -93,8 +110,8 @@ class DecentralizedNode:
         await node.broadcast_message("gradient", tensor)
 
     Each message is taken once: by the handler of its type, or by a call that waits for it. A handler gets one message
-    after the other. Its errors are logged and stored in `errors`, and the node continues. A node without a network only
-    runs pipelines.
+    after the other. Its errors are logged and stored in `errors`, and the node continues. A node without a network
+    sends nothing, and gets only the messages of `handle_incoming_message`.
     """
 
     def __init__(
@@ -102,14 +119,14 @@ class DecentralizedNode:
         *,
         node_id: NodeId,
         application: NodeApplication | None = None,
-        context: InProcessContext | None = None,
+        context: NodeContext | None = None,
         topology: Topology | None = None,
         metadata: Mapping[str, Any] | None = None,
         node_id_map: Mapping[int, NodeId] | None = None,
     ) -> None:
         """Create the node. Raises FederationError for an empty id, and SpecError for one that is not in the graph."""
         if not isinstance(node_id, str | int) or node_id == "":
-            raise FederationError(f"a node needs an id, a word or a number, got {node_id!r}")
+            raise InvalidId(f"a node needs an id, a word or a number, got {node_id!r}")
         self.node_id, self.metadata = node_id, {"node_id": node_id, **(metadata or {})}
         self.application = application or NodeApplication(name=str(node_id))
         self.context = context or InProcessContext()
@@ -137,6 +154,8 @@ class DecentralizedNode:
         if self.context.there is None:
             for message_type in self._handlers:
                 self._start_handler(message_type)
+            if _has_own_transport(self.context):
+                self._tasks["incoming messages"] = asyncio.create_task(self._read_own_transport())
             if self._init_callback is not None:
                 await self._init_callback(self)
 
@@ -150,6 +169,8 @@ class DecentralizedNode:
             task.cancel()
         await asyncio.gather(*others, return_exceptions=True)
         await self.context.shutdown()
+        if _has_own_transport(self.context):
+            end_waiting_calls(self.context)
         await self.application.shutdown()
 
     async def send_message(self, to_node_id: NodeId, message_type: str, payload: Any) -> None:
@@ -176,6 +197,24 @@ class DecentralizedNode:
         self._handlers[message_type] = handler
         if self._running:
             self._start_handler(message_type)
+
+    async def handle_incoming_message(self, from_node_id: NodeId, message_type: str, payload: Any) -> None:
+        """Call the handler of a message, or keep the message for a call that waits for it.
+
+        Raises the handler's error, and MailboxFull.
+        """
+        if self.context.there is not None or message_type not in self._handlers:
+            put_message(self.context, Message(message_type, payload, from_node_id))
+        else:
+            await self._call_handler(from_node_id, message_type, payload)
+
+    @cached_property
+    def scheduler(self) -> MessageAwareNodeScheduler:
+        """A scheduler on this node's pool and messages. Its `graph` does nothing until you set another."""
+        graph = make_single_operator_graph(node_name="nothing", operator=dict, input_keys=())
+        return MessageAwareNodeScheduler(
+            graph, pool=self.application.pool, metadata=self.metadata, mailbox=_Inbox(self)
+        )
 
     async def wait_for_message(self, message_type: str, timeout: float | None = None) -> Any:
         """Return the payload of the next message of a type that has no handler. Raises MessageTimeout."""
@@ -209,11 +248,11 @@ class DecentralizedNode:
         self._require_running()
         if name in self._tasks:
             task_coro.close()
-            raise FederationError(f"node {self.node_id} has a task {name!r} already")
+            raise InvalidId(f"node {self.node_id} has a task {name!r} already")
         self._tasks[name] = asyncio.create_task(task_coro)
         return self._tasks[name]
 
-    def _require_running(self) -> InProcessContext:
+    def _require_running(self) -> NodeContext:
         if not self._running:
             raise FederationError(f"node {self.node_id} is not running: start it first")
         return self.context
@@ -227,15 +266,38 @@ class DecentralizedNode:
         while True:
             try:
                 message = await self.context.receive(message_type)
-            except FederationError:  # there is no network, or it has stopped
+            except FederationError:  # the network has stopped
                 return
             try:
-                outcome = self._handlers[message_type](message.sender, message.value)
-                if inspect.isawaitable(outcome):
-                    await outcome
+                await self._call_handler(message.sender, message_type, message.value)
             except Exception as error:
-                self.errors.append(f"{message_type} from {message.sender}: {format_error(error)}")
-                LOG.error("node %s, %s", self.node_id, self.errors[-1])
+                self._record_error(f"{message_type} from {message.sender}", error)
+
+    async def _read_own_transport(self) -> None:
+        try:
+            async for message in self.context.receive_messages():
+                await self._accept_message(message)
+        except Exception as error:
+            self._record_error("receive_messages has ended", error)
+
+    async def _accept_message(self, message: Mapping[str, Any]) -> None:
+        """Handle a message of the node's own transport, if it comes from a neighbour."""
+        try:
+            sender = message["from"]
+            if self.message_router.topology is not None and sender not in self.get_in_neighbors():
+                raise NotANeighbour(f"{sender} may not send to {self.node_id}, which is not its neighbour")
+            await self.handle_incoming_message(sender, message["type"], message.get("payload"))
+        except Exception as error:
+            self._record_error("a message", error)
+
+    async def _call_handler(self, sender: NodeId, message_type: str, payload: Any) -> None:
+        outcome = self._handlers[message_type](sender, payload)
+        if inspect.isawaitable(outcome):
+            await outcome
+
+    def _record_error(self, subject: str, error: Exception) -> None:
+        self.errors.append(f"{subject}: {format_error(error)}")
+        LOG.error("node %s, %s", self.node_id, self.errors[-1])
 
 
 class DecentralizedCluster:
@@ -269,7 +331,7 @@ class DecentralizedCluster:
         Raises FederationError for an id that is taken.
         """
         if node_id in self.nodes:
-            raise FederationError(f"there is a node {node_id!r} already")
+            raise InvalidId(f"there is a node {node_id!r} already")
         if self.network is not None:
             raise FederationError("nodes are added before the cluster starts")
         self._graph = self._graph if topology is None else topology
@@ -316,7 +378,9 @@ class DecentralizedCluster:
         assert self.network is not None
         for node in self.nodes.values():
             node.message_router.topology = self.network.graph(None)
-            node.context.network = node.context.network or self.network
+            context: Any = node.context
+            if not _has_own_transport(context):
+                context.network = context.network or self.network
 
     async def __aenter__(self) -> Self:
         await self.start_all()

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping, Sequence
-from functools import cached_property
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property, wraps
 from types import FunctionType
 from typing import Any, ClassVar
 
@@ -15,11 +15,13 @@ from byzflow.actors import ActorPool
 from byzflow.errors import FederationError
 from byzflow.federation.nodes import ByzantineNode, HonestNode
 from byzflow.graph import CallableOp, make_single_operator_graph
+from byzflow.graph.operator import call_without_blocking
 from byzflow.learning.model_vector import ModelVector
 from byzflow.operators import Attack, Operator
 from byzflow.registry.auto import choose_rule, replace_auto
 from byzflow.registry.spec import parse_attack
 from byzflow_compat.byzpy.applications import ByzantineNodeApplication, HonestNodeApplication, NodeApplication
+from byzflow_compat.byzpy.conventions import can_call
 from byzflow_compat.byzpy.custom import compose_stages
 from byzflow_compat.byzpy.operators import compute_flat_gradient
 
@@ -97,6 +99,28 @@ class DistributedHonestNode(_Distributed, ModelOfANode, HonestNode):
         return self.application.aggregate_sync(gradients=gradients)
 
 
+def _select_arguments(function: Callable[..., Any], inputs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those inputs that a function names in its signature."""
+    parameters = inspect.signature(function).parameters
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
+        return dict(inputs)
+    return {name: value for name, value in inputs.items() if name in parameters}
+
+
+def _accept_all_inputs(method: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Let a `byzantine_gradient` that names only some of x, y and honest_grads be called with all three, too."""
+
+    @wraps(method)
+    def byzantine_gradient(self: Any, *args: Any, **kwargs: Any) -> Tensor:
+        if can_call(method, self, *args, **kwargs):
+            return method(self, *args, **kwargs)
+        call = inspect.signature(ByzantineNode.byzantine_gradient).bind(self, *args, **kwargs)
+        inputs = {name: value for name, value in call.arguments.items() if name != "self"}
+        return method(self, **_select_arguments(method, inputs))
+
+    return byzantine_gradient
+
+
 class DistributedByzantineNode(_Distributed, ModelOfANode, ByzantineNode):
     """Byzantine node that runs an attack, or its own `byzantine_gradient`.
 
@@ -106,6 +130,14 @@ class DistributedByzantineNode(_Distributed, ModelOfANode, ByzantineNode):
 
     criterion: Any = staticmethod(nn.functional.cross_entropy)
     lr: float = 0.05
+
+    def __init_subclass__(cls, **settings: Any) -> None:
+        method = vars(cls).get("byzantine_gradient")
+        if isinstance(method, FunctionType) and not inspect.iscoroutinefunction(method):
+            takes_all_inputs = can_call(method, "self", "x", "y", "honest_grads")
+            if not takes_all_inputs:
+                cls.byzantine_gradient = _accept_all_inputs(method)  # type: ignore[method-assign]
+        super().__init_subclass__(**settings)
 
     def __init__(self, *, attack: str | Attack | None = None, name: str | None = None, **settings: Any) -> None:
         """Create the node. `settings` are those of `NodeApplication`: actor_pool and metadata."""
@@ -147,7 +179,13 @@ class DistributedByzantineNode(_Distributed, ModelOfANode, ByzantineNode):
         return vector
 
     async def byzantine_gradient_async(self, **overrides: Any) -> Any:
-        """Run the pipeline "attack" with the inputs that `prepare_attack_inputs` returns."""
+        """Run the pipeline "attack" with the inputs that `prepare_attack_inputs` returns.
+
+        Without that pipeline, call the node's own `byzantine_gradient` in a thread, with the inputs that it names.
+        """
+        if not self.application.has_pipeline("attack"):
+            inputs = _select_arguments(self.byzantine_gradient, {"x": None, "y": None, **overrides})
+            return await call_without_blocking(self.byzantine_gradient, **inputs)
         return await self.run_attack(inputs=self.prepare_attack_inputs(**overrides))
 
     async def run_attack(self, *, inputs: Mapping[str, Any]) -> Any:

@@ -6,9 +6,9 @@ import asyncio
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import fields, replace
 from logging import getLogger
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
@@ -16,7 +16,7 @@ from torch import Tensor
 
 from byzflow.actors import ActorRef
 from byzflow.actors.subtask import Pool
-from byzflow.errors import FederationError
+from byzflow.errors import ArgumentError, FederationError
 from byzflow.federation.federation import Federation
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import History, RoundReport
@@ -27,10 +27,10 @@ from byzflow.federation.runtime.supervision import Supervision
 from byzflow.registry.auto import describe_choice, replace_auto
 from byzflow.topology import topology as graphs
 from byzflow.topology.topology import Source
+from byzflow_compat.byzpy.conventions import accept_alias, can_call
 from byzflow_compat.byzpy.custom import Stage, compose_stages
 
 Nodes = Sequence[Any] | Mapping[NodeId, Any]
-Metrics = Mapping[str, Any]
 
 
 class _Runner:
@@ -212,6 +212,9 @@ class PeerToPeer(_Runner):
     ) -> None:
         if isinstance(topology, str) and topology == "star":
             raise FederationError("a star has a centre: take a ParameterServer")
+        if settings.pop("context_factory", None) is not None:
+            advice = "choose the place of each node with HonestNodeActor.spawn(..., backend=...)"
+            raise ArgumentError(f"PeerToPeer takes no context_factory, because it has its own network: {advice}")
         super().__init__(honest_nodes, byzantine_nodes, topology, aggregator, pre_aggregator, f, settings)
         self.lr = lr
 
@@ -236,50 +239,119 @@ class DecentralizedPeerToPeer(PeerToPeer):
     stop = PeerToPeer.shutdown
 
 
+class Edge(NamedTuple):
+    """An edge from node u to node v."""
+
+    u: int
+    v: int
+
+
+class _NumberedTopology(graphs.Topology):
+    """One of byzflow's graphs, with ByzPy's attributes. It equals the same graph without them."""
+
+    @property
+    def n(self) -> int:
+        return len(self)
+
+    @property
+    def out(self) -> dict[NodeId, list[NodeId]]:
+        return {node: list(self.neighbours(node)) for node in self.nodes}
+
+    @property
+    def in_(self) -> dict[NodeId, list[NodeId]]:
+        return {node: list(self.in_neighbours(node)) for node in self.nodes}
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, graphs.Topology):
+            return NotImplemented
+        return all(getattr(self, field.name) == getattr(other, field.name) for field in fields(self))
+
+    __hash__ = graphs.Topology.__hash__
+
+
 class Topology:
-    """Graphs of nodes 0 to n - 1: `Topology(n, edges)` with directed edges, `ring` and `complete`."""
+    """Graphs of nodes 0 to n - 1: `Topology(n, edges)` with directed edges, `ring` and `complete`.
+
+    Each has `n`, and the neighbours of each node in `out` and `in_`.
+    """
 
     def __new__(cls, n_nodes: int, edges: Iterable[tuple[int, int]]) -> graphs.Topology:  # type: ignore[misc]
         """Return one of byzflow's graphs."""
-        return graphs.Topology(tuple(range(n_nodes)), tuple(dict.fromkeys(edges)), directed=True)
+        return _NumberedTopology(tuple(range(n_nodes)), tuple(dict.fromkeys(edges)), directed=True)
 
     @staticmethod
     def ring(n: int, k: int = 1) -> graphs.Topology:
         """Return a graph that joins each node to the k nodes before it and the k nodes after it."""
         pairs = {(min(a, b), max(a, b)) for a in range(n) for d in range(1, k + 1) if (b := (a + d) % n) != a}
-        return graphs.Topology(tuple(range(n)), tuple(pairs))
+        return _NumberedTopology(tuple(range(n)), tuple(pairs))
 
     @staticmethod
     def complete(n: int) -> graphs.Topology:
         return Topology.ring(n, n // 2)
 
 
+@accept_alias("ps", "runner")
 async def train_with_progress(
     runner: Any,
     rounds: int,
-    eval_callback: Callable[[], Any] | None = None,
+    eval_callback: Callable[..., Any] | None = None,
     eval_interval: int = 1,
     *,
     console: Console | None = None,
-) -> list[tuple[int, Metrics]]:
-    """Run rounds with a progress bar, and return (round, metrics) of every `eval_interval`-th round and the last.
+) -> list[Any]:
+    """Run rounds with a progress bar, and return the metrics of every `eval_interval`-th round.
 
-    Rounds count from 1. `runner` is a `ParameterServer`, `PeerToPeer` or `Federation`. The metrics are those of
-    `eval_callback()`, or of the round's report. Raises FederationError unless rounds >= 0 and eval_interval >= 1.
+    Rounds count from 1. `runner` is a `ParameterServer`, `PeerToPeer` or `Federation`. The callback chooses the form of
+    the entries:
+
+    * `eval_callback(round)`, as in ByzPy: {"round": round, "metrics": metrics}.
+    * `eval_callback()`: (round, metrics), also for the last round.
+    * None: the same, with the metrics of the round's report. A runner without a `history` gives no entries.
+
+    Raises FederationError unless rounds >= 0 and eval_interval >= 1.
     """
     if rounds < 0 or eval_interval < 1:
         raise FederationError(f"rounds must be >= 0 and eval_interval >= 1, got {rounds} and {eval_interval}")
-    evaluations: list[tuple[int, Metrics]] = []
-    metrics_column = TextColumn("{task.fields[shown]}")
+    takes_round = eval_callback is not None and not can_call(eval_callback)
+    evaluations: list[Any] = []
+    metrics_column = TextColumn("{task.fields[shown]}", markup=False)
     columns = (TextColumn("training"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), metrics_column)
     with Progress(*columns, console=console) as bar:
         task = bar.add_task("training", total=rounds, shown="")
         for number in range(1, rounds + 1):
             await runner.round()
-            if number % eval_interval == 0 or number == rounds:
-                metrics = runner.history[-1].metrics if eval_callback is None else eval_callback()
-                metrics = await metrics if inspect.isawaitable(metrics) else metrics
-                evaluations.append((number, metrics))
-                bar.update(task, shown="  ".join(f"{name} {value:.4g}" for name, value in metrics.items()))
             bar.update(task, advance=1)
+            is_due = number % eval_interval == 0
+            if number == rounds and not takes_round:
+                is_due = True
+            has_metrics = eval_callback is not None or hasattr(runner, "history")
+            if not is_due or not has_metrics:
+                continue
+            if takes_round:
+                metrics = await _evaluate(runner, eval_callback, number)
+                evaluations.append({"round": number, "metrics": metrics})
+            else:
+                metrics = await _evaluate(runner, eval_callback)
+                evaluations.append((number, metrics))
+            bar.update(task, shown=_format_metrics(metrics))
     return evaluations
+
+
+async def _evaluate(runner: Any, callback: Callable[..., Any] | None, *arguments: int) -> Any:
+    if callback is None:
+        return runner.history[-1].metrics
+    metrics = callback(*arguments)
+    if inspect.isawaitable(metrics):
+        return await metrics
+    return metrics
+
+
+def _format_metrics(metrics: Any) -> str:
+    """Return the numbers among the metrics as text. A callback may return anything."""
+    if not isinstance(metrics, Mapping):
+        return ""
+    parts = []
+    for name, value in metrics.items():
+        with suppress(TypeError, ValueError):
+            parts.append(f"{name} {value:.4g}")
+    return "  ".join(parts)
