@@ -13,6 +13,7 @@ __all__, __getattr__, __dir__ = export_lazily(
         "MeshFederatedLearningSchema RingFederatedLearningSchema StarFederatedLearningSchema",
         "nodes": "EndProcessException FederatedNode Message VirtualNode",
         "ray": "Queue remote",
+        "schema_executors": "schema_factory",
         "topology_manager": "TopologyManager",
     },
 )

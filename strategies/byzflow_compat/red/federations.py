@@ -289,3 +289,7 @@ class StarFederatedLearningSchema(_Schema):
     ) -> Any:
         """Run the programs of the server and the clients, each with its arguments."""
         return self.run_nodes(lambda node: (server_args if node.id == self.server_id else client_args) or {}, blocking)
+
+    def pull_version(self, node_ids: NodeId | Sequence[NodeId] | None = None, timeout: float | None = None) -> Any:
+        """Return the newest version of these nodes, by default the server's."""
+        return super().pull_version(self.server_id if node_ids is None else node_ids, timeout)

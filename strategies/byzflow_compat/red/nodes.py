@@ -49,7 +49,7 @@ class Versions:
         """Store a copy of these values as the next version."""
         with self._changed:
             self.number += 1
-            header = {"id": self.node, "n_version": self.number, "timestamp": time.time()}
+            header = {"id": self.node, "n_version": self.number, "version": self.number, "timestamp": time.time()}
             self._stored.append(header | {"model": copy_detached(values)})
             self._changed.notify_all()
 

@@ -49,8 +49,23 @@ class TopologyManager:
             raise FederationError("no nodes are joined yet: call link_nodes(node_ids, topology)")
         return self._network
 
-    def link_nodes(self, node_ids: Sequence[NodeId], graph: Source | None = None, *, topology: Any = None) -> None:
+    def __getattr__(self, name: str) -> nx.Graph:
+        """Return the present topology as a read-only NetworkX graph, for `graph` and for Red's `_graph`.
+
+        They are no properties, so that a subclass may have its own attributes of these names.
+        """
+        if name.removeprefix("_") != "graph":
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        if self._network is None:
+            raise AttributeError(f"there is no {name} yet: call link_nodes(node_ids, topology)")
+        return nx.freeze(self._network.graph(None).graph())
+
+    def link_nodes(
+        self, node_ids: Sequence[NodeId], graph: Source | None = None, k: int | None = None, *, topology: Any = None
+    ) -> None:
         """Join nodes by a graph that `byzflow.topology.topology` reads. Red calls it `topology`.
+
+        `k` is the number of neighbours for Red's "k_connect".
 
         Raises SpecError for fewer than 2 nodes, and ArgumentError unless exactly one of the two names is given.
         """
@@ -58,7 +73,12 @@ class TopologyManager:
             raise ArgumentError('link_nodes needs one graph, as in link_nodes(node_ids, topology="ring")')
         if SUPERVISOR in node_ids:
             raise FederationError(f"{SUPERVISOR!r} is the id of the federation itself: call the node otherwise")
-        self._network = LocalNetwork(_make_fixed_topology(topology if graph is None else graph, node_ids))
+        source = topology if graph is None else graph
+        if k is not None:
+            if not isinstance(source, str) or source not in ("k_connect", "k_regular"):
+                raise ArgumentError(f'k={k} needs the topology "k_connect", got {source!r:.80}: leave k out')
+            source = f"k_regular:{k}"
+        self._network = LocalNetwork(_make_fixed_topology(source, node_ids))
 
     def get_neighbors(self, node_id: NodeId) -> list[NodeId]:
         """Return the nodes to which a node may send. Raises SpecError for an unknown node."""
