@@ -133,6 +133,18 @@ class Tracker:
         self.cost = 0.0
 
 
+def test_a_start_with_a_short_first_phase_resumes(tmp_path: Path) -> None:
+    class WarmingUp(FedAvg):
+        def start(self, grid: Any, initial_arrays: ArrayRecord, num_rounds: int = 3, **more: Any) -> Result:
+            warm = super().start(grid, initial_arrays, 1)
+            return super().start(grid, warm.arrays, num_rounds, **more)
+
+    whole = train(Robust(WarmingUp(), f=1, checkpoint=tmp_path / "whole"), grid(), rounds=5)
+    stopped(Robust(WarmingUp(), f=1, checkpoint=tmp_path), at=4)
+    resumed = train(Robust(WarmingUp(), f=1, checkpoint=tmp_path), grid(), rounds=5)
+    np.testing.assert_equal(numpy(resumed.arrays), numpy(whole.arrays))
+
+
 class InPlace(FedAvg):
     """No attribute is ever assigned anew."""
 

@@ -100,7 +100,7 @@ class ResumableRun(Strategy):
     def prepare_call(self, call: StartCall) -> None:
         """Take the number of rounds from a call of `start`, and let its evaluation skip the finished ones."""
         if (rounds := call.get_argument("num_rounds")) is not None:
-            self.rounds = max(1, rounds)
+            self.rounds = max(self.rounds or 1, rounds)  # a strategy's own `start` may run a shorter phase first
         if (evaluate := call.get_argument("evaluate_fn")) is not None:
             call.set_argument("evaluate_fn", self.skip_finished_evaluations(evaluate))
 
