@@ -131,6 +131,20 @@ def test_programs_with_weights_do_not_change(kind: Any, first: np.ndarray, fit: 
     assert SEEM not in caplog.text
 
 
+class Mixing(Adding):
+    def aggregate_train(self, server_round: int, replies: Any) -> Any:
+        average, metrics = FedAvg.aggregate_train(self, server_round, replies)
+        return record({k: v + self.factor * (numpy(average)[k] - v) for k, v in self.sent.items()}), metrics
+
+
+@pytest.mark.parametrize("factor", [0.2, 0.01])
+def test_a_server_that_moves_towards_small_weights_does_not_change(factor: float, caplog: Any) -> None:
+    strategies = [Robust(Mixing(factor), f=F, differences=option) for option in (None, ())]
+    models = [run(each, lambda node, sent: {"w": WAY + NOISE[node]}, {"w": FIRST}, 5) for each in strategies]
+    np.testing.assert_array_equal(models[0]["w"], models[1]["w"])
+    assert SEEM not in caplog.text
+
+
 @pytest.mark.parametrize("option", [None, "*"])
 def test_differences_of_buffers_are_added_too(option: str | None) -> None:
     change = make_change(FIRST)

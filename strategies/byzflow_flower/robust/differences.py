@@ -7,7 +7,7 @@ The option `differences` names such arrays. Without it, two signs tell them from
 
 * The replies: most of them, and more than f, are far nearer to zero than to the sent model. So f clients cannot give
   this sign. Weights give it only if the clients shrink the whole model in one round.
-* The server's step: the app adds the aggregated reply to its model, and does not take it as the next one.
+* The server's step: the app adds the aggregated reply to its model, and does not move the model towards it.
 
 With the first sign alone, replies are read as weights unless that moves the result by more than an update's length.
 """
@@ -118,7 +118,8 @@ class ReplyReader:
         step, model_length = after - before, _measure(before)
         if not MIN_MODEL_SHARE * _measure(reply) < model_length:  # both readings gave the same
             return
-        if _measure(after - reply) < MAX_ROUNDING_SHARE * model_length:
+        is_replaced = _measure(after - reply) < MAX_ROUNDING_SHARE * model_length
+        if is_replaced or _is_only_along(step, reply - before, reply):
             self._server_takes = "weights"
             return
         if self._server_takes == "weights":  # never for good: in one round, attackers may have made both agree
@@ -127,7 +128,7 @@ class ReplyReader:
         has_stayed = is_reply_short and _measure(step) < CLEARLY_NEARER * _measure(after - reply)
         if self._has_seen_sign and has_stayed and not self._has_optimizer:
             self._server_takes = "differences"
-        if _compute_sine(step, reply) < MAX_SINE_ALONG and _compute_sine(step, reply - before) > MIN_SINE_APART:
+        if _is_only_along(step, reply, reply - before):
             self._server_takes = "differences"
 
     def _warn_once(self) -> None:
@@ -194,6 +195,11 @@ def _join(sample: Sample, names: Sample) -> NDArray[Any]:
 def _measure(vector: NDArray[Any]) -> float:
     with np.errstate(all="ignore"):
         return float(np.linalg.norm(vector))
+
+
+def _is_only_along(step: NDArray[Any], one: NDArray[Any], other: NDArray[Any]) -> bool:
+    """Return whether a step is a multiple of one vector, and clearly none of the other."""
+    return _compute_sine(step, one) < MAX_SINE_ALONG and _compute_sine(step, other) > MIN_SINE_APART
 
 
 def _compute_sine(one: NDArray[Any], other: NDArray[Any]) -> float:
