@@ -305,3 +305,65 @@ def test_a_table_with_outdated_files_is_refused(tmp_path: Path, log_file: str) -
     (tmp_path / log_file).write_text(json.dumps({}))
     with pytest.raises(ByzflowError, match="outdated rows"):
         describe_run(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "other_file",
+    ["metadata/a.metadata.json", "raw/_delta_log/00000000000000000000.json", "raw/metadata/v1.metadata.json"],
+)
+def test_a_table_beside_metadata_or_a_versioned_table_is_read(tmp_path: Path, other_file: str) -> None:
+    write_site(tmp_path / "a.csv", 40)
+    (tmp_path / other_file).parent.mkdir(parents=True)
+    (tmp_path / other_file).write_text("{}")
+    assert describe_run(tmp_path).label.classes == ("no", "yes")
+
+
+def test_a_versioned_table_in_a_subfolder_is_refused(tmp_path: Path) -> None:
+    for folder in ("metadata", "data"):
+        (tmp_path / "table" / folder).mkdir(parents=True)
+    parquet.write_table(pa.table({"x": [1.5, 2.5], "outcome": ["a", "b"]}), tmp_path / "table/data/part-0.parquet")
+    (tmp_path / "table/metadata/00001-5f2f8166-244c-4eae-ac36-384ecdec81fc.gz.metadata.json").write_text("{}")
+    with pytest.raises(ByzflowError, match="outdated rows"):
+        describe_run(tmp_path)
+
+
+def test_sites_that_can_name_no_class_are_simulated_together(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    for site in range(4):
+        columns = {"patient_id": lambda row, site=site: f"P{site}-{min(row, 40)}"}
+        write_site(
+            tmp_path / f"{site}.csv", 44, outcome=lambda row: MONTHS[row % 10] if row < 40 else "zqzq", **columns
+        )
+    label = describe_run(tmp_path, "data.partition=column:file").label
+    assert label.classes == (*sorted(MONTHS[:10]), "(rare)")  # 4 people have the last class
+    assert "no site alone" in caplog.text
+
+
+def test_sites_of_one_patient_each_are_simulated_together(tmp_path: Path) -> None:
+    for site in range(5):
+        columns = {"patient_id": lambda row, site=site: f"P{site}", "outcome": lambda row, site=site: 1.5 * site}
+        write_site(tmp_path / f"{site}.csv", 20, **columns)
+    settings = ("data.partition=column:file", "data.task=regression")
+    assert describe_run(tmp_path, *settings).label.centre == pytest.approx(3, abs=0.5)
+    (tmp_path / "4.csv").unlink()
+    with pytest.raises(ByzflowError, match="min_rows"):
+        describe_run(tmp_path, *settings)
+
+
+def test_a_warning_tells_of_a_class_that_is_rare_at_each_site(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    for site in range(3):
+        write_site(tmp_path / f"{site}.csv", 40, outcome=lambda row: "fraud" if row < 4 else "usual")
+    assert describe_run(tmp_path, "data.partition=column:file").label.classes == ("usual", "(rare)")
+    assert "column outcome is withheld" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("outcome", "classes"),
+    [
+        (lambda row: ("sit", "walk")[row // 100], ("sit", "walk")),
+        (lambda row: "usual" if row % 25 else "fraud", ("fraud", "usual")),
+        (lambda row: "zqzq" if row % 50 else "zqzx", ("(rare)", "(rare)")),
+    ],
+    ids=["in order", "seldom", "misspelt"],
+)
+def test_one_client_names_the_classes_between_which_it_changes(tmp_path: Path, outcome: Any, classes: Any) -> None:
+    assert claim(write_site(tmp_path / "a.csv", 200, client_id=lambda row: 3, outcome=outcome)).label.classes == classes

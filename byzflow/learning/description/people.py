@@ -82,6 +82,15 @@ class Key:
         pairs = np.unique(column.codes[rows].astype(np.int64) * width + self.codes[rows])
         return np.bincount(pairs // width, minlength=len(column.words))
 
+    def has_two_words(self, column: Words, min_rows: int) -> bool:
+        """Return whether each value of this key has two words or more, each in `min_rows` of its rows."""
+        rows = (column.codes >= 0) & (self.codes >= 0)
+        pairs, sizes = np.unique(
+            column.codes[rows].astype(np.int64) * self.count + self.codes[rows], return_counts=True
+        )
+        common_words = np.bincount(pairs[sizes >= min_rows] % self.count, minlength=self.count)
+        return bool((common_words >= 2).all())
+
     def is_fixed(self, column: Column) -> bool:
         """Return whether a column keeps its value in the rows of each value of this key, as a birthday does."""
         first, second = self._select_pairs(column)

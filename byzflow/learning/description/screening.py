@@ -42,6 +42,7 @@ from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Word
 FEW_ROWS_REASON = "its values have fewer rows than data.min_rows"
 FEW_PEOPLE_REASON = "its values have fewer people than data.min_rows"
 DOUBT_REASON = "its words may belong to single people"
+POOLED_LABEL_REASON = "no site alone has data.min_rows people for a value of the label"
 MIN_VISITS = 4  # so many rows of a word seldom have one value of another column by chance
 _LIST_INPUTS = "if it is a category, list the columns to use in data.inputs"
 _STEPS = {
@@ -99,7 +100,7 @@ class Screen:
     def list_rare_classes(self, labels: Words) -> set[str]:
         """Return the classes that too few people have."""
         rows = _count_rows(labels)
-        is_shared = self._has_people(labels)
+        is_shared = self._has_people(labels, is_label=True)
         is_binding = self._is_site or bool(self._declared)
         if not is_binding and not _holds_most_rows(is_shared, rows):  # the task may be to recognize the person
             return set()
@@ -186,10 +187,14 @@ class Screen:
             return self._min_rows
         return key.count
 
-    def _has_people(self, column: Words) -> NDArray[np.bool_]:
+    def _has_people(self, column: Words, is_label: bool = False) -> NDArray[np.bool_]:
         is_shared = np.ones(len(column.words), bool)
         for key in self._ids:
-            is_shared &= key.count_by_word(column) >= self._count_needed_people(key, column)
+            needed = self._count_needed_people(key, column)
+            # Classes in long runs, or with one that is seldom, look fixed.
+            if is_label and not self._declared and 0 < key.count < needed and key.has_two_words(column, self._min_rows):
+                needed = key.count
+            is_shared &= key.count_by_word(column) >= needed
         return is_shared
 
     @cached_property
@@ -329,6 +334,9 @@ def format_warnings(reasons: Mapping[str, str]) -> Iterator[str]:
     """Yield a line for each reason of `Screen.list_warned`, with its columns and the key that keeps them."""
     for reason in dict.fromkeys(reasons.values()):
         names = [f"{name:.80}" for name in reasons if reasons[name] == reason]
+        if reason == POOLED_LABEL_REASON:
+            yield f"{reason} {names[0]}, so this run counts all sites together: nodes would need data.description"
+            continue
         columns = "column" if len(names) == 1 else "each of the columns"
         yield f"{columns} {', '.join(names)} is withheld, wholly or in part, as {reason}: {_STEPS[reason]}"
 

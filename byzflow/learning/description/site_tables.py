@@ -14,7 +14,7 @@ from byzflow.learning.description.encoding import Rows, as_numbers, as_words
 from byzflow.learning.description.inference import Task, describe_file, describe_numbers, describe_site, describe_words
 from byzflow.learning.description.people import MAX_PERSON_ROWS
 from byzflow.learning.description.schema import RARE, Description, Label, fold_name, sort_words
-from byzflow.learning.description.screening import Screen
+from byzflow.learning.description.screening import FEW_PEOPLE_REASON, POOLED_LABEL_REASON, Screen
 from byzflow.learning.readers.columns import FILE_GROUP, MANY_WORDS_REASON, as_input, select_rows
 from byzflow.learning.readers.personal_columns import (
     explain_by_name,
@@ -78,7 +78,17 @@ def describe_sites(
     for spec in columns:
         if not spec.width and spec.name in pooled_warned:
             warned.setdefault(spec.name, pooled_warned[spec.name])
-    return Description(label=_withhold_classes(label, claims), columns=tuple(columns)), warned
+    site_labels = [claim.label for claim in claims]
+    if all(map(_is_withheld, site_labels)):  # no nodes could train, so only a simulation has such sites
+        screen = Screen(samples, options, is_site=True)
+        pooled = describe_site(samples, None, site_task, None, missing, options.min_rows, screen, MAX_CLASSES)
+        site_labels = [pooled.label]
+        if not _is_withheld(pooled.label):
+            warned[label.name] = POOLED_LABEL_REASON
+    agreed_label = _withhold_classes(label, site_labels)
+    if set(label.classes) - set(agreed_label.classes):
+        warned.setdefault(label.name, FEW_PEOPLE_REASON)
+    return Description(label=agreed_label, columns=tuple(columns)), warned
 
 
 def name_groups(cells: Sequence[str], samples: Samples, options: ReadOptions) -> tuple[str, ...]:
@@ -137,12 +147,15 @@ def _select_site(samples: Samples, rows: NDArray[np.bool_]) -> Samples:
     return Samples(labels, samples.label_name, columns, unused, hidden=tuple(hidden.items()))
 
 
-def _withhold_classes(label: Label, claims: Sequence[Description]) -> Label:
+def _is_withheld(label: Label) -> bool:
+    return label.centre is None and set(label.classes) <= {RARE}
+
+
+def _withhold_classes(label: Label, site_labels: Sequence[Label]) -> Label:
     """Return the label of all rows, without the classes or the mean that all sites withhold."""
     if not label.classes:
-        is_withheld = all(claim.label.centre is None for claim in claims)
-        return claims[0].label if is_withheld else label
-    named = {name for claim in claims for name in claim.label.classes} - {RARE}
+        return site_labels[0] if all(map(_is_withheld, site_labels)) else label
+    named = {name for site_label in site_labels for name in site_label.classes} - {RARE}
     classes = [name for name in label.classes if name in named]
     if len(classes) < len(label.classes):
         classes.append(RARE)

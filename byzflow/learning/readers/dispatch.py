@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -28,6 +29,7 @@ FORMATS = {
 """The format of each ending. Of several formats in a folder, the first one is read."""
 SPREADSHEET_ENDINGS = (".xls", ".xlsb", ".ods", ".numbers")
 OTHER_IMAGE_ENDINGS = (".heic", ".heif", ".dcm", ".nii", ".svg", ".dng", ".cr2", ".nef")
+ICEBERG_METADATA = re.compile(r"(v[0-9]+|[0-9]{5,}-[-0-9a-f]+)(\.gz)?\.metadata\.json(\.gz)?")
 
 
 def read_samples(path: Path, options: ReadOptions) -> tuple[Samples, Samples | None]:
@@ -72,8 +74,8 @@ def _require_format(path: Path) -> str:
 
 def _read_folder(root: Path, options: ReadOptions) -> tuple[Samples, Samples | None]:
     all_files = list_files(root)
-    _check_not_versioned(root, all_files)
     kind, files = _choose_files(root, all_files, options)
+    _check_not_versioned(root, files, all_files)
     sets = split_sets(files, by_file_name=kind != "image") if options.labelled else {}
     train = _read_files(root, sets.get(TRAIN) or {file: file for file in files}, kind, options)
     notes, test, used = [], None, set(sets.get(TRAIN) or files)
@@ -91,19 +93,20 @@ def _read_folder(root: Path, options: ReadOptions) -> tuple[Samples, Samples | N
     return replace(train, notes=(*train.notes, *notes)), test
 
 
-def _check_not_versioned(root: Path, files: Sequence[Path]) -> None:
-    """Raise DataError for a table whose folder also keeps the files of its earlier versions."""
-    for file in files:
-        if "_delta_log" in file.parts[:-1]:
-            kind = "Delta Lake"
-        elif file.parent.name == "metadata" and file.name.endswith(".metadata.json"):
-            kind = "Iceberg"
-        else:
-            continue
-        raise DataError(
-            f"{root} holds a table of {kind}, whose files include deleted and outdated rows: export the current table "
-            "as Parquet or CSV, and set data.name to that"
-        )
+def _check_not_versioned(root: Path, chosen: Sequence[Path], all_files: Sequence[Path]) -> None:
+    """Raise DataError if a chosen file belongs to a table whose folder also keeps the files of its earlier versions."""
+    kinds: dict[Path, str] = {}
+    for file in all_files:
+        if file.parent.name == "_delta_log":
+            kinds[file.parent.parent] = "Delta Lake"
+        elif file.parent.name == "metadata" and ICEBERG_METADATA.fullmatch(file.name):
+            kinds[file.parent.parent] = "Iceberg"
+    for folder, kind in kinds.items():
+        if any(file.is_relative_to(folder) for file in chosen):
+            raise DataError(
+                f"{root / folder} holds a table of {kind}, whose files include deleted and outdated rows: export the "
+                "current table as Parquet or CSV, and set data.name to that"
+            )
 
 
 def _get_suffix(path: Path) -> str:
