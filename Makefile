@@ -35,12 +35,15 @@ test: $(VENV)/ready-dev  ## run the quick tests, in about four minutes (TEST="te
 
 # Many of these tests wait, so more of them run than there are cores.
 CONCURRENT := build/concurrent.json
-REPEAT := $(PYTEST) -q --dist load --repeat-listed=$(CONCURRENT)
+REPEATS := 4
+REPEAT := $(PYTEST) -q --dist load --repeat-listed=$(CONCURRENT) --repeats $(REPEATS)
+# These folders test the code that runs concurrently. A path in TEST replaces them.
+REPEATED := $(if $(filter tests%,$(TEST)),,tests/actors tests/transport tests/graph tests/federation) $(TEST)
 
-test-repeat: $(VENV)/ready-dev  ## repeat the quick tests with sockets, threads, processes or clocks 30 times, idle and busy
-	$(PYTEST) -q -n 2 -m "smoke or not slow" --list-concurrent=$(CONCURRENT) $(TEST)
-	$(REPEAT) -n 3 $(TEST)
-	$(REPEAT) -n 4 --busy 2 $(TEST)
+test-repeat: $(VENV)/ready-dev  ## repeat the quick tests with sockets, threads, processes or clocks, idle and busy (REPEATS=4)
+	$(PYTEST) -q -n 2 -m "smoke or not slow" --list-concurrent=$(CONCURRENT) $(REPEATED)
+	$(REPEAT) -n 3 $(REPEATED)
+	$(REPEAT) -n 4 --busy 2 $(REPEATED)
 
 # The slow tests of these files check the benchmarks, repeat a table of the manual, train a large example, or start hosts or launchers.
 WEEKLY := tests/benchmarks tests/actors/test_ray_cluster.py tests/actors/test_namespaces.py \

@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-weekly, test-newest, test-repeat]
+        target: [test-weekly, test-newest, test-repeat TEST=tests]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
