@@ -51,14 +51,20 @@ def split_extras(operator: Operator, extras: Mapping[str, Any], layers: Layers) 
     return split
 
 
-def apply_attack(attack: Operator, honest: Sequence[Tensor], layers: Layers, extras: Mapping[str, Any]) -> list[Tensor]:
-    """Return the flat vectors of an attack that gets the honest vectors as layers, as its target does."""
+def split_attack_extras(attack: Operator, extras: Mapping[str, Any], layers: Layers) -> dict[str, Any]:
+    """Return the extras of an attack that gets the honest vectors as layers, as its target does."""
     extras = split_extras(attack, extras, layers)
     if "server_loss" in (state := extras.get("against_state", {})):
         extras["against_state"] = {**state, "server_loss": partial(_call_with_flat_vector, state["server_loss"])}
     if "own" in extras:
         extras["own"] = [split_layers(vector, layers) for vector in extras["own"]]
-    return [join_layers(row) for row in attack([split_layers(vector, layers) for vector in honest], **extras)]
+    return extras
+
+
+def apply_attack(attack: Operator, honest: Sequence[Tensor], layers: Layers, extras: Mapping[str, Any]) -> list[Tensor]:
+    """Return the flat vectors of an attack that gets the honest vectors as layers."""
+    rows = [split_layers(vector, layers) for vector in honest]
+    return [join_layers(row) for row in attack(rows, **split_attack_extras(attack, extras, layers))]
 
 
 def _call_with_flat_vector(function: Callable[[Tensor], Any], row: Any) -> Any:

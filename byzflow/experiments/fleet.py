@@ -6,13 +6,14 @@ The nodes, data, attacks and aggregators are those of a `Federation`, so that th
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import msgspec
 import torch
 from torch import Tensor
 
+from byzflow.aggregation.attack_extras import needs_aggregator_state
 from byzflow.aggregation.layers import needs_layers
 from byzflow.common.metric_names import add_site_prefix
 from byzflow.config import schemas
@@ -124,6 +125,8 @@ class FleetRun:
         needs = {"own", "honest", *(("against", "against_state") if against else ())}
         if attack is not None and (attack.knowledge != "omniscient" or attack.accepts - needs):
             attack = None
+        if attack is not None and needs_aggregator_state(attack, operator):
+            attack = None
         rule = None if any(map(has_state, operator.parts)) else operator
         has_full_batches = all(node.samples() >= config.training.batch_size for node in nodes)  # batches of one size
         memory = NodeAggregator(operator, operator.declared, audit=False)
@@ -132,6 +135,16 @@ class FleetRun:
             attacker.set_layers(layers)
             rule, attack = None, None if against else attack
         return cls(resolved, nodes, f, attacker, attack, against, memory, rule, site_names, alone=not has_full_batches)
+
+    def compute_attack(self, honest: Tensor) -> Sequence[Tensor]:
+        """Return the attackers' vectors for the honest ones, (nodes, d), as its federation would."""
+        if not self.f:
+            return []
+        count = len(honest)
+        target = self.aggregator.describe_target(range(count), range(count, count + self.f))
+        self.attacker.set_attack_target(replace(target, center=None))  # a stack leaves no result in the aggregator
+        vectors: Sequence[Tensor] = self.attacker.lies([*honest.clone()], self.f)
+        return vectors
 
     def evaluate(self, round_number: int, model: Tensor) -> None:
         """Measure a model after this round, from 1, as `record_rounds` does."""
@@ -225,6 +238,8 @@ class _Fleet:
                 outcome = run.aggregator.aggregate(Heard({k: row.clone() for k, row in enumerate(rows)}))
                 run.alone = outcome.value is None
                 steps[index] = 0 if outcome.value is None else outcome.value
+        for run, step in zip(self.runs, steps, strict=True):
+            run.attacker.apply_server_update(step)  # it has no model, and only keeps the centre
         return steps.unsqueeze(1)
 
     def fill_byzantine_vectors(self) -> None:
@@ -243,7 +258,7 @@ class _Fleet:
             for index in indices:
                 run = self.runs[index]
                 try:
-                    vectors = run.attacker.lies([*self.honest_vectors[index].clone()], run.f) if run.f else []
+                    vectors = run.compute_attack(self.honest_vectors[index])
                     for k in range(run.f):
                         self.byzantine_vectors[index, k] = vectors[k if len(vectors) > k else 0]
                 except Exception:  # the other runs go on

@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import cache
 from importlib.metadata import entry_points
 from importlib.util import find_spec
+from itertools import chain, combinations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -43,6 +44,7 @@ CORRECTIONS = {
     "layers": "layerwise took the whole model as one layer",
     "server schedule": "the server ignored training.milestones",
     "settled fit": "the model linear did not settle with f > 0",
+    "attack inputs": "the attack was too weak without its memory, the aggregator's state or the last aggregate",
 }
 """Entries that give a run with a corrected result another id, each with the fault of earlier releases."""
 
@@ -59,12 +61,15 @@ def compute_outdated_ids(config: Config) -> dict[str, str]:
     """Return the ids under which earlier releases stored wrong figures of this run, each with the fault."""
     outdated = {}
     for settings in _resolve_id_settings(config):
-        if faults := [fault for key, fault in CORRECTIONS.items() if key in settings]:
-            old_settings = {key: value for key, value in settings.items() if key not in CORRECTIONS}
-            outdated[hash_settings(old_settings)] = ", and ".join(faults)
-            if "settled fit" in settings and config.federation.rounds == MAX_LINEAR_ROUNDS:  # the default has changed
+        keys = [key for key in CORRECTIONS if key in settings]
+        # A release had some of the corrections, and lacked the others.
+        for lacking in chain.from_iterable(combinations(keys, count + 1) for count in range(len(keys))):
+            faults = ", and ".join(CORRECTIONS[key] for key in lacking)
+            old_settings = {key: value for key, value in settings.items() if key not in lacking}
+            outdated[hash_settings(old_settings)] = faults
+            if "settled fit" in lacking and config.federation.rounds == MAX_LINEAR_ROUNDS:  # the default has changed
                 old_settings["federation"] = old_settings["federation"] | {"rounds": ROBUST_LINEAR_ROUNDS}
-                outdated[hash_settings(old_settings)] = ", and ".join(faults)
+                outdated[hash_settings(old_settings)] = faults
     return outdated
 
 
@@ -168,10 +173,32 @@ def _resolve_settings(config: Config, graph: str, topology_id: str) -> dict[str,
         settings["server schedule"] = True
     if resolved.solver is not None and resolved.solver.is_robust and config.federation.rounds > ROBUST_LINEAR_ROUNDS:
         settings["settled fit"] = True
+    if _lacked_attack_inputs(config, resolved.aggregator, is_gossip=graph != "star"):
+        settings["attack inputs"] = True
     others = {type(operator).__module__ for operator in operators if installed().find(operator.name).package != GROUP}
     if others:
         settings["plugins"] = sorted(map(hash_module_source, others))
     return settings
+
+
+def _lacked_attack_inputs(config: Config, aggregator: Operator, is_gossip: bool) -> bool:
+    """Return whether an attack of this run takes an argument that it did not get before version 0.4."""
+    from byzflow.aggregation.attack_extras import has_memory, list_inner_operators, needs_aggregator_state
+    from byzflow.config.learners import TRAINING_ATTACKS, needs_own_data
+    from byzflow.registry.spec import parse_attack
+
+    if not config.nodes.byzantine:
+        return False
+    names = {config.attack.name} if isinstance(config.attack.name, str) else set(config.attack.name.values())
+    for name in names - TRAINING_ATTACKS:
+        attack = parse_attack(name, own=True)
+        if has_memory(attack) or "center" in attack.vector_names or needs_aggregator_state(attack, aggregator):
+            return True
+        sees_receivers = is_gossip and config.attack.knowledge == "omniscient" and not needs_own_data(name)
+        # `switching` and `sampled` counted a round for each receiver.
+        if sees_receivers and ("received" in attack.vector_names or list_inner_operators(attack)):
+            return True
+    return False
 
 
 def extract_settings(config: Config) -> dict[str, Any]:

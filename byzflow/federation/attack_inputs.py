@@ -1,18 +1,190 @@
-"""The inputs of attacks that need more than the vectors of a round: the node's model, or earlier rounds."""
+"""The attack of one node of a federation, with the inputs that it needs beside the vectors of a round."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from torch import Tensor
 
-from byzflow.aggregation.layers import join_layers, split_layers
+from byzflow.aggregation.attack_extras import (
+    AttackInputs,
+    build_attack_extras,
+    has_memory,
+    list_inner_operators,
+    needs_aggregator_state,
+)
+from byzflow.aggregation.layers import (
+    Layers,
+    apply_attack,
+    join_layers,
+    needs_layers,
+    split_attack_extras,
+    split_layers,
+)
+from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.learning.descent import DescentProbe
 from byzflow.learning.learner import Learner
-from byzflow.poisoning import CourseAttack, LocalAttack
+from byzflow.operators import Attack
+from byzflow.poisoning import LocalAttack
+from byzflow.registry.spec import parse
+
+About = Mapping[str, Sequence[float]]
+"""In gossip, the numbers about each honest vector that an attack needs, by the name of its argument."""
+
+
+@dataclass(frozen=True)
+class Target:
+    """The receiver of an attack in one round, as the attackers know it."""
+
+    name: str = ""
+    """Tells receivers apart, since an attack has one memory for each. The server of a star has the name ""."""
+    senders: Sequence[Hashable] = ()
+    """The nodes behind the honest vectors."""
+    state: Mapping[str, Any] | None = field(default_factory=dict)
+    """As `AttackInputs.against_state`."""
+    center: Tensor | None = None
+    """As `AttackInputs.center`."""
+
+
+@dataclass(frozen=True)
+class AttackSetting:
+    """The parts of a run that stay the same for an attacker in each round."""
+
+    aggregator: str
+    """The attacked aggregator; "" if the attacker was not told."""
+    is_gossip: bool
+    learner: Any
+    """The attacker's own honest node; None if it sees the vectors of the honest nodes."""
+    list_layers: Callable[[], Layers]
+    server_loss: Any
+
+    @property
+    def sees_receivers(self) -> bool:
+        return self.is_gossip and self.learner is None
+
+
+class AttackRunner:
+    """Calls the attack of one node, and keeps its memory of each target."""
+
+    def __init__(self) -> None:
+        self.target = Target()
+        self._memories: dict[str, dict[str, Any]] = {}  # by the name of the target
+        self._takes_center = False
+        self._last_step: Tensor | None = None
+
+    def prepare_attack(self, attack: Attack, setting: AttackSetting) -> list[str]:
+        """Return the needs of an attack, see `AttackNode.attack_against`."""
+        self._takes_center = "center" in attack.vector_names
+        needs = []
+        if setting.learner is None:
+            needs.append("vectors")
+        if setting.sees_receivers and attack.accepts & {"weights", "against"}:
+            needs.append("weights")
+        if setting.sees_receivers and "fiedler" in attack.accepts:
+            needs.append("fiedler")
+        if _needs_target(attack, setting):
+            needs.append("target")
+        return needs
+
+    def record_step(self, step: Tensor) -> None:
+        """Keep the server's step. It is the centre where the server cannot be asked, and after a resume."""
+        if self._takes_center:
+            self._last_step = step.clone()
+
+    def compute_vectors(
+        self, attack: Attack, honest: Sequence[Tensor], setting: AttackSetting, round: int, about: About
+    ) -> Sequence[Tensor]:
+        """Return the attack's flat vectors for the target. `round` is the seed of an attack that draws numbers."""
+        inputs = self._collect_inputs(attack, honest, setting, about)
+        layers = None
+        if inputs.against is not None and needs_layers(parse(setting.aggregator)):
+            layers = setting.list_layers()
+        if follows_rounds(attack):
+            return self._run_with_memory(attack, honest, inputs, layers)
+        extras = build_attack_extras(attack, replace(inputs, round=round), {})
+        if layers is not None:
+            return apply_attack(attack, honest, layers, extras)
+        vectors: Sequence[Tensor] = attack(list(honest), **extras)
+        return vectors
+
+    def state(self) -> dict[str, Any]:
+        """Return the entries for the node's state; none for an attack that keeps nothing."""
+        state: dict[str, Any] = {}
+        if self._memories:
+            state["memories"] = dict(self._memories)
+        if self._last_step is not None:
+            state["last_step"] = self._last_step
+        return state
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        self._memories = dict(state.get("memories", {}))
+        self._last_step = state.get("last_step")
+
+    def _collect_inputs(
+        self, attack: Attack, honest: Sequence[Tensor], setting: AttackSetting, about: About
+    ) -> AttackInputs:
+        center = self.target.center
+        if center is None:
+            center = self._last_step
+        if setting.is_gossip and setting.learner is not None and attack.vector_names & {"center", "received"}:
+            center = setting.learner.get_parameters()
+        inputs = AttackInputs(center=center, more=about)
+        if setting.is_gossip:  # a boost scales the change, not the whole model
+            inputs = replace(inputs, received=center)
+        if attack.knowledge != "omniscient":
+            inputs = replace(inputs, own=list(honest)[: attack.f])
+        if setting.aggregator and attack.accepts & {"against", "against_state"}:
+            state = self._collect_aggregator_state(setting, attack.f, about)
+            inputs = replace(inputs, against=setting.aggregator, against_state=state)
+        return inputs
+
+    def _collect_aggregator_state(self, setting: AttackSetting, f: int, about: About) -> dict[str, Any] | None:
+        if self.target.state is None:
+            return None
+        state = dict(self.target.state)
+        if "weights" in about and "weights" in parse(setting.aggregator).accepts:
+            own_weights = [(1 - sum(about["weights"])) / f] * f
+            state["weights"] = [*about["weights"], *own_weights]
+        if setting.server_loss is not None:
+            state["server_loss"] = setting.server_loss
+        return state
+
+    def _run_with_memory(
+        self, attack: Attack, honest: Sequence[Tensor], inputs: AttackInputs, layers: Layers | None
+    ) -> list[Tensor]:
+        senders = self.target.senders
+        if len(senders) != len(honest):  # no federation calls, or a subclass has chosen other vectors
+            senders = range(len(honest))
+        memory = self._memories.get(self.target.name, {})
+        extras = build_attack_extras(attack, replace(inputs, round=0), state_to_extras(memory, senders))
+        rows = list(honest)
+        if layers is not None:
+            rows = [split_layers(vector, layers) for vector in rows]
+            extras = split_attack_extras(attack, extras, layers)
+        result = attack.explain(rows, **extras)
+        memory = index_state_by_node(result.state, senders, memory)
+        if "round" in extras:  # a plugin's own `remember` need not count
+            memory.setdefault("round", extras["round"] + 1)
+        self._memories[self.target.name] = memory
+        return [join_layers(row) for row in result.value]
+
+
+def follows_rounds(attack: Attack) -> bool:
+    """Return whether an attack needs its own earlier rounds. For other attacks, `round` is only a seed."""
+    return has_memory(attack) or bool(list_inner_operators(attack))
+
+
+def _needs_target(attack: Attack, setting: AttackSetting) -> bool:
+    if "center" in attack.vector_names or follows_rounds(attack):
+        return True
+    if setting.sees_receivers and "received" in attack.vector_names:
+        return True
+    if not setting.aggregator or "against_state" not in attack.accepts:
+        return False
+    return needs_aggregator_state(attack, parse(setting.aggregator))
 
 
 def run_local_attack(attack: LocalAttack, learner: Learner, train: Callable[[], Tensor], step_method: str) -> Tensor:
@@ -24,18 +196,11 @@ def run_local_attack(attack: LocalAttack, learner: Learner, train: Callable[[], 
     sends_models = step_method == "half_step"
     if sends_models:
         own = own - model
-    extras: dict[str, Any] = {"gradients": step_method == "honest_gradient_for_next_batch"}
-    if "received" in attack.accepts:
-        extras["received"] = split_layers(model, layers)
+    more: dict[str, Any] = {"gradients": step_method == "honest_gradient_for_next_batch"}
     if probe is not None:
         arrays = learner.module.state_dict(keep_vars=True)
-        extras["descent"] = [probe.get_directions({name: arrays[name] for name in layers})]
+        more["descent"] = [probe.get_directions({name: arrays[name] for name in layers})]
     rows = [split_layers(own, layers)]
-    sent: Tensor = join_layers(replace(attack, f=1)(rows, own=rows, **extras)[0])
+    inputs = AttackInputs(own=rows, received=split_layers(model, layers), more=more)
+    sent: Tensor = join_layers(replace(attack, f=1)(rows, **build_attack_extras(attack, inputs, {}))[0])
     return model + sent if sends_models else sent
-
-
-def advance_course(attack: CourseAttack, honest: Sequence[Tensor], course: Tensor | None) -> Tensor:
-    """Return the course (d,) after a round with these honest vectors, without a search."""
-    advanced: Tensor = replace(attack, f=0).explain(list(honest), course=course).state["course"]
-    return advanced

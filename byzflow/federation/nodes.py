@@ -6,16 +6,17 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from byzflow.aggregation.layers import Layers, apply_attack, needs_layers
+from byzflow.aggregation.layers import Layers
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import FederationError, ModelError, RowsError, SpecError
-from byzflow.federation.attack_inputs import advance_course, run_local_attack
+from byzflow.federation.attack_inputs import AttackRunner, AttackSetting, Target, follows_rounds, run_local_attack
 from byzflow.federation.site_metrics import SAMPLES
 from byzflow.learning.batches import TensorBatches
 from byzflow.learning.learner import Learner
@@ -24,8 +25,8 @@ from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.placement import move_batch
 from byzflow.learning.together import LearnerGroup
 from byzflow.operators import Attack
-from byzflow.poisoning import CourseAttack, LocalAttack, PoisoningAttack
-from byzflow.registry.spec import parse, parse_attack
+from byzflow.poisoning import LocalAttack, PoisoningAttack
+from byzflow.registry.spec import parse_attack
 
 UPDATE_STEPS = 5  # a lasting attack does far less harm to updates of several steps than to single gradients
 
@@ -184,7 +185,6 @@ class AttackNode(ByzantineNode):
 
     _layers: Layers | None = None
     _server_loss: Any = None
-    _course: Tensor | None = None
 
     @accept_old_arguments(step="")
     def __init__(self, attack: str | Attack, learner: HonestNode | None = None) -> None:
@@ -208,14 +208,35 @@ class AttackNode(ByzantineNode):
         """Set the aggregator in use, and the method by which honest nodes make their vectors.
 
         Returns the needs of the attack: "vectors" of honest nodes; in gossip also the receiver's "weights" and
-        "fiedler". An attack without needs sends all receivers the same vector.
+        "fiedler"; "target" for `set_attack_target`. An attack without needs sends all receivers the same vector.
         """
         self._aggregator, self._step_method = aggregator, step
-        if self.learner is not None:
-            return []
-        accepted = parse_attack(self.attack, own=self._is_gossip).accepts if self._is_gossip else frozenset()
-        needs_weights = ["weights"] if accepted & {"weights", "against"} else []
-        return ["vectors", *needs_weights, *accepted & {"fiedler"}]
+        return self._attack_runner.prepare_attack(parse_attack(self.attack, own=True), self._attack_setting)
+
+    @cached_property
+    def _attack_runner(self) -> AttackRunner:
+        return AttackRunner()
+
+    @property
+    def _attack_setting(self) -> AttackSetting:
+        return AttackSetting(self._aggregator, self._is_gossip, self.learner, self._list_layers, self._server_loss)
+
+    def _list_layers(self) -> Layers:
+        return self.describe_layers() or self._layers or {}
+
+    def set_attack_target(self, target: Target) -> None:
+        """Set the receiver of the next vector, with its aggregator's state and its last result."""
+        self._attack_runner.target = target
+
+    def apply_server_gradient(self, gradient: Tensor) -> None:
+        """Let its learner take the same step, if it has one."""
+        self._attack_runner.record_step(gradient)
+        super().apply_server_gradient(gradient)
+
+    def apply_server_update(self, update: Tensor) -> None:
+        """Let its learner take the same update, if it has one."""
+        self._attack_runner.record_step(update)
+        super().apply_server_update(update)
 
     def set_layers(self, layers: Layers) -> None:
         """Set the layers in which the aggregator gets the vectors, for an attack that searches against it."""
@@ -231,7 +252,7 @@ class AttackNode(ByzantineNode):
         if self.learner is not None:
             return False
         operator = parse_attack(self.attack, own=self._is_gossip)
-        return "round" not in operator.accepts and not isinstance(operator, CourseAttack)
+        return "round" not in operator.accepts and not follows_rounds(operator)
 
     @property
     def _is_gossip(self) -> bool:
@@ -265,29 +286,13 @@ class AttackNode(ByzantineNode):
 
     def lies(self, honest: Sequence[Tensor], f: int, about: Mapping[str, Sequence[float]] | None = None) -> Any:
         """Return the f rows of the attack; see `lie`."""
-        operator, about = parse_attack(self.attack, f, own=self._is_gossip), about or {}
+        operator = parse_attack(self.attack, f, own=self._is_gossip)
         if len(honest) and isinstance(honest[0], Tensor):  # nodes may train on different devices
             honest = move_batch(list(honest), honest[0].device)
-        extras: dict[str, Any] = {"own": list(honest)[:f]} if operator.knowledge != "omniscient" else {}
+        round = self._attack_calls
         if "round" in operator.accepts:
-            extras["round"] = self._attack_calls  # new noise each time
-            self._attack_calls += 1
-        if isinstance(operator, CourseAttack):
-            extras["course"] = self._course
-            self._course = advance_course(operator, honest, self._course)
-        extras |= {name: about[name] for name in about if name in operator.accepts}
-        if self._is_gossip and self.learner is not None and "received" in operator.accepts:
-            extras["received"] = self.learner.get_parameters()  # a boost scales the change, not the whole model
-        if "against" in operator.accepts and self._aggregator:
-            extras["against"] = self._aggregator
-            if "weights" in about and "weights" in parse(self._aggregator).accepts:
-                own_weights = [(1 - sum(about["weights"])) / operator.f] * operator.f
-                extras["against_state"] = {"weights": [*about["weights"], *own_weights]}
-            if self._server_loss is not None and "against_state" in operator.accepts:
-                extras["against_state"] = {"server_loss": self._server_loss}
-            if needs_layers(parse(self._aggregator)):
-                return apply_attack(operator, honest, self.describe_layers() or self._layers or {}, extras)
-        return operator(list(honest), **extras)
+            self._attack_calls += 1  # new noise each time
+        return self._attack_runner.compute_vectors(operator, honest, self._attack_setting, round, about or {})
 
     half_lie = lie
 
@@ -310,14 +315,13 @@ class AttackNode(ByzantineNode):
 
     def state(self) -> dict[str, Any]:
         """Return the state from which the node can continue."""
-        course = {} if self._course is None else {"course": self._course.clone()}
-        return super().state() | {"lies": self._attack_calls} | course
+        return super().state() | {"lies": self._attack_calls} | self._attack_runner.state()
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a state that `state` returned."""
         super().load_state(state)
         self._attack_calls = state["lies"]
-        self._course = state.get("course")
+        self._attack_runner.load_state(state)
 
 
 class PoisonedNode(AttackNode):

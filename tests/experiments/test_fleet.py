@@ -53,6 +53,22 @@ def test_every_aggregator_has_the_accuracies_of_a_federation() -> None:
         assert figures(found or ()) == figures(metrics), config.aggregation.aggregator
 
 
+@pytest.mark.parametrize(
+    ("attack", "aggregator"),
+    [
+        ("rop", "median"),
+        ("mimic_adaptive(warmup=2)", "momentum | median"),
+        ("opt_ipm(evaluations=20)", "momentum | centered_clipping(tau=0.1)"),
+    ],
+)
+def test_an_attack_with_more_inputs_has_the_losses_of_a_federation(attack: str, aggregator: str) -> None:
+    config = configured(attack__name=attack, aggregation__aggregator=aggregator, model__name="softmax")
+    (together,), (alone, _, error) = fleet.train_fleets([config]), _train_alone(config)
+    assert together is not None
+    assert not error
+    assert figures(together, ["loss"])[-1][2] == pytest.approx(figures(alone, ["loss"])[-1][2], rel=1e-4)
+
+
 def test_updates_of_several_steps_have_the_accuracies_of_a_federation() -> None:
     more: dict[str, Any] = {"training__worker_momentum": 0.0, "training__lr": 0.05}
     server = {"training__server_momentum": 0.5, "training__server_lr": 0.7, "training__local_steps": 3}

@@ -5,6 +5,7 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
+from byzflow.aggregation.layers import join_layers
 from byzflow.errors import SpecError
 from byzflow.federation import AttackNode, Federation, LearnerNode
 from tests.federation.test_poisoning import train
@@ -59,7 +60,7 @@ def test_a_node_keeps_the_course_also_in_its_state(aggregator):
     first, second = torch.randn(2, 4, 6, generator=torch.Generator().manual_seed(0))
     node, resumed = make_node(), make_node()
     node.lie(list(first), 0, 1)
-    torch.testing.assert_close(node.state()["course"], -0.3 * first.mean(0))
+    torch.testing.assert_close(join_layers(node.state()["memories"][""]["course"]), -0.3 * first.mean(0))
     resumed.load_state(node.state())
     sent = node.lie(list(second), 0, 1)
     assert torch.equal(sent, resumed.lie(list(second), 0, 1))

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence, Set
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 from byzflow.errors import ExtraError, FederationError, SpecError, Stopped, WorkerDied, suggest_names
+from byzflow.federation.attack_inputs import Target
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.aggregation import NodeAggregator
@@ -114,6 +115,8 @@ class AdversaryView:
         self._cache: tuple[int, dict[Hashable, Any]] = -1, {}
         self.server: NodeContext | None = None
         """The centre of a star, whose aggregator the attackers know."""
+        self.receivers: dict[NodeId, NodeContext] = {}
+        """The nodes of the run. In gossip, the attackers know the aggregator and the model of each."""
 
     def compute_once(self, round: int, key: Hashable, compute: Callable[[], Any]) -> Any:
         """Return the result of `compute` for this key. Each round calls it once, for the first attacker."""
@@ -146,6 +149,7 @@ class AdversaryView:
     async def mark_gone(self, node: NodeId) -> None:
         async with self._changed:
             self._gone.add(node)
+            self.receivers.pop(node, None)
             self._changed.notify_all()
 
     async def mark_back(self, node: NodeId) -> None:
@@ -219,10 +223,14 @@ class Attacker:
             node, index, f = participant.node, audience.attackers.index(participant.id), len(audience.attackers)
             method = "half_lie" if participant.train == "half_step" else "lie"
             try:
+                target = Target()
+                if "target" in self._needs:
+                    target = await self._describe_target(audience, list(vectors), type)
+                    await self.call_node("set_attack_target", target)
                 if "round" in self._needs:
                     vector = await self._attack_in_round(audience, vectors, t)
                 elif self._view is not None and honest and not extras and node.__class__ is AttackNode and node.steady:
-                    key = type, str(node.attack), audience.honest, f
+                    key = type, str(node.attack), audience.honest, f, target.name
                     rows = self._view.compute_once(t, key, partial(node.lies, honest, f))
                     vector = rows[index if len(rows) > index else 0]
                 else:
@@ -234,6 +242,23 @@ class Attacker:
                 vector = None
             attacks.append((receivers, vector))
         return attacks
+
+    async def _describe_target(self, audience: Audience, honest: Sequence[NodeId], type: str) -> Target:
+        """Return a receiver as the attackers know it. It has ended the last round, since they saw the new vectors."""
+        context, view = self.context, self.context.adversary_view
+        attackers = audience.attackers
+        if self._view is None:  # the attack is made from the node's own vector alone
+            honest = attackers = (context.participant.id,)
+        if view is not None and view.server is not None and view.server.aggregator is not None:
+            return view.server.aggregator.describe_target(honest, attackers)
+        if self._view is None:
+            return Target(state=None)
+        name = f"{type} to {audience.receiver}"
+        receiver = self._view.receivers.get(audience.receiver)
+        if receiver is None or receiver.aggregator is None or receiver.participant.byzantine:
+            return Target(name, honest)
+        target = receiver.aggregator.describe_target(honest, attackers)
+        return replace(target, name=name, center=await receiver.model())
 
     async def _attack_in_round(self, audience: Audience, honest: Mapping[NodeId, Any], t: int) -> Any:
         """Return the vector of a `PoisoningNode`. If it needs the server, the first attacker computes it for all."""
@@ -268,13 +293,16 @@ class Attacker:
             self._informed_node = node
         is_omniscient = participant.knowledge == "omniscient" and "vectors" in self._needs
         self._view = self.context.adversary_view if is_omniscient else None
-        self._extra_needs = self._needs[1:] if self._view is not None and "round" not in self._needs else ()
+        self._extra_needs = ()
+        if self._view is not None and "round" not in self._needs:
+            self._extra_needs = [need for need in self._needs[1:] if need != "target"]
+        has_target = self._view is not None and "target" in self._needs
         attackers, away = set(participant.accomplices), run.find_away_nodes(t)
         groups: dict[Any, tuple[list[NodeId], Audience]] = {}
         for receiver in (id for id in to if id not in away):
             audience = Audience.for_receiver(run, t, receiver, attackers, self._extra_needs)
             key = () if self._view is None else (audience.honest, audience.attackers)
-            groups.setdefault(receiver if self._extra_needs else key, ([], audience))[0].append(receiver)
+            groups.setdefault(receiver if self._extra_needs or has_target else key, ([], audience))[0].append(receiver)
         return [(tuple(receivers), audience) for receivers, audience in groups.values()]
 
     async def observe_honest_vectors(self, audience: Audience, type: str, t: int) -> Observation:

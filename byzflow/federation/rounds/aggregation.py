@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -33,6 +33,7 @@ from byzflow.common.numerics import compute_norm, is_finite
 from byzflow.engine.extras import select_extras_with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.errors import FederationError, NotEnoughSenders, RowsError, SpecError
+from byzflow.federation.attack_inputs import Target
 from byzflow.federation.network.messages import SERVER, Heard, NodeId
 from byzflow.federation.network.quantized import QuantizedValues
 from byzflow.learning.description.schema import Description
@@ -164,6 +165,16 @@ class NodeAggregator:
         trial.audit, trial.recorded, trial._disagreement = True, False, DisagreementMonitor()
         trial._concentration = None
         return trial.aggregate(heard, server=server)
+
+    def describe_target(self, honest: Sequence[NodeId], attackers: Sequence[NodeId]) -> Target:
+        """Return this aggregator as an attack on the vectors of these honest nodes knows it."""
+        state = memory.state_to_extras(self.state, [*honest, *attackers])
+        state.pop(SOLVER_STATE, None)
+        state.pop(suspects.STATE_KEY, None)
+        center = self._last_result
+        if center is None and "center" in self.operator.vector_names:  # a checkpoint holds only the state
+            center = join_layers(state.get("center"))
+        return Target("", tuple(honest), state, center)
 
     def _get_bfloat16_vectors(self, heard: Heard, reference: Any) -> dict[NodeId, Tensor] | None:
         """Return vectors that arrived in 16 bits if the engine can read them in place of float32 copies; else None.

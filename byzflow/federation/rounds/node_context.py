@@ -133,7 +133,10 @@ class NodeContext:
     _cached_attacker: Attacker | None = field(default=None, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        if self.adversary_view is not None and self.participant.id == self.run.centre:
+        if self.adversary_view is None:
+            return
+        self.adversary_view.receivers[self.participant.id] = self
+        if self.participant.id == self.run.centre:
             self.adversary_view.server = self
 
     @property

@@ -1,0 +1,85 @@
+"""The arguments of an attack in one round. Each host builds them here, so an attack sends the same vectors in all.
+
+A host is the code that runs the rounds: a federation, a sweep, Flower, Lightning or a benchmark.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+from byzflow.engine.walk import has_state
+from byzflow.errors import SpecError
+from byzflow.operators import Attack, Operator
+from byzflow.registry.spec import parse_aggregator
+
+
+@dataclass(frozen=True)
+class AttackInputs:
+    """The facts of a round that a host offers to an attack, beside the honest vectors. None offers nothing."""
+
+    against: str | Operator | None = None
+    """The attacked aggregator."""
+    against_state: Mapping[str, Any] | None = field(default_factory=dict)
+    """The extras of its next call, for the honest rows and then the attackers' rows. None if the host cannot see it."""
+    center: Any = None
+    """The last aggregate; None in the first round. In gossip it is the receiver's model."""
+    received: Any = None
+    """The model from which the round began. Only rows that are models, and a `LocalAttack`, need it."""
+    own: Sequence[Any] | None = None
+    """The attackers' own honest vectors."""
+    round: int | None = None
+    """The number of the attack's earlier rounds."""
+    more: Mapping[str, Any] = field(default_factory=dict)
+    """Further arguments by name, such as `weights` in gossip or the `descent` of a `LocalAttack`."""
+
+
+def build_attack_extras(attack: Attack, inputs: AttackInputs, state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of an attack's call: the inputs that it takes, and the `state` of its last call.
+
+    Raises SpecError if the attack needs the aggregator's state, and the host cannot see it.
+    """
+    if inputs.against_state is None and inputs.against is not None and "against_state" not in state:
+        aggregator = parse_aggregator(inputs.against, attack.f)
+        if needs_aggregator_state(attack, aggregator):
+            raise SpecError(
+                f"{attack.name} needs the state of {aggregator}, which this attacker cannot see: "
+                'take an attack that does not search, or use byzflow run with attack.knowledge = "omniscient"'
+            )
+    offers = {"against": inputs.against, "own": inputs.own, "round": inputs.round, **inputs.more}
+    if inputs.against is not None:
+        offers["against_state"] = inputs.against_state
+    for name, vector in ("center", inputs.center), ("received", inputs.received):
+        if name in attack.vector_names:  # a plugin may have a number of this name
+            offers[name] = vector
+    extras = {name: value for name, value in offers.items() if name in attack.accepts and value is not None}
+    return extras | dict(state)
+
+
+def has_memory(attack: Attack) -> bool:
+    """Return whether an attack, or one inside it, remembers more than the number of rounds."""
+    if type(attack).remember is not Operator.remember:
+        return True
+    return any(has_memory(inner) for inner in list_inner_operators(attack) if isinstance(inner, Attack))
+
+
+def needs_aggregator_state(attack: Attack, aggregator: Operator) -> bool:
+    """Return whether an attack takes the state of this aggregator, and the aggregator has one."""
+    return "against_state" in attack.accepts and _keeps_state(aggregator)
+
+
+def list_inner_operators(operator: Operator) -> list[Operator]:
+    """Return the parameters of an operator that are operators, such as the two attacks of `mixture`."""
+    values = [getattr(operator, parameter.name) for parameter in fields(operator)]
+    return [value for value in values if isinstance(value, Operator)]
+
+
+def _keeps_state(aggregator: Operator) -> bool:
+    for stage in aggregator.parts:
+        if getattr(stage, "by_leaf", False):  # it only passes on the state of the rules inside it
+            if any(map(_keeps_state, list_inner_operators(stage))):
+                return True
+        elif has_state(stage):
+            return True
+    return False
