@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any
 
+from byzflow.engine.result import Aggregation
 from byzflow.engine.walk import has_state
 from byzflow.errors import SpecError
 from byzflow.operators import Attack, Operator
@@ -29,8 +30,8 @@ class AttackInputs:
     """The model from which the round began. Only rows that are models, and a `LocalAttack`, need it."""
     own: Sequence[Any] | None = None
     """The attackers' own honest vectors."""
-    round: int | None = None
-    """The number of the attack's earlier rounds."""
+    round: int = 0
+    """The `round` of an attack whose state has none."""
     more: Mapping[str, Any] = field(default_factory=dict)
     """Further arguments by name, such as `weights` in gossip or the `descent` of a `LocalAttack`."""
 
@@ -55,6 +56,14 @@ def build_attack_extras(attack: Attack, inputs: AttackInputs, state: Mapping[str
             offers[name] = vector
     extras = {name: value for name, value in offers.items() if name in attack.accepts and value is not None}
     return extras | dict(state)
+
+
+def advance_attack_state(extras: Mapping[str, Any], result: Aggregation) -> dict[str, Any]:
+    """Return the state after a call with these extras. It counts the rounds, also if a plugin's `remember` does not."""
+    state = dict(result.state)
+    if "round" in extras:
+        state.setdefault("round", extras["round"] + 1)
+    return state
 
 
 def has_memory(attack: Attack) -> bool:

@@ -85,12 +85,23 @@ def save_state(path: str | Path, state: State) -> None:
     Raises CheckpointError for a value of another type, and NotWritten if the file cannot be written.
     """
     path = Path(path)
-    tensors: dict[str, Tensor] = {}
-    tree = json.dumps(_encode_tree(state, tensors, (), set()))
+    tree, tensors = encode_state(state)
     try:
         write_tensors(path, tensors, {"format": FORMAT, "tree": tree, "sha256": hash_tensors(tensors, tree)}, keep=True)
     except Exception as error:
         raise NotWritten(f"no checkpoint was written to {path}: {error}; the one before it still counts") from None
+
+
+def encode_state(state: State) -> tuple[str, dict[str, Tensor]]:
+    """Return a state as JSON, and the tensors that this text names. Raises CheckpointError as `save_state` does."""
+    tensors: dict[str, Tensor] = {}
+    tree = json.dumps(_encode_tree(state, tensors, (), set()))
+    return tree, tensors
+
+
+def decode_state(tree: str, tensors: Mapping[str, Tensor]) -> Any:
+    """Return the state from the results of `encode_state`."""
+    return _decode_tree(json.loads(tree), tensors)
 
 
 def write_tensors(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], keep: bool = False) -> None:
@@ -159,7 +170,7 @@ def read_state_file(path: Path) -> dict[str, Any]:
     if hash_tensors(tensors, meta["tree"]) != meta.get("sha256"):
         raise CheckpointError(f"{path} was changed or is incomplete: its digest does not match its content")
     with as_checkpoint_error(path):
-        state = _decode_tree(json.loads(meta["tree"]), tensors)
+        state = decode_state(meta["tree"], tensors)
         if not isinstance(state, dict):
             raise TypeError(f"expected a mapping, got {type(state).__name__}")
         return state

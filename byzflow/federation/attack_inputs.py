@@ -11,6 +11,7 @@ from torch import Tensor
 
 from byzflow.aggregation.attack_extras import (
     AttackInputs,
+    advance_attack_state,
     build_attack_extras,
     has_memory,
     list_inner_operators,
@@ -159,16 +160,13 @@ class AttackRunner:
         if len(senders) != len(honest):  # no federation calls, or a subclass has chosen other vectors
             senders = range(len(honest))
         memory = self._memories.get(self.target.name, {})
-        extras = build_attack_extras(attack, replace(inputs, round=0), state_to_extras(memory, senders))
+        extras = build_attack_extras(attack, inputs, state_to_extras(memory, senders))
         rows = list(honest)
         if layers is not None:
             rows = [split_layers(vector, layers) for vector in rows]
             extras = split_attack_extras(attack, extras, layers)
         result = attack.explain(rows, **extras)
-        memory = index_state_by_node(result.state, senders, memory)
-        if "round" in extras:  # a plugin's own `remember` need not count
-            memory.setdefault("round", extras["round"] + 1)
-        self._memories[self.target.name] = memory
+        self._memories[self.target.name] = index_state_by_node(advance_attack_state(extras, result), senders, memory)
         return [join_layers(row) for row in result.value]
 
 

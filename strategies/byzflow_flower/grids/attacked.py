@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
+from logging import getLogger
 from typing import Any, Protocol
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
@@ -12,17 +13,25 @@ from flwr.serverapp import Grid
 from numpy.typing import NDArray
 
 import byzflow
+from byzflow.aggregation.attack_extras import (
+    AttackInputs,
+    advance_attack_state,
+    build_attack_extras,
+    needs_aggregator_state,
+)
 from byzflow.aggregation.participation import count_required_participants
-from byzflow.aggregation.state import state_to_extras
+from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.errors import SpecError
 from byzflow.poisoning import LocalAttack, PoisoningAttack
-from byzflow.registry.spec import parse_attack
-from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
+from byzflow.registry.spec import parse_aggregator, parse_attack
+from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
 from byzflow_flower.grids.local import LocalGrid
 from byzflow_flower.mods.local_attack import LocalAttacker
 from byzflow_flower.mods.poisoning import ask_for_backdoor, check_app_can_poison
 from byzflow_flower.mods.who import PARTITION_RECORD, is_training
 from byzflow_flower.robust.replies import get_only_record
+
+logger = getLogger("flwr")  # Flower's own
 
 
 class Defence(Protocol):
@@ -45,6 +54,9 @@ class AttackedGrid(Grid):
     asked in a round attack in it. Evaluation, and messages sent with `push_messages`, are not attacked. For "backdoor",
     the app's train function must check `wants_backdoor(message)`. "one_answer" reads a gradient from the clients'
     training, so it needs a `LocalGrid`. With other grids, use the mod `send`.
+
+    An attack such as "rop" gets the last change of the model as `center`, or the aggregator's own centre. The attack
+    keeps its state between rounds, and the `checkpoint` of `Robust` holds it.
 
     Parameters
     ----------
@@ -80,6 +92,9 @@ class AttackedGrid(Grid):
     [array([0.5, 0.5])]
     """
 
+    _state: Mapping[str, Any] = {}
+    _last_model: Arrays | None = None  # only for an attack that takes the centre
+
     def __init__(
         self,
         grid: Grid,
@@ -104,12 +119,29 @@ class AttackedGrid(Grid):
             raise SpecError(f"f, the number of attackers, must be an integer >= 0, got {f!r}")
         if isinstance(parsed, LocalAttack):
             _check_local_attack(parsed, grid, extras)
+        if isinstance(against, str | byzflow.Operator) and "against_state" not in extras:
+            _warn_of_unknown_state(parsed, against)
         self.grid = grid
         self.attack = parsed
         self.against = against
         self._f = f
         self._nodes = nodes
         self._extras = extras
+
+    def get_attack_state(self) -> dict[str, Any]:
+        """Return the state from which the attack can continue; empty if it keeps nothing."""
+        state: dict[str, Any] = {}
+        if self._state:
+            state["memory"] = self._state
+        if self._last_model is not None:
+            state["last_model"] = self._last_model
+        return {self.attack.name: state} if state else {}
+
+    def set_attack_state(self, state: Mapping[str, Any]) -> None:
+        """Continue from a state that `get_attack_state` returned. After the state of another attack, start anew."""
+        own_state = state.get(self.attack.name, {})
+        self._state = own_state.get("memory", {})
+        self._last_model = own_state.get("last_model")
 
     def set_run(self, run: Any) -> None:
         self.grid.set_run(run)
@@ -150,7 +182,8 @@ class AttackedGrid(Grid):
             self._nodes = frozenset(connected[: self._f])
         if training and isinstance(self.attack, LocalAttack):
             return self._attack_locally(self.attack, messages, timeout)
-        has_left = isinstance(self.attack, PoisoningAttack) and not self.attack.is_active(self._extras.get("round", 0))
+        round = self._state.get("round", self._extras.get("round", 0))
+        has_left = isinstance(self.attack, PoisoningAttack) and not self.attack.is_active(round)
         if training and self.attack.poisons and not has_left:
             for message in messages:
                 if message.metadata.dst_node_id in (self._nodes or ()):  # type: ignore[operator]
@@ -176,8 +209,10 @@ class AttackedGrid(Grid):
 
     def _replace_attacker_replies(self, messages: Sequence[Message], replies: Sequence[Message]) -> list[Message]:
         sent = SentModel.from_record(get_only_record(messages[0], ArrayRecord)[1], constants=None)
+        center = self._advance_center(sent)
         flagged = [(reply, self._is_attacker(reply)) for reply in replies]
         attackers = [reply for reply, is_attacker in flagged if is_attacker]
+        attackers.sort(key=lambda reply: reply.metadata.src_node_id)  # so that each has the same part in every round
         honest = [(r, arrays) for r, is_attacker in flagged if not is_attacker and (arrays := _read_finite(r, sent))]
         honest.sort(key=lambda pair: pair[0].metadata.src_node_id)  # so that "row 0" is the same node in every round
         if not attackers or not honest:
@@ -185,27 +220,48 @@ class AttackedGrid(Grid):
         template, template_arrays = honest[0]
         honest_updates = [sent.compute_update(arrays) for _, arrays in honest]
         clean = {reply.metadata.src_node_id: _read_finite(reply, sent) for reply in attackers}
-        extras = dict(self._extras)
-        if "own" in self.attack.accepts:  # an honest update replaces a client's update that cannot be used
-            extras["own"] = [honest_updates[0] if a is None else sent.compute_update(a) for a in clean.values()]
-        if "against" in self.attack.accepts:
-            votes, defence = _describe_defence(self.against, [r.metadata.src_node_id for r, _ in honest], list(clean))
+        # An honest update replaces a client's update that cannot be used.
+        own = [honest_updates[0] if a is None else sent.compute_update(a) for a in clean.values()]
+        senders: list[int | None] = [reply.metadata.src_node_id for reply, _ in honest]
+        inputs = AttackInputs(center=center, own=own)
+        if self.attack.accepts & {"against", "against_state"}:
+            votes, inputs = _add_defence(inputs, self.against, senders, list(clean))
             honest_updates += votes * [sent.compute_update(sent.arrays)]
-            extras |= defence if "against_state" in self.attack.accepts else {"against": defence["against"]}
-        outcome = replace(self.attack, f=len(attackers)).explain(honest_updates, **extras)
-        self._extras = {**self._extras, **outcome.state}
+            senders += votes * [None]
+        attack = replace(self.attack, f=len(attackers))
+        extras = build_attack_extras(attack, inputs, self._extras | state_to_extras(self._state, senders))
+        outcome = attack.explain(honest_updates, **extras)
+        self._state = {
+            **self._state,
+            **index_state_by_node(advance_attack_state(extras, outcome), senders, self._state),
+        }
         asked = {message.metadata.dst_node_id: message for message in messages}
-        updates = iter(outcome.value)
+        updates = dict(zip(map(id, attackers), outcome.value, strict=False))
         buffers = {name: values for name, values in template_arrays.items() if name in sent.buffers}
         answers = []
         for reply, is_attacker in flagged:
             if is_attacker:
                 content = dict((reply if reply.has_content() else template).content.items())
                 content = {name: record for name, record in content.items() if not isinstance(record, ArrayRecord)}
-                content[get_only_record(template, ArrayRecord)[0]] = sent.apply_update(next(updates), buffers)
+                content[get_only_record(template, ArrayRecord)[0]] = sent.apply_update(updates[id(reply)], buffers)
                 reply = Message(RecordDict(content), reply_to=asked[reply.metadata.src_node_id])
             answers.append(reply)
         return answers
+
+    def _advance_center(self, sent: SentModel) -> Any:
+        """Return the last aggregate, for an attack that takes it, and keep this round's model."""
+        if "center" not in self.attack.vector_names:
+            return None
+        last_model = self._last_model
+        self._last_model = {name: sent.arrays[name].copy() for name in sent.weights}
+        center = getattr(self.against, "state", {}).get("center")
+        if (
+            center is not None and center.keys() == self._last_model.keys()
+        ):  # the server's optimiser may take another step
+            return center
+        if last_model is None:
+            return None
+        return {name: -change for name, change in sent.compute_update(last_model).items()}
 
     def _is_attacker(self, reply: Message) -> bool:
         if callable(self._nodes):
@@ -267,19 +323,27 @@ def _check_local_attack(attack: LocalAttack, grid: Grid, extras: Collection[str]
         raise SpecError(f"{attack.name} needs the clients in a LocalGrid, got {type(grid).__name__}: {remedy}")
 
 
-def _describe_defence(
-    against: str | byzflow.Operator | Defence | None, honest: Sequence[int], attackers: Sequence[int]
-) -> tuple[int, dict[str, Any]]:
-    """Return the number of missing clients that vote for no change, and the extras of an adaptive attack.
+def _warn_of_unknown_state(attack: byzflow.Attack, against: str | byzflow.Operator) -> None:
+    if "against_state" in attack.accepts and needs_aggregator_state(attack, parse_aggregator(against, attack.f)):
+        logger.warning("%s is too weak without the state of %s: pass the strategy as against=", attack.name, against)
+
+
+def _add_defence(
+    inputs: AttackInputs,
+    against: str | byzflow.Operator | Defence | None,
+    honest: Sequence[int | None],
+    attackers: Sequence[int],
+) -> tuple[int, AttackInputs]:
+    """Return the number of missing clients that vote for no change, and the inputs with the aggregator.
 
     The aggregator will see the rows of the honest nodes first, then the votes, then the rows of the attackers.
     """
     if against is None or isinstance(against, str | byzflow.Operator):
-        return 0, {"against": against}
+        return 0, replace(inputs, against=against)
     usable = len(honest) + len(attackers)
     votes = max(0, count_required_participants(against.operator, against.f) - usable)
     state = state_to_extras(against.state, [*honest, *votes * [None], *attackers])
-    return votes, {"against": against.operator, "against_state": state}
+    return votes, replace(inputs, against=against.operator, against_state=state)
 
 
 def _read_finite(reply: Message, sent: SentModel) -> dict[str, NDArray[Any]] | None:

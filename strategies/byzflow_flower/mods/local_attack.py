@@ -13,6 +13,7 @@ from flwr.app import ArrayRecord, Message
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.aggregation.attack_extras import AttackInputs, build_attack_extras
 from byzflow.learning.descent import Descent, DescentProbe
 from byzflow.poisoning import LocalAttack
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
@@ -47,12 +48,11 @@ class LocalAttacker:
         if describe_non_finite(trained):
             return
         own = sent.compute_update(trained)
-        extras: dict[str, Any] = {}
-        if "received" in self._attack.accepts:
-            extras["received"] = {weight: sent.arrays[weight] for weight in sent.weights}
+        more = {}
         if self._probe is not None:
-            extras["descent"] = [_match_descents(self._probe, sent, trained, own)]
-        update = self._attack([own], own=[own], **extras)[0]
+            more["descent"] = [_match_descents(self._probe, sent, trained, own)]
+        inputs = AttackInputs(own=[own], received={weight: sent.arrays[weight] for weight in sent.weights}, more=more)
+        update = self._attack([own], **build_attack_extras(self._attack, inputs, {}))[0]
         reply.content[name] = sent.apply_update(update, {buffer: trained[buffer] for buffer in sent.buffers})
 
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
-from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord
 
 import byzflow
+from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state, build_attack_extras, has_memory
+from byzflow.aggregation.state import decode_state, encode_state, index_state_by_node, state_to_extras
 from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_attack
@@ -17,12 +20,14 @@ from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training, is_trai
 from byzflow_flower.robust.replies import get_only_record
 
 LAST_MODEL = "byzflow-free-rider"  # the record in the client's state with the last model received
+ATTACK_TREE, ATTACK_TENSORS = "byzflow-attack-tree", "byzflow-attack-tensors"  # the records with an attack's state
 
 
 def send(attack: str) -> Mod:
     """Return a mod that trains honestly, and then applies `attack` to the client's own update.
 
     The attack has h = f = 1. Random attacks draw new numbers for each round and partition, but the same in each run.
+    The client's context keeps the attack's state. Its `center` is the model's change since the client's last round.
     The scale of `model_replacement` is the number of clients, `num-partitions`, unless it is given. `one_answer` reads
     its gradient from the first cross-entropy that the app computes with torch; without one, the client fails. Raises
     SpecError if `attack` is not a valid attack, or needs more than the client has.
@@ -58,12 +63,39 @@ def _make_attack_mod(attack: str) -> Mod:
         arrays = received.read_arrays(record)
         own = [received.compute_update(arrays)]
         clients = int(context.node_config.get("num-partitions", 2))
-        extras: dict[str, Any] = {"round": _derive_seed(message, context), "own": own, "honest": clients - 1}
-        update = operator(own, **{k: v for k, v in extras.items() if k in operator.accepts})[0]
+        inputs = AttackInputs(own=own, round=_derive_seed(message, context), more={"honest": clients - 1})
+        if has_memory(operator) or "center" in operator.vector_names:
+            update = _run_with_state(operator, inputs, received, context)
+        else:
+            update = operator(own, **build_attack_extras(operator, inputs, {}))[0]
         reply.content[name] = received.apply_update(update, {buffer: arrays[buffer] for buffer in received.buffers})
         return reply
 
     return attack_update
+
+
+def _run_with_state(attack: byzflow.Attack, inputs: AttackInputs, received: SentModel, context: Context) -> Any:
+    """Return the update of an attack that needs earlier rounds, and keep its state in the client's context."""
+    state: dict[str, Any] = {}
+    if ATTACK_TREE in context.state:
+        tree = str(context.state.config_records[ATTACK_TREE]["json"])
+        state = decode_state(tree, context.state.array_records[ATTACK_TENSORS].to_torch_state_dict())
+    if "model" in state:
+        center = {name: -change for name, change in received.compute_update(state["model"]).items()}
+        inputs = replace(inputs, center=center)
+    if has_memory(attack):
+        inputs = replace(inputs, round=0)
+    memory = state.get("memory", {})
+    extras = build_attack_extras(attack, inputs, state_to_extras(memory, [0]))
+    result = attack.explain(inputs.own, **extras)
+    if has_memory(attack):
+        state["memory"] = index_state_by_node(advance_attack_state(extras, result), [0], memory)
+    if "center" in attack.vector_names:
+        state["model"] = {name: received.arrays[name].copy() for name in received.weights}
+    tree, tensors = encode_state(state)
+    context.state[ATTACK_TREE] = ConfigRecord({"json": tree})
+    context.state[ATTACK_TENSORS] = ArrayRecord({name: Array(tensor) for name, tensor in tensors.items()})
+    return result.value[0]
 
 
 def _attack_locally(attack: LocalAttack, message: Message, context: Context, call_next: ClientAppCallable) -> Message:

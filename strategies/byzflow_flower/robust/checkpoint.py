@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from logging import getLogger
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
@@ -24,6 +24,15 @@ from byzflow_flower.robust.wrapping import list_nested_strategies
 logger = getLogger("flwr")  # Flower's own
 CHECKPOINT_FILE = "flower.safetensors"
 Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
+
+
+@runtime_checkable
+class AttackingGrid(Protocol):
+    """A grid with simulated attackers, whose memory belongs into the checkpoint."""
+
+    def get_attack_state(self) -> Mapping[str, Any]: ...
+
+    def set_attack_state(self, state: Mapping[str, Any]) -> None: ...
 
 
 def prepare_checkpoint_file(folder: str | Path) -> Path:
@@ -80,6 +89,8 @@ class ResumableRun(Strategy):
             for layer in list_nested_strategies(strategy)[1:]
         ]
         self._attributes: Mapping[str, Mapping[str, Any]] = {}  # of the strategies, as the checkpoint has them
+        self._attacking_grid: AttackingGrid | None = None
+        self._attack_state: Mapping[str, Any] = {}  # as the checkpoint has it
         self._save_failed, self._model_checked, self._log_was_disabled = False, False, logger.disabled
         if not self._has_checkpoint:
             kept_checkpoints.move_kept_of_earlier_run(file)
@@ -92,6 +103,7 @@ class ResumableRun(Strategy):
             self.model = ArrayRecord({name: encode_array(values) for name, values in saved["model"].items()})
             self._metrics.load(saved)
             self._attributes = saved["strategy"]
+            self._attack_state = saved.get("attack", {})
             self._restore_strategies()
             set_state(saved["kept"])
             if noise is not None:
@@ -107,6 +119,10 @@ class ResumableRun(Strategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
+        if self._attacking_grid is None and isinstance(grid, AttackingGrid):
+            self._attacking_grid = grid
+            if self._attack_state:
+                grid.set_attack_state(self._attack_state)
         if server_round > self.finished:
             self.model = arrays
             if self._get_notes is not None and not self._has_checkpoint:
@@ -190,6 +206,8 @@ class ResumableRun(Strategy):
             "kept": self.get_state(),
             "accountant": None if self._noise is None else self._noise.dump_accountant(),
         }
+        if self._attacking_grid is not None and (attack_state := self._attacking_grid.get_attack_state()):
+            state["attack"] = attack_state
         if self._get_notes is not None:
             state |= self._get_notes()
         try:

@@ -125,6 +125,8 @@ class RoundAggregator:
             reason = str(error) if self.noise is None else ""  # a model without noise would reveal that all failed
             return RoundResult([], {}, settings.state, RoundAudit(number, operator, {}, (*rejected, *faults), reason))
         state = memory.index_state_by_node(step.state, nodes, settings.state, self.participants.connected)
+        if state:  # it may hold the result, whose arrays become the next model
+            step = replace(step, value={name: values.copy() for name, values in step.value.items()})
         faults = [Rejection(nodes[index], self._describe_fault(replies[index].arrays)) for index in step.rejected]
         if is_first:
             self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, settings.f)
@@ -347,15 +349,17 @@ def _compute_server_update(
     return sent.compute_update(arrays)
 
 
-def check_state_shapes(state: Mapping[str, Any], sent: SentModel) -> None:
+def check_state_shapes(operator: byzflow.Operator, state: Mapping[str, Any], sent: SentModel) -> None:
     """Raise FederationError if vectors that were loaded belong to another model. Each round would then be lost."""
     shapes = {name: sent.arrays[name].shape for name in sent.weights}
     for name, value in state.items():
+        if name not in operator.vector_names:  # a plugin may remember any mapping
+            continue
         entries = list(value.values()) if isinstance(value, memory.ByNode) else [value]
         for entry in entries:
             if not isinstance(entry, Mapping):
                 continue
-            differing = (key for key, array in entry.items() if tuple(array.shape) != shapes.get(key))
+            differing = (key for key, array in entry.items() if np.shape(array) != shapes.get(key))
             wrong = next(differing, "")
             if wrong:
                 problem = f"the {name} that load_state read belongs to another model (array {wrong!r} differs)"

@@ -522,7 +522,7 @@ class Robust(Strategy):
         if nodes.requests:
             self._model.record_sent_model(nodes.requests, names, self.trained, self.buffer_names)
             if is_first_round:
-                check_state_shapes(self.state, self._model.sent)
+                check_state_shapes(self.operator, self.state, self._model.sent)
                 self._round_aggregator.reader.select_named_arrays(self._model.sent)  # it raises before any training
             if self._noise is not None:  # not from replies: the model would reveal which names a client has sent
                 self._model.ties.guess_from_equal_arrays(self._model.record, self._model.sent.arrays)

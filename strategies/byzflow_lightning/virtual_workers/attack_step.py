@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state, build_attack_extras
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.engine.extras import PerRow
 from byzflow.engine.result import Aggregation
@@ -27,6 +29,8 @@ class AttackStep:
     declares: the aggregator as `against`, the aggregator's state, and the last aggregate as `center`. Raises SpecError
     for an attack that needs more.
     """
+
+    _remembers_center = False  # whether the attack keeps a `center` of its own
 
     def __init__(self, aggregator: Operator, attack: Attack | None, n: int, f: int) -> None:
         self.aggregator, self.attack, self.f = aggregator, attack, f
@@ -59,26 +63,27 @@ class AttackStep:
         state = self.state.get("aggregator")
         if step_loss is not None:
             state = {**(state or {}), "server_loss": step_loss}
-        available: dict[str, Any] = {"against": self.aggregator, "against_state": state, "own": list(byzantine) or None}
+        inputs = AttackInputs(self.aggregator, _move_attackers_last(state or {}, self.f), own=list(byzantine) or None)
         if isinstance(self.attack, LocalAttack):
-            available |= {"received": model, "descent": descents, "gradients": True}
-        sent = list(byzantine) if self.attack is None else self._run_attack(self.attack, honest, available)
+            inputs = replace(inputs, received=model, more={"descent": descents, "gradients": True})
+        sent = list(byzantine) if self.attack is None else self._run_attack(self.attack, honest, inputs)
         aggregation = aggregate_round(self.aggregator, [*sent, *honest], f=self.f, audit=audit, extras=state)
         self.state["aggregator"] = dict(aggregation.state)
-        if self.attack is not None and "center" in self.attack.accepts:
-            self.state["attack"]["center"] = aggregation.value
+        if self.attack is not None and "center" in self.attack.accepts and not self._remembers_center:
+            self.state["attack"]["center"] = aggregation.value  # there, a checkpoint holds it
         self.milliseconds = 1000 * (time.perf_counter() - start)
         return aggregation
 
-    def _run_attack(self, attack: Attack, honest: Sequence[Row], available: Mapping[str, Any]) -> list[Row]:
+    def _run_attack(self, attack: Attack, honest: Sequence[Row], inputs: AttackInputs) -> list[Row]:
         """Return the attackers' vectors: NaN, which is rejected, if too few honest vectors are usable."""
-        inputs: dict[str, Any] = {name: value for name, value in available.items() if name in attack.accepts}
         state = self.state.setdefault("attack", {})
+        extras = build_attack_extras(attack, inputs, state)
         try:
-            result = attack.explain(honest, **inputs, **state)
+            result = attack.explain(honest, **extras)
         except (NonFiniteRows, NotEnoughSenders):
             return self.f * [{name: torch.full_like(tensor, torch.nan) for name, tensor in honest[0].items()}]
-        state.update(result.state)
+        state.update(advance_attack_state(extras, result))
+        self._remembers_center = "center" in result.state
         return list(result.value)
 
     def state_dict(self, zero: Row) -> dict[str, Any]:
@@ -105,6 +110,15 @@ class AttackStep:
         self.state = {role: dict(entries) for role, entries in state.items() if operators.get(role) is not None}
         for name in per_row:  # these entries follow their workers if some are rejected
             self.state["aggregator"][name] = PerRow(self.state["aggregator"][name])
+
+
+def _move_attackers_last(state: Mapping[str, Any], f: int) -> dict[str, Any]:
+    """Return the aggregator's state in the order of an attack's search. The workers begin with the f attackers."""
+    moved = dict(state)
+    for name, value in state.items():
+        if isinstance(value, PerRow):
+            moved[name] = PerRow([*value[f:], *value[:f]])
+    return moved
 
 
 def _fill_missing_entries(entries: PerRow, zero: Row) -> list[Any]:

@@ -1,0 +1,279 @@
+"""Each attack of the catalogue sends the same vectors in each host, also after a resume.
+
+The honest vectors depend on the round alone. The aggregator has a centre and a memory of each sender, and its result
+changes with each coordinate of the attack. So equal results show equal attacks.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cache
+from itertools import pairwise
+from typing import Any, ClassVar
+
+import numpy as np
+import pytest
+import torch
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
+
+import byzflow
+from byzflow import AttackNode, Federation
+from byzflow.aggregation.participation import aggregate_round
+from byzflow.config.config import parse_config
+from byzflow.errors import FederationError
+from byzflow.experiments.identity import compute_outdated_ids
+from byzflow.federation import Checkpoint, Reports
+from byzflow.parameters import list_parameters
+from byzflow.poisoning import LocalAttack
+from byzflow.registry.plugins import installed
+from byzflow.registry.spec import parse_attack
+from byzflow_flower import AttackedGrid, LocalGrid, Robust
+from byzflow_flower.mods import send
+from byzflow_lightning.virtual_workers.attack_step import AttackStep
+from tests.federation.small import Fixed
+
+H, F, D, ROUNDS, STOP = 6, 2, 5, 4, 2
+RULE = "momentum(beta=0.5) | centered_clipping(tau=1.5)"
+HONEST = torch.randn(ROUNDS, H, D, generator=torch.Generator().manual_seed(0), dtype=torch.float64) + 0.5
+NO_TESTS = Reports(evaluate_every=0)
+STATEFUL = [
+    "rop",
+    "mimic_adaptive(warmup=2)",
+    "undo_progress(evaluations=20)",
+    "switching(first=rop, second=mimic_adaptive)",
+]
+
+
+def list_catalogue():
+    """Return the attacks on the vectors of a star. The others need a model, or gossip."""
+    specs = ["mixture(first=rop, second=gaussian)", "sampled(attack=opt_ipm(evaluations=20), low=1)"]
+    for entry in installed().of_kind("attack"):
+        cls = entry.operator
+        if cls.poisons or cls.starts_from_own or issubclass(cls, LocalAttack):
+            continue
+        if cls.name not in ("mixture", "switching", "sampled"):
+            searches = any(parameter.name == "evaluations" for parameter in list_parameters(cls))
+            specs.append(f"{cls.name}(evaluations=20)" if searches else cls.name)
+    return specs
+
+
+def make_own(attack, honest):
+    """Return the attackers' own vectors. Without data, they take these in a federation."""
+    return list(honest[:F]) if attack.knowledge != "omniscient" else [honest.mean(0)] * F
+
+
+@cache
+def run_own_loop(spec, has_own):
+    """Return the sum of the aggregates in a loop that passes all arguments, as the manual describes them."""
+    attack, rule = parse_attack(spec, F), byzflow.parse(RULE)
+    total, attack_state, rule_state = 0, {}, {}
+    for honest in HONEST:
+        offers = {"against": rule, "against_state": rule_state, "center": rule_state.get("center")}
+        if has_own or attack.knowledge != "omniscient":
+            offers["own"] = make_own(attack, honest)
+        extras = {name: value for name, value in offers.items() if name in attack.accepts and value is not None}
+        sent = attack.explain(list(honest), **extras, **attack_state)
+        result = aggregate_round(rule, [*honest, *sent.value], f=F, extras=rule_state)
+        total, attack_state, rule_state = total + result.value, sent.state, result.state
+    return total
+
+
+class Scripted(Fixed):
+    """Sends its vector of `HONEST` in each round."""
+
+    def __init__(self, index):
+        super().__init__([0.0] * D, torch.float64)
+        self.index = index
+
+    def honest_gradient_for_next_batch(self):
+        self.asked += 1
+        return HONEST[self.asked - 1, self.index]
+
+    def half_step(self):
+        return self.x + self.honest_gradient_for_next_batch()
+
+    def state(self):
+        return {"x": self.x, "asked": self.asked}
+
+    def load_state(self, state):
+        self.x, self.asked = state["x"], state["asked"]
+
+
+def run_federation(spec, folder, stops, graph="star", rule=RULE):
+    for done, rounds in pairwise((0, *stops)):
+        nodes = [*map(Scripted, range(H)), *(AttackNode(spec) for _ in range(F))]
+        checkpoint = Checkpoint(folder, every=STOP, resume=done > 0)
+        federation = Federation(nodes, graph, rule, F, reports=NO_TESTS, checkpoint=checkpoint)
+        history = federation.train(rounds - done)
+        assert not any(report.errors for report in history)
+    return -nodes[0].x
+
+
+def run_flower(spec, folder, stops):
+    app = ClientApp()
+
+    @app.train()
+    def train(message, context):
+        honest = HONEST[message.content["config"]["server-round"] - 1]
+        update = [*honest, *make_own(parse_attack(spec, F), honest)][context.node_id - 10]
+        arrays = ArrayRecord([message.content["arrays"].to_numpy_ndarrays()[0] + update.numpy()])
+        return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
+
+    for rounds in stops:
+        strategy = Robust(FedAvg(fraction_evaluate=0.0), RULE, f=F, checkpoint=folder, differences=())
+        clients = LocalGrid(dict.fromkeys(range(10, 10 + H + F), app))
+        against = strategy if "against" in parse_attack(spec, F).accepts else None
+        grid = AttackedGrid(clients, spec, nodes=range(10 + H, 10 + H + F), against=against)
+        arrays = strategy.start(grid, ArrayRecord([np.zeros(D)]), num_rounds=rounds).arrays
+    return torch.tensor(arrays.to_numpy_ndarrays()[0])
+
+
+def run_lightning(spec, folder, stops):
+    attack, total, saved = parse_attack(spec, F), 0, ({}, [])
+    for first, last in pairwise((0, *stops)):
+        step = AttackStep(byzflow.parse(RULE), attack, H + F, F)
+        step.load_state_dict(*saved)
+        for honest in HONEST[first:last]:
+            own = [{"w": row} for row in make_own(attack, honest)]
+            total = total + step.aggregate(own, [{"w": row} for row in honest], audit=False).value["w"]
+        saved = step.state_dict({"w": torch.zeros(D, dtype=torch.float64)}), step.list_per_row_names()
+    return total
+
+
+HOSTS = {"federation": run_federation, "flower": run_flower, "lightning": run_lightning}
+
+
+def check_host(host, spec, folder, stops):
+    uses_own = spec.startswith(("hide_in_noise", "sampled"))  # attackers without data replace it by honest vectors
+    expected = run_own_loop(spec, has_own=uses_own and host != "federation")
+    torch.testing.assert_close(
+        HOSTS[host](spec, folder, stops), expected, rtol=1e-5, atol=1e-5, msg=lambda text: f"{spec}: {text}"
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:alie")
+@pytest.mark.parametrize("host", HOSTS)
+def test_each_attack_sends_the_vectors_of_an_own_loop(host):
+    specs = list_catalogue()
+    assert len(specs) > 25
+    for spec in specs:
+        check_host(host, spec, None, (ROUNDS,))
+
+
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize("spec", STATEFUL)
+def test_an_attack_keeps_its_state_over_a_resume(host, spec, tmp_path):
+    check_host(host, spec, tmp_path, (STOP, ROUNDS))
+
+
+@dataclass(frozen=True)
+class Spy(byzflow.Attack, byzflow.Mixing):
+    """Send the honest mean, and record the arguments."""
+
+    name: ClassVar[str] = "spy"
+    vectors: ClassVar[tuple[str, ...]] = ("center",)
+    seen: ClassVar[list[Any]] = []
+
+    def weights(self, gram, *, calls=0, round=0, against=None, against_state=None):
+        return gram.mean_of(range(gram.n))
+
+    def run(self, rows, **extras):
+        self.seen.append(extras)
+        return super().run(rows, **extras)
+
+    def remember(self, step):
+        return {"calls": step.extras.get("calls", 0) + 1}
+
+
+def test_in_gossip_an_attack_knows_each_receiver_and_has_a_memory_of_each():
+    Spy.seen.clear()
+    nodes = [*map(Scripted, range(3)), AttackNode(Spy(f=1))]
+    federation = Federation(nodes, "full", "centered_clipping(tau=1)", 1, reports=NO_TESTS)
+    federation.train(2)
+    assert [(extras.get("calls", 0), extras["round"]) for extras in Spy.seen] == 3 * [(0, 0)] + 3 * [(1, 1)]
+    for extras in Spy.seen[3:]:
+        assert torch.equal(extras["center"], extras["against_state"]["center"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", ["rop", "mimic_adaptive(warmup=3)"])
+def test_gossip_resumes_with_the_same_attack(spec, tmp_path):
+    whole = run_federation(spec, tmp_path / "whole", (ROUNDS,), "full")
+    torch.testing.assert_close(run_federation(spec, tmp_path / "parts", (STOP, ROUNDS), "full"), whole)
+
+
+def test_an_attacker_that_cannot_see_the_state_ends_the_run():
+    def train(rule):
+        nodes = [*map(Scripted, range(3)), AttackNode(Spy(f=1), Scripted(3))]
+        return Federation(nodes, "full", rule, 1, reports=NO_TESTS).train(1)
+
+    assert not train("median")[0].errors
+    with pytest.raises(FederationError, match="spy needs the state of centered_clipping"):
+        train("centered_clipping(tau=1)")
+
+
+def test_the_mod_of_one_client_keeps_the_centre():
+    app = ClientApp(mods=[send("rop(z=0)")])
+
+    @app.train()
+    def train(message, context):
+        arrays = ArrayRecord([message.content["arrays"].to_numpy_ndarrays()[0] + 1])
+        return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
+
+    honest = ClientApp()
+    honest.train()(train)
+    result = FedAvg(fraction_evaluate=0.0).start(LocalGrid({10: app, 11: honest}), ArrayRecord([np.zeros(2)]), 3)
+    assert result.arrays.to_numpy_ndarrays()[0] == pytest.approx(1 / 2 + 3 / 4 + 7 / 8)
+
+
+@dataclass(frozen=True)
+class Counting(byzflow.Mixing):
+    """Take the mean, and count the calls in a mapping."""
+
+    name: ClassVar[str] = "counting"
+    f: int = byzflow.parameters.faults()
+
+    def weights(self, gram, *, totals=None):
+        return gram.mean_of(range(gram.n))
+
+    def remember(self, step):
+        return {"totals": {"calls": step.extras.get("totals", {"calls": 0})["calls"] + 1}}
+
+
+def test_flower_resumes_with_a_mapping_of_numbers_in_the_state(tmp_path):
+    app = ClientApp()
+
+    @app.train()
+    def train(message, context):
+        arrays = ArrayRecord([message.content["arrays"].to_numpy_ndarrays()[0] + 1])
+        return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
+
+    first, second = (Robust(FedAvg(fraction_evaluate=0.0), Counting(f=1), f=1) for _ in range(2))
+    grid = LocalGrid(dict.fromkeys(range(10, 14), app))
+    model = first.start(grid, ArrayRecord([np.zeros(3)]), num_rounds=2).arrays
+    first.save_state(tmp_path / "state")
+    second.load_state(tmp_path / "state")
+    second.start(grid, model, num_rounds=2)
+    assert second.state["totals"] == {"calls": 4}
+
+
+@pytest.mark.parametrize(
+    ("attack", "aggregator", "graph", "was_weak"),
+    [
+        ("rop", "median", "star", True),
+        ("mixture(first=ipm, second=mimic_adaptive)", "median", "star", True),
+        ("opt_ipm", "bucketing | median", "star", True),
+        ("fang_krum", "krum", "complete", True),
+        ("fang_krum", "krum", "star", False),
+        ("opt_ipm", "arc | caf", "star", False),
+        ("gaussian", "momentum | median", "star", False),
+        ("switching(first=ipm, second=alie)", "median", "star", False),
+    ],
+)
+def test_only_runs_with_a_weak_attack_are_outdated(attack, aggregator, graph, was_weak):
+    settings = {"federation": {"topology": graph}, "nodes": {"honest": 9, "byzantine": 1}, "attack": {"name": attack}}
+    config = parse_config(settings | {"aggregation": {"aggregator": aggregator}}, "file")
+    assert any("too weak" in fault for fault in compute_outdated_ids(config).values()) == was_weak
