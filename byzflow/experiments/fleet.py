@@ -258,9 +258,9 @@ class _Fleet:
             for index in indices:
                 run = self.runs[index]
                 try:
-                    vectors = run.compute_attack(self.honest_vectors[index])
+                    sent = run.compute_attack(self.honest_vectors[index])
                     for k in range(run.f):
-                        self.byzantine_vectors[index, k] = vectors[k if len(vectors) > k else 0]
+                        self.byzantine_vectors[index, k] = sent[k if len(sent) > k else 0]
                 except Exception:  # the other runs go on
                     run.alone = True
 

@@ -128,7 +128,7 @@ class AttackedGrid(Grid):
         self._nodes = nodes
         self._extras = extras
 
-    def get_attack_state(self) -> dict[str, Any]:
+    def _get_attack_state(self) -> dict[str, Any]:
         """Return the state from which the attack can continue; empty if it keeps nothing."""
         state: dict[str, Any] = {}
         if self._state:
@@ -137,8 +137,8 @@ class AttackedGrid(Grid):
             state["last_model"] = self._last_model
         return {self.attack.name: state} if state else {}
 
-    def set_attack_state(self, state: Mapping[str, Any]) -> None:
-        """Continue from a state that `get_attack_state` returned. After the state of another attack, start anew."""
+    def _set_attack_state(self, state: Mapping[str, Any]) -> None:
+        """Continue from a state that `_get_attack_state` returned. After the state of another attack, start anew."""
         own_state = state.get(self.attack.name, {})
         self._state = own_state.get("memory", {})
         self._last_model = own_state.get("last_model")

@@ -30,9 +30,9 @@ Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
 class AttackingGrid(Protocol):
     """A grid with simulated attackers, whose memory belongs into the checkpoint."""
 
-    def get_attack_state(self) -> Mapping[str, Any]: ...
+    def _get_attack_state(self) -> Mapping[str, Any]: ...
 
-    def set_attack_state(self, state: Mapping[str, Any]) -> None: ...
+    def _set_attack_state(self, state: Mapping[str, Any]) -> None: ...
 
 
 def prepare_checkpoint_file(folder: str | Path) -> Path:
@@ -122,7 +122,7 @@ class ResumableRun(Strategy):
         if self._attacking_grid is None and isinstance(grid, AttackingGrid):
             self._attacking_grid = grid
             if self._attack_state:
-                grid.set_attack_state(self._attack_state)
+                grid._set_attack_state(self._attack_state)
         if server_round > self.finished:
             self.model = arrays
             if self._get_notes is not None and not self._has_checkpoint:
@@ -206,7 +206,7 @@ class ResumableRun(Strategy):
             "kept": self.get_state(),
             "accountant": None if self._noise is None else self._noise.dump_accountant(),
         }
-        if self._attacking_grid is not None and (attack_state := self._attacking_grid.get_attack_state()):
+        if self._attacking_grid is not None and (attack_state := self._attacking_grid._get_attack_state()):
             state["attack"] = attack_state
         if self._get_notes is not None:
             state |= self._get_notes()
