@@ -6,7 +6,7 @@
     figures     what follows from the samples; goals: how far they meet the goals
     bad_gpu     `python -m benchmarks.bad_gpu`: the cost of an aggregator in loss, with and without a faulty rank
     rare_signals  `python -m benchmarks.rare_signals`: the recall of rare samples in DDP
-    federations   `python -m benchmarks.federations`: each rule's price in peace, and its worst case under attack
+    federations   `python -m benchmarks.federations --write`: the results of `byzflow benchmark`, for the manual
     large       `python -m benchmarks.large`: the same with large and pretrained models, and with Adam
     rule_cost   `python -m benchmarks.rule_cost`: the time and memory of the advised rule
     verdicts    `python -m benchmarks.verdicts`: the suspects in ordinary runs, with and without faults

@@ -14,9 +14,9 @@ import torch
 
 import byzflow
 from benchmarks import flower_step, memory
-from benchmarks.federations.tables import format_table
 from benchmarks.workloads import Workload
 from byzflow.aggregation.participation import DEFAULT
+from byzflow.benchmark.tables import format_table
 
 SHAPES = ((5, 1_000_000), (10, 1_000_000), (30, 1_000_000), (100, 1_000_000), (1_000, 100_000))
 FLOAT32_BYTES = 4

@@ -24,7 +24,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from benchmarks.federations.tables import format_table
 from benchmarks.site_tables import (
     Rows,
     Table,
@@ -35,6 +34,7 @@ from benchmarks.site_tables import (
     score_model,
     write_rows,
 )
+from byzflow.benchmark.tables import format_table
 from byzflow.cli import group
 from byzflow.learning.coefficients import MISSING_WORD
 from byzflow.learning.data_files import _split_train_test

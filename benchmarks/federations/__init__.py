@@ -1,10 +1,12 @@
-"""The benchmark behind the advice on aggregators: `python -m benchmarks.federations [RULE ...]`.
+"""Writes the results of `byzflow benchmark` into the manual: `python -m benchmarks.federations [RULE ...] --write`.
 
-tasks       the 18 federations, and the third of them that is never used to choose
-sites       the data, and their division among the sites
-models      the models, for many clients at once
-training    the rounds of many runs at once, with byzflow's own aggregators and attacks
-results     finished runs in a file, and the figures that follow from them
-tables      these figures as tables and as a picture
+The benchmark itself is `byzflow.benchmark`.
+
 flower      one run again, through `Robust` and ordinary Flower clients
 """
+
+import sys
+from importlib import import_module
+
+for _name in ("models", "results", "sites", "tables", "tasks", "training"):  # scripts import them from here, too
+    sys.modules[f"{__name__}.{_name}"] = import_module(f"byzflow.benchmark.{_name}")

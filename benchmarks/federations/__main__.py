@@ -1,34 +1,32 @@
-"""Train these rules on 18 federations, and print their price in peace and their worst case beside the stored rules.
-
-A rule is any aggregator, also one of your own plugin, such as "arc | my_rule". It takes some minutes on one core.
-Choose its parameters with `--part choice`, and run all federations once at the end. `benchmarks/federations/sites.py`
-says which data to install.
-"""
+"""Train these rules as `byzflow benchmark` does. `--write` makes them known results, also in the manual."""
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.experiments import written
-from benchmarks.federations.results import Results, measure_rules, read_results, write_results
-from benchmarks.federations.tables import (
-    COMPARED,
+from byzflow.benchmark.cells import Cell, add_cells, is_known, plan_cells, run_cells
+from byzflow.benchmark.results import KNOWN_FILE, Results, read_results, write_results
+from byzflow.benchmark.tables import (
     PARTS,
     draw_picture,
     format_federations,
     format_long_runs,
+    format_report,
     format_summary,
 )
+from byzflow.benchmark.training import Accuracy
 from byzflow.errors import ByzflowError
 
 ROOT = Path(__file__).parents[2]
-STORED = ROOT / "benchmarks" / "results" / "federations.jsonl"
+STORED = KNOWN_FILE
 PAGE, PICTURE = ROOT / "docs" / "aggregators_compared.md", ROOT / "docs" / "price_and_protection.png"
-LONG_TABLES = STORED.with_suffix(".md")
+LONG_TABLES = ROOT / "benchmarks" / "results" / "federations.md"
 
 
 def format_page(page: str, results: Results) -> str:
@@ -56,13 +54,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--json", action="store_true", help="print the accuracy of each run")
     options = parser.parse_args(arguments)
     names, results = PARTS[options.part], read_results(STORED)
-    finished = results if options.missing else {}
+
+    def record_result(cell: Cell, accuracies: list[Accuracy], error: str) -> None:
+        if error:
+            errors.append(error)
+        else:
+            add_cells(results, {cell: accuracies})
+            print(f"{cell.rule}: {cell.federation}, {cell.case or 'peace'} is done", file=sys.stderr)
+
+    errors: list[str] = []
     try:
-        for rule, name, runs in measure_rules(options.rules, names, finished, options.jobs, options.long):
-            results.setdefault(rule, {}).setdefault(name, {}).update(runs)
-            print(f"{rule}: {name} is done", file=sys.stderr)
+        cells = plan_cells(options.rules, names, options.long)
+        cells = [cell for cell in cells if not options.missing or not is_known(cell, results)]
+        asyncio.run(run_cells(cells, None, record_result, jobs=options.jobs))
     except ByzflowError as error:
-        parser.exit(1, f"{error}\n")
+        errors.append(str(error))
+    if errors:
+        parser.exit(1, f"{errors[0]}\n")
     if options.write:
         write_results(STORED, results)
         for page in PAGE, LONG_TABLES:
@@ -75,8 +83,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             json.dumps({rule: {name: runs[name] for name in names if name in runs} for rule, runs in results.items()})
         )
     else:
-        columns = list(dict.fromkeys([*COMPARED, *options.rules]))
-        print(format_federations(results, names, columns), format_summary(results, names), sep="\n\n")
+        print(format_report(results, names, options.rules, ()))
 
 
 if __name__ == "__main__":

@@ -18,11 +18,11 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Strategy
 from torch import nn
 
-from benchmarks.federations.models import Dense
-from benchmarks.federations.results import Results
-from benchmarks.federations.tables import COMPARED, format_federations
-from benchmarks.federations.tasks import ATTACKS, FEDAVG, PEACE, ROUNDS, SEEDS, TASKS, WRONG_LABELS, Task
-from benchmarks.federations.training import (
+from byzflow.benchmark.models import Dense
+from byzflow.benchmark.results import Results
+from byzflow.benchmark.tables import COMPARED, format_federations
+from byzflow.benchmark.tasks import ATTACKS, FEDAVG, PEACE, ROUNDS, SEEDS, TASKS, WRONG_LABELS, Task
+from byzflow.benchmark.training import (
     NO_SAMPLE,
     TESTED_ROUNDS_BEFORE_END,
     Accuracy,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
@@ -11,8 +12,10 @@ from torch import Tensor
 
 from benchmarks.large.data import IGNORED_LABEL
 from benchmarks.large.training import Attacker, Run
+from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state, build_attack_extras
 from byzflow.aggregation.layers import join_layers, split_layers
 from byzflow.aggregation.state import state_to_extras
+from byzflow.poisoning import LocalAttack
 from byzflow.registry.spec import parse_attack
 
 ANSWER = 2  # a class that all tasks have
@@ -46,19 +49,19 @@ class FromCatalogue:
 
     def __call__(self, run: Run, honest: list[Tensor], attackers: list[int]) -> list[Tensor]:
         attack = parse_attack(self.spec, f=len(attackers))
-        extras = dict(self.state)
+        more: dict[str, Any] = {"sizes": [len(run.samples[client]) for client in run.senders[: len(honest)]]}
+        inputs = AttackInputs(run.operator, state_to_extras(run.state, run.senders), more=more)
+        if run.last_aggregate is not None:
+            inputs = replace(inputs, center=split_layers(run.last_aggregate, run.layers))
         if attack.knowledge != "omniscient":
-            extras["own"] = [_split_finite(run.train_client(client), run) for client in attackers]
+            inputs = replace(inputs, own=[_split_finite(run.train_client(client), run) for client in attackers])
+        if isinstance(attack, LocalAttack):
+            inputs = replace(inputs, received=_split_finite(run.model, run))
         if "descent" in attack.accepts:
-            extras["descent"] = [_split_finite(run.compute_descent(client, ANSWER), run) for client in attackers]
-        if "received" in attack.accepts:
-            extras["received"] = _split_finite(run.model, run)
-        if "sizes" in attack.accepts:
-            extras["sizes"] = [len(run.samples[client]) for client in run.senders[: len(honest)]]
-        if "against" in attack.accepts:
-            extras |= {"against": run.operator, "against_state": state_to_extras(run.state, run.senders)}
+            more["descent"] = [_split_finite(run.compute_descent(client, ANSWER), run) for client in attackers]
+        extras = build_attack_extras(attack, inputs, self.state)
         result = attack.run([_split_finite(update, run) for update in honest], nonfinite="raise", **extras)
-        self.state = result.state
+        self.state = advance_attack_state(extras, result)
         return [join_layers(update) for update in result.value]
 
 

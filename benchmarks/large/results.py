@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 import torch
 
-from benchmarks.federations.tasks import LONG_ROUNDS
 from benchmarks.large.attackers import ATTACKS, stay_silent
 from benchmarks.large.tasks import TASKS, UNUSED, list_seeds
 from benchmarks.large.training import Run, train_run
 from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.benchmark.tasks import LONG_ROUNDS
 from byzflow.operators import Operator
 
 MEAN, WITH_SIZES = "mean", " with sizes"

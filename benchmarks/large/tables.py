@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from benchmarks.federations.tables import format_table
 from benchmarks.large.attackers import ATTACKS
 from benchmarks.large.results import LONG_PEACE, MEAN, ORACLE, PEACE, WITH_SIZES, Cell, Results
 from benchmarks.large.tasks import TASKS, UNUSED, list_seeds
+from byzflow.benchmark.tables import format_table
 
 COMPARED = ("clamped_mean", "trimmed_mean", "arc | caf", "bounded_mean")
 

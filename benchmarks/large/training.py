@@ -10,12 +10,12 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from benchmarks.federations.training import TESTED_ROUNDS_BEFORE_END
 from benchmarks.large.data import IGNORED_LABEL, divide_samples
 from benchmarks.large.tasks import Task
 from byzflow.aggregation.layers import join_layers, needs_layers, split_layers
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
+from byzflow.benchmark.training import TESTED_ROUNDS_BEFORE_END
 from byzflow.errors import RowsError
 from byzflow.operators import Operator
 
@@ -47,6 +47,7 @@ class Run:
         self.senders: list[int] = []
         """The clients of this round, with the attackers last."""
         self.state: dict[str, Any] = {}
+        self.last_aggregate: Tensor | None = None
         self.server = torch.optim.SGD([self.model], 1.0)
         if task.server_lr is not None:
             self.server = torch.optim.Adam([self.model], task.server_lr, SERVER_BETAS, SERVER_EPSILON)
@@ -110,6 +111,7 @@ class Run:
     def finish_round(self, updates: Sequence[Tensor]) -> None:
         """Move the model by the aggregate. Running statistics become their median, as in `Robust`."""
         step, self.state = self.aggregate(updates)
+        self.last_aggregate = step
         self.model.grad = -step
         self.server.step()
         by_buffer = zip(*self.client_statistics, strict=True)

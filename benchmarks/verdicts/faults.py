@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch
 
 from benchmarks.verdicts.federations import Samples
 from benchmarks.verdicts.training import Run
+from byzflow.aggregation.attack_extras import AttackInputs, build_attack_extras
 from byzflow.aggregation.layers import join_layers
 from byzflow.registry.spec import parse_attack
 
@@ -70,18 +72,12 @@ def start_attack(run: Run, spec: str) -> None:
 
     def send_updates(senders: list[int]) -> tuple[np.ndarray, np.ndarray]:
         updates, losses = send_honestly(senders)
-        extras = dict(state)
-        if attack.knowledge != "omniscient":
-            extras["own"] = split(updates[:f])
+        inputs = AttackInputs(against=run.operator, received=split(run.model[None])[0], own=split(updates[:f]))
         if "descent" in attack.accepts:
             x = np.array([run.sites[site].x[:10] for site in range(f)])
             gradients = run.compute_gradients(np.tile(run.model, (f, 1)), x, np.full(x.shape[:2], ANSWER))[0]
-            extras["descent"] = split(-gradients)
-        if "received" in attack.accepts:
-            extras["received"] = split(run.model[None])[0]
-        if "against" in attack.accepts:
-            extras["against"] = run.operator
-        result = attack.run(split(updates[f:]), nonfinite="raise", **extras)
+            inputs = replace(inputs, more={"descent": split(-gradients)})
+        result = attack.run(split(updates[f:]), nonfinite="raise", **build_attack_extras(attack, inputs, state))
         state.update(result.state)
         updates[:f] = [join_layers(update).numpy() for update in result.value]
         updates[:f] *= run.random.normal(1, DISGUISE, updates[:f].shape)

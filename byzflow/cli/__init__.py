@@ -60,7 +60,7 @@ def _clean_stream(stream: Any) -> Any:
 
 HELP_SECTIONS = {
     "Start": ("demo", "new", "try", "list", "show", "doctor"),
-    "Compare and choose": ("sweep", "report", "theory", "advise"),
+    "Compare and choose": ("sweep", "report", "benchmark", "theory", "advise"),
     "Train": ("describe", "run", "node", "predict", "watch", "audit", "rewind", "ledger", "keys", "actor-server"),
 }
 """The commands as `byzflow --help` groups them, in the order of use."""

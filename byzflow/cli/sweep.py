@@ -35,6 +35,44 @@ BYTE_UNITS = {"": 1, "B": 1} | {
 }
 MIN_MEMORY_BYTES = 10**6  # no run needs less, so the user meant another unit
 
+WORKER_OPTIONS = (
+    click.option("--jobs", type=click.IntRange(1), help="Runs at the same time. [default: one per available core]"),
+    click.option("--on", default="process:", show_default=True, help="Workers: process:, ray: or tcp://host:port."),
+    click.option(
+        "--need",
+        "needs",
+        multiple=True,
+        metavar="NAME=AMOUNT",
+        help="Ray resources per run, such as CPU=2, memory=4GB.",
+    ),
+    click.option("--keys", type=click.Path(path_type=Path), help="Folder of keys, for workers at tcp://host:port."),
+    click.option("--plain", is_flag=True, help="Disable encryption and authentication, with a warning."),
+)
+
+
+def add_worker_options(function: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the options that choose its workers. `parse_worker_options` checks them."""
+    for option in reversed(WORKER_OPTIONS):
+        function = option(function)
+    return function
+
+
+def parse_worker_options(on: str, needs: Sequence[str], keys: Path | None, plain: bool) -> dict[str, Any]:
+    """Return the options of the workers' backend. Raises UsageError for one that belongs to another backend."""
+    from byzflow.actors.schemes import resolve
+
+    if (keys or plain) and not on.startswith("tcp:"):
+        raise click.UsageError(f"{'--keys' if keys else '--plain'} belongs to --on tcp://host:port, got --on {on}")
+    if needs and not on.startswith("ray:"):
+        raise click.UsageError(f"--need belongs to --on ray:, got --on {on}")
+    if on.startswith("tcp:"):
+        return {"keys": keys, "plain": plain}
+    if not needs:
+        return {}
+    options = _parse_ray_resources(needs)
+    resolve(on, **options)  # raises for amounts that Ray refuses, and starts nothing
+    return options
+
 
 @click.command(name="sweep", short_help="Train all runs of a file, for a table or a figure.")
 @click.argument("file")
@@ -45,13 +83,7 @@ MIN_MEMORY_BYTES = 10**6  # no run needs less, so the user meant another unit
     metavar="KEY=VALUE",
     help="Override a key. A list is swept only if FILE sweeps the key: add others to its table [sweep.each].",
 )
-@click.option("--jobs", type=click.IntRange(1), help="Runs at the same time. [default: one per available core]")
-@click.option("--on", default="process:", show_default=True, help="Workers: process:, ray: or tcp://host:port.")
-@click.option(
-    "--need", "needs", multiple=True, metavar="NAME=AMOUNT", help="Ray resources per run, such as CPU=2, memory=4GB."
-)
-@click.option("--keys", type=click.Path(path_type=Path), help="Folder of keys, for workers at tcp://host:port.")
-@click.option("--plain", is_flag=True, help="Disable encryption and authentication, with a warning.")
+@add_worker_options
 @click.option("--part", metavar="K/N", help="Train part K of N, from 0, into a file of its own.")
 @click.option("--check", is_flag=True, help="Check the file and count its runs; train nothing.")
 @click.option("--again", is_flag=True, help="Also train the runs that are done.")
@@ -75,7 +107,6 @@ def command(
     Start the same command again after a break: it trains the runs that are left. The exit code is 1 if a run failed.
     """
 
-    from byzflow.actors.schemes import resolve
     from byzflow.experiments.corrections import describe_corrected_runs
     from byzflow.experiments.fairness import describe_differences, describe_failing_attacks
     from byzflow.experiments.plan import read_plan
@@ -87,13 +118,7 @@ def command(
     def note(text: str) -> None:
         click.echo(f"byzflow: {text}", err=True)
 
-    if (keys or plain) and not on.startswith("tcp:"):
-        raise click.UsageError(f"{'--keys' if keys else '--plain'} belongs to --on tcp://host:port, got --on {on}")
-    if needs and not on.startswith("ray:"):
-        raise click.UsageError(f"--need belongs to --on ray:, got --on {on}")
-    options = _parse_ray_resources(needs) if needs else {"keys": keys, "plain": plain} if on.startswith("tcp:") else {}
-    if needs:
-        resolve(on, **options)  # raises for amounts that Ray refuses, and starts nothing
+    options = parse_worker_options(on, needs, keys, plain)
     plan = read_plan(file, overrides, note)
     plan.check()
     part_index, parts = _parse_part(part)
@@ -151,7 +176,7 @@ def command(
 
     if pending or find_overflow_files(path):
         # Ray and the user's code may print; standard output is for results alone.
-        with Store(path, note) as store, _show_progress(len(pending), note) as count_run, redirect_stdout(sys.stderr):
+        with Store(path, note) as store, show_progress(len(pending), note) as count_run, redirect_stdout(sys.stderr):
             store.begin(plan.runs)
             try:
                 asyncio.run(run_sweep(pending, store, on, jobs, record_result, options, note=note))
@@ -206,7 +231,7 @@ def _parse_amount(text: str, units: Mapping[str, int]) -> float:
 
 
 @contextmanager
-def _show_progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[[], None]]:
+def show_progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[[], None]]:
     """Show a bar on stderr, or lines if that is not a terminal. Yield the function that counts one run."""
     from rich import progress
 

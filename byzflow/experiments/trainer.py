@@ -88,8 +88,8 @@ async def run_sweep(
 
     async def train_batches(pool: Pool, pending: Iterator[Sequence[PlannedRun]]) -> None:
         for batch in pending:
-            for run in await _await_with_grace(train_and_store(pool, batch)):
-                await _await_with_grace(train_and_store(pool, [run], alone=True))
+            for run in await await_with_grace(train_and_store(pool, batch)):
+                await await_with_grace(train_and_store(pool, [run], alone=True))
 
     if not runs:
         return
@@ -97,7 +97,7 @@ async def run_sweep(
     device, is_remote = first.training.device, on.startswith(("ray:", "tcp:"))
     if jobs is None and not is_remote and choose_configured_device(first) != CPU:
         jobs = min(count_processors(), MAX_JOBS_ON_GPU)
-    async with await _start_pool(on, jobs, len(runs), options or {}) as pool, task_group() as group:
+    async with await start_pool(on, jobs, len(runs), options or {}) as pool, task_group() as group:
         if device is not None and on.startswith("tcp:"):  # such a worker offers nothing but training
             note(f"the other machine chooses its device ({KEY} = {device})")
         elif device is not None:
@@ -117,7 +117,7 @@ def _place_on_workers(config: Config, on: str, options: Mapping[str, Any]) -> Co
     return config
 
 
-async def _await_with_grace(work: Coroutine[Any, Any, T]) -> T:
+async def await_with_grace(work: Coroutine[Any, Any, T]) -> T:
     """Return the result of a coroutine, which goes on for `CANCEL_GRACE_S` seconds when this call is cancelled.
 
     It is not awaited after that: a busy worker ignores cancellation, and ends with its pool.
@@ -131,7 +131,7 @@ async def _await_with_grace(work: Coroutine[Any, Any, T]) -> T:
         raise
 
 
-async def _start_pool(on: str, jobs: int | None, max_workers: int, options: Mapping[str, Any]) -> Tasks:
+async def start_pool(on: str, jobs: int | None, max_workers: int, options: Mapping[str, Any]) -> Tasks:
     """Start at most `max_workers` workers. A scheduler needs none. Where no process can start, they are threads."""
     if (tasks := make_task_pool(resolve(on, **options), jobs)) is not None:
         return tasks

@@ -1,20 +1,28 @@
 """The benchmark of rules trains as Flower does, and the manual shows its stored results."""
 
 import json
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import ClassVar
 
 import numpy as np
 import pytest
 import torch
+from click.testing import CliRunner
 from torch import nn
 
+import byzflow
 from benchmarks.backdoors.tasks import make_small_cnn
 from benchmarks.federations import __main__ as command
-from benchmarks.federations import results as measured
 from benchmarks.federations.flower import train_in_flower
-from benchmarks.federations.tables import PARTS
-from benchmarks.federations.tasks import CNN, FEDAVG, FOR_CHOICE, SEEDS, TASKS, UNUSED
-from benchmarks.federations.training import Run, make_sites, train_runs
+from byzflow.benchmark import results as measured
+from byzflow.benchmark.tables import COMPARED, PARTS
+from byzflow.benchmark.tasks import CNN, FEDAVG, FOR_CHOICE, SEEDS, TASKS, UNUSED
+from byzflow.benchmark.training import Accuracy, Run, make_sites, train_runs
+from byzflow.cli.benchmark import command as benchmark
+from byzflow.errors import ByzflowError
+from byzflow.gram import smallest
+from byzflow.parameters import faults
 
 STORED = measured.read_results(command.STORED)
 
@@ -71,27 +79,126 @@ def test_the_stored_results_are_those_of_the_code():
     assert np.array(runs) == pytest.approx(np.array(STORED["bounded_mean"]["digits-10"][""][:2]), abs=1)
 
 
-def test_the_command_shows_a_new_rule_beside_the_stored_ones(monkeypatch, capsys, tmp_path):
-    monkeypatch.setitem(PARTS, "choice", ["digits-4"])
-    monkeypatch.setattr(measured, "train_runs", lambda task, rule, attack, seeds: train_runs(task, rule, "", [0]) * 5)
-    monkeypatch.setattr(measured, "ATTACKS", ())
-    monkeypatch.setattr("torch.set_num_threads", lambda count: None)
-    monkeypatch.setattr("torch.set_flush_denormal", lambda mode: None)
-    command.main(["meamed", "bulyan", "--part", "choice", "--json"])
-    printed = json.loads(capsys.readouterr().out)
-    assert printed["meamed"]["digits-4"][""][0][0] > 20
-    assert "bulyan" not in printed  # it needs seven sites
-    command.main(["--part", "choice", "--picture", str(tmp_path / "rules.png")])
-    assert "`bounded_mean`" in capsys.readouterr().out
-    assert (tmp_path / "rules.png").read_bytes().startswith(b"\x89PNG")
+@dataclass(frozen=True)
+class CarefulOnce(byzflow.Mixing):
+    """Drop the f longest updates in the first call, and none later."""
+
+    name: ClassVar[str] = "careful_once"
+    f: int = faults()
+
+    def weights(self, gram, *, calls=0):
+        return gram.mean_of(smallest(gram.squared_norms, gram.n if calls else gram.n - self.f))
+
+    def remember(self, step):
+        return {"calls": step.extras.get("calls", 0) + 1}
+
+
+def test_a_search_sees_the_state_of_the_aggregator():
+    task = TASKS["digits-equal"]
+    assert train_runs(task, CarefulOnce(f=task.f), "opt_ipm(evaluations=20)", [0])[0].overall < 30
 
 
 @pytest.mark.parametrize(
-    ("rule", "word"), [("mena", "mean"), ("direction_filter | caf", "layers"), ("fltrust", "server")]
+    "spec", ["rop", "mimic_adaptive(warmup=2)", "opt_ipm(evaluations=20)", "switching(first=ipm, second=gaussian)"]
 )
-def test_a_rule_that_cannot_run_is_refused_before_any_training(rule, word, capsys):
-    with pytest.raises(SystemExit):
-        command.main(["median", rule])
-    message = capsys.readouterr().err
-    assert word in message
-    assert "is done" not in message
+def test_an_attack_sends_the_vectors_of_an_own_loop(spec, monkeypatch):
+    monkeypatch.setattr("byzflow.benchmark.training.ROUNDS", 5)
+    task, rounds = TASKS["digits-10"], []
+    rule = byzflow.parse("momentum(beta=0.5) | centered_clipping(tau=0.1)")
+    train_runs(task, rule, spec, [0], lambda run, rows, *_: rounds.append(rows))
+    attack, attack_state, rule_state = byzflow.parse(spec, f=task.f), {}, {}
+    for rows in rounds:
+        offers = {"against": rule, "against_state": rule_state, "center": rule_state.get("center")}
+        extras = {name: value for name, value in offers.items() if name in attack.accepts}
+        sent = attack.explain(rows[: -task.f], **extras, **attack_state)
+        torch.testing.assert_close(rows[-task.f :], sent.value)
+        attack_state, rule_state = sent.state, rule.explain(rows, **rule_state).state
+
+
+@pytest.fixture
+def trained(monkeypatch, tmp_path):
+    """The cells that the command trains. Each takes the accuracy 50 at once; a rule with tau=13 fails under ipm."""
+    calls = []
+
+    def record_cell(task, rule, case, seeds):
+        calls.append((rule, case))
+        if "13" in rule and case == "ipm":
+            raise ValueError("unlucky")
+        return [Accuracy(50.0, 40.0)] * len(seeds)
+
+    monkeypatch.setattr("byzflow.benchmark.cells.train_runs", record_cell)
+    monkeypatch.setattr("torch.set_num_threads", lambda count: None)
+    monkeypatch.chdir(tmp_path)
+    return calls
+
+
+def run_benchmark(*arguments, federation="digits-4"):
+    return CliRunner().invoke(benchmark, [*arguments, "--federations", federation, "--on", "thread:", "--jobs", "1"])
+
+
+def test_the_command_shows_a_new_rule_beside_the_known_ones_and_keeps_its_runs(trained):
+    first = run_benchmark("meamed", "median", "--picture", "rules.png")
+    assert first.exit_code == 0, first.output
+    assert trained == [("meamed", case) for case in measured.list_cases("meamed")]
+    assert "50.0 ± 0.0" in next(line for line in first.stdout.splitlines() if line.startswith("| `meamed`"))
+    assert "| `bounded_mean`" in first.stdout
+    assert Path("rules.png").read_bytes().startswith(b"\x89PNG")
+    trained.clear()
+    assert run_benchmark("meamed", "median").stdout == first.stdout
+    assert not trained
+    runs = [json.loads(line) for line in run_benchmark("meamed", "--again", "--json").stdout.splitlines()]
+    assert sum(run["aggregator"] == "meamed" for run in runs) == len(trained) * len(SEEDS) > 0
+
+
+def test_the_command_measures_a_further_attack_on_the_compared_rules(trained):
+    result = run_benchmark("--attack", "rop")
+    assert trained == [(rule, "rop") for rule in COMPARED]
+    table = result.stdout.split("under `rop`")[1]
+    assert "| `mean` | 50.0 ± 0.0 | 40.0 ± 0.0 |" in table
+
+
+def test_a_failed_cell_gives_no_worst_case_and_trains_again(trained):
+    rule = "centered_clipping(tau=13)"
+    result = run_benchmark(rule)
+    assert result.exit_code == 1
+    assert "5 runs failed: ValueError: unlucky" in result.stderr
+    assert f"| `{rule}`" not in result.stdout
+    trained.clear()
+    run_benchmark(rule)
+    assert trained == [(rule, "ipm")]
+
+
+def test_federations_without_data_are_left_out_of_all_tables(trained, monkeypatch):
+    monkeypatch.setattr("byzflow.benchmark.images.DEBIAN_FASHION", Path("nowhere"))
+    monkeypatch.setitem(PARTS, "unused", ["digits-4", "fashion-5"])
+    result = run_benchmark("meamed", federation="unused")
+    assert "leave out fashion-5" in result.stderr
+    assert "Fashion" not in result.stdout
+    assert "apt install" in str(run_benchmark("meamed", federation="fashion-5").exception)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "word"),
+    [
+        (["mena"], "mean"),
+        (["direction_filter | caf"], "layers"),
+        (["fltrust"], "server"),
+        (["bulyan"], "more sites"),
+        (["ipm"], "attack"),
+        (["--attack", "backdoor"], "byzflow sweep"),
+        (["--attack", "dissensus"], "gossip"),
+        (["--federations", "digits-40"], "digits-4"),
+        (["--picture", "rules.txt"], "png"),
+    ],
+)
+def test_a_mistake_is_refused_before_any_training(arguments, word, trained):
+    error = run_benchmark("meamed", *arguments).exception
+    assert isinstance(error, ByzflowError)
+    assert word in str(error)
+    assert not trained
+    assert not Path("benchmark.db").exists()
+
+
+def test_the_script_for_the_manual_prints_the_known_results(capsys):
+    command.main(["--part", "choice"])
+    assert "`bounded_mean`" in capsys.readouterr().out

@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 ORDERS = {
     "byzflow": "errors layout common verdicts rows ranks parameters bounds gram+operators+engine hookspecs registry "
     "aggregation passes poisoning api transport ledger learning topology actors graph federation config experiments "
-    "testing cli __main__",
+    "benchmark testing cli __main__",
     "byzflow.federation": "network site_metrics attack_inputs nodes poisoning_node rounds round_report clusters "
     "programs runtime",
     "byzflow_flower": "deprecated internals arrays audit robust mods grids digits",

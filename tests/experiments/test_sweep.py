@@ -22,7 +22,7 @@ from click.testing import CliRunner
 
 from benchmarks.experiments import find_preset_tables, list_pages, written
 from byzflow.cli import group
-from byzflow.cli.sweep import _show_progress
+from byzflow.cli.sweep import show_progress
 from byzflow.config.config import Config, Section, TrainingSection, parse_config
 from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import SpecError
@@ -555,7 +555,7 @@ def test_a_log_shows_progress_before_any_run_ends(file: Path, monkeypatch: pytes
     assert "12 of 12 runs ended" in sweep(file).stderr
     monkeypatch.setattr("byzflow.cli.sweep.FIRST_PAUSE_S", 0.01)
     lines: Queue[str] = Queue()
-    with _show_progress(3, lines.put):
+    with show_progress(3, lines.put):
         assert lines.get(timeout=60).startswith("0 of 3 runs ended after")
 
 

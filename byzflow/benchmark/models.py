@@ -10,7 +10,7 @@ from itertools import pairwise
 import torch
 from torch import Tensor, nn
 
-from benchmarks.federations.sites import MAX_TRAIN_SAMPLES, load_images, turn_images
+from byzflow.benchmark.sites import MAX_TRAIN_SAMPLES, load_images, turn_images
 
 Parameters = Sequence[Tensor]
 BASE_WIDTH, BASE_STEPS, BASE_BATCH_SIZE = 48, 300, 64
@@ -43,7 +43,7 @@ class Dense:
 
 @dataclass(frozen=True)
 class Convolutional(Dense):
-    """The small CNN of `benchmarks.backdoors`, for 14 x 14 pixels. Its convolutions are products with patches."""
+    """A small CNN for 14 x 14 pixels. Its convolutions are products with patches."""
 
     def __str__(self) -> str:
         return "CNN"
@@ -54,7 +54,7 @@ class Convolutional(Dense):
     def compute_scores(self, parameters: Parameters, x: Tensor) -> Tensor:
         clients, samples = x.shape[:2]
         patches = x.view(-1, 14, 14).unfold(1, 4, 2).unfold(2, 4, 2)
-        x = patches.unflatten(2, (3, 2)).unflatten(1, (3, 2)).transpose(2, 3)  # the second layer's patches side by side
+        x = patches.view(-1, 3, 2, 3, 2, 4, 4).transpose(2, 3)  # the second layer's patches side by side
         x = torch.baddbmm(parameters[1], x.reshape(clients, -1, 16), parameters[0]).relu_()
         x = torch.baddbmm(parameters[3], x.view(clients, -1, 32), parameters[2]).relu_()
         return torch.baddbmm(parameters[5], x.view(clients, samples, 144), parameters[4])
@@ -88,8 +88,9 @@ def pretrain_base(data: str) -> nn.Module:
     with torch.random.fork_rng(), torch.enable_grad():
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(x.shape[1], BASE_WIDTH), nn.ReLU(), nn.Linear(BASE_WIDTH, 10))
+        parameters = list(model.parameters())
         for batch in torch.randint(len(y), (BASE_STEPS, BASE_BATCH_SIZE)):
-            gradients = torch.autograd.grad(nn.functional.cross_entropy(model(x[batch]), y[batch]), model.parameters())
-            for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+            gradients = torch.autograd.grad(nn.functional.cross_entropy(model(x[batch]), y[batch]), parameters)
+            for parameter, gradient in zip(parameters, gradients, strict=True):
                 parameter.data -= 0.2 * gradient
     return model[0].requires_grad_(False)

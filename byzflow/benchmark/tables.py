@@ -9,8 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.federations.results import Results, compute_price, compute_worst_case
-from benchmarks.federations.tasks import (
+from byzflow.aggregation.participation import DEFAULT
+from byzflow.benchmark.results import Results, compute_price, compute_worst_case
+from byzflow.benchmark.tasks import (
     FEDAVG,
     FIXED_ATTACKS,
     FOR_CHOICE,
@@ -21,7 +22,6 @@ from benchmarks.federations.tasks import (
     UNUSED,
     Task,
 )
-from byzflow.aggregation.participation import DEFAULT
 
 PARTS = {
     "all": [*TASKS],
@@ -97,10 +97,43 @@ def format_federations(results: Results, names: Sequence[str], rules: Sequence[s
         for compute, digits, columns in (compute_price, 1, rules), (compute_worst_case, 0, defences):
             for rule in columns:
                 is_measured = name in results.get(rule, {})
-                row.append(_format_pair(compute(results, rule, [name]), digits) if is_measured else "too few sites")
+                row.append(_format_pair(compute(results, rule, [name]), digits) if is_measured else "not measured")
         oracle = results["mean"][name].get(ORACLE)
         rows.append([*row, "" if oracle is None else _format_pair(np.array(oracle), 0)])
     return format_table(["data", "sites, f", "model, round", "FedAvg", *prices, *attacks, "oracle"], rows)
+
+
+def format_attacks(results: Results, names: Sequence[str], rules: Sequence[str], attack: str) -> str:
+    """Return the accuracy of each rule under a further attack, beside that under the worst known one."""
+    rows = []
+    for rule in rules:
+        present = [name for name in names if attack in results.get(rule, {}).get(name, {})]
+        if not present:
+            continue
+        accuracy = compute_worst_case(results, rule, present, [attack])
+        known = compute_worst_case(results, rule, present)
+        is_worst = [_is_worst_attack(results, rule, name, attack) for name in present]
+        figures = map(_format_spread, [*accuracy.T, known[:, 0]])
+        rows.append([f"`{rule}`", *figures, f"{sum(is_worst)} of {len(present)}"])
+    header = "aggregator", f"under `{attack}`", "at the worst site", "known attacks", "federations where it is worse"
+    return format_table(header, rows)
+
+
+def _is_worst_attack(results: Results, rule: str, name: str, attack: str) -> bool:
+    accuracy = compute_worst_case(results, rule, [name], [attack])
+    known = compute_worst_case(results, rule, [name])
+    return bool(accuracy[:, 0].mean() < known[:, 0].mean())
+
+
+def format_report(results: Results, names: Sequence[str], rules: Sequence[str], attacks: Sequence[str]) -> str:
+    """Return all tables for these rules and further attacks, on the federations whose baselines are there."""
+    names = [name for name in names if name in results[FEDAVG] and name in results["mean"]]
+    if not names:
+        return ""
+    columns = [rule for rule in dict.fromkeys([*COMPARED, *rules]) if rule != FEDAVG]
+    tables = [format_federations(results, names, columns), format_summary(results, names)]
+    tables += [format_attacks(results, names, columns, attack) for attack in attacks]
+    return "\n\n".join(tables)
 
 
 def draw_picture(results: Results, names: Sequence[str], file: Path) -> None:

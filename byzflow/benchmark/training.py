@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Any, NamedTuple
@@ -11,9 +11,19 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from benchmarks.federations.sites import Sites
-from benchmarks.federations.tasks import (
+from byzflow.aggregation.attack_extras import (
+    AttackInputs,
+    advance_attack_state,
+    build_attack_extras,
+    needs_aggregator_state,
+)
+from byzflow.aggregation.layers import needs_layers
+from byzflow.aggregation.participation import aggregate_round
+from byzflow.aggregation.state import index_state_by_node, state_to_extras
+from byzflow.benchmark.sites import Sites
+from byzflow.benchmark.tasks import (
     BATCH_SIZE,
+    CASES_WITHOUT_OPERATOR,
     FEDAVG,
     LONG_PEACE,
     LONG_ROUNDS,
@@ -23,11 +33,10 @@ from benchmarks.federations.tasks import (
     WRONG_LABELS,
     Task,
 )
-from byzflow.aggregation.participation import aggregate_round
-from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.engine.walk import has_state
 from byzflow.errors import RowsError, SpecError
-from byzflow.operators import Operator
+from byzflow.operators import Attack, Operator
+from byzflow.poisoning import LocalAttack
 from byzflow.registry.spec import parse_aggregator, parse_attack
 
 TESTED_ROUNDS_BEFORE_END = (1, 3, 5)  # one round alone varies much
@@ -75,6 +84,7 @@ class Run:
     is_attacked: bool
     state: dict[str, Any] = field(default_factory=dict)
     attack_state: Mapping[str, Any] = field(default_factory=dict)
+    last_aggregate: Tensor | None = None
 
     def __post_init__(self) -> None:
         self.sites = make_sites(self.task, self.seed)
@@ -98,7 +108,7 @@ class Run:
 
     def split_models(self, models: Tensor) -> list[Tensor]:
         """Return flat models, (clients, d), as their parameters."""
-        parts = models.split([shape.numel() for shape in self.shapes], 1)
+        parts = models.split_with_sizes([shape.numel() for shape in self.shapes], 1)
         return [part.reshape(-1, *shape) for part, shape in zip(parts, self.shapes, strict=True)]
 
     def measure_accuracy(self) -> Tensor:
@@ -135,45 +145,75 @@ def train_clients(runs: Sequence[Run], senders: Sequence[Sequence[int]], round: 
             scores = task.model.compute_scores(active, nn.functional.embedding(samples, x))
         errors = scores.mT.softmax(1).mT - nn.functional.one_hot(y[samples], scores.shape[2])  # the loss's gradient
         errors = errors * (is_sample / is_sample.sum(1, keepdim=True))[..., None]
-        torch._foreach_sub_(active, torch.autograd.grad(scores, active, errors), alpha=task.lr)
+        for parameter, gradient in zip(active, torch.autograd.grad(scores, active, errors), strict=True):
+            parameter.sub_(gradient, alpha=task.lr)
     updates = torch.cat([parameter.flatten(1) for parameter in parameters], 1).sub_(starts)
-    return list(updates[torch.tensor(order).argsort()].split([len(sites) for sites in senders]))
+    return list(updates[torch.tensor(order).argsort()].split_with_sizes([len(sites) for sites in senders]))
 
 
 def make_operator(rule: str | Operator, f: int) -> Operator:
     """Return the aggregator of a rule. Raises SpecError for one that needs more than flat updates."""
     operator = parse_aggregator("mean" if rule == FEDAVG else rule, f)
-    if any(stage.needs_matrices or getattr(stage, "by_leaf", False) for stage in operator.parts):
-        raise SpecError(f"{operator} needs layers, and updates are flat here: use python -m benchmarks.backdoors")
+    if needs_layers(operator):
+        raise SpecError(f"{operator} needs layers, and updates are flat here: use byzflow sweep")
     if operator.needs_server_update or operator.starts_from_own:
         raise SpecError(f"{operator} needs an update of the server, which does not train here: use byzflow sweep")
     return operator
 
 
-def append_attacks(attack: str, operator: Operator, updates: Sequence[Tensor], runs: Sequence[Run]) -> Iterator[Tensor]:
-    """Yield the updates of each run, with those of its attackers behind them."""
-    attacker = parse_attack(attack, f=runs[0].task.f)
-    extras = {"against": operator} if "against" in attacker.accepts else {}
-    finite = [honest.nan_to_num(0, 0, 0) for honest in updates]
-    if has_state(attacker):
-        sent = []
-        for run, honest in zip(runs, finite, strict=True):
-            result = attacker.run(honest, nonfinite="raise", **extras, **run.attack_state)
-            run.attack_state = result.state
-            sent.append(result.value)
-    else:
-        sent = attacker.each(finite, **extras)
-    for honest, malicious in zip(updates, sent, strict=True):
-        yield torch.cat([honest, malicious])
+def make_attack(spec: str, f: int) -> Attack:
+    """Return an attack. Raises SpecError for one that needs more than flat updates and the aggregator."""
+    attack = parse_attack(spec, f=f)
+    if attack.poisons or isinstance(attack, LocalAttack):
+        raise SpecError(f"{attack.name} needs the attackers' data or model, and gets updates here: use byzflow sweep")
+    return attack
 
 
-def apply_updates(run: Run, operator: Operator, updates: Tensor, senders: list[int], round: int, by_size: bool) -> None:
-    """Move the model of a run by the aggregate. If no update is finite, it stays."""
+def collect_extras(run: Run, operator: Operator, senders: Sequence[int], round: int) -> dict[str, Any]:
+    """Return the extras of the aggregator's call in this round."""
     extras = state_to_extras(run.state, senders)
     if "round" in operator.accepts:
         extras["round"] = round
     if operator.needs_server_loss:
         extras["server_loss"] = run.make_server_loss()
+    return extras
+
+
+def compute_attacks(
+    attack: Attack, operator: Operator, runs: Sequence[Run], updates: Sequence[Tensor], round: int
+) -> list[Tensor]:
+    """Return the attackers' updates in each run, (f, d), for its honest ones."""
+    updates = [honest.nan_to_num(0, 0, 0) for honest in updates]
+    if _is_same_in_each_run(attack, operator):
+        extras = build_attack_extras(attack, AttackInputs(against=operator), {})
+        extras.pop("against_state", None)  # it is empty, and without it the searches go on side by side
+        return attack.each(updates, **extras)
+    own_updates: Sequence[Any] = [None] * len(runs)
+    if attack.knowledge != "omniscient":
+        own_updates = train_clients(runs, [run.attackers for run in runs], round)
+        own_updates = [own.nan_to_num(0, 0, 0) for own in own_updates]
+    sent = []
+    for run, honest, own in zip(runs, updates, own_updates, strict=True):
+        sites = run.draw_honest_sites(round)
+        against_state = collect_extras(run, operator, sites + run.attackers, round)
+        inputs = AttackInputs(operator, against_state, center=run.last_aggregate, own=own)
+        extras = build_attack_extras(attack, inputs, state_to_extras(run.attack_state, sites))
+        result = attack.explain(honest, **extras)
+        run.attack_state = index_state_by_node(advance_attack_state(extras, result), sites, run.attack_state)
+        sent.append(result.value)
+    return sent
+
+
+def _is_same_in_each_run(attack: Attack, operator: Operator) -> bool:
+    """Return whether an attack gets the same arguments in each run and round, beside the honest updates."""
+    if has_state(attack) or "center" in attack.vector_names or attack.knowledge != "omniscient":
+        return False
+    return not needs_aggregator_state(attack, operator) and not operator.needs_server_loss
+
+
+def apply_updates(run: Run, operator: Operator, updates: Tensor, senders: list[int], round: int, by_size: bool) -> None:
+    """Move the model of a run by the aggregate. If no update is finite, it stays."""
+    extras = collect_extras(run, operator, senders, round)
     if by_size:
         extras["sample_weights"] = run.sites.sizes[senders]
     try:
@@ -182,6 +222,11 @@ def apply_updates(run: Run, operator: Operator, updates: Tensor, senders: list[i
         return
     run.state = index_state_by_node(result.state, senders, run.state)
     run.model = run.model + result.value
+    run.last_aggregate = result.value
+
+
+def count_rounds(case: str) -> int:
+    return LONG_ROUNDS if case == LONG_PEACE else ROUNDS
 
 
 @torch.no_grad()
@@ -194,7 +239,7 @@ def train_runs(
     """
     operator, is_attacked = make_operator(rule, task.f), attack not in (PEACE, LONG_PEACE)
     runs = [Run(task, seed, is_attacked) for seed in seeds]
-    rounds = LONG_ROUNDS if attack == LONG_PEACE else ROUNDS
+    rounds = count_rounds(attack)
     if attack == WRONG_LABELS:
         for run in runs:
             run.shift_attackers_labels()
@@ -205,8 +250,9 @@ def train_runs(
         if attack != ORACLE:
             senders = [sites + run.attackers for run, sites in zip(runs, honest, strict=True)]
         updates = train_clients(runs, senders if attack == WRONG_LABELS else honest, round)
-        if is_attacked and attack not in (ORACLE, WRONG_LABELS):
-            updates = list(append_attacks(attack, operator, updates, runs))
+        if attack not in CASES_WITHOUT_OPERATOR:
+            sent = compute_attacks(make_attack(attack, task.f), operator, runs, updates, round)
+            updates = [torch.cat(rows) for rows in zip(updates, sent, strict=True)]
         for run, rows, sites in zip(runs, updates, senders, strict=True):
             if observe is not None:
                 observe(run, rows, sites, round)

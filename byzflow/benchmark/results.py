@@ -1,20 +1,17 @@
-"""The accuracy of each run, in a file, and the figures that follow from it."""
+"""The accuracy of each run, the runs that come with byzflow, and the figures that follow from them."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
-import torch
 
-from benchmarks.federations.tasks import ATTACKS, FEDAVG, LONG_PEACE, ORACLE, PEACE, SEEDS, TASKS
-from benchmarks.federations.training import Accuracy, make_operator, train_runs
-from byzflow.aggregation.participation import count_required_participants
+from byzflow.benchmark.tasks import ATTACKS, FEDAVG, LONG_PEACE, ORACLE, PEACE
+from byzflow.benchmark.training import Accuracy
 
+KNOWN_FILE = Path(__file__).with_name("known_results.jsonl")
 Runs = dict[str, list[Accuracy]]
 """The accuracy for each seed, by attack."""
 Results = dict[str, dict[str, Runs]]
@@ -31,34 +28,12 @@ def list_cases(rule: str, has_long_runs: bool = False) -> list[str]:
     return cases
 
 
-def measure_rule(rule: str, name: str, cases: Sequence[str]) -> Runs:
-    """Return these runs of a rule on one federation."""
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
-    return {case: train_runs(TASKS[name], rule, case, SEEDS) for case in cases}
-
-
-def measure_rules(
-    rules: Iterable[str], names: Sequence[str], finished: Results, jobs: int, has_long_runs: bool = False
-) -> Iterator[tuple[str, str, Runs]]:
-    """Yield rule, federation and the runs that are not finished, for each federation with enough sites for the rule."""
-    pairs = [(rule, name) for rule in rules for name in names if _has_enough_sites(rule, name)]
-    cases = []
-    for rule, name in pairs:
-        runs = finished.get(rule, {}).get(name, {})
-        cases.append([case for case in list_cases(rule, has_long_runs) if case not in runs])
-    pool = ProcessPoolExecutor(jobs, get_context("spawn"))
-    try:
-        run_all = pool.map if jobs > 1 else map
-        results = run_all(measure_rule, [rule for rule, _ in pairs], [name for _, name in pairs], cases)
-        yield from ((*pair, result) for pair, result in zip(pairs, results, strict=True))
-    finally:
-        pool.shutdown(cancel_futures=True)
-
-
-def _has_enough_sites(rule: str, name: str) -> bool:
-    task = TASKS[name]
-    return count_required_participants(make_operator(rule, task.f), task.f) <= task.n
+def drop_incomplete_federations(results: Results) -> Results:
+    """Return the results in which a rule has only the federations with all its cases. A worst case needs them all."""
+    complete: Results = {}
+    for rule, by_name in results.items():
+        complete[rule] = {name: runs for name, runs in by_name.items() if runs.keys() >= {*list_cases(rule)}}
+    return complete
 
 
 def read_results(file: Path) -> Results:
@@ -78,7 +53,8 @@ def compute_price(
 ) -> np.ndarray:
     """Return the points that a rule loses in peace, (seeds, 2): overall and at the worst site, as means over names."""
     prices = [np.subtract(results[baseline][name][case], results[rule][name][case]) for name in names]
-    return np.array(prices).mean(0)
+    price: np.ndarray = np.array(prices).mean(0)
+    return price
 
 
 def compute_worst_case(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from benchmarks.federations.models import Convolutional, Dense, LowRank
-from benchmarks.federations.sites import ImageSplit, TableSplit, add_sensor_pattern, turn_images
+from byzflow.benchmark.models import Convolutional, Dense, LowRank
+from byzflow.benchmark.sites import ImageSplit, TableSplit, add_sensor_pattern, turn_images
 
 ROUNDS, LONG_ROUNDS, BATCH_SIZE = 30, 300, 32
 SEEDS = range(100, 105)  # the rules were chosen with lower ones
@@ -25,6 +25,7 @@ ATTACKS = (*STATELESS_ATTACKS, "undo_progress(evaluations=20)", "undo_site(evalu
 PEACE, LONG_PEACE = "", "long peace"
 ORACLE = "oracle"
 """The attackers send nothing. With the mean, this is the limit of each defence."""
+CASES_WITHOUT_OPERATOR = (PEACE, LONG_PEACE, ORACLE, WRONG_LABELS)
 
 
 @dataclass(frozen=True)
