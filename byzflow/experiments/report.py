@@ -8,23 +8,19 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import product
 from pathlib import Path
-from statistics import fmean, stdev
 from typing import Any
 
 from byzflow.common.json_text import json_text
 from byzflow.common.metric_names import (
     RECALL,
     SITE,
-    compute_sort_key,
     get_base_name,
-    hides_rare_classes,
     is_higher_better,
     is_unit_interval_metric,
 )
-from byzflow.errors import SpecError, suggest_names
+from byzflow.errors import SpecError
 from byzflow.experiments.latex_text import (
     LATEX_ESCAPES,  # noqa: F401 (version 0.2 had it here)
     NON_LATEX_CHARS,  # noqa: F401 (likewise)
@@ -32,23 +28,41 @@ from byzflow.experiments.latex_text import (
     flatten_text,
 )
 from byzflow.experiments.plan import AGGREGATOR, NO_ATTACK, ROLES, Plan, PlannedRun
+from byzflow.experiments.series import EARLIER_RUNS as EARLIER_RUNS
+from byzflow.experiments.series import (
+    MAX_WILDCARDS,  # noqa: F401 (version 0.3 had it here)
+    T_QUANTILES,  # noqa: F401 (likewise)
+    choose_default_metrics,
+    compute_margin,
+    compute_mean,
+    compute_merit,
+    get_score_name,
+    match_metrics,
+    select_round,
+    shows_spread,
+)
+from byzflow.experiments.series import METRIC as METRIC
+from byzflow.experiments.series import SUCCESS as SUCCESS
+from byzflow.experiments.series import Series as Series
 from byzflow.experiments.store import Result
+from byzflow.experiments.table_axes import Point as Point
+from byzflow.experiments.table_axes import (
+    choose_table_axes,
+    get_axis_values,
+    get_head,
+    name_axis_values,
+    name_repeats,
+    name_values,
+)
+from byzflow.experiments.table_axes import shorten_key as shorten_key
 
-METRIC, SUCCESS = "accuracy", "attack_success"
 LABELS = {
     "balanced_accuracy": "balanced accuracy", "auc": "AUC", "r2": "R²", "rmse": "RMSE", "mae": "MAE",
     SUCCESS: "success of the attack",
 }  # fmt: skip
-EARLIER_RUNS = "runs of byzflow 0.1 have only accuracy and loss: `byzflow sweep --again` trains them anew"
 MAX_DETAIL_TABLES = 10  # classes, and sites, that a page shows one by one
-MAX_WILDCARDS = 3
-T_QUANTILES = (4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)
-"""Student's t for 95 % with 2 to 9 degrees of freedom."""
+MAX_NUMBER_WITH_DECIMALS = 1000  # a run that diverged would make its column too wide
 SPREADS = {"interval": "95 % interval", "std": "standard deviation", "sem": "standard error", "range": "range"}
-Point = tuple[Any, ...]
-"""A value of each of some axes."""
-Series = dict[str, dict[int, float]]
-"""The values of one run, by metric and round."""
 Cases = dict[tuple[Point, Point], dict[Point, Series]]
 """The finished runs of a cell, by their points of [sweep.choose] and [sweep.worst], and then of [sweep.mean]."""
 
@@ -74,26 +88,23 @@ class Mean:
 
     @classmethod
     def from_values(cls, values: Sequence[float], has_unit: bool = False, style: Style = Style()) -> Mean:
-        degrees, margin = len(values) - 1, None
-        if degrees > (style.spread == "interval") and style.spread != "range" and math.isfinite(sum(values)):
-            t = T_QUANTILES[degrees - 2] if degrees < 10 else 1.96 + 2.37 / degrees + 2.8 / degrees**2
-            factor = t if style.spread == "interval" else 1
-            margin = stdev(values) if style.spread == "std" else factor * stdev(values) / math.sqrt(len(values))
-        return cls(_compute_mean(values), margin, has_unit, tuple(values), style)
+        return cls(compute_mean(values), compute_margin(values, style.spread), has_unit, tuple(values), style)
 
     @property
     def band(self) -> tuple[float, float]:
         """The lower and the upper end of the spread."""
         if self.style.spread == "range":
             return min(self.values), max(self.values)
-        return self.value - (self.margin or 0.0), self.value + (self.margin or 0.0)
+        margin = self.margin or 0.0
+        return self.value - margin, self.value + margin
 
     def format_number(self, value: float) -> str:
         if self.has_unit:
             return f"{value:.4g}"
+        is_short = abs(value) < MAX_NUMBER_WITH_DECIMALS
         if self.style.percent:
-            return f"{100 * value:.1f}" if abs(value) < 1000 else f"{100 * value:.3g}"
-        return f"{value:.2f}" if abs(value) < 1000 else f"{value:.3g}"
+            return f"{100 * value:.1f}" if is_short else f"{100 * value:.3g}"
+        return f"{value:.2f}" if is_short else f"{value:.3g}"
 
     def __str__(self) -> str:
         value = self.format_number(self.value)
@@ -101,7 +112,9 @@ class Mean:
             return f"{value} [{', '.join(map(self.format_number, self.band))}]"
         if self.margin is None:
             return value
-        return f"{value} ± {_round_margin(self.margin) if self.has_unit else self.format_number(self.margin)}"
+        if self.has_unit:
+            return f"{value} ± {_round_margin(self.margin)}"
+        return f"{value} ± {self.format_number(self.margin)}"
 
 
 def _round_margin(value: float) -> str:
@@ -123,13 +136,23 @@ class Cell:
     """The values in the mean, by their points of [sweep.mean]."""
 
     def __str__(self) -> str:
-        missing = "" if self.done == self.wanted else f"{self.done} of {self.wanted} runs"
-        return missing if self.mean is None else f"{self.mean} ({missing})" if missing else str(self.mean)
+        missing = ""
+        if self.done != self.wanted:
+            missing = f"{self.done} of {self.wanted} runs"
+        if self.mean is None:
+            return missing
+        if missing:
+            return f"{self.mean} ({missing})"
+        return str(self.mean)
 
     def format_details(self) -> str:
         """Return the worst case and the chosen values, in words."""
-        parts = [", ".join(map(str, self.worst.values()))] if self.worst else []
-        return "; ".join([*parts, *(f"{shorten_key(key)} {value}" for key, value in self.chosen.items())])
+        parts = []
+        if self.worst:
+            parts.append(", ".join(map(str, self.worst.values())))
+        for key, value in self.chosen.items():
+            parts.append(f"{shorten_key(key)} {value}")
+        return "; ".join(parts)
 
 
 EMPTY_CELL = Cell(None, {}, {}, 0, 0, {})
@@ -179,115 +202,111 @@ def build_tables(
 
     Raises SpecError for a key that is not in [sweep.each], and for a metric that no run has.
     """
-
-    def get_head(key: str) -> str:
-        return plan.names.get(key) or shorten_key(key)
-
     axes = plan.axes["each"]
-    for key in filter(None, (rows, columns)):
-        if key not in axes:
-            raise SpecError(f"{key} is not in [sweep.each]; {suggest_names(key, axes)}")
-    rows = rows or next((key for key in axes if key != columns), "")
-    columns = columns or next((key for key in axes if key != rows), "")
+    rows, columns = choose_table_axes(axes, rows, columns)
     others = [key for key in axes if key not in (rows, columns)]
-    row_values, column_values = axes.get(rows, ("",)), axes.get(columns, ("",))
     series = [_collect_series(run, results) for run in plan.runs]
-    names = _match_metrics(metrics, series) if metrics else _choose_default_metrics(plan, series, imbalance)
+    names = match_metrics(metrics, series) if metrics else choose_default_metrics(plan, series, imbalance)
+    has_several_metrics = len({*names} - {SUCCESS}) > 1
     tables = []
     for metric in names:
         cells = _compute_cells(plan, series, best, metric, style)
         for rest in product(*(axes[key] for key in others)):
             fixed = dict(zip(others, rest, strict=True))
-            shown = {
-                (plan.get_name(rows, row), plan.get_name(columns, column)): cells.get(
-                    tuple((fixed | {rows: row, columns: column})[key] for key in axes), EMPTY_CELL
-                )
-                for row in row_values
-                for column in column_values
-            }
-            labels = {key: plan.get_name(key, value) for key, value in fixed.items()}
-            named = [value if isinstance(value, str) else f"{get_head(key)} {value}" for key, value in labels.items()]
-            titled = metric == SUCCESS or len({*names} - {SUCCESS}) > 1
-            title = ", ".join([*named, *[format_metric(metric)] * titled])
-            heads = get_head(rows), get_head(columns)
-            row_names = tuple(map(partial(plan.get_name, rows), row_values))
-            column_names = tuple(map(partial(plan.get_name, columns), column_values))
-            compares, printed = columns == AGGREGATOR, (NO_ATTACK, *plan.names.values())
-            tables.append(Table(title, row_names, column_names, heads, shown, metric, style, compares, printed))
-    done = [table for table in tables if any(cell.done for cell in table.cells.values())]
-    return done or [table for table in tables if table.metric == names[0]]
+            title = name_values(plan, fixed)
+            if metric == SUCCESS or has_several_metrics:
+                title.append(format_metric(metric))
+            table = Table(
+                title=", ".join(title),
+                rows=name_axis_values(plan, rows),
+                columns=name_axis_values(plan, columns),
+                heads=(get_head(plan, rows), get_head(plan, columns)),
+                cells=_select_cells(plan, cells, fixed, rows, columns),
+                metric=metric,
+                style=style,
+                compares_columns=columns == AGGREGATOR,
+                names=(NO_ATTACK, *plan.names.values()),
+            )
+            tables.append(table)
+    begun = [table for table in tables if any(cell.done for cell in table.cells.values())]
+    if begun:
+        return begun
+    return [table for table in tables if table.metric == names[0]]
+
+
+def _select_cells(
+    plan: Plan, cells: Mapping[Point, Cell], fixed: Mapping[str, Any], rows: str, columns: str
+) -> dict[tuple[Any, Any], Cell]:
+    """Return the cells of one table, by the names of row and column. `fixed` has the values of all other keys."""
+    selected = {}
+    for row, column in product(get_axis_values(plan, rows), get_axis_values(plan, columns)):
+        values = {**fixed, rows: row, columns: column}
+        point = tuple(values[key] for key in plan.axes["each"])
+        selected[plan.get_name(rows, row), plan.get_name(columns, column)] = cells.get(point, EMPTY_CELL)
+    return selected
 
 
 def _collect_series(run: PlannedRun, results: Mapping[str, Result]) -> Series:
     """Return the values of a run by metric and round; nothing unless it is finished."""
     series: Series = {}
     result = run.find_entry(results)
-    for round, metric, value in result.metrics if result is not None and not result.error else ():
+    if result is None or result.error:
+        return {}
+    for round, metric, value in result.metrics:
         series.setdefault(metric, {})[round] = math.nan if value is None else value  # SQLite stores NaN as NULL
     return series if any(run.config.federation.rounds in values for values in series.values()) else {}
 
 
-def _get_score_name(run: PlannedRun, series: Series) -> str:
-    return next((name for name in (run.config.metrics.score, METRIC, "r2") if name in series), "loss")
-
-
-def _choose_default_metrics(plan: Plan, series: Sequence[Series], imbalance: bool) -> list[str]:
-    """Return the metrics whose tables are shown if none is named; see `tables`."""
-    finished = [(run, values) for run, values in zip(plan.runs, series, strict=True) if values]
-    names = dict.fromkeys(_get_score_name(run, values) for run, values in finished) or {METRIC: None}
-    lasts = ({name: by_round[max(by_round)] for name, by_round in values.items()} for _, values in finished)
-    if imbalance and METRIC in names and any(map(hides_rare_classes, lasts)):
-        names["balanced_accuracy"] = None
-    return [*names, *[SUCCESS] * any(SUCCESS in values for values in series)]
-
-
-def _match_metrics(patterns: Sequence[str], series: Sequence[Series]) -> list[str]:
-    """Return the stored metrics that fit these names or patterns. Raises SpecError for one that none fits."""
-    stored, names = sorted({name for values in series for name in values}), list[str]()
-    for pattern in patterns:
-        is_match = re.compile(".*".join(map(re.escape, pattern.split("*", MAX_WILDCARDS)))).fullmatch
-        matches = [pattern] if pattern in stored else list(filter(is_match, stored))
-        if not matches:
-            earlier = "" if {"balanced_accuracy", "rmse"} & {*stored} else f"; {EARLIER_RUNS}"
-            raise SpecError(f"--metric: no run has {pattern!r}; {suggest_names(pattern, stored)}{earlier}")
-        names += matches
-    return list(dict.fromkeys(names))
-
-
 def list_further_metrics(plan: Plan, results: Mapping[str, Result], tables: Sequence[Table]) -> list[str]:
     """Return the metrics that a page shows after these tables: those of the test set, and each site's score."""
-    finished = (result for run in plan.runs if (result := run.find_entry(results)) is not None)
-    stored = {name for result in finished for _, name, _ in result.metrics} - {table.metric for table in tables}
+    stored: set[str] = set()
+    for run in plan.runs:
+        result = run.find_entry(results)
+        if result is not None:
+            stored.update(name for _, name, _ in result.metrics)
+    stored -= {table.metric for table in tables}
     recalls = sorted(name for name in stored if name.startswith(RECALL))
     sites = sorted(name for name in stored if name.startswith(SITE) and get_base_name(name) == tables[0].metric)
-    overall = [name for name in (METRIC, "balanced_accuracy", "auc", "r2", "rmse", "mae") if name in stored]
-    return [*overall, *(name for names in (recalls, sites) if len(names) <= MAX_DETAIL_TABLES for name in names)]
+    further = [name for name in (METRIC, "balanced_accuracy", "auc", "r2", "rmse", "mae") if name in stored]
+    for names in recalls, sites:
+        if len(names) <= MAX_DETAIL_TABLES:
+            further += names
+    return further
 
 
 def _compute_cells(plan: Plan, series: Sequence[Series], best: bool, metric: str, style: Style) -> dict[Point, Cell]:
     """Return the cell of each point of [sweep.each]. Those of SUCCESS omit the runs of untargeted attacks."""
-    axes = plan.axes
     runs: dict[Point, Cases] = {}
     wanted: dict[Point, int] = {}
     scores: dict[Point, set[str]] = {}
     for run, values in zip(plan.runs, series, strict=True):
-        point, worst, choose, repeat = (tuple(run.point[key] for key in axes[role]) for role in ROLES)
-        untargeted = metric == SUCCESS and bool(values) and metric not in values
-        wanted[point] = wanted.get(point, 0) + (not untargeted)
-        if untargeted:
+        point, worst, choose, repeat = (_get_point(plan, run, role) for role in ROLES)
+        wanted.setdefault(point, 0)
+        is_untargeted = metric == SUCCESS and bool(values) and metric not in values
+        if is_untargeted:
             continue
+        wanted[point] += 1
         done = runs.setdefault(point, {}).setdefault((choose, worst), {})
         if metric in values:
             done[repeat] = values
-            scores.setdefault(point, set()).add(_get_score_name(run, values))
-    if best and (mixed := next((names for names in scores.values() if len(names) > 1), None)):
-        raise SpecError(f"--best needs one score in a cell, got {' and '.join(sorted(mixed))}: leave it out")
-    return {
-        point: _compute_cell(
-            plan, runs.get(point, {}), count, metric, min(scores.get(point, {""})) if best else "", style
-        )
-        for point, count in wanted.items()
-    }
+            scores.setdefault(point, set()).add(get_score_name(run, values))
+    best_by = _select_scores(scores) if best else {}
+    cells = {}
+    for point, count in wanted.items():
+        cells[point] = _compute_cell(plan, runs.get(point, {}), count, metric, best_by.get(point, ""), style)
+    return cells
+
+
+def _get_point(plan: Plan, run: PlannedRun, role: str) -> Point:
+    return tuple(run.point[key] for key in plan.axes[role])
+
+
+def _select_scores(scores: Mapping[Point, set[str]]) -> dict[Point, str]:
+    """Return the one score of each cell. Raises SpecError for a cell with several."""
+    for names in scores.values():
+        if len(names) > 1:
+            raise SpecError(f"--best needs one score in a cell, got {' and '.join(sorted(names))}: leave it out")
+    return {point: min(names) for point, names in scores.items()}
 
 
 def _compute_cell(plan: Plan, runs: Cases, wanted: int, metric: str, best_by: str, style: Style) -> Cell:
@@ -297,43 +316,26 @@ def _compute_cell(plan: Plan, runs: Cases, wanted: int, metric: str, best_by: st
     if not cases or not all(cases.values()):
         return Cell(None, {}, {}, done, wanted, {})
 
-    def compute_means(name: str, case: tuple[Point, Point]) -> dict[int, float]:
-        curves = [series[name] for series in cases[case]]
-        return {round: _compute_mean([values[round] for values in curves]) for round in sorted(curves[0])}
+    def find_worst_case(choice: Point, name: str) -> tuple[Point, Point]:
+        merits = {case: compute_merit(cases[case], name, best_by) for case in cases if case[0] == choice}
+        return min(merits, key=merits.__getitem__)
 
-    def select_round(name: str, case: tuple[Point, Point]) -> int:
-        if not best_by:
-            return max(cases[case][0][name])
-        values = compute_means(name, case)
-        return max(
-            values, key=lambda round: values[round] if name == SUCCESS else compute_sort_key(name, values[round])
-        )
-
-    def compute_merit(name: str, case: tuple[Point, Point]) -> float:
-        round = select_round(name if name in ("validation", SUCCESS) else best_by or name, case)
-        if any(len(series[name]) < len(series.get(best_by, ())) for series in cases[case]):
-            step = 'leave out --best, or train with metrics.score = "auc"' if name == "auc" else "leave out --best"
-            raise SpecError(f"--best: sweeps store {name} of the last round alone: {step}")
-        return compute_sort_key(name, _compute_mean([series[name][round] for series in cases[case]]))
+    def compute_worst_validation(choice: Point) -> float:
+        return compute_merit(cases[find_worst_case(choice, "validation")], "validation", best_by)
 
     choices = list(dict.fromkeys(choose for choose, _ in cases))
+    choice = choices[0]
     if len(choices) > 1:
-        merits = {choice: min(compute_merit("validation", c) for c in cases if c[0] == choice) for choice in choices}
-        choices = [max(choices, key=merits.__getitem__)]
-    case = min((case for case in cases if case[0] == choices[0]), key=lambda case: compute_merit(metric, case))
-    curves = [series[metric] for series in cases[case]]
-    curve = {
-        round: Mean.from_values([run[round] for run in curves], has_unit(metric), style) for round in sorted(curves[0])
-    }
+        choice = max(choices, key=compute_worst_validation)
+    case = find_worst_case(choice, metric)
+    curve = {}
+    for round in sorted(cases[case][0][metric]):
+        values = [series[metric][round] for series in cases[case]]
+        curve[round] = Mean.from_values(values, has_unit(metric), style)
     worst = {key: plan.get_name(key, value) for key, value in zip(plan.axes["worst"], case[1], strict=True)}
-    chosen = dict(zip(plan.axes["choose"], choices[0], strict=True))
-    mean = curve[select_round(best_by or metric, case)]
+    chosen = dict(zip(plan.axes["choose"], choice, strict=True))
+    mean = curve[select_round(cases[case], best_by or metric, best_by)]
     return Cell(mean, worst, chosen, done, wanted, curve, dict(zip(runs[case], mean.values, strict=True)))
-
-
-def _compute_mean(values: Sequence[float]) -> float:
-    """Return the mean, also of runs that diverged."""
-    return fmean(values) if math.isfinite(sum(values)) else sum(values)
 
 
 def has_unit(metric: str) -> bool:
@@ -345,9 +347,12 @@ def compute_value_range(tables: Sequence[Table]) -> tuple[float, float] | None:
     """Return the axis for the curves of these tables; None if that is 0 to 1, and their cells can have colours."""
     if not any(has_unit(table.metric) for table in tables):
         return None
-    compute_means = (mean for table in tables for cell in table.cells.values() for mean in cell.curve.values())
-    values = (mean.band[1] for mean in compute_means)
-    return 0.0, max(filter(math.isfinite, values), default=0.0) or 1.0
+    upper_ends = []
+    for table in tables:
+        for cell in table.cells.values():
+            upper_ends += [mean.band[1] for mean in cell.curve.values()]
+    highest = max(filter(math.isfinite, upper_ends), default=0.0)
+    return 0.0, highest or 1.0
 
 
 def format_metric(metric: str) -> str:
@@ -356,22 +361,27 @@ def format_metric(metric: str) -> str:
     return LABELS.get(metric, metric)
 
 
-def shorten_key(key: str) -> str:
-    """Return the last part of a dotted key, or its table if that part is "name"."""
-    table, _, word = key.rpartition(".")
-    return table if word == "name" else word
+def _describe_repeats(axes: Mapping[str, Sequence[Any]], style: Style) -> str:
+    """Return the words of a caption on the keys of [sweep.mean]."""
+    count = math.prod(map(len, axes.values()))
+    noun = "seed" if all(key.endswith("seed") for key in axes) else "run"
+    text = f"mean of {count} {noun}s" if count > 1 else f"one {noun}"
+    if shows_spread(count, style.spread):
+        text += f" with its {SPREADS[style.spread]}"
+    return text
 
 
 def format_caption(plan: Plan, tables: Sequence[Table], *, best: bool = False) -> str:
     """Return the meaning of the numbers in these tables, in words. `best` is as in `tables`."""
     axes = plan.axes
-    seeds = math.prod(map(len, axes["mean"].values()))
-    noun = "seed" if all(key.endswith("seed") for key in axes["mean"]) else "run"
     rounds = " or ".join(map(str, sorted({run.config.federation.rounds for run in plan.runs})))
-    metrics = list(dict.fromkeys(table.metric for table in tables if table.metric != SUCCESS)) or [METRIC]
+    metrics = list(dict.fromkeys(table.metric for table in tables if table.metric != SUCCESS))
+    if not metrics:
+        metrics = [METRIC]
     subject = " and ".join(map(format_metric, metrics)) if len(metrics) < 3 else "metrics"
     style = tables[0].style
-    subject += " in per cent" * (style.percent and not all(map(has_unit, metrics)))
+    if style.percent and not all(map(has_unit, metrics)):
+        subject += " in per cent"
     if not best:
         caption = f"Test {subject} after round {rounds}"
     elif metrics in ([plan.runs[0].config.metrics.score or METRIC], ["r2"]):
@@ -379,13 +389,13 @@ def format_caption(plan: Plan, tables: Sequence[Table], *, best: bool = False) -
     else:
         caption = f"Test {subject} at the best score in {rounds} rounds"
     if axes["worst"]:
-        cases = " and ".join(
-            ", ".join(str(plan.get_name(key, x)) for x in values) for key, values in axes["worst"].items()
-        )
-        caption += f", the {'least' if all(map(is_higher_better, metrics)) else 'worst'} under {cases}"
+        cases = []
+        for key, values in axes["worst"].items():
+            cases.append(", ".join(str(plan.get_name(key, value)) for value in values))
+        extreme = "least" if all(map(is_higher_better, metrics)) else "worst"
+        caption += f", the {extreme} under {' and '.join(cases)}"
     if axes["mean"]:
-        caption += f"; mean of {seeds} {noun}s" if seeds > 1 else f"; one {noun}"
-        caption += f" with its {SPREADS[style.spread]}" if seeds > 1 + (style.spread == "interval") else ""
+        caption += f"; {_describe_repeats(axes['mean'], style)}"
     if axes["choose"]:
         caption += f"; {', '.join(map(shorten_key, axes['choose']))} chosen on validation data"
     if any(table.metric == SUCCESS for table in tables):
@@ -397,27 +407,46 @@ def format_markdown(plan: Plan, tables: Sequence[Table], *, best: bool = False, 
     parts = []
     for table in tables:
         corner = " \\ ".join(filter(None, table.heads))
-        head = [corner, *(_escape_markdown(str(column) or table.metric) for column in table.columns)]
-        lines = [[row, *(table.cells[row, column] for column in table.columns)] for row in table.rows]
-        texts = [head, *([_escape_markdown(str(cell)) for cell in line] for line in lines)]
+        head = [corner, *map(_escape_markdown, list_column_names(table))]
+        texts = [head]
+        for line in list_row_texts(table):
+            texts.append([_escape_markdown(text) for text in line])
         widths = [max(map(len, column)) for column in zip(*texts, strict=True)]
         texts.insert(1, ["-" * width for width in widths])
-        shown = [f"| {' | '.join(map(str.ljust, line, widths))} |" for line in texts]
-        parts.append("\n".join([f"**{_escape_markdown(table.title)}**\n"] * bool(table.title) + shown))
+        if table.title:
+            parts.append(f"**{_escape_markdown(table.title)}**")
+        parts.append("\n".join(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in texts))
     return "\n\n".join([*parts, format_caption(plan, tables, best=best), *map(_escape_markdown, notes)])
+
+
+def list_column_names(table: Table) -> list[str]:
+    """Return the texts above the columns. The only column of a table with one key has the metric's name."""
+    return [str(column) or table.metric for column in table.columns]
+
+
+def list_row_texts(table: Table) -> list[list[str]]:
+    """Return for each row its name, and then the texts of its cells."""
+    lines = []
+    for row in table.rows:
+        cells = [str(table.cells[row, column]) for column in table.columns]
+        lines.append([str(row), *cells])
+    return lines
 
 
 def format_latex(plan: Plan, tables: Sequence[Table], *, best: bool = False, notes: Sequence[str] = ()) -> str:
     r"""Return the tables in LaTeX, as heat maps; they need \usepackage[table]{xcolor}."""
     parts = [r"% needs \usepackage[table]{xcolor}"]
     for table in tables:
-        head = [" / ".join(filter(None, table.heads)), *(str(column) or table.metric for column in table.columns)]
+        head = [" / ".join(filter(None, table.heads)), *list_column_names(table)]
         lines = [list(map(escape_latex, head))]
         for row in table.rows:
             cells = [table.cells[row, column] for column in table.columns]
             lines.append([escape_latex(str(row)), *map(_format_latex_cell, cells)])
-        body, width = " \\\\\n".join(" & ".join(line) for line in lines), len(table.columns)
-        title = f"\\multicolumn{{{width + 1}}}{{c}}{{{escape_latex(table.title)}}} \\\\\n" if table.title else ""
+        body = " \\\\\n".join(" & ".join(line) for line in lines)
+        width = len(table.columns)
+        title = ""
+        if table.title:
+            title = f"\\multicolumn{{{width + 1}}}{{c}}{{{escape_latex(table.title)}}} \\\\\n"
         parts.append(f"\\begin{{tabular}}{{l{'c' * width}}}\n{title}{body}\n\\end{{tabular}}")
     parts += [f"\\par{{\\footnotesize {escape_latex(note)}\\par}}" for note in notes]
     return "\n\n".join([*parts, f"% {format_caption(plan, tables, best=best).replace('%', 'per cent')}"])
@@ -429,7 +458,9 @@ def _escape_markdown(text: str) -> str:
 
 def _escape_formula(value: Any) -> Any:
     """Return a value for a spreadsheet, which takes a text for a formula if it begins like one."""
-    return f"'{value}" if isinstance(value, str) and value[:1] in ("=", "+", "-", "@", "\t", "\r") else value
+    if isinstance(value, str) and value.startswith(("=", "+", "-", "@", "\t", "\r")):
+        return f"'{value}"
+    return value
 
 
 def _format_latex_cell(cell: Cell) -> str:
@@ -441,7 +472,8 @@ def _format_latex_cell(cell: Cell) -> str:
 
 def format_csv(plan: Plan, tables: Sequence[Table], note: str = "", seeds: bool = False) -> str:
     """Return a line for each cell, with its worst case and the chosen values. `seeds` adds the value of each seed."""
-    file, records = io.StringIO(), _list_records(plan, tables, note, seeds)
+    file = io.StringIO()
+    records = _list_records(plan, tables, note, seeds)
     writer = csv.DictWriter(file, records[0], lineterminator="\n")
     writer.writeheader()
     writer.writerows({key: _escape_formula(value) for key, value in record.items()} for record in records)
@@ -453,25 +485,25 @@ def format_json(plan: Plan, tables: Sequence[Table], note: str = "", seeds: bool
 
 
 def _list_records(plan: Plan, tables: Sequence[Table], note: str, seeds: bool) -> list[dict[str, Any]]:
-    axes = plan.axes["mean"]
-    repeats = {
-        point: ", ".join(f"{shorten_key(key)} {value}" for key, value in zip(axes, point, strict=True))
-        for point in product(*axes.values())
-    }
-    roles = [key for role in ("worst", "choose") for key in plan.axes[role]]
-    records, metrics = [], dict.fromkeys(table.metric for table in tables)
+    repeats = name_repeats(plan) if seeds else {}
+    roles = [*plan.axes["worst"], *plan.axes["choose"]]
+    metrics = [table.metric for table in tables]
+    records = []
     for table in tables:
         for (row, column), cell in table.cells.items():
-            mean = (None, None) if cell.mean is None else (cell.mean.value, cell.mean.margin)
-            choices, position = {**cell.worst, **cell.chosen}, {"table": table.title, "row": row, "column": column}
-            numbers: dict[str, Any] = {metric: mean[0] if metric == table.metric else None for metric in metrics}
-            numbers |= {"margin": mean[1], **{role: choices.get(role) for role in roles}}
+            record: dict[str, Any] = {"table": table.title, "row": row, "column": column}
+            record |= dict.fromkeys([*metrics, "margin"])
+            if cell.mean is not None:
+                record |= {table.metric: cell.mean.value, "margin": cell.mean.margin}
+            choices = {**cell.worst, **cell.chosen}
+            record |= {role: choices.get(role) for role in roles}
             if table.style.spread == "range":
-                numbers |= dict(zip(("min", "max"), (None, None) if cell.mean is None else cell.mean.band, strict=True))
-            if seeds:
-                numbers |= {name: cell.repeats.get(point) for point, name in repeats.items()}
-            records.append({**position, **numbers, "done": cell.done, "wanted": cell.wanted})
-            records[-1] |= {"note": note} if note else {}
+                record["min"], record["max"] = (None, None) if cell.mean is None else cell.mean.band
+            record |= {name: cell.repeats.get(point) for point, name in repeats.items()}
+            record |= {"done": cell.done, "wanted": cell.wanted}
+            if note:
+                record["note"] = note
+            records.append(record)
     return records
 
 
