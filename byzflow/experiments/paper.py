@@ -11,11 +11,12 @@ from byzflow.common.name_lists import join_names
 from byzflow.config.config import Config
 from byzflow.experiments.latex_text import escape_latex
 from byzflow.experiments.plan import Plan
-from byzflow.experiments.report import Table
+from byzflow.experiments.report import Table, list_column_names, list_row_texts
 
 PAPERS = Path(__file__).with_name("papers.bib")
 MAX_COLUMN_CHARS, MAX_PAGE_CHARS, GAP_CHARS = 50, 100, 3  # of a small table in an article with two columns
 MAX_VALUES = 6  # of one key, in the setting
+MERIT_OF_DIVERGED_RUNS = -1e308  # NaN and an infinite loss sort below it, and are never the best
 
 
 def describe_setting(plan: Plan, versions: Collection[str]) -> str:
@@ -23,35 +24,57 @@ def describe_setting(plan: Plan, versions: Collection[str]) -> str:
     from byzflow.config.resolved import Resolved
     from byzflow.config.schemas import resolve_topology
 
-    def join_values(values: Iterable[object]) -> str:
-        return join_names(dict.fromkeys(values), MAX_VALUES)
-
     configs = [run.config for run in plan.runs]
-    attackers = (c.nodes.byzantine if isinstance(c.nodes.byzantine, int) else len(c.nodes.byzantine) for c in configs)
-    aggregators = (Resolved(config, resolve_topology(config)).aggregator for config in configs)
-    tolerated = join_values(aggregator.declared for aggregator in aggregators if aggregator.made_for is not None)
-    used = [_list_partition_options(config) for config in configs]
-    options = "".join(
-        f", {name} = {join_values(values[name] for values in used if name in values)}"
-        for name in dict.fromkeys(name for values in used for name in values)
-    )
+    tolerated = []
+    for config in configs:
+        aggregator = Resolved(config, resolve_topology(config)).aggregator
+        if aggregator.made_for is not None:
+            tolerated.append(aggregator.declared)
+    data = _join_values(Path(config.data.name).name for config in configs)
+    models = _join_values(config.model.name for config in configs)
+    counts = _join_values(config.nodes.count for config in configs)
+    nodes = f"n = {counts}; malicious: {_join_values(map(_count_attackers, configs))}"
+    if tolerated:
+        nodes += f"; tolerated: f = {_join_values(tolerated)}"
     return (
-        f"Data: {join_values(Path(c.data.name).name for c in configs)}. "
-        f"Partition: {join_values(c.data.partition for c in configs)}{options}. "
-        f"Model: {join_values(c.model.name for c in configs)}. "
-        f"Nodes: n = {join_values(c.nodes.count for c in configs)}; malicious: {join_values(attackers)}"
-        f"{f'; tolerated: f = {tolerated}' if tolerated else ''}. "
+        f"Data: {data}. Partition: {_describe_partitions(configs)}. Model: {models}. Nodes: {nodes}. "
         f"Trained with byzflow {' and '.join(sorted(versions))}."
     )
+
+
+def _join_values(values: Iterable[object]) -> str:
+    return join_names(dict.fromkeys(values), MAX_VALUES)
+
+
+def _count_attackers(config: Config) -> int:
+    byzantine = config.nodes.byzantine
+    if isinstance(byzantine, int):
+        return byzantine
+    return len(byzantine)
+
+
+def _describe_partitions(configs: Sequence[Config]) -> str:
+    """Return the partitions of these runs, and the values of their options."""
+    values_by_option: dict[str, list[object]] = {}
+    for config in configs:
+        for name, value in _list_partition_options(config).items():
+            values_by_option.setdefault(name, []).append(value)
+    text = _join_values(config.data.partition for config in configs)
+    for name, values in values_by_option.items():
+        text += f", {name} = {_join_values(values)}"
+    return text
 
 
 def _list_partition_options(config: Config) -> dict[str, object]:
     """Return the options of a run's partition that have a value, also by default."""
     from byzflow.learning.partitions import PARTITIONS
 
-    defaults = getattr(PARTITIONS.get(config.data.partition.replace("-", "_")), "__kwdefaults__", None) or {}
-    given = {name: value for name in defaults if (value := getattr(config.data, name)) is not None}
-    return given or {name: value for name, value in defaults.items() if value is not None}
+    partition = PARTITIONS.get(config.data.partition.replace("-", "_"))
+    defaults = getattr(partition, "__kwdefaults__", None) or {}
+    given = {name: getattr(config.data, name) for name in defaults}
+    if all(value is None for value in given.values()):
+        given = defaults
+    return {name: value for name, value in given.items() if value is not None}
 
 
 def read_references() -> dict[str, str]:
@@ -66,39 +89,40 @@ def format_references(plan: Plan) -> str:
     from byzflow.config.schemas import resolve_topology
     from byzflow.registry.plugins import installed
 
-    specs = set()
-    for config in (run.config for run in plan.runs):
-        attack = config.attack.name if config.nodes.byzantine else ""
-        specs |= {f"{Resolved(config, resolve_topology(config)).aggregator} {attack}"}
+    words = set()
+    for run in plan.runs:
+        config = run.config
+        specs = str(Resolved(config, resolve_topology(config)).aggregator)
+        if config.nodes.byzantine:
+            specs += f" {config.attack.name}"
+        words.update(re.findall(r"\w+", specs))
     entries = installed().names
-    operators = {entries[word].operator for word in re.findall(r"\w+", " ".join(specs)) if word in entries}
-    uncited, parts = {operator.name for operator in operators}, []
+    operators = {entries[word].operator for word in words if word in entries}
+    uncited = {operator.name for operator in operators}
+    parts = []
     for url, entry in read_references().items():
-        if names := sorted(operator.name for operator in operators if url in f"{operator.paper} {operator.__doc__}"):
+        names = sorted(operator.name for operator in operators if url in f"{operator.paper} {operator.__doc__}")
+        if names:
             parts.append(f"% {', '.join(names)}\n{entry}")
-            uncited -= {*names}
-    return "\n\n".join(parts + [f"% No entry: {', '.join(sorted(uncited))}"] * bool(uncited))
+            uncited.difference_update(names)
+    if uncited:
+        parts.append(f"% No entry: {', '.join(sorted(uncited))}")
+    return "\n\n".join(parts)
 
 
 def format_booktabs(plan: Plan, tables: Sequence[Table], caption: str) -> str:
     """Return a float for each table, with the best values in bold. A wide one spans both columns of the page."""
     parts = [r"% needs \usepackage{booktabs, graphicx}"]
     for number, table in enumerate(tables, 1):
-        head = [table.heads[0], *(str(column) or table.metric for column in table.columns)]
-        texts = [head, *([str(row), *(str(table.cells[row, c]) for c in table.columns)] for row in table.rows)]
+        texts = [[table.heads[0], *list_column_names(table)], *list_row_texts(table)]
         width = sum(max(map(len, column)) + GAP_CHARS for column in zip(*texts, strict=True))
-        lines = [[escape_latex(text.replace(" | ", " + ")) for text in line] for line in texts]
-        for y, x in _find_best_cells(table):
-            lines[y + 1][x + 1] = rf"\textbf{{{lines[y + 1][x + 1]}}}"
-        header, *body = ("{}" * line[0].startswith(("[", "*")) + " & ".join(line) + r" \\" for line in lines)
-        count = len(table.columns)
-        group = rf"& \multicolumn{{{count}}}{{c}}{{{escape_latex(table.heads[1])}}} \\ \cmidrule(l){{2-{count + 1}}}"
-        rows = [r"\toprule", *[group] * bool(table.heads[1]), header, r"\midrule", *body, r"\bottomrule"]
-        tabular = "\n".join([rf"\begin{{tabular}}{{l{'r' * count}}}", *rows, r"\end{tabular}"])
+        tabular = _format_tabular(table, texts)
         if width > MAX_PAGE_CHARS:
             tabular = rf"\resizebox{{\textwidth}}{{!}}{{{tabular}}}"
         title = f"{table.title}. " if table.title else ""
-        label = f"{re.sub(r'[^A-Za-z0-9]+', '-', plan.name)}{f'-{number}' if len(tables) > 1 else ''}"
+        label = re.sub(r"[^A-Za-z0-9]+", "-", plan.name)
+        if len(tables) > 1:
+            label += f"-{number}"
         kind = "table*" if width > MAX_COLUMN_CHARS else "table"
         parts.append(
             f"\\begin{{{kind}}}[t]\n\\centering\\small\n\\caption{{{escape_latex(title + caption)}}}\n"
@@ -107,13 +131,44 @@ def format_booktabs(plan: Plan, tables: Sequence[Table], caption: str) -> str:
     return "\n\n".join(parts)
 
 
+def _format_tabular(table: Table, texts: Sequence[Sequence[str]]) -> str:
+    """Return the environment `tabular` with these texts, whose first line and first column name the others."""
+    lines = []
+    for line in texts:
+        lines.append([escape_latex(text.replace(" | ", " + ")) for text in line])
+    for y, x in _find_best_cells(table):
+        lines[y + 1][x + 1] = rf"\textbf{{{lines[y + 1][x + 1]}}}"
+    header, *body = map(_format_line, lines)
+    count = len(table.columns)
+    rows = [rf"\begin{{tabular}}{{l{'r' * count}}}", r"\toprule"]
+    if table.heads[1]:
+        group = escape_latex(table.heads[1])
+        rows.append(rf"& \multicolumn{{{count}}}{{c}}{{{group}}} \\ \cmidrule(l){{2-{count + 1}}}")
+    rows += [header, r"\midrule", *body, r"\bottomrule", r"\end{tabular}"]
+    return "\n".join(rows)
+
+
+def _format_line(cells: Sequence[str]) -> str:
+    line = " & ".join(cells) + r" \\"
+    if line.startswith(("[", "*")):  # LaTeX would read these as an option of the line break before them
+        return "{}" + line
+    return line
+
+
 def _find_best_cells(table: Table) -> list[tuple[int, int]]:
     """Return the places of the best printed values: of each column, or of each row if the columns are aggregators."""
     groups: dict[int, dict[tuple[int, int], float]] = {}
     for y, row in enumerate(table.rows):
         for x, column in enumerate(table.columns):
-            if (mean := table.cells[row, column].mean) is not None:
-                merit = compute_sort_key(table.metric, float(mean.format_number(mean.value)))
-                groups.setdefault(y if table.compares_columns else x, {})[y, x] = merit
-    contests = [group for group in groups.values() if len(group) > 1]
-    return [place for group in contests for place, merit in group.items() if merit == max(group.values()) > -1e308]
+            mean = table.cells[row, column].mean
+            if mean is None:
+                continue
+            group = y if table.compares_columns else x
+            printed = float(mean.format_number(mean.value))
+            groups.setdefault(group, {})[y, x] = compute_sort_key(table.metric, printed)
+    places = []
+    for merits in groups.values():
+        best = max(merits.values())
+        if len(merits) > 1 and best > MERIT_OF_DIVERGED_RUNS:
+            places += [place for place, merit in merits.items() if merit == best]
+    return places
