@@ -35,6 +35,8 @@ def command(name: str, as_json: bool) -> None:
     console.print(f"[bold cyan]{info['name']}[/]  {info['kind']}, {KINDS.get(info['class'], info['class'])}{aliases}\n")
     for paragraph in info["text"].split("\n\n"):  # wrapped for the terminal, not as in the source
         console.print(escape(" ".join(paragraph.split())) + "\n", highlight=False)
+    if info["paper"] and str(info["paper"]) not in info["text"]:
+        console.print(f"paper: {escape(str(info['paper']))}\n", highlight=False)
     if info["parameters"]:
         table = Table(box=None, header_style="bold", pad_edge=False)
         table.add_column("parameter", style="cyan", no_wrap=True)
