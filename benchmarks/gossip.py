@@ -57,6 +57,9 @@ class Shrinking(HonestNode):
     def half_step(self) -> Tensor:
         return self.x * 0.99
 
+    def get_parameters(self) -> Tensor:
+        return self.x.clone()
+
     def apply_server_gradient(self, gradient: Tensor) -> None:
         pass
 
@@ -76,16 +79,16 @@ def learners(n: int) -> list[LearnerNode]:
     ]
 
 
-async def ours(n: int, d: int) -> dict[str, float]:
+async def ours(n: int, d: int, aggregator: str = "cs_plus") -> dict[str, float]:
     """Seconds and messages of a round, and how far memory grows, in sizes of all models."""
     if n > FEW:
-        await ours(FEW, d)  # loads all libraries, whose memory does not count
+        await ours(FEW, d, aggregator)  # loads all libraries, whose memory does not count
     before = resident()
     nodes = [Shrinking(d, k) for k in range(n)] if d else learners(n)
     federation = Federation(
         nodes,
         f"random_regular:{NEIGHBOURS}",
-        "cs_plus",
+        aggregator,
         f=2,
         begin="own",
         rounds=Rounds(lockstep=True),

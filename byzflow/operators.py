@@ -30,6 +30,7 @@ from byzflow.bounds import Bounds
 from byzflow.engine.clamping import ClampedSum as ClampedSum
 from byzflow.engine.clamping import measure_rows, sum_clamped_rows, unmix_selected_rows
 from byzflow.engine.extras import join_declarations
+from byzflow.engine.model_clamping import mix_clamped_models
 from byzflow.engine.operator_base import METHODS as METHODS
 from byzflow.engine.operator_base import Nonfinite as Nonfinite
 from byzflow.engine.operator_base import Operator as Operator
@@ -46,6 +47,7 @@ from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Rows
 
 MAX_ATTACK_ROWS = 1_000_000  # that an attack makes: specs come from other machines, too
+ROUND_START = "round_start"  # the extra vector for the model with which a node of a graph began its round
 Measures = Literal["distances", "own", "norms", "nothing"]
 Knowledge = Literal["omniscient", "colluders", "own"]
 
@@ -192,7 +194,13 @@ class ClampedMixing(RowsOperator):
     """An aggregator whose result is a weighted sum of the rows, in which each value is cut to the fences of its column.
 
     It takes two passes, also on shards. It must see whole rows, because its fences depend on all their coordinates.
+
+    One that `starts_from_own` mixes models. `weights` then sees them minus the vector `round_start`, by default the
+    own row. The result is no longer than the own row or the (f + 1)-th longest row, whichever is longer.
     """
+
+    stackable: ClassVar[bool] = False
+    """As for a `Mixing`. It is used only if the aggregator mixes models."""
 
     def weights(self, gram: Gram, powers: Floats) -> ClampedSum:
         """Return the weights and the fences. `powers`, (n, 2), has each row's sums of `|x|` and of x^4."""
@@ -209,6 +217,12 @@ class ClampedMixing(RowsOperator):
         self, rows: AnyRows, extras: Mapping[str, Any], audit: bool
     ) -> tuple[list[Flat], Tensor | None]:
         rows = unmix_selected_rows(rows)
+        if self.starts_from_own:
+            arguments = dict(extras)
+            start = arguments.pop(ROUND_START, None)
+            weigh_rows = partial(self.weights, **arguments)
+            result = mix_clamped_models(rows, start, get_own_index(self), weigh_rows, self.declared)
+            return [result.answer], result.weights
         result = sum_clamped_rows(rows, partial(self.weights, **extras), measure_rows(rows), audit)
         return [result.answer], result.weights
 
@@ -437,6 +451,11 @@ class Chain(Operator):
 
     def __str__(self) -> str:
         return " | ".join(map(str, self.stages))
+
+
+def get_own_index(operator: Operator) -> int:
+    """Return the index of the own row of an operator that starts from it."""
+    return getattr(operator, "reference_index", None) or 0
 
 
 def stack_results(template: Rows, results: Sequence[Any]) -> Any:

@@ -20,7 +20,7 @@ from benchmarks.graphs.training import train_graph
 
 ROOT = Path(__file__).parents[2]
 PAGE, RUNS = ROOT / "benchmarks" / "results" / "graphs.md", ROOT / "build" / "graphs.jsonl"
-RULES = ("ios",)
+RULES = ("clamped_gossip", "ios")
 PEACE, ORACLE = "peace", "oracle"
 COLUMNS = ("unprotected, in peace", "oracle", "price", "fixed attacks", "worst attack", "worst node")
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
@@ -12,9 +14,9 @@ from benchmarks.graphs.attacks import Attack, compute_directions
 from benchmarks.graphs.federations import Graph
 from benchmarks.verdicts.faults import change_samples, flip_labels
 from benchmarks.verdicts.training import Run
-from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.aggregation.participation import count_neutral_votes, resolve_aggregator
 from byzflow.engine.stack import run_stack
-from byzflow.operators import Operator
+from byzflow.operators import ROUND_START, Operator
 from byzflow.topology.mixing_weights import mixing
 from byzflow.topology.topology import topology
 from byzflow.topology.varying import Varying
@@ -36,28 +38,44 @@ def list_matrices(graph: Graph, seed: int) -> list[np.ndarray]:
     raise ValueError(f"{graph.attackers} attackers have no places in {graph}")
 
 
-def mix_models(operator: Operator, models: np.ndarray, indices: np.ndarray, weights: np.ndarray) -> np.ndarray:
-    """Return the result of each receiver, for the indices of its rows and their weights, (receivers, n) each."""
-    result = run_stack(operator, torch.from_numpy(models), torch.from_numpy(indices), weights=torch.from_numpy(weights))
+@dataclass(frozen=True)
+class Receivers:
+    """Nodes with equally many rows: their indices and mixing weights, (receivers, n), and their models before."""
+
+    indices: np.ndarray
+    weights: np.ndarray
+    starts: np.ndarray
+
+    def select(self, chosen: np.ndarray) -> Receivers:
+        return Receivers(self.indices[chosen], self.weights[chosen], self.starts[chosen])
+
+    def add_votes(self, votes: int) -> Receivers:
+        """Return the receivers with copies of the own model for missing neighbours, as a federation adds them."""
+        indices = np.column_stack([self.indices, self.indices[:, :1].repeat(votes, 1)])
+        return Receivers(indices, np.pad(self.weights, ((0, 0), (0, votes))), self.starts)
+
+
+def mix_models(operator: Operator, models: np.ndarray, receivers: Receivers) -> np.ndarray:
+    """Return the result of each receiver."""
+    extras = {"weights": torch.from_numpy(receivers.weights)}
+    if ROUND_START in operator.vectors:
+        extras[ROUND_START] = torch.from_numpy(receivers.starts)
+    result = run_stack(operator, torch.from_numpy(models), torch.from_numpy(receivers.indices), **extras)
     if result.errors:
         raise next(iter(result.errors.values()))
     return result.values.numpy()
 
 
 def mix_candidates(
-    operator: Operator,
-    models: np.ndarray,
-    indices: np.ndarray,
-    weights: np.ndarray,
-    is_false: np.ndarray,
-    candidates: np.ndarray,
+    operator: Operator, models: np.ndarray, victims: Receivers, is_false: np.ndarray, candidates: np.ndarray
 ) -> np.ndarray:
     """Return the results if each receiver gets a candidate from its attackers, (candidates, receivers, d)."""
-    count, receivers, d = candidates.shape
-    places = len(models) + np.arange(count * receivers).reshape(count, receivers, 1)
-    all_indices = np.where(is_false, places, indices).reshape(count * receivers, -1)
+    count, size, d = candidates.shape
+    places = len(models) + np.arange(count * size).reshape(count, size, 1)
+    indices = np.where(is_false, places, victims.indices).reshape(count * size, -1)
+    receivers = replace(victims.select(np.tile(np.arange(size), count)), indices=indices)
     all_models = np.concatenate([models, candidates.reshape(-1, d)])
-    return mix_models(operator, all_models, all_indices, np.tile(weights, (count, 1))).reshape(candidates.shape)
+    return mix_models(operator, all_models, receivers).reshape(candidates.shape)
 
 
 def group_receivers(matrix: np.ndarray, is_present: np.ndarray) -> dict[tuple[int, int], list[list[int]]]:
@@ -74,8 +92,24 @@ def train_graph(
     graph: Graph, seed: int, rule: str, attack: Attack | None = None, is_oracle: bool = False
 ) -> np.ndarray:
     """Return the test accuracy of each honest node, in per cent. The oracle leaves the attackers out."""
-    run, random = Run(graph.make_sites(seed), "mean"), np.random.default_rng(seed)
-    is_attacker = np.arange(graph.nodes) < graph.attackers * (attack is not None or is_oracle)
+    run = Run(graph.make_sites(seed), "mean")
+    *_, models = iter_rounds(run, graph, seed, rule, attack, is_oracle)
+    return measure_accuracies(run, models)
+
+
+def measure_accuracies(run: Run, models: np.ndarray) -> np.ndarray:
+    scores = run.compute_scores(run.split_layers(models), run.test.x[None])[0]
+    accuracies: np.ndarray = 100 * (scores.argmax(2) == run.test.y).mean(1)
+    return accuracies
+
+
+def iter_rounds(
+    run: Run, graph: Graph, seed: int, rule: str, attack: Attack | None, is_oracle: bool = False
+) -> Iterator[np.ndarray]:
+    """Yield the honest nodes' models after each round. The next round changes them."""
+    random = np.random.default_rng(seed)
+    attackers = graph.attackers if attack is not None or is_oracle else 0
+    is_attacker = np.arange(graph.nodes) < attackers
     if attack is not None:
         change_samples(run, flip_labels)
     operator = resolve_aggregator(rule, None if rule == "gossip" else graph.f, own=True)
@@ -90,16 +124,14 @@ def train_graph(
             directions = compute_directions(attack.aim, models, trained, run.random)
         for (count, absent), members in group_receivers(matrix, is_present).items():
             indices = np.array(members)
-            receivers = indices[:, 0]
-            rule_here = operator.without(tuple(range(count, count + absent)), count + absent)
-            weights = np.take_along_axis(matrix[receivers], indices, 1)
-            models[receivers] = mix_models(rule_here, trained, indices, weights)
-            is_attacked = is_attacker[indices].any(1) & ~is_attacker[receivers]
+            nodes = indices[:, 0]
+            receivers = Receivers(indices, np.take_along_axis(matrix[nodes], indices, 1), models[nodes])
+            receivers = receivers.add_votes(count_neutral_votes(operator, graph.f, count, absent))
+            models[nodes] = mix_models(operator, trained, receivers)
+            is_attacked = is_attacker[indices].any(1) & ~is_attacker[nodes]
             if attack is not None and directions is not None and is_attacked.any():
-                indices, victims = indices[is_attacked], receivers[is_attacked]
-                is_false = is_attacker[indices]
-                mix = partial(mix_candidates, rule_here, trained, indices, weights[is_attacked], is_false)
-                models[victims] = attack.mislead(trained[indices], is_false, directions[victims], mix)
-    scores = run.compute_scores(run.split_layers(models[~is_attacker]), run.test.x[None])[0]
-    accuracies: np.ndarray = 100 * (scores.argmax(2) == run.test.y).mean(1)
-    return accuracies
+                victims, places = receivers.select(is_attacked), nodes[is_attacked]
+                is_false = is_attacker[victims.indices]
+                mix = partial(mix_candidates, operator, trained, victims, is_false)
+                models[places] = attack.mislead(trained[victims.indices], is_false, directions[places], mix)
+        yield models[attackers:]

@@ -32,14 +32,15 @@ class ClampedSum(NamedTuple):
     """The sum of `weights[i] * clamp(scales[i] * row i)`.
 
     Take the values of a column of the scaled rows, without the f lowest and the f highest. Its fences lie `margin`
-    times their range beyond them, and `slack` farther. A row with NaN or Inf must have the scale 0.
+    times their range beyond them, and `slack` farther. A row with NaN or Inf must have the scale 0. For a stack of
+    problems, the arrays have one more axis in front, and `slack` has a number for each problem.
     """
 
     scales: Floats
     weights: Floats
     f: int
     margin: float
-    slack: float
+    slack: float | Floats
 
 
 class RowMeasures(NamedTuple):
@@ -69,7 +70,9 @@ class ClampedResult(NamedTuple):
     distances: Tensor | None = None
 
 
-class _Clamping(ctypes.Structure):
+class Clamping(ctypes.Structure):
+    """A `ClampedSum` as the kernel takes it."""
+
     _fields_ = (
         ("scales", ctypes.c_void_p),
         ("weights", ctypes.c_void_p),
@@ -94,10 +97,7 @@ def measure_rows(rows: AnyRows) -> RowMeasures:
 def sum_clamped_rows(
     rows: AnyRows, weigh_rows: Callable[[Gram, Floats], ClampedSum], measures: RowMeasures, audit: bool
 ) -> ClampedResult:
-    """Choose the weights and the fences by `weigh_rows`, and run the second pass.
-
-    A row's weight in the audit is its weight times its scale, times the share of the row that the fences left.
-    """
+    """Choose the weights and the fences by `weigh_rows`, and run the second pass."""
     gram = Gram(measures.inner, rows.n, infinite=measures.bad if bool(measures.bad.any()) else None)
     rule = weigh_rows(gram, measures.powers.numpy())
     if lib := _choose_library(rows):
@@ -107,11 +107,19 @@ def sum_clamped_rows(
     if not audit:
         return ClampedResult(answer)
     (sums,) = rows.layout.everywhere(sums.cpu().masked_fill(measures.bad[:, None], 0))
+    weights = compute_kept_weights(rule, gram, sums[:, 0])
+    return ClampedResult(answer, weights, sums[:, 1].sqrt().masked_fill(measures.bad, torch.inf))
+
+
+def compute_kept_weights(rule: ClampedSum, gram: Gram, products: Tensor) -> Tensor:
+    """Return each row's weight times its scale, times the share of the row that the fences left, (..., n).
+
+    `products` are those of each scaled row with its cut form.
+    """
     scales = torch.from_numpy(rule.scales)
     scaled_squares = gram.squared_norms * scales * scales
-    shares = torch.where(scaled_squares > 0, sums[:, 0] / scaled_squares, 1.0).clamp(0, 1)
-    weights = torch.from_numpy(rule.weights) * scales * shares
-    return ClampedResult(answer, weights, sums[:, 1].sqrt().masked_fill(measures.bad, torch.inf))
+    shares = torch.where(scaled_squares > 0, products / scaled_squares, 1.0).clamp(0, 1)
+    return torch.from_numpy(rule.weights) * scales * shares
 
 
 def unmix_selected_rows(rows: AnyRows) -> AnyRows:
@@ -177,7 +185,7 @@ def _sum_compiled(lib: kernels.Library, rows: AnyRows, rule: ClampedSum, audit: 
     n, answers, sums = rows.n, rows.layout.empty(1), np.zeros((rows.n, 2))
     program, _network = kernels.compile_rule(RankMean(rule.f, n - rule.f), n, True)
     factors = np.array([rule.scales, rule.weights], np.float64)
-    clamping = _Clamping(factors[0].ctypes.data, factors[1].ctypes.data, rule.margin, rule.slack)
+    clamping = Clamping(factors[0].ctypes.data, factors[1].ctypes.data, rule.margin, float(rule.slack))
 
     def sum_table(table: RowTable, out: bytes, out_kind: int) -> Floats:
         source = table.addresses, table.lengths, table.kinds, len(table.kinds)
@@ -210,7 +218,7 @@ def _sum_tiles(rows: AnyRows, rule: ClampedSum, audit: bool) -> tuple[Flat, Tens
             tile = clamp_to_float64(read_spans(rows, spans))
             scaled = (tile * scales[:, None]).masked_fill_(is_unused, 0)
             middle = select_ranks(scaled, rule.f, rows.n - rule.f)
-            room = rule.margin * (middle[-1] - middle[0]) + rule.slack
+            room = rule.margin * (middle[-1] - middle[0]) + float(rule.slack)
             cut = scaled.clamp(middle[0] - room, middle[-1] + room)
             result = weights @ cut
             target.copy_(result)

@@ -149,7 +149,7 @@ def _run_on_rows(
     first = operator.stages[0] if isinstance(operator, Chain) else operator
     if isinstance(first, CoordinateWise) and not isinstance(first, Mixing):
         return _run_coordinate_wise(first, rows, nonfinite, extras, audit)
-    if isinstance(operator, ClampedMixing):
+    if isinstance(operator, ClampedMixing) and not operator.starts_from_own:
         return _run_clamped_mixing(operator, rows, nonfinite, extras, audit)
     if isinstance(operator, Mixing) and operator.measures == "nothing" and _can_detect_nonfinite_in_result(rows):
         with suppress(ByzflowError):  # the run below raises it again, unless NaN or Inf caused it

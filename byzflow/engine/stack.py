@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -17,9 +17,11 @@ import torch
 from torch import Tensor
 
 from byzflow.common.flat_arrays import check_storage
+from byzflow.common.numerics import is_finite
 from byzflow.engine import kernels
 from byzflow.engine.extras import get_per_row_extras
 from byzflow.engine.host_copies import move_tensors, needs_host_copy
+from byzflow.engine.model_clamping import mix_clamped_stack
 from byzflow.engine.passes import compute_columns
 from byzflow.engine.row_table import KINDS, make_vector_table, pack_addresses
 from byzflow.engine.tile_math import find_nonfinite_rows
@@ -27,7 +29,17 @@ from byzflow.engine.walk import ChainMixer, compute_stage_weights, has_state, ne
 from byzflow.errors import ByzflowError, RowsError, SpecError
 from byzflow.gram import Gram
 from byzflow.layout import CPU, create_on_cpu, send_to_device
-from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, PreAggregator, RowsOperator
+from byzflow.operators import (
+    ROUND_START,
+    Attack,
+    ClampedMixing,
+    CoordinateWise,
+    Mixing,
+    Operator,
+    PreAggregator,
+    RowsOperator,
+    get_own_index,
+)
 from byzflow.rows import Mixed, Rows, clamp_to_float64
 
 MAX_GATHERED_ELEMENTS = 1 << 20
@@ -105,6 +117,8 @@ def run_stack(
     last = operator.parts[-1]
     if isinstance(last, PreAggregator) or (isinstance(last, RowsOperator) and last.many):
         raise SpecError(f"{operator} gives several rows: end the chain with an aggregator")
+    if (clamped := _run_clamped_stack(operator, rows, indices, extras)) is not None:
+        return clamped
     attack_axis = (operator.out_rows(indices.shape[1]),) if isinstance(last, Attack) else ()
     values = rows[0].new_empty(len(indices), *attack_axis, len(rows[0]))
     separate: list[int] = []
@@ -137,6 +151,47 @@ def run_stack(
         for name, value in run.state.items():
             answers.state.setdefault(name, [None] * len(indices))[k] = value
     return answers
+
+
+def _run_clamped_stack(
+    operator: Operator, rows: Vectors, indices: Tensor, extras: Mapping[str, Any]
+) -> StackResult | None:
+    """Return the results of a clamped mixing of models; None for other operators, or if problems must run alone."""
+    if not isinstance(operator, ClampedMixing) or not vars(type(operator)).get("stackable"):
+        return None
+    if not operator.starts_from_own or has_state(operator) or not extras.keys() <= {"weights", ROUND_START}:
+        return None
+    library = _get_cpu_kernels(rows)
+    problems, n = indices.shape
+    if library is None or n > kernels.MAX_RANKED_ROWS or bool(rows.nonfinite[indices].any()):
+        return None
+    own = get_own_index(operator)
+    try:
+        operator.check(n)
+        starts = _stack_starts(rows, indices[:, own], extras.get(ROUND_START))
+        arguments = {}
+        if "weights" in extras:
+            arguments["weights"] = get_per_row_extras(operator)["weights"].to_tensor(extras["weights"], problems, n)
+        batch_size = max(1, MAX_INNER_PRODUCTS // (n + 2) ** 2)
+        parts = []
+        for first in range(0, problems, batch_size):
+            cut = slice(first, first + batch_size)
+            weigh_rows = partial(operator.weights, **{name: value[cut] for name, value in arguments.items()})
+            parts.append(mix_clamped_stack(library, rows.addresses[indices[cut]], starts[cut], own, weigh_rows))
+        return StackResult(*parts[0]) if len(parts) == 1 else StackResult(*map(torch.cat, zip(*parts, strict=True)))
+    except Exception:  # perhaps of one problem only: each gets its own error if it runs alone
+        return None
+
+
+def _stack_starts(rows: Vectors, own_indices: Tensor, starts: Any) -> Tensor:
+    """Return the start of each problem, (problems, d): by default its own row. Raises RowsError unless all fit."""
+    if starts is None:
+        starts = [rows[index] for index in own_indices.tolist()]
+    stacked = starts.contiguous() if isinstance(starts, Tensor) else torch.stack([*starts])
+    kind = (len(own_indices), len(rows[0])), rows[0].dtype, rows[0].device
+    if (stacked.shape, stacked.dtype, stacked.device) != kind or not is_finite(stacked):
+        raise RowsError(f"{ROUND_START} needs a finite vector like the rows for each problem")
+    return stacked
 
 
 def _group_problems(
@@ -237,7 +292,7 @@ def _compute_stack_gram(operator: Operator, rows: Vectors, indices: Tensor) -> G
     from_own = first is operator and first.measures == "own"
     library = _get_cpu_kernels(rows)
     if from_own or needs_norms_at_most(operator):
-        own = getattr(first, "reference_index", None) or 0 if from_own else -1
+        own = get_own_index(first) if from_own else -1
         if library is not None:
             squares = inner.new_empty(problems, n)
             kernels.run_on_problems(library.squares, rows, rows.addresses[indices], own, out=squares)

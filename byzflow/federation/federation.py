@@ -42,7 +42,13 @@ from byzflow.federation.runtime.saved_run import load_checkpoint
 from byzflow.federation.runtime.step_loss import make_step_loss
 from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.federation.runtime.supervision import Supervision
-from byzflow.federation.runtime.validation import cap_sample_claims, check_names, check_nodes, check_server
+from byzflow.federation.runtime.validation import (
+    cap_sample_claims,
+    check_names,
+    check_nodes,
+    check_round_starts,
+    check_server,
+)
 from byzflow.federation.setup import check_run, make_aggregator, make_star, select_program
 from byzflow.operators import Operator
 from byzflow.registry.auto import describe_choice, replace_auto
@@ -158,6 +164,7 @@ class Federation(deprecated.Federation):
             raise FederationError(f"begin must be 'check', 'copy' or 'own', got {begin!r}")
         self._begin = begin
         check_nodes(members.values(), STEPS[self.exchange][0])
+        check_round_starts(operator, members.values())
         ids = tuple(nodes_by_id)
         plan = Clusters.read(topology) if isinstance(topology, str) else topology
         trainers = [member.id for member in members.values() if member.is_trainer()]

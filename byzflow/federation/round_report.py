@@ -30,7 +30,7 @@ from byzflow.federation.network.messages import NodeId
 from byzflow.federation.rounds.aggregation import NOT_FINITE, Outcome, is_valid_vector
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.ledger import INPUTS, Ledger
-from byzflow.operators import Operator
+from byzflow.operators import ROUND_START, Operator
 from byzflow.verdicts.rounds import convert_report
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
@@ -327,9 +327,9 @@ def check_recordable(operator: Operator) -> None:
             f"{operator} remembers the layers of earlier rounds, so a ledger's rounds could not be checked one by "
             "one: remove ledger, or use an aggregator without a memory"
         )
-    if operator.vector_names:
+    if remembered := operator.vector_names - {ROUND_START}:
         raise FederationError(
-            f"{operator} remembers {', '.join(sorted(operator.vector_names))} from round to round, so a ledger's "
+            f"{operator} remembers {', '.join(sorted(remembered))} from round to round, so a ledger's "
             "rounds could not be checked one by one: remove ledger, or use an aggregator without a memory"
         )
 

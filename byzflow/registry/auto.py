@@ -20,7 +20,7 @@ RunKind = Literal["server", "ddp", "gossip", "linear"]
 ADVISED: dict[RunKind, str] = {
     "server": "clamped_mean",
     "ddp": "arc | caf",
-    "gossip": "ios",
+    "gossip": "clamped_gossip",
     "linear": "arc | bounded_mean",
 }
 """The rule for f > 0, by the kind of run. With f = 0, it is the mean."""

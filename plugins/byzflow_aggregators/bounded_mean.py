@@ -61,7 +61,7 @@ class BoundedMean(Mixing):
 
     def starting_from(self, row: int) -> Self:
         """Raise SpecError: the norm of a model would allow attackers far too much."""
-        raise SpecError(f"{self} needs updates, and peers mix whole models: use a server, or 'ios'")
+        raise SpecError(f"{self} needs updates, and peers mix whole models: use a server, or 'auto'")
 
     def weights(self, gram: Gram, *, sample_weights: Tensor | None = None) -> Tensor:
         """Return the weights, (..., n). Their sum is 1, or less if more than f updates' worth was removed."""
@@ -100,14 +100,19 @@ def compute_usual_norm(squares: Floats, edge: Floats) -> Floats:
     return usual_norm
 
 
-def limit_groups(products: Floats, scales: Floats, f: int, max_pull: float, max_opposition: float) -> Floats:
-    """Return the factors for pull and opposition, (..., n). `scales` change `products` to usual norms, in place."""
+def limit_groups(
+    products: Floats, scales: Floats, f: int, max_pull: float, max_opposition: Floats | float, power: int = 1
+) -> Floats:
+    """Return the factors for pull and opposition, (..., n). `scales` change `products` to usual norms, in place.
+
+    The factor for the opposition is raised to `power`.
+    """
     _scale_rows(products, scales)
     groups, pulls = _find_groups(products, f)
     factors = _compute_limit_factors(pulls, max_pull * math.sqrt(f))
     _scale_rows(products, factors)
     oppositions = _measure_oppositions(products, groups)
-    factors *= _compute_limit_factors(oppositions, max_opposition * math.sqrt(f))
+    factors *= _compute_limit_factors(oppositions, max_opposition * math.sqrt(f)) ** power
     return np.minimum(factors / np.sort(factors)[..., 2 * f, None], 1.0)
 
 
@@ -124,7 +129,7 @@ def _scale_rows(products: Floats, factors: Floats) -> None:
     products *= factors[..., None, :]
 
 
-def _compute_limit_factors(lengths: Floats, limit: float) -> Floats:
+def _compute_limit_factors(lengths: Floats, limit: Floats | float) -> Floats:
     return limit / np.maximum(lengths, limit)
 
 

@@ -24,8 +24,62 @@ SPARSE_OPPOSITION = 0.8  # that of bounded_mean: in few coordinates, honest upda
 MIN_TELLING_SIZE_RATIO = 1.5  # to the median size: the norms of more equal sites differ by chance
 
 
+class Limits(NamedTuple):
+    """The limits of n updates, (..., n) each, and the slack of the fences, (...)."""
+
+    scales: Floats
+    fadings: Floats
+    group_factors: Floats
+    slack: Floats
+
+
 @dataclass(frozen=True)
-class ClampedMean(ClampedMixing):
+class ClampedRule(ClampedMixing):
+    """Aggregator with the limits of clamped_mean."""
+
+    fading_norm_ratio: ClassVar[float] = FADING_NORM_RATIO
+    opposition_power: ClassVar[int] = 1
+    f: int = faults()
+    max_pull: float = param("longest sum of f deviations from the mean, in usual norms times sqrt(f)", 1.4, gt=0)
+    max_opposition: float = param("longest part of a sum of f updates against the others, in the same unit", 0.25, gt=0)
+    margin: float = param("distance of the fences from the middle values of a coordinate, in their range", 0.5, gt=0)
+    slack: float = param("further distance of the fences, in usual magnitudes times their evenness", 0.8, gt=0)
+
+    def limit_updates(
+        self,
+        products: Floats,
+        squares: Floats,
+        powers: Floats,
+        work: Floats | float = 1.0,
+        opposition_scale: Floats | float = 1.0,
+    ) -> Limits:
+        """Return the limits for f > 0 and at least n - f finite updates. `products` change in place.
+
+        Each update is first divided by its `work`. `opposition_scale`, (..., 1), scales the limit of the opposition.
+        """
+        shapes = _measure_shapes(squares, powers)
+        squares = squares / work**2
+        edge = self.find_edge(squares)
+        cuts = np.sqrt(np.minimum(MAX_NORM_RATIO**2 * edge, squares)) / np.sqrt(squares)
+        fadings = np.minimum(self.fading_norm_ratio**2 * edge, squares) / squares
+
+        sparseness = np.minimum(1.0, self.find_edge(shapes.sparseness))
+        max_opposition = opposition_scale * np.maximum(self.max_opposition, SPARSE_OPPOSITION * sparseness)
+        scales = cuts / work
+        to_usual_norms = scales * fadings / compute_usual_norm(squares, edge)
+        group_factors = limit_groups(
+            products, to_usual_norms, self.f, self.max_pull, max_opposition, self.opposition_power
+        )
+        slacks = shapes.magnitudes / work * np.maximum(self.slack * shapes.evenness, shapes.sparseness**2)
+        return Limits(scales, fadings, group_factors, self.find_edge(slacks)[..., 0])
+
+    def find_edge(self, values: Floats) -> Floats:
+        """Return the (f + 1)-th largest of n values, (..., 1). It is at most the largest honest one."""
+        return np.sort(values)[..., -1 - self.f, None]
+
+
+@dataclass(frozen=True)
+class ClampedMean(ClampedRule):
     """Take the plain mean, but limit how hard f updates pull: as a whole, and at each coordinate. Needs n >= 2f + 1.
 
     It is made for updates or gradients, also of large models that are trained with Adam. There, a limit on the norm
@@ -60,11 +114,6 @@ class ClampedMean(ClampedMixing):
 
     name: ClassVar[str] = "clamped_mean"
     per_row: ClassVar[tuple[str, ...]] = ("declared_sizes",)
-    f: int = faults()
-    max_pull: float = param("longest sum of f deviations from the mean, in usual norms times sqrt(f)", 1.4, gt=0)
-    max_opposition: float = param("longest part of a sum of f updates against the others, in the same unit", 0.25, gt=0)
-    margin: float = param("distance of the fences from the middle values of a coordinate, in their range", 0.5, gt=0)
-    slack: float = param("further distance of the fences, in usual magnitudes times their evenness", 0.8, gt=0)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         note = "no kappa; the result's norm is bounded by the longest honest one, and each coordinate by honest values"
@@ -72,7 +121,7 @@ class ClampedMean(ClampedMixing):
 
     def starting_from(self, row: int) -> Self:
         """Raise SpecError: the norm of a model would allow attackers far too much."""
-        raise SpecError(f"{self} needs updates, and peers mix whole models: use a server, or 'ios'")
+        raise SpecError(f"{self} needs updates, and peers mix whole models: use a server, or 'auto'")
 
     def weights(
         self,
@@ -100,22 +149,11 @@ class ClampedMean(ClampedMixing):
             return ClampedSum(np.zeros(gram.n), np.zeros(gram.n), self.f, self.margin, math.inf)
 
         work = np.ones(gram.n) if declared_sizes is None else _estimate_work(shares, squares)
-        shapes = _measure_shapes(squares, powers)
-        squares = squares / work**2
-        edge = np.sort(squares)[-1 - self.f, None]
-        cuts = np.sqrt(np.minimum(MAX_NORM_RATIO**2 * edge, squares)) / np.sqrt(squares)
-        fadings = np.minimum(FADING_NORM_RATIO**2 * edge, squares) / squares
-
-        sparseness = min(1.0, float(np.sort(shapes.sparseness)[-1 - self.f]))
-        max_opposition = max(self.max_opposition, SPARSE_OPPOSITION * sparseness)
-        scales = cuts / work
-        to_usual_norms = scales * fadings / compute_usual_norm(squares, edge)
-        weights = shares * fadings * limit_groups(products, to_usual_norms, self.f, self.max_pull, max_opposition)
+        limits = self.limit_updates(products, squares, powers, work)
+        weights = shares * limits.fadings * limits.group_factors
         absent_share = 0.0 if declared_sizes is None else absent_size / float(declared_sizes.max())
         weights /= max(weights.sum(), min_total) + absent_share
-        slacks = shapes.magnitudes / work * np.maximum(self.slack * shapes.evenness, shapes.sparseness**2)
-        slack = float(np.sort(slacks)[-1 - self.f])
-        return ClampedSum(scales, weights * work, self.f, self.margin, slack)
+        return ClampedSum(limits.scales, weights * work, self.f, self.margin, float(limits.slack))
 
     def _compute_shares(self, n: int, claims: Tensor | None, sizes: Tensor | None) -> tuple[Floats, float]:
         """Return each row's weight before any limit, and the least number by which the weights are divided."""
@@ -133,7 +171,7 @@ class ClampedMean(ClampedMixing):
 
 
 class _Shapes(NamedTuple):
-    """How each update spreads over the coordinates, (n,) each. A row of zeros, or with NaN or Inf, has 0 in all."""
+    """How each update spreads over the coordinates, (..., n) each: 0 for a row of zeros, or with NaN or Inf."""
 
     magnitudes: Floats
     evenness: Floats
@@ -141,12 +179,12 @@ class _Shapes(NamedTuple):
 
 
 def _measure_shapes(squares: Floats, powers: Floats) -> _Shapes:
-    has_values = np.isfinite(squares) & (powers[:, 0] > 0)
+    has_values = np.isfinite(squares) & (powers[..., 0] > 0)
     norms, (sums, fourths) = np.sqrt(squares[has_values]), powers[has_values].T
     inverse_roots = np.minimum(norms / sums, 1)  # of the supports
     magnitudes = norms * inverse_roots
     large_magnitudes = np.maximum(np.sqrt(fourths) / norms, magnitudes)
-    shapes = np.zeros((3, len(squares)))
+    shapes = np.zeros((3, *squares.shape))
     evenness = np.maximum(magnitudes / large_magnitudes, MIN_EVENNESS)
     sparseness = np.maximum(SMALL_SUPPORT * inverse_roots**2, (LOW_EVENNESS / evenness) ** 2)
     shapes[:, has_values] = magnitudes, evenness, sparseness

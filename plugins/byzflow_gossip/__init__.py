@@ -5,6 +5,7 @@ from byzflow.hookspecs import hookimpl
 from byzflow.operators import Operator
 from byzflow_gossip.balance import Balance
 from byzflow_gossip.bridge import Bridge
+from byzflow_gossip.clamped_gossip import ClampedGossip
 from byzflow_gossip.clipped_gossip import ClippedGossip
 from byzflow_gossip.cs_plus import CSPlus
 from byzflow_gossip.gossip import Gossip
@@ -17,4 +18,4 @@ from byzflow_gossip.ubar import UBAR
 
 @hookimpl
 def byzflow_aggregators() -> list[type[Operator]]:
-    return [Gossip, ClippedGossip, CSPlus, GTS, RTC, IOS, Balance, SketchGuard, UBAR, Bridge]
+    return [Gossip, ClippedGossip, CSPlus, GTS, RTC, IOS, Balance, SketchGuard, UBAR, Bridge, ClampedGossip]

@@ -40,7 +40,7 @@ from byzflow.learning.description.schema import Description
 from byzflow.learning.linear_rounds import take_server_step
 from byzflow.learning.linear_solver import CONVERGED, LinearSolver
 from byzflow.learning.robust_fit import FIT
-from byzflow.operators import Operator, RowsOperator
+from byzflow.operators import ROUND_START, Operator, RowsOperator
 from byzflow.rows import Rows
 from byzflow.verdicts.rounds import SOLVER_CONVERGED, SOLVER_RUNNING
 
@@ -129,30 +129,44 @@ class NodeAggregator:
         """The solver needs these two: the description of the data, and the current round, from 0."""
 
     def aggregate(
-        self, heard: Heard, own: OwnRow = None, weights: PerNode = None, losses: PerNode = None, server: Any = None
+        self,
+        heard: Heard,
+        own: OwnRow = None,
+        weights: PerNode = None,
+        losses: PerNode = None,
+        server: Any = None,
+        start: Any = None,
     ) -> Outcome:
         """Return the outcome for the received vectors.
 
         `own` is the id and the vector of this node, which becomes the first row. `weights` are mixing weights, for an
         aggregator that uses them. `losses` are the losses of the vectors, as models, on the node's own batch. `server`
-        is the server's own vector, for an aggregator such as `fltrust`.
+        is the server's own vector, for an aggregator such as `fltrust`. `start` is the model with which this node
+        began the round, for one such as `clamped_gossip`.
 
         The vectors need the length of `own` or `server`, else of the last result, and get its dtype and device. Without
         these, more than f nodes must agree on the length.
         """
-        call = self._prepare_call(heard, own, weights, losses, server, keeps_bits=own is None)
+        call = self._prepare_call(heard, own, weights, losses, server, start, keeps_bits=own is None)
         try:
             return self._finish_call(call, aggregate_round(*call.args, **call.options))
         except (NotEnoughSenders, RowsError, SpecError) as problem:
             return self._make_failed_outcome(call, problem)
 
     async def aggregate_on_pool(
-        self, pool: Pool, heard: Heard, own: OwnRow, weights: PerNode, losses: PerNode, server: Any = None
+        self,
+        pool: Pool,
+        heard: Heard,
+        own: OwnRow,
+        weights: PerNode,
+        losses: PerNode,
+        server: Any = None,
+        start: Any = None,
     ) -> Outcome:
         """Return the outcome of `aggregate`, computed by a worker of the pool. `server_loss` can only run here."""
         if self.server_loss is not None:
-            return self.aggregate(heard, own, weights, losses, server)
-        call = self._prepare_call(heard, own, weights, losses, server)
+            return self.aggregate(heard, own, weights, losses, server, start)
+        call = self._prepare_call(heard, own, weights, losses, server, start)
         task = SubTask(aggregate_round, call.args, call.options, name=str(self.operator))
         try:
             return self._finish_call(call, await pool.run_subtask(task))
@@ -188,7 +202,14 @@ class NodeAggregator:
         return heard.values.get_bfloat16_vectors() if is_float32 else None
 
     def _prepare_call(
-        self, heard: Heard, own: OwnRow, weights: PerNode, losses: PerNode, server: Any, keeps_bits: bool = False
+        self,
+        heard: Heard,
+        own: OwnRow,
+        weights: PerNode,
+        losses: PerNode,
+        server: Any,
+        start: Any,
+        keeps_bits: bool = False,
     ) -> _Call:
         reference = own[1] if own is not None else self._last_result if server is None else server
         narrow = self._get_bfloat16_vectors(heard, reference) if keeps_bits else None
@@ -210,6 +231,8 @@ class NodeAggregator:
             extras["losses"] = [losses.get(node, math.inf) for node in rows]
         if server is not None:
             extras[SERVER] = server
+        if own is not None and is_valid_vector(start, own[1]):
+            extras[ROUND_START] = start.to(own[1])
         if self.server_loss is not None:
             extras[SERVER_LOSS] = self.server_loss
         if self.sample_weights and "sample_weights" in self.operator.accepts:

@@ -20,6 +20,7 @@ from byzflow.federation.rounds.adversary import DERIVED_FROM, AdversaryView, Att
 from byzflow.federation.rounds.aggregation import NO_VECTOR, NodeAggregator, Outcome, is_valid_vector, is_vector
 from byzflow.federation.rounds.schedule import RoundBarrier, Run
 from byzflow.ledger import Ledger
+from byzflow.operators import ROUND_START
 
 if TYPE_CHECKING:
     from byzflow.federation.network.tcp import TcpNetwork
@@ -130,6 +131,7 @@ class NodeContext:
     round: int = field(default=0, init=False)
     _results: dict[tuple[str, int], Any] = field(default_factory=dict, init=False)
     _received: dict[tuple[str, int], Heard] = field(default_factory=dict, init=False)
+    _round_start: tuple[int, Any] = field(default=(-1, None), init=False, repr=False, compare=False)
     _cached_attacker: Attacker | None = field(default=None, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -198,6 +200,8 @@ class NodeContext:
             return None  # `send` makes the attack, from the vectors that the node sees then
         if self.barrier.finished_rounds > t and ("train", t) not in self._results:
             return None  # too late: this node skips the round to catch up
+        if self.aggregator is not None and ROUND_START in self.aggregator.operator.vectors:
+            self._round_start = t, await self._read_model()  # now, because a step may change the model in place
         try:
             vector = self._validate_vector(await self._call_node(self.participant.train), t)
             return self._results.setdefault(("train", t), vector) if self.again else vector
@@ -277,13 +281,16 @@ class NodeContext:
         losses = await self._compute_losses(heard, own) if "losses" in aggregator.operator.accepts else None
         needs_server = self.run.server_trains or aggregator.operator.needs_server_update
         server = await self.train(t) if needs_server else None
+        start = None
+        if ROUND_START in aggregator.operator.vectors and own is not None:
+            start = self._round_start[1] if self._round_start[0] == t else await self._read_model()
         if needs_server and server is None:
             problem = "the server made no update of its own"
             outcome = Outcome(None, str(aggregator.operator), missing=heard.missing, problem=problem)
         elif self.pool is None:
-            outcome = aggregator.aggregate(heard, own_row, weights, losses, server)
+            outcome = aggregator.aggregate(heard, own_row, weights, losses, server, start)
         else:
-            outcome = await aggregator.aggregate_on_pool(self.pool, heard, own_row, weights, losses, server)
+            outcome = await aggregator.aggregate_on_pool(self.pool, heard, own_row, weights, losses, server, start)
         if self.again:
             self._results[key] = outcome
         if self.ledger is not None and outcome.record is not None:
@@ -385,13 +392,16 @@ class NodeContext:
 
     async def model(self) -> Any:
         """Return the node's model, a flat vector (d,); None if the node has none or does not return it."""
+        model = await self._read_model()
+        return model if is_valid_vector(model, None) else None
+
+    async def _read_model(self) -> Any:
         try:
-            model = await self._call_node("get_parameters")
+            return await self._call_node("get_parameters")
         except (WorkerDied, Stopped):
             raise
         except Exception:
             return None  # `train` has already reported the error
-        return model if is_valid_vector(model, None) else None
 
     def _report_error(self, error: Exception, t: int) -> None:
         self.tell(NodeEvent(self.id, t, error=format_error(error)))

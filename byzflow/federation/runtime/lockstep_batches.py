@@ -22,7 +22,7 @@ from byzflow.federation.rounds.adversary import AttackVectors, Audience, Audienc
 from byzflow.federation.rounds.aggregation import Outcome, is_vector
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.federation.runtime.lockstep_context import Exchange, SteppedContext
-from byzflow.operators import Operator
+from byzflow.operators import ROUND_START, Operator
 from byzflow.registry.spec import parse_attack
 from byzflow.topology.topology import Topology
 
@@ -129,10 +129,13 @@ def aggregate_in_batches(
         exchange.stacked = *_stack_vectors(exchange.vectors), np.array(exchange.senders)
     vectors, invalid, senders = exchange.stacked
     groups: dict[tuple[int, int, bool], list[int]] = defaultdict(list)
+    starts = [context.get_round_start(t) for context in contexts] if ROUND_START in operator.vectors else []
     for k, context in enumerate(contexts):
         (heard, own), slots, byzantine = context.arguments, context.slots, context.participant.byzantine
         is_unchanged = heard is context.heard and context.exchange is exchange
         is_batchable = is_unchanged and (byzantine or own is exchange.vectors[slots[0]])
+        if starts and starts[k] is None and not byzantine:
+            continue
         if is_batchable and not (invalid and invalid & set(slots[byzantine:])):
             groups[len(slots), len(heard.missing), byzantine].append(k)
     results: dict[int, Any] = {}
@@ -147,7 +150,7 @@ def aggregate_in_batches(
             continue
         table = _stack_rows([contexts[k].slots for k in group], np.int64)
         table = torch.cat([table, table[:, :1].expand(-1, votes)], 1)[:, byzantine:]  # such a node has no own row
-        extras = {}
+        extras: dict[str, Any] = {ROUND_START: [starts[k] for k in group]} if starts else {}
         if "weights" in operator.accepts:
             weights = _stack_rows([contexts[k].weights for k in group], np.float64)
             extras["weights"] = torch.cat([weights, weights.new_zeros(len(group), votes)], 1)

@@ -110,6 +110,10 @@ class SteppedContext(NodeContext):
     def attacker(self) -> Attacker:
         return self._attacker
 
+    def get_round_start(self, t: int) -> Any:
+        """Return the model with which the node began round t; None if it did not train in that round."""
+        return self._round_start[1] if self._round_start[0] == t else None
+
     def get_neighbourhood(self, t: int) -> _Neighbourhood:
         if t == self._neighbourhood_round and self._neighbourhood is not None:
             return self._neighbourhood

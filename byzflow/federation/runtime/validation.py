@@ -9,11 +9,11 @@ from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.errors import FederationError, NotEnoughSenders, SpecError, suggest_names
 from byzflow.federation.network.messages import SUPERVISOR, NodeId
-from byzflow.federation.nodes import AttackNode, LearnerNode
+from byzflow.federation.nodes import AttackNode, HonestNode, LearnerNode
 from byzflow.federation.rounds.node_context import STEPS, has_method
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.members import Member
-from byzflow.operators import Operator
+from byzflow.operators import ROUND_START, Operator
 from byzflow.poisoning import CourseAttack
 from byzflow.registry.spec import parse_attack
 from byzflow.topology.mixing_weights import compute_max_byzantine_weight, mixing
@@ -58,6 +58,21 @@ def check_nodes(members: Iterable[Member], step: str) -> None:
             if not has_method(member.node, step):
                 kind = type(member.node).__name__
                 raise FederationError(f"node {member.id} cannot train: {kind} has no {step}; see LearnerNode")
+
+
+def check_round_starts(operator: Operator, members: Iterable[Member]) -> None:
+    """Raise FederationError if the aggregator needs the model before a node's step, and a node cannot return it."""
+    if ROUND_START not in operator.vectors:
+        return
+    for member in members:
+        if member.virtual is not None or member.byzantine or not member.is_trainer():
+            continue
+        method = getattr(member.node, "get_parameters", None)
+        if method is None or getattr(method, "__func__", None) is HonestNode.get_parameters:
+            kind = type(member.node).__name__
+            raise FederationError(
+                f"{operator} needs the model before each step, and {kind} has no get_parameters: add it, or take ios"
+            )
 
 
 def check_gossip_attack(attack: Operator) -> None:

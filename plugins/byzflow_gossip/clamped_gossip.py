@@ -1,0 +1,107 @@
+"""Plain gossip, with the limits of clamped_mean on how hard any f neighbours can pull."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+import numpy as np
+from torch import Tensor
+
+from byzflow.bounds import Bounds
+from byzflow.errors import ExtraError, SpecError
+from byzflow.gram import Floats, Gram
+from byzflow.operators import ROUND_START, ClampedSum, faults, param
+from byzflow_aggregators.bounded_mean import MAX_NORM_RATIO, TINY, compute_usual_norm, measure_products
+from byzflow_aggregators.clamped_mean import ClampedRule
+
+MAX_UNIT_IN_OWN_STEPS = 2.0  # attackers can enlarge the distances between the nodes, but not a node's own step
+MIN_UNIT = 0.01  # in usual norms, for a node that took no step
+OPPOSITION_SCALE = (
+    1.25  # with the power 3, honest neighbours keep more weight than at a server, and crude attackers less
+)
+
+
+@dataclass(frozen=True)
+class ClampedGossip(ClampedRule):
+    """Mix all models, but limit how hard f neighbours pull: as a whole, and at each coordinate. Needs n >= 2f + 1.
+
+    Unlike ios, it does not remove a neighbour in each round, so it costs little with unlike data. The rule is byzflow's
+    own. The extra `weights` is the node's row of W; by default, all weights are equal. The vector `round_start` is the
+    model with which the node began the round; by default, the own row. A federation passes both.
+
+    The models minus `round_start` get the limits and fences of clamped_mean, with these changes:
+
+    1. The own model keeps its weight and its length. A missing neighbour leaves its weight to it.
+    2. A weight fades from 2q on, not from 20q.
+    3. The limit of the opposition is 1.25 times as high, and its factor has the power 3. Its unit is at most twice the
+       own step, and at least 1 % of the usual norm.
+    4. The weights are divided by their sum, but at least by 1 minus the weights of the f heaviest neighbours. The own
+       model gets the rest.
+    5. The result is scaled to the norm of the own model or of the (f + 1)-th longest one, if it is longer than both.
+
+    One bound is proven: the result is no longer than the longest honest model. Proof: both models of step 5 are at most
+    that long. So mixing never makes the longest honest model of a graph longer; only local steps do. No two honest
+    nodes are farther apart than twice its norm. There is no proof that the nodes agree, or that they learn.
+    """
+
+    name: ClassVar[str] = "clamped_gossip"
+    vectors: ClassVar[tuple[str, ...]] = (ROUND_START,)
+    permutation_equivariant: ClassVar[bool] = False
+    starts_from_own: ClassVar[bool] = True
+    stackable: ClassVar[bool] = True
+    fading_norm_ratio: ClassVar[float] = MAX_NORM_RATIO
+    opposition_power: ClassVar[int] = 3
+    f: int = faults("number of neighbours that may be Byzantine")
+    reference_index: int = param("index of the node's own model", 0, ge=0, kw_only=True)
+
+    @property
+    def min_senders(self) -> int:
+        """2f + 1, and reference_index + 1."""
+        return max(2 * self.f + 1, self.reference_index + 1)
+
+    def bounds(self, n: int, f: int, d: int | None) -> Bounds:
+        return Bounds(note="mixing never makes the longest honest model longer; no proof that the nodes agree")
+
+    def without(self, rejected: tuple[int, ...], n: int) -> Self:
+        """Return the aggregator with the index of the own row among the rows left."""
+        if self.reference_index in rejected:
+            raise SpecError(f"{self}: the own model holds NaN or Inf")
+        return self.starting_from(self.reference_index - sum(row < self.reference_index for row in rejected))
+
+    def weights(self, gram: Gram, powers: Floats, *, weights: Tensor | None = None) -> ClampedSum:
+        """Return the sum of the models minus `round_start`. Its weights sum to 1."""
+        own = self.reference_index
+        products, squares = measure_products(gram)
+        is_finite = np.isfinite(squares)
+        if not is_finite[..., own].all():
+            raise SpecError(f"{self}: the own model holds NaN or Inf")
+        shares = self._complete_weights(weights, is_finite)
+        if not self.f:
+            return ClampedSum(is_finite.astype(np.float64), shares, 0, self.margin, math.inf)
+        if is_finite.sum(-1).min() < gram.n - self.f:  # only with nonfinite="keep": there is no honest norm
+            only_own = np.eye(gram.n)[own]
+            return ClampedSum(only_own, only_own, self.f, self.margin, math.inf)
+
+        own_steps = np.sqrt(squares[..., own, None]) / compute_usual_norm(squares, self.find_edge(squares))
+        unit = np.clip(MAX_UNIT_IN_OWN_STEPS * own_steps, MIN_UNIT, 1)
+        limits = self.limit_updates(products, squares, powers, opposition_scale=OPPOSITION_SCALE * unit)
+        limits.scales[..., own] = 1
+        factors = limits.fadings * limits.group_factors
+        factors[..., own] = 1
+
+        heaviest = np.sort(np.delete(shares, own, -1))[..., -self.f :].sum(-1, keepdims=True)
+        mixing = shares * factors
+        mixing /= np.maximum(mixing.sum(-1, keepdims=True), np.maximum(1 - heaviest, TINY))
+        mixing[..., own] += np.maximum(1 - mixing.sum(-1), 0)
+        return ClampedSum(limits.scales, mixing, self.f, self.margin, limits.slack)
+
+    def _complete_weights(self, weights: Tensor | None, is_finite: np.ndarray) -> Floats:
+        """Return the mixing weights, (..., n). The own row gets those of missing rows, and of rows with NaN or Inf."""
+        given = 1 / is_finite.shape[-1] if weights is None else weights.numpy()
+        if np.min(given) < 0:
+            raise ExtraError(f"{self}: the weights of neighbours must be >= 0, got {np.min(given):g}")
+        shares = np.where(is_finite, given, 0.0)
+        shares[..., self.reference_index] += np.maximum(1 - shares.sum(-1), 0)
+        return shares
