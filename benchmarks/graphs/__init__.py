@@ -4,4 +4,5 @@ federations  the graphs and their data, and the third of them that is never used
 attacks      the models that attackers send to each receiver
 training     one run, with byzflow's own aggregators, graphs and mixing weights
 large        two large models with Adam, through `GossipTraining`
+drift        the distances between the nodes in 2,000 rounds under attack
 """

@@ -21,7 +21,7 @@ from byzflow.federation import Reports
 from byzflow_lightning import GossipTraining
 
 HONEST, TOPOLOGY, ALPHA, ROUNDS, STEPS, LR, TEST_SAMPLES = 7, "k_regular:4", 0.5, 20, 4, 0.001, 500
-RULES = ("gossip", "ios", "trimmed_mean")
+RULES = ("gossip", "clamped_gossip", "ios")
 ATTACKS = ("", "one_answer(target=1)")
 
 
