@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterable
+from types import SimpleNamespace
 from typing import Any
 
 import networkx as nx
@@ -347,3 +348,69 @@ def test_digits_are_learned_by_robust_mixing_and_lost_by_the_mean(graph: str) ->
         assert worst("mean", None)[0] < 0.3
     finally:
         logging.getLogger("flwr").setLevel(logging.INFO)
+
+
+def test_the_advised_rule_gets_the_model_from_before_the_training_and_other_rules_do_not() -> None:
+    def list_starts(spec: str) -> tuple[list[Any], list[Any]]:
+        sent: list[Any] = []
+        starts: list[Any] = []
+
+        class Watching(LocalGrid):
+            def send_and_receive(self, messages: Any, **options: Any) -> list[Message]:
+                first = messages[0]
+                records = first.content.array_records
+                if first.metadata.message_type == "train":
+                    sent.append(numpy(records["arrays"])["layer.weight"].tolist())
+                elif "round-start" in records:
+                    starts.append(numpy(records["round-start"])["layer.weight"].tolist())
+                return super().send_and_receive(messages, **options)
+
+        start(GossipStrategy("k_regular:4", NODES), Watching(dict.fromkeys(range(NODES), app(spec=spec))))
+        return sent, starts
+
+    sent, starts = list_starts("auto")
+    assert len(sent) == 3
+    assert starts == sent[1:]
+    assert list_starts("ios")[1] == []
+
+
+def test_the_advised_rule_withstands_a_far_model() -> None:
+    strategy = GossipStrategy("k_regular:4", NODES)
+    start(strategy, grid("auto", liar=app(changed(layer__weight=np.full((3, 4), 1e6, np.float32)), "auto")), rounds=6)
+    assert not any(audit.rejected or audit.kept for audit in strategy.audit)
+    assert max(distance(model) for node, model in strategy.models.items() if node != LIAR) < 0.9
+
+
+def test_without_patience_a_deployment_waits_an_hour_for_each_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = [0.0]
+
+    class Arriving(LocalGrid):
+        def get_node_ids(self) -> list[int]:
+            return super().get_node_ids()[: int(clock[0] // 1000)]
+
+    def sleep(seconds: float) -> None:
+        clock[0] += 100
+
+    monkeypatch.setattr("byzflow_flower.gossip.strategy.time", SimpleNamespace(monotonic=lambda: clock[0], sleep=sleep))
+    monkeypatch.setattr("byzflow_flower.gossip.strategy.choose_patience", lambda grid: 3600)
+    late = Arriving(dict.fromkeys(range(5), app()))
+    with pytest.raises(ByzflowError, match="0 are connected after 60 s"):
+        start(GossipStrategy("ring", 5, patience=60), late)
+    assert start(GossipStrategy("ring", 5), late, rounds=1).train_metrics_clientapp
+    with pytest.raises(ByzflowError, match="5 are connected after 3600 s"):
+        start(GossipStrategy("ring", 6), late)
+
+
+def test_a_node_that_returns_under_a_new_id_is_named_once(caplog: pytest.LogCaptureFixture) -> None:
+    restarted = []
+
+    def restart(message: Message, *answer: Any) -> Message:
+        restarted.append(True)
+        raise RuntimeError("no power")
+
+    class Restarting(LocalGrid):
+        def get_node_ids(self) -> list[int]:
+            return [0, 1, 2, 77 if restarted else 3]
+
+    start(GossipStrategy("complete", 4), Restarting(dict.fromkeys(range(3), app()) | {3: app(restart)}))
+    assert caplog.text.count("node 3 is away, and the new node 77 has no place in the graph") == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -15,6 +16,7 @@ from byzflow.aggregation.model_arrays import BATCH_NORM
 from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
+from byzflow.operators import ROUND_START
 from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
@@ -22,10 +24,12 @@ from byzflow_flower.audit.round_audit import Rejection
 
 OWN = "arrays"  # the record with the client's own model, in the message and in the reply
 PEER = "peer/"  # prefix of records with a neighbour's model; the neighbour's node id follows
+START = "round-start"  # the record with the own model before its training; only for a client that asked for it
 CONFIG = "config"
 NEIGHBOURS = "neighbours"  # the number of neighbours, with or without a model
 REPORT = "gossip"  # the record with dropped neighbours and reasons
 DROPPED, KEPT_MODEL = "dropped", "kept-model"
+NEEDS_START = "needs-round-start"
 
 
 @accept_old_arguments(spec="aggregator")
@@ -63,7 +67,8 @@ def mix(
     """Return the reply to a message with a client's own model and its neighbours' models: the mixed model.
 
     The aggregator gets n = 1 + neighbours vectors, each a model minus the client's own. So the own vector is zero, and
-    norms are distances from the own model.
+    norms are distances from the own model. `clamped_gossip` gets whole models. It asks the server for the own model
+    before the training, too, and has it from the node's second round on.
 
     A neighbour's model is dropped and reported if it is unreadable, holds NaN or Inf, or has other keys, shapes or
     kinds of number. If too few models are left for the aggregator, copies of the own one replace the missing ones. If
@@ -109,13 +114,40 @@ def mix(
     models = [own_model, *peers.values()]
     kept_model = ""
     try:
-        rows = [model.update for model in models]
-        update = aggregate_round(operator, rows, 1 + neighbours - len(models), f=f, neutral="own", audit=False).value
+        update = _aggregate_models(operator, f, own, models, 1 + neighbours - len(models), message)
     except (NotEnoughSenders, RowsError) as error:
         models, update, kept_model = [own_model], own_model.update, str(error)
     report = ConfigRecord({DROPPED: [f"{entry.node_id} {entry.reason}" for entry in dropped], KEPT_MODEL: kept_model})
+    if ROUND_START in operator.vectors:
+        report[NEEDS_START] = True
     mixed = own.apply_update(update, compute_median_buffers(own, models))
     return Message(RecordDict({OWN: mixed, REPORT: report}), reply_to=message)
+
+
+def _aggregate_models(
+    operator: byzflow.Operator,
+    f: int | None,
+    own: SentModel,
+    models: Sequence[PeerModel],
+    missing: int,
+    message: Message,
+) -> Arrays:
+    """Return the mixed weights minus the own ones. The own model is the first."""
+    aggregate = partial(aggregate_round, operator, missing=missing, f=f, neutral="own", audit=False)
+    if ROUND_START not in operator.vectors:
+        update: Arrays = aggregate([model.update for model in models]).value
+        return update
+    records = message.content.array_records
+    extras = {}
+    if START in records:
+        extras[ROUND_START] = _select_weights(own, own.read_arrays(records[START]))
+    rows = [_select_weights(own, model.arrays) for model in models]
+    return own.compute_update(aggregate(rows, extras=extras).value)
+
+
+def _select_weights(own: SentModel, arrays: Arrays) -> Arrays:
+    """Return the weights of a model in the dtypes of the own one."""
+    return {name: arrays[name].astype(own.arrays[name].dtype, copy=False) for name in own.weights}
 
 
 @dataclass(frozen=True)
@@ -144,6 +176,12 @@ def validate_peer_models(
         else:
             models[node] = model
     return models, rejected
+
+
+def needs_round_start(reply: Message) -> bool:
+    """Return whether a client asks for its model before the training, in its reply to a mix."""
+    report: Any = reply.content.config_records.get(REPORT, {})
+    return report.get(NEEDS_START) is True
 
 
 def parse_mix_report(message: Message, neighbours: Sequence[int]) -> tuple[list[Rejection], str]:

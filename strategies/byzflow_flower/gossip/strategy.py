@@ -20,16 +20,33 @@ from byzflow.errors import ByzflowError, SpecError
 from byzflow.topology.topology import Topology, topology
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.round_audit import Rejection
-from byzflow_flower.gossip.client import CONFIG, NEIGHBOURS, OWN, PEER, parse_mix_report, validate_peer_models
+from byzflow_flower.gossip.client import (
+    CONFIG,
+    NEIGHBOURS,
+    OWN,
+    PEER,
+    START,
+    needs_round_start,
+    parse_mix_report,
+    validate_peer_models,
+)
 from byzflow_flower.gossip.round_audit import GossipRound, compute_consensus, evaluate_median_metrics
 from byzflow_flower.robust.checkpoint import Evaluate
 from byzflow_flower.robust.log_filter import install_log_filters
 from byzflow_flower.robust.replies import BadReply, get_only_record
+from byzflow_flower.robust.waiting import POLL_SECONDS, choose_patience
 
 log = getLogger("flwr").log  # Flower's own logger
 SIZE_SLACK_BYTES = 4096  # by which a model may exceed the one sent, because headers of .npy files may differ
 MIX = "query.mix"  # not train.*, so that mods for training ignore it
 Answers = dict[int, tuple[ArrayRecord, Message]]  # by node: its model, and the reply with it
+
+
+class _DefaultPatience(int):
+    """The seconds of `patience` if the caller gives none. The kind of grid then decides."""
+
+
+_DEFAULT_PATIENCE = _DefaultPatience(60)
 
 
 class GossipStrategy:
@@ -45,14 +62,18 @@ class GossipStrategy:
     The server does not judge models for the nodes. It relays replies with one ArrayRecord that is no larger than the
     initial model, and reports all others. If a node fails, is silent or sends an unreadable model, it continues from
     its last good model. Its neighbours mix without it. So a round is bounded: 2 n messages, each of at most 1 + degree
-    models, and two timeouts.
+    models, and two timeouts. A client with `clamped_gossip` also gets its model from before the training.
+
+    A node keeps its place in the graph by its node id. A SuperNode that restarts keeps its id only with a registered
+    key. Under a new id it is not used, and a warning says so.
 
     Parameters
     ----------
     graph : "ring", "k_regular:K", "complete" or another name, an undirected and connected networkx graph, or a
         `Topology`.
     nodes : number of nodes, for a graph given by name.
-    patience : seconds to wait until enough nodes are connected.
+    patience : seconds to wait until enough nodes are connected. By default, the server waits for each next node as
+        `Robust` does: an hour in a deployment, and a minute in a simulation.
     buffer_names : shell patterns of floating-point arrays that are buffers, as for `Robust`.
 
     Attributes
@@ -88,7 +109,7 @@ class GossipStrategy:
         graph: str | nx.Graph | Topology,
         nodes: int | None = None,
         *,
-        patience: float = 60,
+        patience: float = _DEFAULT_PATIENCE,
         buffer_names: Sequence[str] = BATCH_NORM,
     ) -> None:
         install_log_filters()
@@ -129,6 +150,8 @@ class GossipStrategy:
         neighbours = self._map_neighbours(self._wait_for_nodes(grid))
         self.models = dict.fromkeys(neighbours, initial_arrays)
         result = Result(arrays=initial_arrays)
+        asking: set[int] = set()  # the nodes that need their model from before the training
+        known = set(grid.get_node_ids())
         for server_round in range(1, num_rounds + 1):
             log(INFO, "[ROUND %s/%s]", server_round, num_rounds)
             config = ConfigRecord({**(train_config or {}), "server-round": server_round})
@@ -138,9 +161,13 @@ class GossipStrategy:
             ]
             trained, rejected = self._exchange_models(grid, messages, timeout, initial)
             self._raise_if_all_failed(trained, rejected, "no node trained")
-            messages = [_build_mix_message(node, neighbours[node], trained) for node in trained]
+            if len(trained) < len(self.models):
+                known = self._warn_of_new_ids(grid, known)
+            starts = {node: self.models[node] for node in asking}
+            messages = [_build_mix_message(node, neighbours[node], trained, starts.get(node)) for node in trained]
             mixed, unmixed = self._exchange_models(grid, messages, timeout, initial)
             self._raise_if_all_failed(mixed, unmixed, "no node could mix its neighbours' models")
+            asking.update(node for node, (_, reply) in mixed.items() if needs_round_start(reply))
 
             valid, malformed = validate_peer_models(initial, _extract_models(mixed))
             fallback, _ = validate_peer_models(
@@ -167,16 +194,38 @@ class GossipStrategy:
         return result
 
     def _wait_for_nodes(self, grid: Grid) -> list[int]:
-        deadline = time.monotonic() + self.patience
-        log(INFO, "gossip: waiting up to %g s for %d nodes", self.patience, len(self.graph))
+        is_default = isinstance(self.patience, _DefaultPatience)
+        seconds = self.patience
+        if is_default:
+            usual = choose_patience(grid)
+            seconds = max(usual, seconds) if usual else 0  # with 0, no further node can come
+        most, since = -1, time.monotonic()
         while len(nodes := sorted(set(grid.get_node_ids()))) < len(self.graph):
-            if time.monotonic() > deadline:
+            if len(nodes) > most:
+                most = len(nodes)
+                since = time.monotonic() if is_default else since
+                log(INFO, "gossip: %d of %d nodes are connected: waiting up to %g s", most, len(self.graph), seconds)
+            if time.monotonic() - since >= seconds:
                 raise ByzflowError(
                     f"the graph has {len(self.graph)} nodes, but {len(nodes)} are connected after "
-                    f"{self.patience:g} s; start more, raise patience, or make the graph smaller"
+                    f"{seconds:g} s; start more, raise patience, or make the graph smaller"
                 )
-            time.sleep(min(1, self.patience / 10))
+            time.sleep(min(POLL_SECONDS, seconds / 10))
         return nodes[: len(self.graph)]
+
+    def _warn_of_new_ids(self, grid: Grid, known: set[int]) -> set[int]:
+        """Warn if new nodes have connected while nodes of the graph are away. Return the ids that were seen so far."""
+        connected = set(grid.get_node_ids())
+        away = self.models.keys() - connected
+        if not away:
+            return known
+        if new := connected - known:
+            message = (
+                "gossip: node %d is away, and the new node %d has no place in the graph: a SuperNode keeps its id and "
+                "its place over a restart only with a key from `flwr supernode register`"
+            )
+            log(WARNING, message, min(away), min(new))
+        return known | connected
 
     def _map_neighbours(self, nodes: Sequence[int]) -> dict[int, list[int]]:
         graph = self.graph.renamed(nodes)
@@ -232,9 +281,11 @@ def _extract_models(answers: Answers) -> dict[int, ArrayRecord]:
     return {node: model for node, (model, _) in answers.items()}
 
 
-def _build_mix_message(node: int, neighbours: Sequence[int], trained: Answers) -> Message:
+def _build_mix_message(node: int, neighbours: Sequence[int], trained: Answers, start: ArrayRecord | None) -> Message:
     """Return the message for mixing: the node's model, and those of its neighbours that trained in this round."""
     records: dict[str, ArrayRecord | ConfigRecord] = {OWN: trained[node][0]}
     records |= {f"{PEER}{other}": trained[other][0] for other in neighbours if other in trained}
+    if start is not None:
+        records[START] = start
     records[CONFIG] = ConfigRecord({NEIGHBOURS: len(neighbours)})
     return Message(RecordDict(records), node, MIX)  # type: ignore[arg-type]
