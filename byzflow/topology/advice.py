@@ -10,7 +10,7 @@ import numpy as np
 
 from byzflow.aggregation.participation import DEFAULT_IN_GOSSIP, compute_sample_f, resolve_aggregator
 from byzflow.errors import SpecError
-from byzflow.operators import Operator
+from byzflow.operators import ClampedMixing, Operator
 from byzflow.topology.analysis import MAX_NODES_FOR_CUTS, analyse
 from byzflow.topology.graph import Edge, Node, Topology
 from byzflow.topology.mixing_weights import compute_max_byzantine_weight, mixing
@@ -99,19 +99,30 @@ def advise(
         verdict, reason = "broken", f"{operator} needs {operator.min_senders} vectors, and a node has {min_vectors}"
     elif rho is None:
         warning = bounds.too_heavy(condition.b)
-        reason = f"{operator}: {warning}" if warning else _suggest_aggregator(graph, operator.name, f, min_vectors)
+        reason = f"{operator}: {warning}" if warning else _suggest_aggregator(graph, operator, f, min_vectors)
     else:
         reason = f"a proof needs b/mu2 < {condition.limit:.3g}, and it can be {condition.byzantine_weight_over_mu2:.3g}"
     new_edges = () if condition.is_met or rho is None else _find_edges_to_certify(graph, f, rho)
     return Advice(verdict, reason, str(operator), byzantine, f, condition.b, condition.mu2, report.weakest, new_edges)
 
 
-def _suggest_aggregator(graph: Topology, aggregator: str, f: int, min_vectors: int) -> str:
+def _suggest_aggregator(graph: Topology, operator: Operator, f: int, min_vectors: int) -> str:
     """Return a message that names a certified aggregator for this graph, or says that no aggregator is certified."""
+    certified = _find_certified_aggregator(graph, f, min_vectors)
+    if isinstance(operator, ClampedMixing):
+        proof = f"mixing by {operator.name} never makes the longest honest model longer, but agreement is not proven"
+        return f"{proof}; it is for {certified}" if certified else proof
+    if certified:
+        return f"nothing is proven for {operator.name}: use {certified}, which is certified on this graph"
+    return f"nothing is proven on this graph for {operator.name}, {' or '.join(PROVEN_AGGREGATORS)}"
+
+
+def _find_certified_aggregator(graph: Topology, f: int, min_vectors: int) -> str:
     for name in PROVEN_AGGREGATORS:
-        if _check_convergence(graph, f, resolve_aggregator(name, f, own=True).bounds(min_vectors, f, None).rho).is_met:
-            return f"nothing is proven for {aggregator}: use {name}, which is certified on this graph"
-    return f"nothing is proven on this graph for {aggregator}, {' or '.join(PROVEN_AGGREGATORS)}"
+        rho = resolve_aggregator(name, f, own=True).bounds(min_vectors, f, None).rho
+        if _check_convergence(graph, f, rho).is_met:
+            return name
+    return ""
 
 
 class _ConvergenceCondition(NamedTuple):

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from benchmarks.graphs.attacks import ATTACKS
+from benchmarks.graphs.drift import measure_drift
 from benchmarks.graphs.federations import Graph
 from benchmarks.graphs.training import list_matrices, train_graph
 from benchmarks.verdicts.__main__ import find_named_sites
@@ -30,3 +31,16 @@ def test_the_verdict_names_flipped_labels_and_nobody_in_peace():
     FAULTS["labels flipped"](faulty)
     assert find_named_sites([peaceful.run_round() for _ in range(30)]) == (set(), set())
     assert find_named_sites([faulty.run_round() for _ in range(30)])[1] == {0}
+
+
+def test_the_advised_rule_is_free_in_peace_and_better_than_ios_under_a_search():
+    unlike = Graph("complete", 8, 1, 1, "digits", 0.1, rounds=30)
+    plain, advised, ios = (train_graph(unlike, 0, rule).mean() for rule in ("gossip", "auto", "ios"))
+    assert advised > plain - 1 > ios
+    advised, ios = (train_graph(unlike, 0, rule, ATTACKS["back, searched"]).mean() for rule in ("auto", "ios"))
+    assert advised > ios + 5
+
+
+def test_attackers_drive_the_nodes_of_a_ring_apart_under_ios_only():
+    ring = Graph("ring", 8, 1, 1, "digits", 0.3, rounds=40)
+    assert measure_drift(ring, "auto")[0][-1] < 10 < 1000 < measure_drift(ring, "ios")[0][-1]

@@ -104,4 +104,4 @@ def test_commands_tell_of_auto() -> None:
     assert all(advised in json.loads(invoke("show", "auto", "--json"))["text"] for advised in ADVISED.values())
     assert SERVER in invoke("show", "auto")
     assert SERVER in invoke("theory", "auto", "--n", "10", "--f", "2")
-    assert "ios" in invoke("advise", "k_regular:4", "--nodes", "10", "--aggregator", "auto")
+    assert "clamped_gossip" in invoke("advise", "k_regular:4", "--nodes", "10", "--aggregator", "auto")

@@ -37,7 +37,19 @@ def learners(split: datasets.Split, n: int) -> list[Any]:
 
 @pytest.mark.parametrize(
     "aggregator",
-    ["cs_plus", "gts", "clipped_gossip", "monna", "ios", "rtc", "balance", "sketchguard", "ubar(rho=0.7)", "bridge"],
+    [
+        "cs_plus",
+        "gts",
+        "clipped_gossip",
+        "monna",
+        "ios",
+        "rtc",
+        "balance",
+        "sketchguard",
+        "ubar(rho=0.7)",
+        "bridge",
+        "clamped_gossip",
+    ],
 )
 def test_nodes_learn_beside_a_malicious_one(split: datasets.Split, aggregator: str) -> None:
     nodes = [*learners(split, 7), AttackNode("sign_flip(scale=10)")]

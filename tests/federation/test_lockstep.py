@@ -75,7 +75,7 @@ def test_the_models_are_those_of_nodes_that_run_alone(rule: str) -> None:
     check_same("full", rule, ("sign_flip(scale=10)",), f=None if rule == "balance" else 1)
 
 
-@pytest.mark.parametrize("rule", ["ios", "cs_plus", "arc | caf", "geometric_median", "median"])
+@pytest.mark.parametrize("rule", ["ios", "cs_plus", "arc | caf", "geometric_median", "median", "auto"])
 def test_one_operation_serves_all_nodes(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(NodeContext, "aggregate")
     assert trained(True, "full", rule, ("ipm",))[0].x.any()

@@ -136,3 +136,10 @@ def test_random_senders_draws_the_neighbours_of_each_node() -> None:
     counts = [sum(other in each.in_neighbours(0) for each in rounds) for other in range(1, 10)]
     assert min(counts) > 40, "all are heard, about as often"
     assert rounds[5].edges == topology("random_senders:3", 10, seed=4).at(5).edges  # type: ignore[union-attr]
+
+
+def test_the_advice_for_auto_says_what_is_proven():
+    advice = advise(topology("k_regular:12", 16), "auto")
+    assert advice.verdict == "heuristic"
+    assert "never makes the longest honest model longer" in advice.reason
+    assert "cs_plus" in advice.reason

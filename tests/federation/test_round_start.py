@@ -1,0 +1,58 @@
+"""Each host of gossip gives `clamped_gossip` the model with which a node began its round."""
+
+import pytest
+import torch
+
+import byzflow
+from byzflow import Federation
+from byzflow.errors import FederationError
+from byzflow.federation import Reports
+from byzflow.federation.nodes import HonestNode
+from byzflow.federation.rounds.schedule import Rounds
+from byzflow.ledger import check
+from tests.federation.test_lockstep import Moving, check_same
+
+
+class MovingInPlace(Moving):
+    def half_step(self):
+        self.x = super().half_step()
+        return self.x
+
+
+def make_nodes(kind=Moving):
+    nodes = [kind(k) for k in range(5)]
+    for node in nodes:
+        node.target += 1
+    nodes[4].target = -0.8 * sum(node.target for node in nodes[:4]) / 2
+    return nodes
+
+
+@pytest.mark.parametrize("lockstep", [False, True])
+@pytest.mark.parametrize("kind", [Moving, MovingInPlace])
+def test_the_rule_gets_the_model_from_before_the_step(kind, lockstep):
+    federation = Federation(make_nodes(kind), "complete", "auto", f=1, rounds=Rounds(lockstep=lockstep))
+    federation.train(1)
+    stepped = [node.half_step() for node in make_nodes()]
+    rule = byzflow.parse("clamped_gossip", f=1)
+    expected = rule(stepped, round_start=torch.zeros(20))
+    assert not torch.allclose(expected, rule(stepped), atol=1e-3)
+    torch.testing.assert_close(federation[0].x, expected)
+
+
+@pytest.mark.parametrize("rounds", [{}, {"churn": 0.4, "loss": 0.3}, {"loss": 0.4, "staleness": 2}])
+def test_lockstep_has_the_same_models_with_unequal_missing_and_stale_neighbours(rounds):
+    check_same("small_world(k=6, beta=0.3)", "auto", ("ipm",), rounds=rounds, count=3)
+
+
+def test_a_node_that_cannot_return_its_model_is_refused():
+    class Stepping(Moving):
+        get_parameters = HonestNode.get_parameters
+
+    with pytest.raises(FederationError, match="Stepping has no get_parameters"):
+        Federation([Stepping(k) for k in range(3)], "complete", "auto", f=1)
+
+
+def test_a_ledger_can_be_checked(tmp_path):
+    Federation(make_nodes(), "complete", "auto", f=1, reports=Reports(ledger=tmp_path)).train(2)
+    assert len((tmp_path / "0.jsonl").read_text().splitlines()) == 2
+    assert check(tmp_path / "0.jsonl", tmp_path / "inputs") == []
