@@ -1,6 +1,7 @@
 """`python -m benchmarks.gossip`: thousands of nodes that gossip in one process, each workload in a process of its own.
 
 mixing    nodes whose step costs next to nothing: the cost of a round itself, with the aggregator `cs_plus`
+ios, auto the same with these aggregators
 digits    nodes that learn digits, each a softmax of 650 parameters on 60 images
 gossipy   the same nodes in gossipy, if it is installed; a node sends to one other in a round there, and takes the mean
 
@@ -33,9 +34,11 @@ from byzflow.learning.models import make_model
 NEIGHBOURS, IMAGES = 10, 60
 FEW = 20  # nodes
 ROUNDS = 7  # the first two are not counted
-WORKLOADS = {
+WORKLOADS: dict[str, tuple[Any, ...]] = {
     "mixing 1,000 x 1,000": (1_000, 1_000),
     "mixing 10,000 x 1,000": (10_000, 1_000),
+    "ios 10,000 x 1,000": (10_000, 1_000, "ios"),
+    "auto 10,000 x 1,000": (10_000, 1_000, "auto"),
     "mixing 1,000 x 10,000": (1_000, 10_000),
     "digits 1,000": (1_000, 0),
     "gossipy digits 1,000": (1_000, 0),

@@ -70,6 +70,7 @@ async def one_delays(node: NodeContext) -> None:
         ("grid(rows=2)", "gossip", None),
         ("ring", "median", "averaged_twice"),
         ("full", "layerwise(rule=medoid)", None),
+        ("full", "auto", None),
     ],
 )
 def test_one_file_gives_the_same_models_in_one_process_and_in_many(
