@@ -45,6 +45,7 @@ CORRECTIONS = {
     "server schedule": "the server ignored training.milestones",
     "settled fit": "the model linear did not settle with f > 0",
     "attack inputs": "the attack was too weak without its memory, the aggregator's state or the last aggregate",
+    "attackers follow": "attackers that train were too weak in gossip, because they never left the first model",
 }
 """Entries that give a run with a corrected result another id, each with the fault of earlier releases."""
 
@@ -175,10 +176,24 @@ def _resolve_settings(config: Config, graph: str, topology_id: str) -> dict[str,
         settings["settled fit"] = True
     if _lacked_attack_inputs(config, resolved.aggregator, is_gossip=graph != "star"):
         settings["attack inputs"] = True
+    if graph != "star" and resolved.aggregator.starts_from_own and _has_training_attackers(config):
+        settings["attackers follow"] = True
     others = {type(operator).__module__ for operator in operators if installed().find(operator.name).package != GROUP}
     if others:
         settings["plugins"] = sorted(map(hash_module_source, others))
     return settings
+
+
+def _list_attack_names(config: Config) -> set[str]:
+    if not config.nodes.byzantine:
+        return set()
+    return {config.attack.name} if isinstance(config.attack.name, str) else set(config.attack.name.values())
+
+
+def _has_training_attackers(config: Config) -> bool:
+    from byzflow.config.learners import needs_own_data
+
+    return any(config.attack.knowledge == "own" or needs_own_data(name) for name in _list_attack_names(config))
 
 
 def _lacked_attack_inputs(config: Config, aggregator: Operator, is_gossip: bool) -> bool:
@@ -187,10 +202,7 @@ def _lacked_attack_inputs(config: Config, aggregator: Operator, is_gossip: bool)
     from byzflow.config.learners import TRAINING_ATTACKS, needs_own_data
     from byzflow.registry.spec import parse_attack
 
-    if not config.nodes.byzantine:
-        return False
-    names = {config.attack.name} if isinstance(config.attack.name, str) else set(config.attack.name.values())
-    for name in names - TRAINING_ATTACKS:
+    for name in _list_attack_names(config) - TRAINING_ATTACKS:
         attack = parse_attack(name, own=True)
         if has_memory(attack) or "center" in attack.vector_names or needs_aggregator_state(attack, aggregator):
             return True

@@ -28,7 +28,7 @@ from byzflow.aggregation.layers import (
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.learning.descent import DescentProbe
 from byzflow.learning.learner import Learner
-from byzflow.operators import Attack
+from byzflow.operators import ROUND_START, Attack
 from byzflow.poisoning import LocalAttack
 from byzflow.registry.spec import parse
 
@@ -182,7 +182,10 @@ def _needs_target(attack: Attack, setting: AttackSetting) -> bool:
         return True
     if not setting.aggregator or "against_state" not in attack.accepts:
         return False
-    return needs_aggregator_state(attack, parse(setting.aggregator))
+    aggregator = parse(setting.aggregator)
+    if setting.sees_receivers and ROUND_START in aggregator.vectors:
+        return True
+    return needs_aggregator_state(attack, aggregator)
 
 
 def run_local_attack(attack: LocalAttack, learner: Learner, train: Callable[[], Tensor], step_method: str) -> Tensor:

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import byzflow
-from byzflow import Federation
+from byzflow import AttackNode, Federation
 from byzflow.errors import FederationError
 from byzflow.federation import Reports
 from byzflow.federation.nodes import HonestNode
@@ -56,3 +56,31 @@ def test_a_ledger_can_be_checked(tmp_path):
     Federation(make_nodes(), "complete", "auto", f=1, reports=Reports(ledger=tmp_path)).train(2)
     assert len((tmp_path / "0.jsonl").read_text().splitlines()) == 2
     assert check(tmp_path / "0.jsonl", tmp_path / "inputs") == []
+
+
+@pytest.mark.parametrize("lockstep", [False, True])
+@pytest.mark.parametrize("rule", ["auto", "ios", "bridge"])
+def test_an_attacker_that_trains_follows_the_honest_models(rule, lockstep):
+    attacker = AttackNode("sign_flip", Moving(9))
+    federation = Federation([*make_nodes(), attacker], "complete", rule, f=1, rounds=Rounds(lockstep=lockstep))
+    history = federation.train(10)
+    assert not any(report.problem for report in history)
+    assert (attacker.learner.x - federation[0].x).norm() < 0.5 * federation[0].x.norm()
+
+
+@pytest.mark.parametrize("lockstep", [False, True])
+def test_an_attack_that_searches_knows_the_start_of_its_receiver(lockstep, monkeypatch):
+    starts, kind = [], type(byzflow.parse("opt_ipm", f=1))
+    run = kind.run
+
+    def record_start(attack, rows, **extras):
+        starts.append(extras["against_state"]["round_start"])
+        return run(attack, rows, **extras)
+
+    nodes = [*make_nodes(), AttackNode("opt_ipm(evaluations=3)")]
+    federation = Federation(nodes, "complete", "auto", f=1, rounds=Rounds(lockstep=lockstep))
+    federation.train(1)
+    before = [node.x for node in nodes[:5]]
+    monkeypatch.setattr(kind, "run", record_start)
+    assert not federation.train(1)[-1].errors
+    torch.testing.assert_close(starts, before)

@@ -16,6 +16,7 @@ from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.schedule import Run
+from byzflow.operators import ROUND_START
 from byzflow.topology.analysis import fiedler
 
 if TYPE_CHECKING:
@@ -258,7 +259,10 @@ class Attacker:
         if receiver is None or receiver.aggregator is None or receiver.participant.byzantine:
             return Target(name, honest)
         target = receiver.aggregator.describe_target(honest, attackers)
-        return replace(target, name=name, center=await receiver.model())
+        model = await receiver.model()
+        if target.state is not None and ROUND_START in receiver.aggregator.operator.vectors:
+            target = replace(target, state={**target.state, ROUND_START: model})
+        return replace(target, name=name, center=model)
 
     async def _attack_in_round(self, audience: Audience, honest: Mapping[NodeId, Any], t: int) -> Any:
         """Return the vector of a `PoisoningNode`. If it needs the server, the first attacker computes it for all."""

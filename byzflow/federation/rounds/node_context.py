@@ -12,6 +12,7 @@ from torch import Tensor
 
 from byzflow.actors.mailbox import Message
 from byzflow.actors.subtask import Pool
+from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.errors import FederationError, Stopped, WorkerDied, format_error
 from byzflow.federation.network.local import LocalNetwork
 from byzflow.federation.network.messages import Heard, NodeId
@@ -66,6 +67,13 @@ class NodeEvent:
 
 def has_method(node: Any, method: str) -> bool:
     return callable(getattr(node, method, None))
+
+
+def is_training_attacker(participant: Participant) -> bool:
+    """Return whether a node is Byzantine, and makes its attack from a model that it trains."""
+    if not participant.byzantine:
+        return False
+    return participant.knowledge == "own" or getattr(participant.node, "learner", None) is not None
 
 
 async def call_node(node: Any, method: str, *arguments: Any, limit: float | None = None) -> Any:
@@ -264,6 +272,8 @@ class NodeContext:
         aggregator = self.stages.get(stage, self.aggregator)
         if aggregator is None:
             raise FederationError(f"node {self.id} has no aggregator")
+        if own is None and aggregator.operator.starts_from_own and is_training_attacker(self.participant):
+            aggregator = NodeAggregator(resolve_aggregator("median", 0), neutral="none")  # so that its model follows
         aggregator.audit = self.audits(t)
         aggregator.round_index = t
         key = (f"aggregated {stage}", t)

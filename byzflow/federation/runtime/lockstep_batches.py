@@ -20,7 +20,7 @@ from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.adversary import AttackVectors, Audience, Audiences
 from byzflow.federation.rounds.aggregation import Outcome, is_vector
-from byzflow.federation.rounds.node_context import NodeEvent
+from byzflow.federation.rounds.node_context import NodeEvent, is_training_attacker
 from byzflow.federation.runtime.lockstep_context import Exchange, SteppedContext
 from byzflow.operators import ROUND_START, Operator
 from byzflow.registry.spec import parse_attack
@@ -146,7 +146,7 @@ def aggregate_in_batches(
     for (num_rows, missing, byzantine), group in groups.items():
         votes = 0 if byzantine else count_neutral_votes(operator, contexts[0].run.f, num_rows, missing)
         if byzantine and operator.starts_from_own:
-            results |= dict.fromkeys(group)
+            results |= {k: None for k in group if not is_training_attacker(contexts[k].participant)}
             continue
         table = _stack_rows([contexts[k].slots for k in group], np.int64)
         table = torch.cat([table, table[:, :1].expand(-1, votes)], 1)[:, byzantine:]  # such a node has no own row
