@@ -176,11 +176,15 @@ def _run_clamped_stack(
         parts = []
         for first in range(0, problems, batch_size):
             cut = slice(first, first + batch_size)
-            weigh_rows = partial(operator.weights, **{name: value[cut] for name, value in arguments.items()})
+            own_arguments: dict[str, Any] = {name: value[cut] for name, value in arguments.items()}
+            weigh_rows = partial(operator.weights, **own_arguments)
             parts.append(mix_clamped_stack(library, rows.addresses[indices[cut]], starts[cut], own, weigh_rows))
-        return StackResult(*parts[0]) if len(parts) == 1 else StackResult(*map(torch.cat, zip(*parts, strict=True)))
     except Exception:  # perhaps of one problem only: each gets its own error if it runs alone
         return None
+    if len(parts) == 1:
+        return StackResult(*parts[0])
+    values, weights = zip(*parts, strict=True)
+    return StackResult(torch.cat(values), torch.cat(weights))
 
 
 def _stack_starts(rows: Vectors, own_indices: Tensor, starts: Any) -> Tensor:

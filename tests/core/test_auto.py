@@ -71,8 +71,9 @@ def test_plain_calls_take_the_rule_of_a_server(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_gossip_has_its_own_rule() -> None:
-    assert resolve_aggregator("auto", 1, own=True) == resolve_aggregator(None, 1, own=True)
-    assert resolve_aggregator("auto(f=1)", own=True) == resolve_aggregator(None, 1, own=True)
+    assert str(resolve_aggregator("auto", 1, own=True)) == "clamped_gossip(f=1)"
+    assert str(resolve_aggregator(None, 1, own=True)) == "ios(f=1)"
+    assert resolve_aggregator("auto(f=1)", own=True) == resolve_aggregator("auto", 1, own=True)
 
 
 def test_files_hold_the_rule_and_never_the_name() -> None:

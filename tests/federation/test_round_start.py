@@ -77,10 +77,13 @@ def test_an_attack_that_searches_knows_the_start_of_its_receiver(lockstep, monke
         starts.append(extras["against_state"]["round_start"])
         return run(attack, rows, **extras)
 
-    nodes = [*make_nodes(), AttackNode("opt_ipm(evaluations=3)")]
-    federation = Federation(nodes, "complete", "auto", f=1, rounds=Rounds(lockstep=lockstep))
-    federation.train(1)
-    before = [node.x for node in nodes[:5]]
+    def train(rounds):
+        nodes = [*make_nodes(), AttackNode("opt_ipm(evaluations=20)")]
+        history = Federation(nodes, "complete", "auto", f=1, rounds=Rounds(lockstep=lockstep)).train(rounds)
+        assert not history[-1].errors
+        return [node.x for node in nodes[:5]]
+
+    after_first_round = train(1)
     monkeypatch.setattr(kind, "run", record_start)
-    assert not federation.train(1)[-1].errors
-    torch.testing.assert_close(starts, before)
+    train(2)
+    torch.testing.assert_close(starts[5:], after_first_round)
