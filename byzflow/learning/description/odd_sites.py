@@ -43,7 +43,10 @@ def _has_other_unit(own: Moments, usual: Moments) -> bool:
 
 
 def list_odd_classes(classes: Mapping[str, Iterable[str]]) -> Iterator[str]:
-    """Yield a line for each site that shares no class with the others. One class counts only in another notation."""
+    """Yield a line for each site that shares no class with the others.
+
+    A site with one class is named only if it writes a number where the others write words, or the reverse.
+    """
     sites = {}
     for site, names in classes.items():
         own = set(map(fold_word, names)) - {RARE}

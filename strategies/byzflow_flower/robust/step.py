@@ -275,7 +275,7 @@ class RoundAggregator:
         return _join_parts(results, len(replies), faulty)
 
     def _raise_if_all_failed(self, num_accepted: int, rejected: Sequence[Rejection], f: int) -> None:
-        """Raise FederationError if all clients but f fail for one reason: then the app is wrong.
+        """Raise FederationError if all clients but f fail for one reason, whatever its numbers: the app is wrong.
 
         A missing reply is no such reason. Otherwise f malicious clients could end the run when others are silent.
         """

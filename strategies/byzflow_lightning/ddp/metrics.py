@@ -99,7 +99,11 @@ class LoggedMetrics:
         return [float(on_host[id(value.cache)].detach()) for value in values]
 
     def collect_new_values(self, on_step: bool, synced_only: bool = False) -> Numbers:
-        """Return the newly logged values as "reduction name", some with a "weight name" or an "estimate name"."""
+        """Return the newly logged values as {"KIND NAME": number}.
+
+        KIND is the value's reduction, "weight" or "estimate". It is "score" for the estimate of a metric that says
+        whether higher is better.
+        """
         numbers: dict[str, float] = {}
         self._tensors = {}
         self._maybe_derived = set()
@@ -150,7 +154,8 @@ class LoggedMetrics:
     def write_agreed_values(self, rank_numbers: list[Numbers], has_failed: bool) -> None:
         """Write the agreed values into the collected tensors, and add those that this rank could not log.
 
-        A name that at most f ranks send is ignored, because attackers may have invented it.
+        A name that at most f ranks send is ignored, because attackers may have invented it. `has_failed` tells
+        whether any step of this rank has failed so far.
         """
         monitored = self._find_monitored_names()
         for key in sorted(set().union(*rank_numbers)):

@@ -343,7 +343,10 @@ class BufferAgreement:
         return choices
 
     def _find_central_ranks(self, rows: Tensor, ranks: list[int], last: Tensor | None) -> list[int]:
-        """Return those of the ranks whose buffer lies near that of an honest rank, or near the last agreed one."""
+        """Return those of the ranks whose buffer lies near that of an honest rank.
+
+        With fewer than 2f + 1 ranks, the last agreed buffer takes the place of missing ones.
+        """
         if not self.f or not ranks:
             return ranks
         points = rows[ranks]

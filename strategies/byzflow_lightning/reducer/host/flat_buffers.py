@@ -17,8 +17,8 @@ from byzflow.layout import send_to_device
 from byzflow_lightning.reducer.host.buffer_copies import Tensors, is_dense
 from byzflow_lightning.reducer.host.copies import HostCopy, view_as_bytes
 
-_get_form = attrgetter("dtype", "shape")
-_get_kind = attrgetter("__class__", "layout", "device")
+_get_dtype_and_shape = attrgetter("dtype", "shape")
+_get_class_layout_device = attrgetter("__class__", "layout", "device")
 
 
 class FlatBuffers:
@@ -29,7 +29,7 @@ class FlatBuffers:
 
     def __init__(self, last: Tensors, unrounded: Tensors | None) -> None:
         self.names = list(last)
-        self._forms = list(map(_get_form, last.values()))
+        self._forms = list(map(_get_dtype_and_shape, last.values()))
         self.dtype = self._forms[0][0]
         self._shapes = [value.shape for value in last.values()]
         self.key = hashlib.sha256(repr((self.names, self._forms, unrounded is None)).encode()).digest()[:8]
@@ -51,7 +51,9 @@ class FlatBuffers:
         self._copy = None
         if len(set(map(type, self._buffers))) > 1 or not is_dense(self._buffers[0]):
             return False
-        if len(set(map(_get_kind, self._buffers))) > 1 or list(map(_get_form, self._buffers)) != self._forms:
+        if len(set(map(_get_class_layout_device, self._buffers))) > 1:
+            return False
+        if list(map(_get_dtype_and_shape, self._buffers)) != self._forms:
             return False
         with torch.no_grad():
             self._copy = HostCopy(torch.cat(self._buffers) if self._are_vectors else flatten_tensors(self._buffers))
