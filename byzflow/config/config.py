@@ -20,6 +20,10 @@ from byzflow.errors import SpecError, suggest_names
 
 DATA_SETS = ("digits", "synthetic", "mnist1d", "mnist", "fashion_mnist", "cifar10")
 """The names of data sets, which no file or folder can have."""
+NEWER_DATA_SETS = (
+    "cifar100", "emnist", "emnist_balanced", "emnist_byclass", "emnist_bymerge", "emnist_digits", "emnist_letters",
+)  # fmt: skip
+"""Further names of data sets. They yield to a folder of the user's, which earlier releases read by this name."""
 DEFAULT_LR, REGRESSION_LR = 0.1, 0.01  # the squared error has unbounded gradients, and often diverges with 0.1
 MAX_LINEAR_ROUNDS = 500  # the model "linear" ends when it has converged
 ROBUST_LINEAR_ROUNDS = 60  # its short steps with f > 0, which were all its rounds in version 0.3
@@ -145,9 +149,9 @@ class NodesSection(Section, frozen=True):
 class DataSection(Section, frozen=True):
     """The data, and how the nodes share it."""
 
-    name: Annotated[str, Meta(description=f"One of {', '.join(DATA_SETS)}, module:attr, or a file or folder.")] = (
-        "digits"
-    )
+    name: Annotated[
+        str, Meta(description=f"One of {', '.join(DATA_SETS)}, cifar100, emnist, module:attr, or a file or folder.")
+    ] = "digits"
     label: (
         Annotated[str | int, Meta(description="The column of a table to predict. Default: one named like label or y.")]
         | None
@@ -169,7 +173,7 @@ class DataSection(Section, frozen=True):
     reader: (
         Annotated[Literal["legacy"], Meta(description="Read files as byzflow 0.1 did. Default: today's reader.")] | None
     ) = None
-    root: Annotated[str, Meta(description="Folder of mnist, fashion_mnist and cifar10.")] = "./data"
+    root: Annotated[str, Meta(description="Folder of MNIST, Fashion-MNIST, EMNIST and CIFAR.")] = "./data"
     partition: Annotated[
         str, Meta(description="One of iid, gamma, dirichlet, label_skew, quantity_skew, own, or a file's column:NAME.")
     ] = "iid"
@@ -224,7 +228,11 @@ class DataSection(Section, frozen=True):
 
 class ModelSection(Section, frozen=True):
     name: Annotated[
-        str, Meta(description="One of linear (for tables), softmax, mlp, cnn, or module:attr, called with no argument.")
+        str,
+        Meta(
+            description="One of linear (for tables), softmax, mlp, cnn, a network of a paper such as resnet20, "
+            "or module:attr, called with no argument."
+        ),
     ] = "mlp"
     file: Annotated[str, Meta(description="The trained model's .safetensors, relative to this file.")] | None = None
     keep: (

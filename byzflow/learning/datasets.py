@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,14 @@ from torch import Tensor
 from byzflow.errors import DataError, SpecError, suggest_names
 from byzflow.layout import create_on_cpu
 from byzflow.learning.description.schema import Description
-from byzflow.learning.image_files import FASHION_FOLDERS, read_cifar10, read_mnist
+from byzflow.learning.image_files import (
+    EMNIST_CLASSES,
+    FASHION_FOLDERS,
+    read_cifar10,
+    read_cifar100,
+    read_emnist,
+    read_mnist,
+)
 from byzflow.learning.randomness import seed_global_rngs
 from byzflow.learning.samples import MAX_CLASSES
 
@@ -137,8 +144,9 @@ def _convert_labels(*label_sets: Any) -> tuple[list[Tensor], tuple[str, ...]]:
 def load(name: str, root: str | Path = "./data", **options: Any) -> Split:
     """Return the data set of this name, on the CPU.
 
-    "digits" (scikit-learn's 1,797 images of 8 x 8), "mnist1d" and "synthetic" need no files. "mnist", "fashion_mnist"
-    and "cifar10" are read from files below `root`. The options are the keyword arguments of `digits` and `synthetic`.
+    "digits" (scikit-learn's 1,797 images of 8 x 8), "mnist1d" and "synthetic" need no files. The others, such as
+    "mnist" and "cifar10", are read from files below `root`. The options are the keyword arguments of `digits` and
+    `synthetic`.
 
     Raises SpecError for an unknown name or option, and DataError for files that are missing or cannot be read.
     """
@@ -232,6 +240,15 @@ def cifar10(*, root: Path) -> Split:
     return Split(*read_cifar10(root), classes=10)
 
 
+def cifar100(*, root: Path) -> Split:
+    """Return CIFAR-100 with its 100 fine classes. Each image is (3, 32, 32) in [0, 1]."""
+    return Split(*read_cifar100(root), classes=100)
+
+
+def _load_emnist(split: str, *, root: Path) -> Split:
+    return Split(*read_emnist(root, split), classes=EMNIST_CLASSES[split])
+
+
 DATASETS: dict[str, Callable[..., Split]] = {
     "digits": digits,
     "synthetic": synthetic,
@@ -240,6 +257,9 @@ DATASETS: dict[str, Callable[..., Split]] = {
     "fashion_mnist": fashion_mnist,
     "fmnist": fashion_mnist,
     "cifar10": cifar10,
+    "cifar100": cifar100,
+    "emnist": partial(_load_emnist, "balanced"),
+    **{f"emnist_{split}": partial(_load_emnist, split) for split in EMNIST_CLASSES},
 }
 OPTIONS = dict.fromkeys(name for loader in DATASETS.values() for name in inspect.signature(loader).parameters)
 """The options of all data sets, in order. Each but the seed is a key of `[data]` in a configuration."""

@@ -1,4 +1,4 @@
-"""Readers for MNIST's IDX files and CIFAR-10's binary files. They check headers and sizes first."""
+"""Readers for the IDX files of MNIST and EMNIST, and for CIFAR's files. They check headers and sizes first."""
 
 from __future__ import annotations
 
@@ -26,6 +26,9 @@ CIFAR_BINARY_FILES = (*(f"data_batch_{i}.bin" for i in range(1, 6)), "test_batch
 CIFAR_PICKLE_FILES = (*(f"data_batch_{i}" for i in range(1, 6)), "test_batch")
 RECORD_BYTES = 1 + 3 * 32 * 32  # a label and an image
 MAX_FILE_BYTES = 1 << 28  # bytes of one unpacked file, five times MNIST's largest
+EMNIST_FOLDERS = ("EMNIST/raw", "emnist", "EMNIST", "gzip", ".")  # torchvision's is first; the archive has "gzip"
+EMNIST_CLASSES = {"balanced": 47, "byclass": 62, "bymerge": 47, "digits": 10, "letters": 26}
+MAX_EMNIST_BYTES = 1 << 30  # twice its largest file
 
 
 def read_mnist(root: Path, folders: Sequence[str] = MNIST_FOLDERS) -> Images:
@@ -48,6 +51,49 @@ def read_mnist(root: Path, folders: Sequence[str] = MNIST_FOLDERS) -> Images:
                 f"{images.shape}, labels {labels.shape}"
             )
     return (*_to_tensors(arrays[0][:, None], arrays[1]), *_to_tensors(arrays[2][:, None], arrays[3]))
+
+
+def read_emnist(root: Path, split: str) -> Images:
+    """Return upright images (n, 1, 28, 28) in [0, 1] of a split of EMNIST, and their labels (n,), from 0."""
+    names = [f"emnist-{split}-{name.replace('t10k', 'test')}" for name in MNIST_FILES]
+    candidates = [root / folder for folder in EMNIST_FOLDERS]
+    folder = next((path for path in candidates if _find_idx_file(path, names[0])), candidates[0])
+    found = {name: _find_idx_file(folder, name) for name in names}
+    paths = [path for path in found.values() if path is not None]
+    if len(paths) < len(names):
+        missing = ", ".join(name for name, path in found.items() if path is None)
+        raise DataError(f"emnist: no {missing} (or .gz) in {folder}: put these files there, nothing is downloaded")
+    first_label = 1 if split == "letters" else 0
+    labels = range(first_label, first_label + EMNIST_CLASSES[split])
+    return (*_read_emnist_set(paths[0], paths[1], labels), *_read_emnist_set(paths[2], paths[3], labels))
+
+
+def _read_emnist_set(images_file: Path, labels_file: Path, valid_labels: range) -> tuple[Tensor, Tensor]:
+    images = _read_idx(images_file, 3, "emnist", MAX_EMNIST_BYTES)
+    labels = _read_idx(labels_file, 1, "emnist")
+    if images.shape != (len(labels), 28, 28):
+        raise DataError(f"emnist: {images_file} needs {len(labels)} images of 28 x 28 pixels, got {images.shape}")
+    for label in (int(labels.min()), int(labels.max())):
+        if label not in valid_labels:
+            expected = f"labels are {valid_labels[0]} to {valid_labels[-1]}"
+            raise DataError(f"emnist: {labels_file} has the label {label}, {expected}")
+    upright = np.ascontiguousarray(images.transpose(0, 2, 1))  # the files hold an image column by column
+    return _to_tensors(upright[:, None], labels - valid_labels[0])
+
+
+def read_cifar100(root: Path) -> Images:
+    """Return images (n, 3, 32, 32) in [0, 1] and their fine labels (n,), from either version, as `read_cifar10`."""
+    for folder, names, reader in (
+        (root / "cifar-100-binary", ("train.bin", "test.bin"), _read_records),
+        (root / "cifar-100-python", ("train", "test"), _read_pickle),
+    ):
+        if all((folder / name).is_file() for name in names):
+            train, test = (reader(folder / name, 100) for name in names)
+            return (*_split_records(train), *_split_records(test))
+    raise DataError(
+        f"cifar100: no train.bin and test.bin in {root / 'cifar-100-binary'}, and no cifar-100-python of torchvision: "
+        f"unpack cifar-100-binary.tar.gz in {root}, nothing is downloaded"
+    )
 
 
 def read_cifar10(root: Path) -> Images:
@@ -75,33 +121,36 @@ def _find_idx_file(folder: Path, name: str) -> Path | None:
     return next((folder / f"{n}{end}" for end in ("", ".gz") for n in names if (folder / f"{n}{end}").is_file()), None)
 
 
-def _read_idx(path: Path, dims: int) -> NDArray[np.uint8]:
+def _read_idx(path: Path, dims: int, name: str = "mnist", max_bytes: int = MAX_FILE_BYTES) -> NDArray[np.uint8]:
     """Return the bytes of an IDX file. Its header holds 0, 0, 8, `dims`, and each size as 4 bytes, big-endian."""
     try:
         with gzip.open(path) if path.suffix == ".gz" else path.open("rb") as file:
             header = file.read(4 + 4 * dims)
             shape = tuple(int.from_bytes(header[i : i + 4], "big") for i in range(4, len(header), 4))
             if len(header) < 4 + 4 * dims or header[:4] != bytes([0, 0, 8, dims]):
-                raise DataError(f"mnist: {path} is not an IDX file of bytes in {dims} dimensions")
+                raise DataError(f"{name}: {path} is not an IDX file of bytes in {dims} dimensions")
             size = math.prod(shape)
-            if not 0 < size <= MAX_FILE_BYTES:
-                raise DataError(f"mnist: {path} declares {shape} bytes, expected 1 to {MAX_FILE_BYTES}")
+            if not 0 < size <= max_bytes:
+                raise DataError(f"{name}: {path} declares {shape} bytes, expected 1 to {max_bytes}")
             body = file.read(size + 1)
     except (OSError, EOFError, zlib.error) as error:
-        raise DataError(f"mnist: {path} cannot be read: {error}") from None
+        raise DataError(f"{name}: {path} cannot be read: {error}") from None
     if len(body) != size:
         actual = "more" if len(body) > size else str(len(body))
-        raise DataError(f"mnist: {path} should hold {size} bytes after its header, got {actual}: copy it again")
+        raise DataError(f"{name}: {path} should hold {size} bytes after its header, got {actual}: copy it again")
     return np.frombuffer(body, np.uint8).reshape(shape)
 
 
-def _read_records(path: Path) -> NDArray[np.uint8]:
+def _read_records(path: Path, classes: int = 10) -> NDArray[np.uint8]:
+    """Return the records of a binary file, each a label and an image. CIFAR-100's coarse labels are left out."""
+    name = f"cifar{classes}"
     size = path.stat().st_size
-    if size % RECORD_BYTES or not 0 < size <= MAX_FILE_BYTES:
-        raise DataError(f"cifar10: {path} has {size} bytes, expected a whole number of images of {RECORD_BYTES} bytes")
-    records = np.fromfile(path, np.uint8).reshape(-1, RECORD_BYTES)
-    if (records[:, 0] > 9).any():
-        raise DataError(f"cifar10: {path} has the label {records[:, 0].max()}, labels are 0 to 9")
+    record_bytes = RECORD_BYTES if classes == 10 else RECORD_BYTES + 1
+    if size % record_bytes or not 0 < size <= MAX_FILE_BYTES:
+        raise DataError(f"{name}: {path} has {size} bytes, expected a whole number of images of {record_bytes} bytes")
+    records = np.fromfile(path, np.uint8).reshape(-1, record_bytes)[:, -RECORD_BYTES:]
+    if (records[:, 0] >= classes).any():
+        raise DataError(f"{name}: {path} has the label {records[:, 0].max()}, labels are 0 to {classes - 1}")
     return records
 
 
@@ -136,20 +185,21 @@ class _DtypeStub:
         pass
 
 
-def _read_pickle(path: Path) -> NDArray[np.uint8]:
+def _read_pickle(path: Path, classes: int = 10) -> NDArray[np.uint8]:
     """Return the records of one of torchvision's files, as the binary version has them."""
     try:
         if path.stat().st_size > MAX_FILE_BYTES:
             raise DataError(f"it has {path.stat().st_size} bytes")
         with path.open("rb") as file:
             batch = _RestrictedUnpickler(file, encoding="bytes").load()
-        labels, images = np.array(batch[b"labels"]), batch[b"data"]
+        labels = np.array(batch[b"labels" if classes == 10 else b"fine_labels"])
+        images = batch[b"data"]
         pixels = np.frombuffer(images.data, np.uint8).reshape(len(labels), RECORD_BYTES - 1)
-        if labels.min() < 0 or labels.max() > 9:
-            raise DataError(f"it has labels from {labels.min()} to {labels.max()}, and not 0 to 9")
+        if labels.min() < 0 or labels.max() >= classes:
+            raise DataError(f"it has labels from {labels.min()} to {labels.max()}, and not 0 to {classes - 1}")
         return np.concatenate([labels.astype(np.uint8)[:, None], pixels], axis=1)
     except Exception as error:  # a broken pickle raises almost any
-        raise DataError(f"cifar10: {path} is not as torchvision saves it: {format_error(error)}") from None
+        raise DataError(f"cifar{classes}: {path} is not as torchvision saves it: {format_error(error)}") from None
 
 
 def _split_records(records: NDArray[np.uint8]) -> tuple[Tensor, Tensor]:

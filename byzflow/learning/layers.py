@@ -10,6 +10,7 @@ from torch import nn
 
 from byzflow.common import torch_internals
 from byzflow.errors import ModelError, format_error
+from byzflow.learning.own_layers import OWN_LAYERS, Residual
 
 _CONVOLUTION = "in_channels out_channels kernel_size stride padding dilation groups bias padding_mode"
 _BATCH_NORM = "num_features eps momentum affine track_running_stats"
@@ -33,8 +34,10 @@ ARGUMENTS = {
     "GELU": "approximate",
     "LogSoftmax": "dim",
     **dict.fromkeys(("ReLU", "SiLU", "Tanh", "Sigmoid", "Identity"), ""),
+    "PaddedShortcut": "padding",
+    "ChannelsLast": "",
 }
-"""The layers of torch that a file may name, with the arguments that decide their results."""
+"""The layers of torch and of byzflow that a file may name, with the arguments that decide their results."""
 
 
 def describe_layers(module: nn.Module) -> str | None:
@@ -54,11 +57,15 @@ def build_layers(text: str) -> nn.Module:
         raise ModelError(f"malformed layers: {format_error(error):.200}") from None
 
 
+def _find_class(kind: str) -> Any:
+    return OWN_LAYERS.get(kind) or getattr(nn, kind, None)
+
+
 def _describe_layer(module: nn.Module) -> list[Any]:
     kind = type(module).__name__
-    if type(module) is not getattr(nn, kind, None) or torch_internals.has_forward_hooks(module):
+    if type(module) is not _find_class(kind) or torch_internals.has_forward_hooks(module):
         raise ModelError(f"{kind} needs its code")
-    if isinstance(module, nn.Sequential):
+    if isinstance(module, nn.Sequential | Residual):
         children = torch_internals.get_children(module)
         return [kind, {name: _describe_layer(layer) for name, layer in children.items() if layer is not None}]
     if kind not in ARGUMENTS:
@@ -74,6 +81,8 @@ def _build_layer(layer: list[Any]) -> nn.Module:
         for name, child in content.items():
             sequence.add_module(name, _build_layer(child))
         return sequence
+    if kind == "Residual":
+        return Residual(_build_layer(content["body"]), _build_layer(content["shortcut"]))
     values = {name: content[name] for name in ARGUMENTS[kind].split()}
-    module: nn.Module = getattr(nn, kind)(**{k: tuple(v) if isinstance(v, list) else v for k, v in values.items()})
+    module: nn.Module = _find_class(kind)(**{k: tuple(v) if isinstance(v, list) else v for k, v in values.items()})
     return module

@@ -14,7 +14,7 @@ from byzflow.learning.optimizer import update_running_mean
 from byzflow.learning.placement import move_batch
 from byzflow.learning.task import Task
 
-STACKABLE_MODELS = ("softmax", "mlp")
+STACKABLE_MODELS = ("softmax", "mlp", "fc_mnist")
 """Models of linear layers with ReLU between them, so small that many at once take less time than one by one."""
 
 

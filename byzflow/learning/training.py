@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from byzflow.common import torch_internals
 from byzflow.errors import ModelError, SpecError
+from byzflow.learning.own_layers import OWN_LAYERS
 from byzflow.learning.placement import move_batch
 from byzflow.learning.task import CLASSIFICATION, Task
 
@@ -91,6 +92,7 @@ def can_draw_random_numbers(module: nn.Module) -> bool:
         or isinstance(layer, nn.RReLU | nn.FractionalMaxPool2d | nn.FractionalMaxPool3d)
         or bool(getattr(layer, "dropout", 0.0))
         for layer in module.modules()
+        if type(layer) not in OWN_LAYERS.values()
     )
 
 

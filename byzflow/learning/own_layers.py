@@ -1,0 +1,40 @@
+"""The layers of byzflow's models that torch does not have. None has weights of its own, or draws random numbers."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+
+
+class Residual(nn.Module):
+    """The sum of two branches with the same input."""
+
+    def __init__(self, body: nn.Module, shortcut: nn.Module) -> None:
+        super().__init__()
+        self.body = body
+        self.shortcut = shortcut
+
+    def forward(self, x: Tensor) -> Tensor:
+        total: Tensor = self.body(x) + self.shortcut(x)
+        return total
+
+
+class PaddedShortcut(nn.Module):
+    """Takes every second pixel of images (n, channels, h, w), and adds `padding` channels of zeros on each side."""
+
+    def __init__(self, padding: int) -> None:
+        super().__init__()
+        self.padding = padding
+
+    def forward(self, x: Tensor) -> Tensor:
+        return nn.functional.pad(x[:, :, ::2, ::2], (0, 0, 0, 0, self.padding, self.padding))
+
+
+class ChannelsLast(nn.Module):
+    """Returns the same images with the channels of a pixel side by side in memory. A CPU pools them much faster."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        return x.clone(memory_format=torch.channels_last)  # `contiguous` leaves images of one channel as they are
+
+
+OWN_LAYERS: dict[str, type[nn.Module]] = {layer.__name__: layer for layer in (Residual, PaddedShortcut, ChannelsLast)}
