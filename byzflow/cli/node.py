@@ -76,6 +76,7 @@ async def _run_until_sigterm(process: NodeProcess, work: Coroutine[Any, Any, Res
 def run_node(
     file: str | Path, id: str, overrides: Sequence[str], keys: Path | None, plain: bool, as_json: bool, log: Logger
 ) -> None:
+    from byzflow.common.last_evaluations import average_last_evaluations, format_last_evaluations
     from byzflow.config import config, schemas
     from byzflow.config.deployment import deploy
     from byzflow.config.device import describe_choice
@@ -157,8 +158,11 @@ def run_node(
         solver_state = process.aggregator.state.get(SOLVER_STATE, {})
         arrays = process.model.trained()
         coefficients = find_coefficients(run_config, process.common, arrays, solver_state, process.history)
+    mean = average_last_evaluations((report.metrics for report in process.history), run_config.metrics.mean_of_last)
     if as_json:
         result = {"end": True, "rounds": outcome.rounds, "digest": outcome.digest, "metrics": outcome.metrics}
+        if mean is not None:
+            result["mean_of_last"] = mean
         result["verdict"] = verdict.as_dict() if (verdict := judge_run()) else None
         click.echo(json_text(result | ({"coefficients": coefficients} if coefficients else {})))
     else:
@@ -166,6 +170,8 @@ def run_node(
             log.info("%s", line, extra={"is_table": True})
         numbers = "".join(f", {name} {value:.4f}" for name, value in drop_recalls(outcome.metrics).items())
         log.info("done after %d rounds%s; model %s", outcome.rounds, numbers, outcome.digest[:12])
+        if mean is not None:
+            log.info("%s", format_last_evaluations(mean))
         log_verdict()
     if len(process.history) and all(map(has_failed_with_all_vectors, process.history)):
         log.error("no round since this node started gave a result: %s", process.history[-1].problem)

@@ -67,6 +67,7 @@ def command(file: str, overrides: tuple[str, ...], as_json: bool, each_round: bo
 def _run_federation(federation: Federation, config: Config, as_json: bool, each_round: bool) -> Any:
 
     from byzflow.common.console import Console
+    from byzflow.common.last_evaluations import average_last_evaluations
     from byzflow.config.device import describe_choice, place_on_backend
     from byzflow.federation.federation import get_kept_round
     from byzflow.federation.result_text import get_kept_results
@@ -92,7 +93,8 @@ def _run_federation(federation: Federation, config: Config, as_json: bool, each_
         raise click.exceptions.Exit(1) from None
     record_kept_round(federation.history, get_kept_round(federation))
     kept = get_kept_results(federation.history, get_kept_round(federation))
-    return replace(_summarize_federation(federation), coefficients=coefficients, kept=kept)
+    mean = average_last_evaluations((report.metrics for report in federation.history), config.metrics.mean_of_last)
+    return replace(_summarize_federation(federation), coefficients=coefficients, kept=kept, mean_of_last=mean)
 
 
 def _summarize_federation(federation: Federation) -> Summary:

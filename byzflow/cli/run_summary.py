@@ -9,6 +9,7 @@ from functools import partial
 from statistics import fmean
 from typing import Any
 
+from byzflow.common.last_evaluations import format_last_evaluations
 from byzflow.common.metric_names import compute_sort_key, drop_recalls, format_recalls
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.result_text import (
@@ -65,14 +66,21 @@ class Summary:
     verdict: Verdict | None = None
     kept: dict[str, Any] | None = None
     """The results of the round in the model's file, unless it is the last evaluated one."""
+    mean_of_last: dict[str, Any] | None = None
+    """The mean metrics of the last evaluations, if the configuration asks for them."""
 
     def as_dict(self) -> dict[str, Any]:
-        return asdict(self) | {"verdict": self.verdict and self.verdict.as_dict()}
+        entries = asdict(self) | {"verdict": self.verdict and self.verdict.as_dict()}
+        if self.mean_of_last is None:
+            del entries["mean_of_last"]
+        return entries
 
     def lines(self) -> list[str]:
         final = ", ".join(f"{name} {value:.4g}" for name, value in drop_recalls(self.metrics).items())
         final = final or "no node evaluated"
         lines = [f"{self.rounds} rounds, {self.seconds_per_round:.3g} s each: {final}"]
+        if self.mean_of_last is not None:
+            lines.append(format_last_evaluations(self.mean_of_last))
         lines += format_recalls(self.metrics)
         if self.heaviest is not None:
             node, weight = self.heaviest

@@ -18,6 +18,7 @@ import click
 
 from byzflow.cli import EXIT_INTERRUPTED
 from byzflow.common.json_text import json_text
+from byzflow.common.last_evaluations import average_last_evaluations
 from byzflow.errors import SpecError
 
 if TYPE_CHECKING:
@@ -282,7 +283,14 @@ def _log_progress(total: int, note: Callable[[str], None]) -> Iterator[Callable[
 
 def _format_result_json(run: PlannedRun, result: Result) -> str:
     last = {name: value for _, name, value in sorted(result.metrics, key=lambda entry: entry[0])}
-    return json_text({"id": run.id, **run.point, **last, "error": result.error or None})
+    entries = {"id": run.id, **run.point, **last, "error": result.error or None}
+    by_round: dict[int, dict[str, float]] = {}
+    for round, name, value in result.metrics:
+        by_round.setdefault(round, {})[name] = nan if value is None else value
+    mean = average_last_evaluations(map(by_round.__getitem__, sorted(by_round)), run.config.metrics.mean_of_last)
+    if mean is not None:
+        entries["mean_of_last"] = mean
+    return json_text(entries)
 
 
 def _format_duration(seconds: float) -> str:

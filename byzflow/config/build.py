@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+import msgspec
+
 from byzflow.common.deprecation import keep_old_names
 from byzflow.config.config import Config, NodesSection
 from byzflow.config.data import describe_split
@@ -75,6 +77,8 @@ def resolve_config(config: Config, graph: str, description: Description | None =
             check_recordable(resolved.aggregator)
     if config.training.lr_decay is not None and not config.training.milestones:
         raise SpecError("training.lr_decay: has no effect without milestones: set training.milestones")
+    if config.model.own_start and resolved.star:
+        raise SpecError("model.own_start: the nodes of a star share one model: leave it out, or take another topology")
     if config.model.keep is not None and config.model.file is None:
         raise SpecError("model.keep: has no effect without a file: set model.file")
     resolved.exchange  # noqa: B018 (it checks the settings of the steps)
@@ -101,6 +105,8 @@ def make_plan(config: Config, graph: str, description: Description | None = None
     storage = make_checkpoint(config)
     if storage.folder is not None or storage.model is not None:
         encoding = describe_split(config, learners.split)
+        if encoding is not None:
+            encoding = msgspec.structs.replace(encoding, standardize=learners.moments)
         data, stored = config.data, storage.stored_metadata()  # a resumed run keeps its metadata, and its best round
         mark = stored.get(DECIMAL) if stored else data.decimal or detect_decimal(encoding, Path(data.name), data.header)
         metadata = {} if encoding is None else make_metadata(build_model(config, learners.split), encoding, mark)
@@ -158,6 +164,7 @@ def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> 
         exchange="updates" if resolved.exchange == "updates" else "gradients",
         bits=section.bits,
         roles=roles,
+        begin="own" if config.model.own_start else "check",
         server=server,
         seed=section.seed,
         rounds=run_plan.rounds,
@@ -181,7 +188,7 @@ def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> 
         server_loss=SampleLoss(server.learner) if server is not None and operator.needs_server_loss else None,
     )
     run = federation.state.run
-    run.lr = make_lr_schedule(config.training)
+    run.lr = make_lr_schedule(config.training, section.rounds)
     run.solver = resolved.solver
     run.auto_rule = resolved.auto_rule
     run.description = run_plan.learners.split.description
@@ -194,7 +201,8 @@ async def run_rounds(federation: Federation, config: Config) -> AsyncIterator[Ro
     Raises InvalidRun after a round that proves nothing; see `RoundReport.fault`.
     """
     run = federation.state.run
-    run.lr = make_lr_schedule(config.training) or run.lr  # a user's schema makes its federation without the schedule
+    schedule = make_lr_schedule(config.training, config.federation.rounds)
+    run.lr = schedule or run.lr  # a user's schema makes its federation without the schedule
     attackers = [member.id for member in federation.members.values() if member.byzantine]
     for number in range(len(federation.history), config.federation.rounds):
         if number == config.federation.rounds - 1:

@@ -25,6 +25,7 @@ NEWER_DATA_SETS = (
 )  # fmt: skip
 """Further names of data sets. They yield to a folder of the user's, which earlier releases read by this name."""
 DEFAULT_LR, REGRESSION_LR = 0.1, 0.01  # the squared error has unbounded gradients, and often diverges with 0.1
+ADAM_LR = 0.001
 MAX_LINEAR_ROUNDS = 500  # the model "linear" ends when it has converged
 ROBUST_LINEAR_ROUNDS = 60  # its short steps with f > 0, which were all its rounds in version 0.3
 _LINEAR_ROUNDS = f"If unset, the model linear runs until it has settled, for {MAX_LINEAR_ROUNDS} at most."
@@ -38,6 +39,12 @@ def _lowercase_choice(section: Section, key: str, choices: tuple[str, ...]) -> N
     """Write the value in lower case if it is one of `choices`. Others stay, because ids of stored runs hold them."""
     if (lowercase := getattr(section, key).lower()) in choices:
         msgspec.structs.force_setattr(section, key, lowercase)
+
+
+def _unset_default(section: Section, key: str, default: object) -> None:
+    """Set a key to None if it names its default. A sweep needs such a word, and ids and earlier releases know None."""
+    if getattr(section, key) == default:
+        msgspec.structs.force_setattr(section, key, None)
 
 
 class FederationSection(Section, frozen=True):
@@ -146,6 +153,10 @@ class NodesSection(Section, frozen=True):
             msgspec.structs.force_setattr(self, "count", self.honest + byzantine)
 
 
+_Deviation = Annotated[float, Meta(ge=1e-30, le=1e30)]  # float32 can divide by it
+_Mean = Annotated[float, Meta(ge=-1e30, le=1e30)]
+
+
 class DataSection(Section, frozen=True):
     """The data, and how the nodes share it."""
 
@@ -219,8 +230,19 @@ class DataSection(Section, frozen=True):
         ]
         | None
     ) = None
+    standardize: (
+        Annotated[
+            bool | tuple[_Mean | tuple[_Mean, ...], _Deviation | tuple[_Deviation, ...]],
+            Meta(
+                description="Whether each channel of the inputs gets mean 0 and deviation 1. Or [mean, deviation], "
+                "each a number or a list by channel. Default: false."
+            ),
+        ]
+        | None
+    ) = None
 
     def __post_init__(self) -> None:
+        _unset_default(self, "standardize", False)
         _lowercase_choice(self, "partition", ("own",))
         if isinstance(self.label, int):  # a table without names has the columns 1, 2 and so on
             msgspec.structs.force_setattr(self, "label", str(self.label))
@@ -245,8 +267,17 @@ class ModelSection(Section, frozen=True):
         ]
         | None
     ) = None
+    init_std: (
+        Annotated[float, Meta(gt=0, le=1e6, description="Deviation of normal initial weights. Default: the model's.")]
+        | None
+    ) = None
+    own_start: (
+        Annotated[bool, Meta(description="Whether each node without a server draws its own weights. Default: false.")]
+        | None
+    ) = None
 
     def __post_init__(self) -> None:
+        _unset_default(self, "own_start", False)
         _lowercase_choice(self, "name", ("linear", "softmax", "mlp", "cnn"))
 
 
@@ -254,10 +285,17 @@ class TrainingSection(Section, frozen=True):
     """The local training of a node, and the server's step."""
 
     lr: Annotated[
-        float, Meta(gt=0, description=f"Step size. Default: {DEFAULT_LR}, or {REGRESSION_LR} in a regression.")
+        float,
+        Meta(
+            gt=0, description=f"Step size. Default: {DEFAULT_LR}; {ADAM_LR} with Adam; {REGRESSION_LR} in a regression."
+        ),
     ] = DEFAULT_LR
     momentum: (
-        Annotated[float, Meta(ge=0, lt=1, description="SGD momentum. Default: 0.9, or 0 with worker_momentum.")] | None
+        Annotated[
+            float,
+            Meta(ge=0, lt=1, description="SGD momentum, or Adam's beta1. Default: 0.9, or 0 with worker_momentum."),
+        ]
+        | None
     ) = None
     worker_momentum: Annotated[
         float, Meta(ge=0, lt=1, description="Momentum of sent gradients. It lowers the noise in which attacks hide.")
@@ -286,10 +324,33 @@ class TrainingSection(Section, frozen=True):
         ]
         | None
     ) = None
+    optimizer: (
+        Annotated[
+            Literal["sgd", "adam", "adamw"],
+            Meta(description="Optimiser of the nodes. In local steps, its state starts anew each round. Default: sgd."),
+        ]
+        | None
+    ) = None
+    lr_schedule: (
+        Annotated[
+            Literal["constant", "inverse_sqrt", "cosine"],
+            Meta(description="Course of lr: divided by sqrt(round), or a cosine that ends at 0. Default: constant."),
+        ]
+        | None
+    ) = None
+    augment: (
+        Annotated[
+            tuple[Literal["crop", "flip"], ...],
+            Meta(description="Changes of training images: crop shifts by up to 4 pixels, and flip mirrors half."),
+        ]
+        | None
+    ) = None
 
     def __post_init__(self) -> None:
-        if self.class_weights == "none":  # a sweep needs a word for the default
-            msgspec.structs.force_setattr(self, "class_weights", None)
+        _unset_default(self, "class_weights", "none")
+        _unset_default(self, "optimizer", "sgd")
+        _unset_default(self, "lr_schedule", "constant")
+        _unset_default(self, "augment", ())
 
 
 class AggregationSection(Section, frozen=True):
@@ -349,6 +410,7 @@ class MetricsSection(Section, frozen=True):
         | None
     ) = None
     sites: Annotated[bool, Meta(description="Whether each site with its own test data reports its metrics.")] = True
+    mean_of_last: Annotated[int, Meta(ge=1, description="Number of last evaluations whose mean is the result.")] = 1
 
 
 class Config(Section, frozen=True):
@@ -407,9 +469,17 @@ def parse_config(data: Mapping[str, Any], source: str) -> Config:
     if config.model.name == "linear" and "rounds" not in data.get("federation", {}):
         federation = msgspec.structs.replace(config.federation, rounds=MAX_LINEAR_ROUNDS)
         config = msgspec.structs.replace(config, federation=federation)
-    if config.data.task == "regression" and "lr" not in data.get("training", {}):
-        return msgspec.structs.replace(config, training=msgspec.structs.replace(config.training, lr=REGRESSION_LR))
+    if "lr" not in data.get("training", {}):
+        training = msgspec.structs.replace(config.training, lr=choose_default_lr(config))
+        return msgspec.structs.replace(config, training=training)
     return config
+
+
+def choose_default_lr(config: Config) -> float:
+    """Return the step size of a file that names none."""
+    if config.training.optimizer is not None:
+        return ADAM_LR
+    return REGRESSION_LR if config.data.task == "regression" else DEFAULT_LR
 
 
 def load_raw(path: str | Path, overrides: Iterable[str] = (), note: Note = warnings.warn) -> dict[str, Any]:
@@ -504,8 +574,7 @@ OUTPUT_KEYS = (
 def collect_non_defaults(config: Config) -> dict[str, Any]:
     """Return the settings that differ from their defaults, as dotted keys, for a file that repeats the run."""
     defaults = dict(flatten_keys(Config().as_dict()))
-    if config.data.task == "regression":
-        defaults["training.lr"] = REGRESSION_LR
+    defaults["training.lr"] = choose_default_lr(config)
     settings = flatten_keys(config.as_dict())
     return {key: value for key, value in settings if value not in (None, defaults.get(key)) and key not in OUTPUT_KEYS}
 

@@ -34,6 +34,7 @@ from byzflow.learning.datasets import Split
 from byzflow.learning.description.schema import Description
 from byzflow.learning.metrics import list_metric_names
 from byzflow.learning.model_vector import ModelVector
+from byzflow.learning.optimizer import count_velocity_numbers
 from byzflow.learning.partitions import OWN
 from byzflow.learning.placement import move_module
 from byzflow.learning.sample_loss import SampleLoss
@@ -74,10 +75,19 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
         return run_plan.learners.makers[int(id)]()
 
     terms = _collect_terms(resolved) | _collect_data_terms(config, split)
+    contract = Contract(
+        section.name,
+        vector.schema_hash(),
+        len(vector),
+        vector.get().dtype,
+        terms,
+        bits=section.bits,
+        velocity_numbers=count_velocity_numbers(resolved.server_step, len(vector)),
+    )
     return Deployment(
         run,
         operator,
-        Contract(section.name, vector.schema_hash(), len(vector), vector.get().dtype, terms, bits=section.bits),
+        contract,
         make_node,
         section.rounds,
         resolved.exchange,
@@ -153,7 +163,7 @@ def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> 
         str(operator),
         exchange=resolved.exchange,
         bits=section.bits,
-        lr=make_lr_schedule(resolved.config.training),
+        lr=make_lr_schedule(resolved.config.training, section.rounds),
         solver=resolved.solver,
         auto_rule=resolved.auto_rule,
         set_aside=frozenset(section.exclude_nodes),
@@ -258,6 +268,10 @@ def _collect_terms(resolved: Resolved) -> dict[str, Term]:
         terms["data.partition"] = OWN
         if config.data.validation is not None:
             terms["data.validation"] = config.data.validation
+        if config.data.standardize is not None:
+            terms["data.standardize"] = str(config.data.standardize)
+    if config.training.lr_schedule == "cosine":  # each node computes the step size from it
+        terms["federation.rounds"] = config.federation.rounds
     if resolved.aggregator.mixes_first and not resolved.star and config.federation.program is None:
         terms[ORDER_TERM] = "mix, then step"
     terms |= {"federation.seed": config.federation.seed, "nodes.count": config.nodes.count}

@@ -17,6 +17,7 @@ from torch import nn
 from byzflow.aggregation.declared_sizes import check_sizes
 from byzflow.config.config import Config
 from byzflow.config.data import SERVER, VALIDATION, Pair, load_with_holdouts
+from byzflow.config.inputs import find_moments, make_augmentation, standardize_data
 from byzflow.config.own_code import import_attribute
 from byzflow.config.resolved import Resolved
 from byzflow.config.tasks import has_site_metrics, make_site_names, make_task, select_site_test_data
@@ -30,12 +31,13 @@ from byzflow.federation.runtime.members import INLINE
 from byzflow.federation.runtime.validation import check_gossip_attack
 from byzflow.layout import create_on_cpu
 from byzflow.learning.datasets import Split
-from byzflow.learning.models import make_model
+from byzflow.learning.models import draw_normal_parameters, make_model
 from byzflow.learning.partitions import OPTIONS, OWN, hold_out, partition, partition_by_groups
 from byzflow.learning.placement import get_module_device, move_batch
-from byzflow.learning.randomness import seed_global_rngs
+from byzflow.learning.randomness import derive_seed, seed_global_rngs
 from byzflow.learning.samples import MIN_ROWS
 from byzflow.learning.task import CLASSIFICATION, Task
+from byzflow.learning.transforms import Moments
 from byzflow.operators import Attack
 from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_attack
@@ -66,96 +68,79 @@ class Learners:
     site_names: Mapping[NodeId, str] = field(default_factory=dict)
     """The names of the nodes, if they report metrics on test data of their own."""
     validation: Pair | None = field(default=None, kw_only=True)
+    moments: Moments | None = field(default=None, kw_only=True)
+    """The means and deviations by which all inputs are standardised."""
 
     @classmethod
     @create_on_cpu
     def load(cls, resolved: Resolved) -> Learners:
         """Load and divide the data, and check the settings of the nodes. Only the makers move a model to its device."""
-        config, attacks = resolved.config, _assign_attacks(resolved)
+        config = resolved.config
+        attacks = _assign_attacks(resolved)
         split, holdouts = load_with_holdouts(config, resolved.description)
-        nodes = range(config.nodes.count)
-        poisons = {
-            node: operator
-            for node, attack in attacks.items()
-            if (operator := parse_poisoning_attack(attack)) is not None
-        }
-        flips = {node for node, attack in attacks.items() if attack == LABEL_FLIP}
+        moments = find_moments(config, split)
+        if moments is not None:
+            split, holdouts = standardize_data(split, holdouts, moments)
         parts = _partition_samples(config, split, list_data_nodes(resolved))
-        if split.told:  # first, because a model that does not fit needs these sizes
-            for line in split.told.splitlines():
-                _log_once(line)
-            min_samples = min(len(part) for part, _ in parts.values())
-            if config.data.partition != OWN:
-                _log_once(f"the smallest of {len(parts)} nodes with data has {min_samples:,} samples")
-            if split.groups is not None:
-                _warn_of_small_sites(resolved, [len(part) for part, _ in parts.values()])
+        sizes = {node: len(part) for node, (part, _) in parts.items()}
+        _log_data_summary(resolved, split, list(sizes.values()))  # first: a model that does not fit needs these sizes
         with prefix_errors("model.name"):
             module = build_model(config, split)
-        task, by_site = make_task(config, split), has_site_metrics(config, split)
-        if task.regression and (poisoners := sorted({*flips, *poisons})):
-            raise SpecError(f"attack.name: {attacks[poisoners[0]]} needs classes, got a regression: take sign_flip")
-
-        for attack_name in dict.fromkeys(attacks.values()):
-            _check_local_attack(attack_name, resolved, task, split.classes)
+        task = make_task(config, split)
+        _check_attacks_fit_task(attacks, resolved, task, split.classes)
+        poisoning = _Poisoning.from_attacks(attacks, split)
+        aim = poisoning.find_aim()
+        validation = holdouts.get(VALIDATION)
+        shared_test = split.test_x, split.test_y
+        by_site = has_site_metrics(config, split)
+        shared_settings = {"learner": module, "task": task, "validation": validation}
+        shared_settings |= _collect_training_settings(resolved, split, moments)
 
         def make_settings(data: Pair, test: Pair, seed_offset: int) -> dict[str, Any]:
-            return {
-                "learner": module,
-                "data": data,
-                "test": test,
-                "task": task,
-                "validation": holdouts.get(VALIDATION),
-                "local_steps": _count_local_steps(config, len(data[1])),
-                "seed": config.federation.seed + seed_offset,
-                **asdict(resolved.make_local_step()),
-                **{name: getattr(config.training, name) for name in PASSED_KEYS},
-                **({} if resolved.solver is None else {"num_sites": len(resolved.trainers)}),
-            }
+            local_steps = _count_local_steps(config, len(data[1]))
+            seed = config.federation.seed + seed_offset
+            return shared_settings | {"data": data, "test": test, "local_steps": local_steps, "seed": seed}
 
         settings: dict[int, dict[str, Any]] = {}
-        x, shared_test = split.train_x, (split.test_x, split.test_y)
-        max_input = float(x.max()) if poisons and len(x) else 1.0
-        aims = [candidate.aim(*shared_test, max_input) for candidate in dict.fromkeys(poisons.values())]
-        aim = next((candidate for candidate in aims if len(candidate[1])), None)  # a server may have no test set
         for node, (part, test_rows) in parts.items():
-            attack = poisons.get(node)
-            pools_data = isinstance(attack, PoisoningAttack) and attack.needs_server
-            rows = np.concatenate([parts[attacker][0] for attacker in poisons]) if pools_data else part
-            y = split.train_y[rows]
-            data = x[rows], split.classes - 1 - y if node in flips else y
-            if attack is not None:
-                data = _poison_data(attack, data, max_input, split.classes)
-            test = shared_test if test_rows is None else (x[test_rows], split.train_y[test_rows])
-            settings[node] = make_settings(data, test, node)
+            test = shared_test
+            if test_rows is not None:
+                test = split.train_x[test_rows], split.train_y[test_rows]
+            settings[node] = make_settings(poisoning.select_training_data(node, parts), test, node)
+            settings[node]["aim"] = None if node in attacks else aim
             if by_site:
                 settings[node]["site_test"] = select_site_test_data(split, part, test) if test_rows is None else test
                 settings[node]["min_site_rows"] = config.data.min_rows or MIN_ROWS
-            settings[node]["aim"] = aim if node not in attacks else None
+            if config.model.own_start:
+                settings[node]["learner"] = _build_own_model(config, split, node, module)
         if len(split.train_y):  # a server may have no samples
+            first_settings = next(iter(settings.values()))
             with prefix_errors("training"):  # invalid settings raise here, before a worker makes the nodes
-                _make_honest_node(**next(iter(settings.values())) | {"device": None})
-        makers: dict[int, Callable[[], Any]] = {
-            node: partial(_make_attacker, attacks[node], settings.get(node), max_input)
-            if node in attacks
-            else partial(_make_honest_node, **settings[node])
-            for node in nodes
-        }
-        sizes = {node: len(part) for node, (part, _) in parts.items()}
-        server_data = holdouts.get(SERVER) if resolved.uses_server_data else None
-        if server_data is not None and not len(server_data[1]) and (share := config.data.server_share) is not None:
-            raise SpecError(f"data.server_share: {share:g} of {len(split.train_y):,} samples is none: raise it")
+                _make_honest_node(**first_settings | {"device": None})
+
+        makers: dict[int, Callable[[], Any]] = {}
+        for node in range(config.nodes.count):
+            if node in attacks:
+                makers[node] = partial(_make_attacker, attacks[node], settings.get(node), poisoning.max_input)
+            else:
+                makers[node] = partial(_make_honest_node, **settings[node])
         server = None
+        server_data = _select_server_data(resolved, split, holdouts)
         if server_data is not None:
             server = partial(_make_honest_node, **make_settings(server_data, shared_test, config.nodes.count))
-        samples = {node: sizes.get(node, round(median(sizes.values()))) for node in nodes}
-        names = make_site_names(config, split, {node: part for node, (part, _) in parts.items()}) if by_site else {}
-        return cls(split, makers, samples, server, aim, task, names, validation=holdouts.get(VALIDATION))
+        median_size = round(median(sizes.values()))
+        samples = {node: sizes.get(node, median_size) for node in makers}
+        names: Mapping[NodeId, str] = {}
+        if by_site:
+            names = make_site_names(config, split, {node: part for node, (part, _) in parts.items()})
+        return cls(split, makers, samples, server, aim, task, names, validation=validation, moments=moments)
 
     def compute_sample_weights(self, resolved: Resolved) -> dict[NodeId, float]:
         """Return the weight of each node by its samples, at most twice the median; nothing if all count alike."""
         if not resolved.config.aggregation.sample_weights:
             return {}
-        if "sample_weights" not in (rule := resolved.aggregator).accepts:
+        rule = resolved.aggregator
+        if "sample_weights" not in rule.accepts:
             problem = f"{rule} takes no sample weights: take arc | caf, or leave it out"
             raise SpecError(f"aggregation.sample_weights: {problem}")
         cap = 2 * median(self.samples.values())
@@ -163,7 +148,8 @@ class Learners:
 
     def get_declared_sizes(self, resolved: Resolved) -> dict[NodeId, float] | None:
         """Return the declared size of each node, or None without `nodes.sizes`."""
-        config, sizes = resolved.config, resolved.config.nodes.sizes
+        config = resolved.config
+        sizes = config.nodes.sizes
         if sizes is None:
             return None
         if not resolved.star:
@@ -174,20 +160,92 @@ class Learners:
             raise SpecError("nodes.sizes: no node knows the others' data: list the numbers, such as [600, 100, 40]")
         if isinstance(sizes, tuple) and len(sizes) != config.nodes.count:
             raise SpecError(f"nodes.sizes: needs one number for each of {config.nodes.count} nodes, got {len(sizes)}")
-        by_node = (
-            self.samples if isinstance(sizes, str) else sizes if isinstance(sizes, dict) else dict(enumerate(sizes))
-        )
+        by_node: Mapping[int, float]
+        if isinstance(sizes, str):
+            by_node = self.samples
+        elif isinstance(sizes, dict):
+            by_node = sizes
+        else:
+            by_node = dict(enumerate(sizes))
         declared: dict[NodeId, float] = {node: float(size) for node, size in by_node.items()}
         with prefix_errors("nodes.sizes"):
             check_sizes(declared, resolved.aggregator, resolved.aggregator.declared)
         return declared
 
 
+@dataclass(frozen=True)
+class _Poisoning:
+    """The attacks of a run that change training data."""
+
+    split: Split
+    operators: Mapping[int, Attack]
+    flipping_nodes: frozenset[int]
+    max_input: float
+
+    @classmethod
+    def from_attacks(cls, attacks: Mapping[int, str], split: Split) -> _Poisoning:
+        operators = {}
+        for node, attack in attacks.items():
+            operator = parse_poisoning_attack(attack)
+            if operator is not None:
+                operators[node] = operator
+        flipping_nodes = frozenset(node for node, attack in attacks.items() if attack == LABEL_FLIP)
+        max_input = 1.0
+        if operators and len(split.train_x):
+            max_input = float(split.train_x.max())
+        return cls(split, operators, flipping_nodes, max_input)
+
+    def find_aim(self) -> Pair | None:
+        """Return the test samples of the first attack that has an aim. A server may have no test set."""
+        test = self.split.test_x, self.split.test_y
+        aims = [operator.aim(*test, self.max_input) for operator in dict.fromkeys(self.operators.values())]
+        return next((aim for aim in aims if len(aim[1])), None)
+
+    def select_training_data(self, node: int, parts: Mapping[int, tuple[Any, Any]]) -> Pair:
+        """Return the data on which a node trains: its part, changed by its attack."""
+        split = self.split
+        attack = self.operators.get(node)
+        rows = parts[node][0]
+        if isinstance(attack, PoisoningAttack) and attack.needs_server:  # such attackers pool their data
+            rows = np.concatenate([parts[attacker][0] for attacker in self.operators])
+        x = split.train_x[rows]
+        y = split.train_y[rows]
+        if node in self.flipping_nodes:
+            return x, split.classes - 1 - y
+        if attack is not None:
+            return _poison_data(attack, (x, y), self.max_input, split.classes)
+        return x, y
+
+
+def _collect_training_settings(resolved: Resolved, split: Split, moments: Moments | None) -> dict[str, Any]:
+    """Return the arguments that all nodes get from `[training]`."""
+    config = resolved.config
+    settings = asdict(resolved.make_local_step())
+    settings |= {name: getattr(config.training, name) for name in PASSED_KEYS}
+    settings["augment"] = make_augmentation(config, split, moments)
+    if resolved.solver is not None:
+        settings["num_sites"] = len(resolved.trainers)
+    return settings
+
+
+def _select_server_data(resolved: Resolved, split: Split, holdouts: Mapping[str, Pair]) -> Pair | None:
+    """Return the server's samples if the aggregator uses them. Raises SpecError if its share gives it none."""
+    if not resolved.uses_server_data or SERVER not in holdouts:
+        return None
+    share = resolved.config.data.server_share
+    if share is not None and not len(holdouts[SERVER][1]):
+        raise SpecError(f"data.server_share: {share:g} of {len(split.train_y):,} samples is none: raise it")
+    return holdouts[SERVER]
+
+
 def list_data_nodes(resolved: Resolved) -> list[int]:
     """Return the nodes that share the data: all but the attackers that only see the honest vectors."""
-    config, attacks = resolved.config, _assign_attacks(resolved)
-    computing = {node for node, x in attacks.items() if not needs_own_data(x)}
-    return [node for node in range(config.nodes.count) if config.attack.knowledge == "own" or node not in computing]
+    nodes = range(resolved.config.nodes.count)
+    attacks = _assign_attacks(resolved)
+    if resolved.config.attack.knowledge == "own":
+        return list(nodes)
+    without_data = {node for node, attack in attacks.items() if not needs_own_data(attack)}
+    return [node for node in nodes if node not in without_data]
 
 
 def needs_own_data(attack: str) -> bool:
@@ -200,14 +258,28 @@ def needs_own_data(attack: str) -> bool:
 @cache
 def parse_poisoning_attack(attack: str) -> Attack | None:
     """Return an attack that changes the training data of its nodes; None for others, and for `TRAINING_ATTACKS`."""
-    operator = None if attack in TRAINING_ATTACKS else parse_attack(attack, own=True)
-    return operator if operator is not None and operator.poisons else None
+    if attack in TRAINING_ATTACKS:
+        return None
+    operator = parse_attack(attack, own=True)
+    return operator if operator.poisons else None
 
 
 @cache
 def _log_once(text: str, level: int = logging.INFO) -> None:
     """Log how a file was understood: once, though a sweep reads it for many runs."""
     log.log(level, "%s", text)
+
+
+def _log_data_summary(resolved: Resolved, split: Split, sizes: list[int]) -> None:
+    """Log how a file was read and divided. Other data have no summary."""
+    if not split.told:
+        return
+    for line in split.told.splitlines():
+        _log_once(line)
+    if resolved.config.data.partition != OWN:
+        _log_once(f"the smallest of {len(sizes)} nodes with data has {min(sizes):,} samples")
+    if split.groups is not None:
+        _warn_of_small_sites(resolved, sizes)
 
 
 def _warn_of_small_sites(resolved: Resolved, sizes: list[int]) -> None:
@@ -219,14 +291,20 @@ def _warn_of_small_sites(resolved: Resolved, sizes: list[int]) -> None:
 
 
 def _assign_attacks(resolved: Resolved) -> dict[int, str]:
-    config, names = resolved.config, resolved.config.attack.name
-    attacks = {node: names if isinstance(names, str) else names.get(node, "sign_flip") for node in resolved.byzantine}
+    """Return the attack of each Byzantine node. All attacks of the file are checked, also if no node has them."""
+    section = resolved.config.attack
+    if isinstance(section.name, str):
+        attacks = dict.fromkeys(resolved.byzantine, section.name)
+        written = {section.name}
+    else:
+        attacks = {node: section.name.get(node, "sign_flip") for node in resolved.byzantine}
+        written = set(section.name.values())
+    knows_receiver = not resolved.star and section.knowledge == "omniscient"
     with prefix_errors("attack.name"):
-        for attack in {*attacks.values()} or {names} if isinstance(names, str) else {*names.values()}:
-            if attack not in TRAINING_ATTACKS:
-                operator = parse_attack(attack, own=not resolved.star and config.attack.knowledge == "omniscient")
-                if resolved.exchange == "models":
-                    check_gossip_attack(operator)
+        for attack in written - TRAINING_ATTACKS:
+            operator = parse_attack(attack, own=knows_receiver)
+            if resolved.exchange == "models":
+                check_gossip_attack(operator)
         for attack in dict.fromkeys(attacks.values()):
             _check_attacker_knowledge(attack, attacks, resolved)
     return attacks
@@ -234,22 +312,37 @@ def _assign_attacks(resolved: Resolved) -> dict[int, str]:
 
 def _check_attacker_knowledge(attack: str, attacks: Mapping[int, str], resolved: Resolved) -> None:
     """Raise SpecError if an attack that poisons batches needs to know more than this run shows to it."""
-    operator, backend = parse_poisoning_attack(attack), resolved.config.nodes.backend
+    operator = parse_poisoning_attack(attack)
     if not (isinstance(operator, PoisoningAttack) and operator.poisons_batches and operator.uses_honest_grads):
         return
     if not resolved.star:
         raise SpecError(f"{attack} needs the updates of a star, got {resolved.graph}: take backdoor, or a star")
     if resolved.config.attack.knowledge == "own":
         raise SpecError(f"{attack} needs the honest updates, got attack.knowledge = own: take backdoor")
-    if operator.needs_server and (others := {*attacks.values()} - {attack}):
+    if not operator.needs_server:
+        return
+    others = {*attacks.values()} - {attack}
+    if others:
         raise SpecError(f"{attack} must be the attack of all Byzantine nodes, got also {min(others)}")
-    if operator.needs_server and resolved.aggregator.needs_server_loss and backend != INLINE:
+    backend = resolved.config.nodes.backend
+    if resolved.aggregator.needs_server_loss and backend != INLINE:
         raise SpecError(f"{attack} calls the server's loss, got nodes.backend = {backend}: take {INLINE}")
+
+
+def _check_attacks_fit_task(attacks: Mapping[int, str], resolved: Resolved, task: Task, classes: int) -> None:
+    for attack in attacks.values():
+        changes_labels = attack == LABEL_FLIP or parse_poisoning_attack(attack) is not None
+        if task.regression and changes_labels:
+            raise SpecError(f"attack.name: {attack} needs classes, got a regression: take sign_flip")
+    for attack in dict.fromkeys(attacks.values()):
+        _check_local_attack(attack, resolved, task, classes)
 
 
 def _check_local_attack(attack: str, resolved: Resolved, task: Task, classes: int) -> None:
     """Raise SpecError if an attack that needs the model does not fit this training."""
-    operator = None if attack in TRAINING_ATTACKS else parse_attack(attack, own=True)
+    if attack in TRAINING_ATTACKS:
+        return
+    operator = parse_attack(attack, own=True)
     if not isinstance(operator, LocalAttack):
         return
     if resolved.solver is not None:
@@ -278,8 +371,9 @@ def _poison_data(attack: Attack, data: Pair, max_input: float, classes: int) -> 
 
 def _partition_samples(config: Config, split: Split, data_nodes: list[int]) -> dict[int, tuple[Any, Any]]:
     """Return each node's training and test indices. The latter are None if it uses the shared test set."""
-    data, seed = config.data, config.federation.seed
-    options = {name: value for name in OPTIONS if (value := getattr(data, name)) is not None}
+    data = config.data
+    seed = config.federation.seed
+    options = {name: getattr(data, name) for name in OPTIONS if getattr(data, name) is not None}
     with prefix_errors("data.partition"):
         if split.groups is not None:
             if options:
@@ -308,43 +402,75 @@ def _count_local_steps(config: Config, sample_count: int) -> int | None:
 
 
 def _make_honest_node(learner: nn.Module, **settings: Any) -> LearnerNode:
-    """Return an honest node. All begin with the same model, each with a copy."""
-    return (LinearNode if "num_sites" in settings else LearnerNode)(deepcopy(learner), **settings)
+    """Return an honest node, with a copy of the model."""
+    node_class = LinearNode if "num_sites" in settings else LearnerNode
+    return node_class(deepcopy(learner), **settings)
 
 
 def _make_attacker(attack: str, settings: Mapping[str, Any] | None, max_input: float) -> AttackNode:
     """Return a Byzantine node, with its own learner if it has data."""
-    if attack in TRAINING_ATTACKS and settings is not None:
-        return PoisonedNode(_make_honest_node(**settings))
+    if settings is None:
+        return AttackNode(attack)
+    learner = _make_honest_node(**settings)
+    if attack in TRAINING_ATTACKS:
+        return PoisonedNode(learner)
     operator = parse_poisoning_attack(attack)
-    if isinstance(operator, PoisoningAttack) and operator.poisons_batches and settings is not None:
-        return PoisoningNode(operator, _make_honest_node(**settings), settings["data"], max_input)
-    return AttackNode(attack, None if settings is None else _make_honest_node(**settings))
+    if isinstance(operator, PoisoningAttack) and operator.poisons_batches:
+        return PoisoningNode(operator, learner, settings["data"], max_input)
+    return AttackNode(attack, learner)
 
 
 @create_on_cpu
 def build_model(config: Config, split: Split) -> nn.Module:
-    """Return the model of a name or of the function `module:attr`. All nodes start with equal weights."""
-    name, seed = config.model.name, config.federation.seed
+    """Return the model of a name or of the function `module:attr`, with the weights at which all nodes start."""
+    return _draw_model(config, split, config.federation.seed)
+
+
+def _build_own_model(config: Config, split: Split, node: int, shared: nn.Module) -> nn.Module:
+    """Return the model with which one node starts. Raises SpecError if it is the `shared` one for each seed."""
+    module = _draw_model(config, split, derive_seed(config.federation.seed, "start", node))
+    if all(map(torch.equal, module.parameters(), shared.parameters())):
+        raise SpecError(f"model.own_start: {config.model.name} always starts with the same weights: set model.init_std")
+    return module
+
+
+def _draw_model(config: Config, split: Split, seed: int) -> nn.Module:
+    name = config.model.name
     if ":" not in name:
-        return make_model(name, split.shape, split.classes, seed)
+        module = make_model(name, split.shape, split.classes, seed)
+    else:  # module:attr
+        module = _build_user_model(name, split, seed)
+    if config.model.init_std is not None:
+        draw_normal_parameters(module, config.model.init_std, seed)
+    return module
+
+
+def _build_user_model(name: str, split: Split, seed: int) -> nn.Module:
     maker = import_attribute(name)
     try:
         with seed_global_rngs(seed):
             module = maker()
-            sample = split.train_x[:2] if len(split.train_y) else split.test_x[:2]
-            if not len(sample) and split.description is not None:  # lazy layers need a sample
-                sample = torch.zeros(2, *split.shape)
-            with torch.no_grad():
-                module.eval()
-                scores = module(move_batch(sample, get_module_device(module))) if len(sample) else None
-                module.train()
+            scores = _compute_first_scores(module, split)
     except Exception as error:
         raise SpecError(f"{name} gives no model for samples of shape {split.shape}: {format_error(error)}") from error
     if not isinstance(module, nn.Module):
         raise SpecError(f"{name} must return an nn.Module, got {type(module).__name__}")
-    if split.description is not None and isinstance(scores, torch.Tensor) and scores[0].numel() < split.classes:
-        raise SpecError(
-            f"{name} has {scores[0].numel()} outputs, and the data {split.classes} classes: give it as many"
-        )
+    if split.description is not None and isinstance(scores, torch.Tensor):
+        outputs = scores[0].numel()
+        if outputs < split.classes:
+            raise SpecError(f"{name} has {outputs} outputs, and the data {split.classes} classes: give it as many")
     return module
+
+
+@torch.no_grad()
+def _compute_first_scores(module: nn.Module, split: Split) -> Any:
+    """Return the outputs for two samples, which also gives lazy layers their shapes; None without samples."""
+    sample = split.train_x[:2] if len(split.train_y) else split.test_x[:2]
+    if not len(sample) and split.description is not None:
+        sample = torch.zeros(2, *split.shape)
+    scores = None
+    module.eval()
+    if len(sample):
+        scores = module(move_batch(sample, get_module_device(module)))
+    module.train()
+    return scores

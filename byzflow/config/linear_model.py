@@ -8,7 +8,7 @@ from statistics import median
 
 from torch import Tensor
 
-from byzflow.config.config import REGRESSION_LR, Config, flatten_keys
+from byzflow.config.config import Config, choose_default_lr, flatten_keys
 from byzflow.config.resolved import Resolved
 from byzflow.errors import SpecError
 from byzflow.federation.federation import Federation, get_solver_state
@@ -22,7 +22,10 @@ from byzflow.learning.linear_solver import State
 from byzflow.learning.missing_levels import name_missing_levels
 from byzflow.learning.trained_model import read_model_file
 
-UNUSED_KEYS = ("training.", "federation.fraction", "federation.bits", "nodes.sizes", "aggregation.sample_weights")
+UNUSED_KEYS = (
+    "training.", "federation.fraction", "federation.bits", "nodes.sizes", "aggregation.sample_weights",
+    "data.standardize", "model.init_std",
+)  # fmt: skip
 USED_KEYS = ("training.class_weights", "training.device")
 
 
@@ -32,8 +35,8 @@ def check_linear_model(resolved: Resolved) -> None:
     if not resolved.star:
         raise SpecError(f"model.name: linear needs a server, got the topology {resolved.graph}: take star, or softmax")
     defaults = dict(flatten_keys(Config().as_dict()))
-    if config.data.task == "regression" and config.training.lr == REGRESSION_LR:
-        defaults["training.lr"] = REGRESSION_LR
+    if config.training.lr == choose_default_lr(config):
+        defaults["training.lr"] = config.training.lr
     for key, value in flatten_keys(config.as_dict()):
         if key.startswith(UNUSED_KEYS) and not key.startswith(USED_KEYS) and value != defaults.get(key):
             raise SpecError(f"{key}: the model linear finds its steps and weights itself, got {value}: {advice}")

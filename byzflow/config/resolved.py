@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from functools import cached_property, partial
@@ -262,7 +263,8 @@ class Resolved:
             return OptimizerStep(lr=1.0)  # the server sends whole steps
         training = self.config.training
         numbers = {field.name: getattr(training, field.name) for field in fields(OptimizerStep)}
-        return OptimizerStep(**numbers | {"lr": compute_lr(training, round_index), "momentum": self.momentum})
+        lr = compute_lr(training, round_index, self.config.federation.rounds)
+        return OptimizerStep(**numbers | {"lr": lr, "momentum": self.momentum})
 
     @property
     def server_step(self) -> OptimizerStep:
@@ -273,12 +275,20 @@ class Resolved:
         return self.make_local_step()
 
 
-def make_lr_schedule(training: TrainingSection) -> Callable[[int], float] | None:
-    """Return the step size as a function of the round; None if it never changes."""
-    return partial(compute_lr, training) if training.milestones else None
+def make_lr_schedule(training: TrainingSection, rounds: int = 1) -> Callable[[int], float] | None:
+    """Return the step size as a function of the round, in a run of `rounds` rounds; None if it never changes."""
+    if not training.milestones and training.lr_schedule is None:
+        return None
+    return partial(compute_lr, training, rounds=rounds)
 
 
-def compute_lr(training: TrainingSection, round_index: int) -> float:
-    """Return the step size of a round, from 0."""
+def compute_lr(training: TrainingSection, round_index: int, rounds: int = 1) -> float:
+    """Return the step size of a round, from 0. After the last of `rounds`, the cosine falls no further."""
     decay = 0.5 if training.lr_decay is None else training.lr_decay
-    return training.lr * decay ** sum(round_index >= milestone for milestone in training.milestones)
+    lr = training.lr * decay ** sum(round_index >= milestone for milestone in training.milestones)
+    if training.lr_schedule == "inverse_sqrt":
+        return lr / math.sqrt(round_index + 1)
+    if training.lr_schedule == "cosine":
+        progress = min(round_index, rounds - 1) / rounds
+        return lr * (1 + math.cos(math.pi * progress)) / 2
+    return lr

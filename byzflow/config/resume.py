@@ -53,6 +53,7 @@ def _load_stored_description(config: Config, saved: SavedRun) -> Description | N
     with prefix_errors("federation.checkpoint"):
         stored = Description.from_json(saved.metadata[DESCRIPTION])
         stored.check()
+    stored = msgspec.structs.replace(stored, standardize=None)  # `data.standardize` follows the encoding
     if (written := load_configured_description(config)) is not None and written.digest() != stored.digest():
         raise SpecError(
             f"data.description: the checkpoint was made with another description than {config.data.description}: "

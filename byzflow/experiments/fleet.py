@@ -48,8 +48,8 @@ COMMON_KEYS = (
 SUPPORTED_KEYS = {
     *COMMON_KEYS,
     *(f"federation.{name}" for name in ("schema", "topology", "seed", "exchange")),
-    *(f"data.{name}" for name in ("partition", "validation", *partitions.OPTIONS, *datasets.OPTIONS)),
-    *(f"training.{name}" for name in (*STACKABLE_FIELDS, "worker_momentum", "milestones", "lr_decay")),
+    *(f"data.{name}" for name in ("partition", "validation", "standardize", *partitions.OPTIONS, *datasets.OPTIONS)),
+    *(f"training.{name}" for name in (*STACKABLE_FIELDS, "worker_momentum", "milestones", "lr_decay", "lr_schedule")),
     *("nodes.count", "nodes.byzantine", "aggregation.aggregator", "aggregation.f", "attack.name", "metrics.score"),
 }
 """The keys that fleets support. A run trains alone if it sets another key that can change its figures."""

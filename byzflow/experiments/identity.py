@@ -36,7 +36,7 @@ RESULT_NEUTRAL_KEYS = {
     "data": ("root",),
     "model": ("file", "keep"),
     "training": ("device",),
-    "metrics": ("file", "monitors", "audit", "digests", "sites"),
+    "metrics": ("file", "monitors", "audit", "digests", "sites", "mean_of_last"),
     "server": None,
 }
 """Keys that change no figure, or only its rounding and random draws, as the device does; None for a whole table."""

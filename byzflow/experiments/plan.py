@@ -15,8 +15,10 @@ from typing import Any, TypeVar
 import msgspec
 
 from byzflow.config.config import (
+    DEFAULT_LR,
     Config,
     Note,
+    choose_default_lr,
     flatten_keys,
     load_raw,
     parse_config,
@@ -204,7 +206,10 @@ def read_preset(name: str) -> str:
     if stem not in files:
         raise SpecError(f"no file and no preset {name!r}; {suggest_names(name, files)}")
     text = files[stem].read_text(encoding="utf-8")
-    return text if stem == name else re.sub('"mnist(1d)?"', '"digits"', text).replace('"cnn"', '"mlp"')
+    if stem == name:
+        return text
+    text = re.sub('"mnist(1d)?"', '"digits"', text)
+    return re.sub('"cnn(_mnist|_dropout)?"', '"mlp"', text)
 
 
 def read_plan(name: str, overrides: Iterable[str] = (), note: Note = lambda text: None) -> Plan:
@@ -325,7 +330,7 @@ def _expand_runs(data: dict[str, Any], axes: Mapping[str, tuple[Any, ...]], path
             config = msgspec.convert(changed, Config, str_keys=True) if number else None
         except msgspec.ValidationError:
             config = None
-        if config is None or config.data.task == "regression" or config.model.name == "linear":  # other defaults
+        if config is None or _has_other_defaults(config):
             assignments = ", ".join(f"{key}={value}" for key, value in point.items())
             config = parse_config(changed, f"{path} with {assignments}" if assignments else str(path))
         for key in OUTPUT_FILE_KEYS:
@@ -339,6 +344,11 @@ def _expand_runs(data: dict[str, Any], axes: Mapping[str, tuple[Any, ...]], path
                 yield PlannedRun(point, matched, config)
                 continue
         yield PlannedRun(point, config)
+
+
+def _has_other_defaults(config: Config) -> bool:
+    """Return whether `parse_config` may fill in another step size, or another number of rounds."""
+    return choose_default_lr(config) != DEFAULT_LR or config.model.name == "linear"
 
 
 def _match_exchange(config: Config) -> Config:

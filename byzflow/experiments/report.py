@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.common.json_text import json_text
+from byzflow.common.last_evaluations import compute_trailing_means
 from byzflow.common.metric_names import (
     RECALL,
     SITE,
@@ -254,6 +255,9 @@ def _collect_series(run: PlannedRun, results: Mapping[str, Result]) -> Series:
         return {}
     for round, metric, value in result.metrics:
         series.setdefault(metric, {})[round] = math.nan if value is None else value  # SQLite stores NaN as NULL
+    if run.config.metrics.mean_of_last > 1:
+        for metric, values in series.items():
+            series[metric] = compute_trailing_means(values, run.config.metrics.mean_of_last)
     return series if any(run.config.federation.rounds in values for values in series.values()) else {}
 
 
@@ -388,6 +392,7 @@ def format_caption(plan: Plan, tables: Sequence[Table], *, best: bool = False) -
         caption = f"Best test {subject} in {rounds} rounds"
     else:
         caption = f"Test {subject} at the best score in {rounds} rounds"
+    caption += _describe_last_evaluations(plan, tables)
     if axes["worst"]:
         cases = []
         for key, values in axes["worst"].items():
@@ -401,6 +406,24 @@ def format_caption(plan: Plan, tables: Sequence[Table], *, best: bool = False) -
     if any(table.metric == SUCCESS for table in tables):
         caption += ". Success is the share of samples with the attacker's trigger that get its label, in the worst case"
     return f"{caption}."
+
+
+def _describe_last_evaluations(plan: Plan, tables: Sequence[Table]) -> str:
+    """Return the words of a caption on `metrics.mean_of_last`; "" if each number is of one evaluation."""
+    counts = set()
+    for run in plan.runs:
+        evaluations = math.ceil(run.config.federation.rounds / run.config.metrics.every)
+        counts.add(min(evaluations, run.config.metrics.mean_of_last))
+    averaged = set()  # some metrics are stored for the last round alone
+    for table in tables:
+        if any(len(cell.curve) > 1 for cell in table.cells.values()):
+            averaged.add(table.metric)
+    if counts == {1} or not averaged:
+        return ""
+    subject = ""
+    if averaged != {table.metric for table in tables}:
+        subject = " for " + " and ".join(map(format_metric, sorted(averaged)))
+    return f", as the mean of the last {' or '.join(map(str, sorted(counts)))} evaluations{subject}"
 
 
 def format_markdown(plan: Plan, tables: Sequence[Table], *, best: bool = False, notes: Sequence[str] = ()) -> str:

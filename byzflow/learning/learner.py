@@ -17,12 +17,14 @@ from byzflow.errors import DataError, ModelError, SpecError
 from byzflow.learning.batches import make_batches
 from byzflow.learning.metrics import evaluate
 from byzflow.learning.model_vector import Buffers, ModelVector
-from byzflow.learning.optimizer import OptimizerStep, update_running_mean
+from byzflow.learning.optimizer import OptimizerStep, count_velocity_numbers, update_running_mean
 from byzflow.learning.placement import move_batch, move_module
 from byzflow.learning.randomness import derive_seed, seed_global_rngs
 from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.learning.trainer_needs import check_trains_without_trainer
 from byzflow.learning.training import Loss, can_draw_random_numbers, compute_batch_loss, is_lightning, make_optimizer
+from byzflow.learning.transforms import Augmentation
+from byzflow.operators import seeded
 
 
 @dataclass(frozen=True, eq=False)
@@ -74,7 +76,9 @@ class Learner:
     local_steps : the number of steps in `train()`. None means 1.
     prox_mu : adds prox_mu * (x - x at the start of `train`) to the gradients of `train`, as FedProx does.
     optimizer : a function parameters -> torch optimiser, called for each `train`. It replaces `OptimizerStep` there,
-        with its own lr, momentum and weight decay.
+        with its own lr, momentum and weight decay. Or "adam" or "adamw" for all steps: `momentum` is then their
+        beta1, which is usually 0.9.
+    augment : random crops and flips of the training batches, which must be pairs of images and labels.
     batch_attack : a function batch -> batch that poisons the training data, for example by flipped labels.
     buffers : as in `ModelVector`.
     device : where the module is moved: "cpu", a GPU such as "cuda:1", or "auto", which is a GPU if there is one. With
@@ -85,6 +89,8 @@ class Learner:
     SpecError : a number is out of range, or the device is not there.
     ModelError, DataError : the model or the data cannot be used for training.
     """
+
+    _augment: Augmentation | None = None
 
     def __init__(
         self,
@@ -100,12 +106,16 @@ class Learner:
         seed: int = 0,
         local_steps: int | None = None,
         prox_mu: float = 0.0,
-        optimizer: Callable[[Any], torch.optim.Optimizer] | None = None,
+        optimizer: Callable[[Any], torch.optim.Optimizer] | str | None = None,
+        augment: Augmentation | None = None,
         batch_attack: Callable[[Any], Any] | None = None,
         buffers: Buffers = "local",
         device: str | torch.device | None = None,
-        **step: float,
+        **step: Any,
     ) -> None:
+        if isinstance(optimizer, str):
+            step["optimizer"] = optimizer
+            optimizer = None
         self.optimizer_step = OptimizerStep(lr, momentum, weight_decay, prox_mu, **step)
         if local_steps is not None and local_steps < 1:
             raise SpecError(f"local_steps must be an int >= 1, got {local_steps!r}")
@@ -121,11 +131,12 @@ class Learner:
         self.module, self.criterion, self.task, self.seed = module, loss, task, seed
         self._trained_parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self.batches = make_batches(data, batch_size, seed)
+        self._augment = augment
         self.local_steps, self.make_optimizer, self.batch_attack = local_steps, optimizer, batch_attack
         self.mean: Tensor | None = None
         """(n,): the momentum of `half_step` and `mean_gradient`, or None before the first one."""
         self.velocity: Tensor | None = None
-        """(n,): the momentum of `step`, or None before the first one."""
+        """(n,): the momentum of `step`, or None before the first one. With Adam, its state, also in `half_step`."""
         self.steps = self.skipped = 0
         self.last_loss = math.nan
         self.logged: dict[str, float] = {}
@@ -151,6 +162,9 @@ class Learner:
     def draw_batch(self) -> Any:
         """Return the next batch, after `batch_attack`, on the device of the data."""
         batch = self.batches.next()
+        if self._augment is not None:
+            generator = seeded(self.seed, f"augment {self.batches.epoch}", self.batches.position)
+            batch = self._augment(batch[0], generator), batch[1]
         if self.batch_attack is None:
             return batch
         with seed_global_rngs(derive_seed(self.seed, "attack", self.steps)):
@@ -210,11 +224,16 @@ class Learner:
         x = self.model.get()
         if not self._accept_or_skip(gradient):
             return x.clone()
-        y, mean = self.optimizer_step.take_half_step(x, gradient, self.mean, self._frozen)
+        mean, velocity = self.mean, self.velocity
+        if self.optimizer_step.optimizer is None:
+            y, mean = self.optimizer_step.take_half_step(x, gradient, mean, self._frozen)
+        else:
+            y, velocity = self.optimizer_step(x, gradient, velocity, frozen=self._frozen)
         if not is_finite(y):  # out of the dtype's range
             self.skipped += 1
             return x.clone()
         self.mean = mean
+        self.velocity = velocity
         return y
 
     def train(self, steps: int | None = None) -> TrainResult:
@@ -297,6 +316,8 @@ class Learner:
         needed, allowed = current.keys() - {"mean", "velocity"}, current.keys() | {"mean", "velocity"}
         if mismatched := sorted((needed - state.keys()) | (state.keys() - allowed)):
             raise ModelError(f"the state belongs to another model: missing or unknown {', '.join(mismatched)}")
+        vector = self.model.get()
+        current["velocity"] = vector.new_empty(count_velocity_numbers(self.optimizer_step, len(vector)))
         for name, value in state.items():
             expected = current.get(name, current["vector"])
             if not (isinstance(value, int) if isinstance(expected, int) else _is_tensor_like(value, expected)):
@@ -349,7 +370,9 @@ class Learner:
     def _make_local_optimizer(self) -> torch.optim.Optimizer | None:
         if self.make_optimizer is not None:
             return self.make_optimizer(self._trained_parameters)
-        return make_optimizer(self.module) if is_lightning(self.module) else None
+        if is_lightning(self.module) and self.optimizer_step.optimizer is None:
+            return make_optimizer(self.module)
+        return None
 
     def _step_torch_optimizer(self, optimizer: torch.optim.Optimizer, gradient: Tensor) -> None:
         """Take a step with a torch optimiser. The parameters are views of the vector, so it changes, too."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Self
 
 import torch
@@ -21,6 +21,8 @@ STACKABLE_FIELDS = ("lr", "momentum", "weight_decay")
 
 Stored runs with `prox_mu` trained alone, and their figures must stay the same.
 """
+ADAM_NAMES = ("adam", "adamw")
+ADAM_BETA2, ADAM_EPS = 0.999, 1e-8  # as in torch
 
 
 @dataclass(frozen=True)
@@ -28,6 +30,10 @@ class OptimizerStep:
     """Gradient descent with momentum: v <- momentum v + g, x <- x - lr v. All vectors are (..., n).
 
     `weight_decay` adds weight_decay * x to the gradient, and `prox_mu` adds prox_mu * (x - x where the round began).
+
+    With the `optimizer` "adam" or "adamw", the step is Adam's, and `momentum` is its beta1. AdamW shrinks x in place of
+    adding the weight decay to the gradient. The velocity is then (..., 2n + 2): the running means of the gradient and
+    of its square, and the total weight of each.
 
     Each field is a key of `[training]` in a configuration, and an argument of `Learner`. To add a hyperparameter, add
     its field, its range and its formula here, and its key there. Its default must change nothing. A formula for the
@@ -41,8 +47,11 @@ class OptimizerStep:
     momentum: float = 0.0
     weight_decay: float = 0.0
     prox_mu: float = 0.0
+    optimizer: str | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
+        if self.optimizer not in (None, *ADAM_NAMES):
+            raise SpecError(f"optimizer must be adam, adamw, or None for SGD, got {self.optimizer!r}")
         if not (math.isfinite(self.lr) and self.lr > 0):
             raise SpecError(f"lr must be a finite number > 0, got {self.lr!r}")
         if not 0 <= self.momentum < 1:
@@ -58,10 +67,10 @@ class OptimizerStep:
 
         `frozen` marks coordinates that are not trained, (n,) bool. They get neither term.
         """
-        for strength, offset in ((self.prox_mu, None if start is None else x - start), (self.weight_decay, x)):
-            if offset is not None and _is_set(strength):
-                pull = offset * strength
-                gradient = gradient + (pull if frozen is None else pull.masked_fill(frozen, 0.0))
+        if start is not None and _is_set(self.prox_mu):
+            gradient = gradient + _compute_pull(x - start, self.prox_mu, frozen)
+        if _is_set(self.weight_decay) and self.optimizer != "adamw":
+            gradient = gradient + _compute_pull(x, self.weight_decay, frozen)
         return gradient
 
     def __call__(
@@ -77,7 +86,11 @@ class OptimizerStep:
         `start` and `frozen` are as in `regularize_gradient`.
         """
         gradient = self.regularize_gradient(x, gradient, start, frozen)
-        if _is_set(self.momentum):
+        if self.optimizer == "adamw" and self.weight_decay:
+            x = x - _compute_pull(x, self.lr * self.weight_decay, frozen)
+        if self.optimizer is not None:
+            gradient, velocity = _compute_adam_direction(gradient, velocity, self.momentum)
+        elif _is_set(self.momentum):
             gradient = gradient if velocity is None else velocity * self.momentum + gradient
             velocity = gradient
         return x - gradient * self.lr, velocity
@@ -115,6 +128,41 @@ def update_running_mean(gradient: Tensor, mean: Tensor | None, momentum: float |
     """Return m <- momentum m + (1 - momentum) gradient. The first m is 0."""
     part = gradient * (1.0 - momentum)
     return part if mean is None else mean * momentum + part
+
+
+def count_velocity_numbers(step: OptimizerStep, model_numbers: int) -> int:
+    """Return the length of the velocity that this step keeps for a model."""
+    return model_numbers if step.optimizer is None else 2 * model_numbers + 2
+
+
+def _compute_adam_direction(gradient: Tensor, velocity: Tensor | None, beta1: float) -> tuple[Tensor, Tensor]:
+    """Return the direction of Adam's step, and the next velocity.
+
+    The weights are running means of 1, so they equal Adam's corrections 1 - beta^t, and need no count of the steps.
+    """
+    size = gradient.shape[-1]
+    old: Sequence[Tensor | None] = [None] * 4
+    if velocity is not None:
+        old = velocity.split_with_sizes([size, size, 1, 1], -1)
+    one = torch.ones_like(gradient[..., :1])
+    squares = (gradient * gradient).clamp_(max=torch.finfo(gradient.dtype).max)  # Inf would stop a weight for good
+    mean = update_running_mean(gradient, old[0], beta1)
+    mean_square = update_running_mean(squares, old[1], ADAM_BETA2)
+    weight = update_running_mean(one, old[2], beta1)
+    square_weight = update_running_mean(one, old[3], ADAM_BETA2)
+    deviation = _compute_root(mean_square) / _compute_root(square_weight)
+    direction = mean / weight / (deviation + ADAM_EPS)
+    return direction, torch.cat([mean, mean_square, weight, square_weight], -1)
+
+
+def _compute_root(values: Tensor) -> Tensor:
+    """Return the square roots. In float32, their last bit would depend on the processor's library."""
+    return values.double().sqrt_().to(values.dtype) if values.is_cpu else values.sqrt()
+
+
+def _compute_pull(offset: Tensor, strength: float, frozen: Tensor | None) -> Tensor:
+    pull = offset * strength
+    return pull if frozen is None else pull.masked_fill(frozen, 0.0)
 
 
 def _is_set(strength: float | Tensor) -> bool:

@@ -29,6 +29,7 @@ from byzflow.learning.readers.cells import MISSING, normalize_cell, parse_number
 from byzflow.learning.readers.image_folders import decode_images
 from byzflow.learning.readers.text_columns import align_names
 from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words
+from byzflow.learning.transforms import standardize
 
 log = logging.getLogger("byzflow.data")
 # The keys in the metadata of a model's file.
@@ -92,6 +93,8 @@ class TrainedModel:
         for name, words in findings.unknown.items():
             log.warning("column %s has unknown words, which count as missing: %s", name, join_words(words))
         _warn_of_far_numbers(self.description, samples)
+        if self.description.standardize is not None:
+            return standardize(torch.from_numpy(inputs), self.description.standardize)
         return torch.from_numpy(inputs)
 
     @torch.no_grad()

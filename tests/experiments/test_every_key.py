@@ -27,6 +27,7 @@ OTHER: Mapping[str, Any] = {
     "data.partition": "iid", "data.train": 150, "model.name": "mlp", "training.momentum": 0.2, "attack.name": "ipm",
     "training.worker_momentum": 0.9, "training.milestones": [1], "aggregation.aggregator": "median",
     "training.lr_decay": 0.1, "training.class_weights": {"1": 5.0}, "data.label": None,
+    "training.optimizer": "adam", "training.lr_schedule": "cosine", "training.augment": ["crop", "flip"],
 }  # fmt: skip
 """Another value of keys for which none of ANY would do."""
 ANY = (0.5, 2, True, False)
@@ -36,6 +37,7 @@ BESIDE: Mapping[str, Mapping[str, Any]] = {
     "data.per_node": {"data.partition": "label_skew"},
     "data.test_share": {"data.name": "digits"},
     "training.lr_decay": {"training.milestones": [1]},
+    "training.augment": {"data.name": "tests.config.images:load"},
 }
 """Further keys without which some keys have no effect."""
 

@@ -32,6 +32,7 @@ GRADIENTS = {"federation.exchange": "gradients"}
 SCHEDULE = {"training.milestones": [1], "training.lr_decay": 0.1}
 NAMED = dict.fromkeys(("data.train", "data.test", "data.features", "data.classes"))
 TABLE = NAMED | {"data.name": "table.csv", "data.label": "y"}
+IMAGES = NAMED | {"data.name": "tests.config.images:load"}
 SERVER_DATA = {"data.server_share": 0.2}
 BOTH: list[Keys] = [
     {},
@@ -57,7 +58,10 @@ BOTH: list[Keys] = [
     {"training.local_steps": 3, "training.prox_mu": 0.5, "training.class_weights": "balanced"},
     {"training.local_epochs": 1, "training.device": "cpu"},
     {"aggregation.aggregator": "mean", "aggregation.sample_weights": True, "data.partition": "quantity_skew"},
-    {"metrics.every": 2, "metrics.audit": False, "metrics.digests": True},
+    {"metrics.every": 2, "metrics.audit": False, "metrics.digests": True, "metrics.mean_of_last": 2},
+    {"training.optimizer": "adamw", "training.weight_decay": 0.1, "training.lr_schedule": "cosine"},
+    {"training.optimizer": "adam", "training.lr_schedule": "inverse_sqrt", "model.init_std": 0.5},
+    IMAGES | {"data.standardize": True, "training.augment": ["crop", "flip"], "model.name": "cnn_dropout"},
 ]
 STAR: list[Keys] = [
     {"federation.bits": 16, "federation.schema": "star"},
@@ -74,7 +78,11 @@ WARNED: list[Keys] = [
     GRAPH | {"aggregation.aggregator": "momentum | median"},
     GRAPH | {"nodes.count": 5, "nodes.byzantine": 2, "aggregation.f": 1},
 ]
-GRAPHS: list[Keys] = [*WARNED, GRAPH | {"federation.program": f"{__name__}:step_last"}]
+GRAPHS: list[Keys] = [
+    *WARNED,
+    GRAPH | {"federation.program": f"{__name__}:step_last"},
+    GRAPH | {"model.own_start": True, "model.name": "mlp"},
+]
 CASES = [*BOTH, *(GRAPH | keys for keys in BOTH), *STAR, *GRAPHS]
 REQUIRED = {
     "centered_clipping": "tau=1",

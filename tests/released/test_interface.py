@@ -25,6 +25,11 @@ pytestmark = [
 ]
 
 # Breaks that stay, each with its reason. `*` stands for any text.
+NEWER_KEYS = {
+    "byzflow.config.config.Config(model): its default was ModelSection(*": "shows init_std and own_start too",
+    "byzflow.config.config.Config(training): its default was TrainingSection(*": "shows three more keys",
+    "byzflow.config.config.Config(metrics): its default was MetricsSection(*": "shows mean_of_last too",
+}
 ACCEPTED = {
     "843d8bb": {
         "byzflow node*": "its options are taken by another command, see test_deprecated.py",
@@ -62,8 +67,10 @@ ACCEPTED = {
         "byzflow_lightning.client_app(proximal): its default was True*": "None means the same, and warns once",
         "byzflow.config.config.Config(data): its default was DataSection(*": "shows one more key, data.min_rows",
         "byzflow.config.config.Config(federation): its default was FederationSection(*": "shows two more keys",
+        **NEWER_KEYS,
     },
     "0.3.0": {
+        **NEWER_KEYS,
         "byzflow.config.config.Config(data): its default was DataSection(*": "shows data.person and data.inputs too",
         "byzflow.config.config.Config(federation): its default was FederationSection(*": "shows two more keys",
     },

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -40,6 +40,7 @@ class Contract:
     arrays, dims : largest number of arrays in a message, and of dimensions of each; enough for a model and its
         momentum.
     bits : 16 if the vectors of rounds travel as bfloat16.
+    velocity_numbers : length of the server's momentum, if it is not that of the model, as with Adam.
     """
 
     run: str
@@ -50,11 +51,13 @@ class Contract:
     arrays: int = 2
     dims: int = 1
     bits: int | None = None
+    velocity_numbers: int | None = field(default=None, repr=False)
 
     @property
     def limits(self) -> Limits:
         """The size limits of one frame, which holds at most a model and its momentum. A peer cannot change them."""
-        body_bytes = 2 * self.numbers * self.dtype.itemsize + 1024
+        state_numbers = self.numbers + (self.velocity_numbers or self.numbers)
+        body_bytes = state_numbers * self.dtype.itemsize + 1024
         return Limits(header=1 << 14, body=body_bytes, arrays=self.arrays, dims=self.dims)
 
     def make_registration(self, node: Any) -> Frame:
@@ -138,6 +141,6 @@ def check_state(contract: Contract, value: Any) -> str | None:
     """Check a state to continue from: the number of rounds, the model, and its momentum or None."""
     match value:
         case [int(rounds), Tensor() as model, None | Tensor() as momentum] if rounds >= 0:
-            parts = [part for part in (model, momentum) if part is not None]
-            return next((fault for part in parts if (fault := check_vector(contract, part))), None)
+            of_momentum = replace(contract, numbers=contract.velocity_numbers or contract.numbers)
+            return check_vector(contract, model) or check_vector(of_momentum, momentum)
     return "no state"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor, nn
+from torch import Size, Tensor, nn
 
 from byzflow.errors import FederationError, ModelError, NonFiniteRows
 from byzflow.federation.processes.buffers import PREFIX, get_saved_buffers
@@ -15,7 +15,7 @@ from byzflow.learning.datasets import Split
 from byzflow.learning.metrics import evaluate
 from byzflow.learning.model_file import copy_state_dict
 from byzflow.learning.model_vector import ModelVector, check_finite
-from byzflow.learning.optimizer import OptimizerStep
+from byzflow.learning.optimizer import OptimizerStep, count_velocity_numbers
 from byzflow.learning.task import CLASSIFICATION, Task
 
 if TYPE_CHECKING:
@@ -131,8 +131,10 @@ class ServerModel:
         """
         buffers = get_saved_buffers(self.model.module) if any(name.startswith(PREFIX) for name in state) else {}
         for name, array in state.items():
-            expected = buffers.get(name, self.model.get())
-            if array.shape != expected.shape:
+            expected = buffers.get(name, self.model.get()).shape
+            if name == "velocity":
+                expected = Size([count_velocity_numbers(self._step, len(self.model))])
+            if array.shape != expected:
                 raise ModelError(f"the {name} has {array.numel()} numbers, the model {expected.numel()}")
         self.model.set(state["vector"], finite=True)
         for name in buffers.keys() & state.keys():
