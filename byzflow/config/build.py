@@ -37,7 +37,7 @@ from byzflow.learning.description.schema import Description
 from byzflow.learning.model_vector import ModelVector
 from byzflow.learning.partitions import OWN
 from byzflow.learning.sample_loss import SampleLoss
-from byzflow.learning.together import STACKABLE_MODELS, LearnerGroup
+from byzflow.learning.together import STACKABLE_MODELS, LearnerGroup, UnstackedGroup
 from byzflow.learning.trained_model import DECIMAL, detect_decimal, make_metadata
 
 
@@ -146,8 +146,9 @@ def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> 
         roles = {node: role if node == evaluator else "train" for node, role in roles.items()}  # all have one model
     makers = run_plan.learners.makers
     nodes = [make() if inline else VirtualNode(make, node, roles[node]) for node, make in makers.items()]
-    if resolved.star and config.model.name in STACKABLE_MODELS:
-        together = LearnerGroup(config.training.worker_momentum)
+    if resolved.star and resolved.solver is None:
+        group_class = LearnerGroup if config.model.name in STACKABLE_MODELS else UnstackedGroup
+        together = group_class(config.training.worker_momentum)
         for node in nodes:
             if isinstance(node, LearnerNode):
                 node.together = together

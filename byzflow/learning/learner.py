@@ -17,7 +17,7 @@ from byzflow.errors import DataError, ModelError, SpecError
 from byzflow.learning.batches import make_batches
 from byzflow.learning.metrics import evaluate
 from byzflow.learning.model_vector import Buffers, ModelVector
-from byzflow.learning.optimizer import OptimizerStep, count_velocity_numbers, update_running_mean
+from byzflow.learning.optimizer import OptimizerStep, count_velocity_numbers
 from byzflow.learning.placement import move_batch, move_module
 from byzflow.learning.randomness import derive_seed, seed_global_rngs
 from byzflow.learning.task import CLASSIFICATION, Task
@@ -215,8 +215,12 @@ class Learner:
         gradient = self.gradient()
         if not self._accept_or_skip(gradient):
             return gradient
-        self.mean = update_running_mean(gradient, self.mean, momentum)
-        return self.mean.clone()
+        part = gradient * (1.0 - momentum)
+        if self.mean is None:
+            self.mean = part
+            return part.clone()
+        self.mean = (self.mean * momentum).add_(part)
+        return part.copy_(self.mean)  # its memory is still in the cache
 
     def half_step(self, *batch: Any) -> Tensor:
         """Return y = x - lr m (n,) after m <- momentum m + (1 - momentum) gradient. The model stays at x."""

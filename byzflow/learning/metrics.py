@@ -19,11 +19,13 @@ from torch import Tensor, nn
 
 from byzflow.common.metric_names import RECALL
 from byzflow.learning.datasets import Split
+from byzflow.learning.own_layers import ChannelsLast
 from byzflow.learning.placement import get_module_device, move_batch
 from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.learning.training import Loss, move_targets, unpack_batch
 
 BATCH_SIZE = 1024
+IMAGE_BATCH_SIZE = 64  # the outputs of a convolution then fit the cache of a CPU
 MAX_DETAILED_CLASSES = 100
 """With more classes there is no recall by class. AUC keeps all outputs in memory, so it then has to be the score."""
 NO_CLASS = np.iinfo(np.int64).min
@@ -40,7 +42,7 @@ def evaluate(
     training, device = module.training, get_module_device(module)
     module.eval()
     try:
-        batches = (move_batch(batch, device) for batch in _iterate_batches(data))
+        batches = (move_batch(batch, device) for batch in _iterate_batches(data, _choose_batch_size(module)))
         return compute_metrics(((module(x), y) for x, y in batches), task, loss, brief=brief)
     finally:
         module.train(training)
@@ -170,12 +172,20 @@ def _join_batches(parts: list[NDArray[Any]]) -> NDArray[Any]:
     return parts[0] if len(parts) == 1 else np.concatenate(parts, -1)
 
 
-def _iterate_batches(data: Any) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield pairs of at most BATCH_SIZE samples. A loader's batches stay as they are."""
+def _choose_batch_size(module: nn.Module) -> int:
+    """Return a small size for byzflow's convolutional networks on a CPU. The others may depend on their batch."""
+    is_own_network = isinstance(module, nn.Sequential) and isinstance(next(module.children(), None), ChannelsLast)
+    if is_own_network and next(module.parameters()).is_cpu:
+        return IMAGE_BATCH_SIZE
+    return BATCH_SIZE
+
+
+def _iterate_batches(data: Any, size: int = BATCH_SIZE) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield pairs of at most `size` samples. A loader's batches stay as they are."""
     if isinstance(data, Split):
         data = (data.test_x, data.test_y)
     match data:
         case (Tensor() as x, Tensor() as y):
-            yield from ((x[i : i + BATCH_SIZE], y[i : i + BATCH_SIZE]) for i in range(0, len(y), BATCH_SIZE))
+            yield from ((x[i : i + size], y[i : i + size]) for i in range(0, len(y), size))
         case _:
             yield from (unpack_batch(batch) for batch in data)

@@ -111,7 +111,7 @@ def _make_resnet(
     channels: int, widths: Sequence[int], blocks: int, make_shortcut: Callable[[int, int], nn.Module], classes: int
 ) -> nn.Sequential:
     """Return stages of these widths, each of `blocks` basic blocks. A wider stage halves height and width."""
-    layers = [*_make_convolution(channels, widths[0], 3, 1), nn.ReLU()]
+    layers = [ChannelsLast(), *_make_convolution(channels, widths[0], 3, 1), nn.ReLU()]
     channels = widths[0]
     for width in widths:
         for _ in range(blocks):
