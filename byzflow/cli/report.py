@@ -67,7 +67,7 @@ def command(
     from byzflow.experiments.figure import render_figure
     from byzflow.experiments.latex_text import ENGINE_TEST
     from byzflow.experiments.page import render_folded_maps, render_repeat_section, render_sweep_page
-    from byzflow.experiments.plan import AGGREGATOR, read_plan
+    from byzflow.experiments.plan import AGGREGATOR, EARLIER_TRANSLATION, find_earlier_translation, read_plan
     from byzflow.experiments.store import Result, Store
     from byzflow.verdicts.files import is_run_file
 
@@ -108,10 +108,13 @@ def command(
             versions |= store.read_versions()
             plan = plan.expand_auto(store.read_auto_rules())
             store.restore_cached_ids(plan.runs)
-    plan = plan.match_stored_runs(results)
+    earlier = find_earlier_translation(plan, file, overrides, results)
+    plan = (earlier or plan).match_stored_runs(results)
     if outdated := plan.describe_outdated_runs(results):
         click.echo(f"byzflow: {outdated}", err=True)
     corrections = describe_corrected_runs(plan.runs, results)
+    if earlier is not None:
+        corrections.append(EARLIER_TRANSLATION)
     for line in corrections:
         click.echo(f"byzflow: {line}", err=True)
     done = [result for run in plan.runs if (result := run.find_entry(results)) is not None]

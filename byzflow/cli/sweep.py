@@ -110,7 +110,7 @@ def command(
 
     from byzflow.experiments.corrections import describe_corrected_runs
     from byzflow.experiments.fairness import describe_differences, describe_failing_attacks
-    from byzflow.experiments.plan import read_plan
+    from byzflow.experiments.plan import EARLIER_TRANSLATION, find_earlier_translation, read_plan
     from byzflow.experiments.report import build_tables, format_markdown, get_database_path
     from byzflow.experiments.store import Store, find_overflow_files
     from byzflow.experiments.trainer import run_sweep
@@ -136,10 +136,15 @@ def command(
         with Store(path, note) as store:
             results = store.read_results()
             auto_rules |= store.read_auto_rules()
+    stored_ids = {*results}.union(*trained.values())
+    earlier = None if again else find_earlier_translation(plan, file, overrides, stored_ids)
+    if earlier is not None:
+        note(EARLIER_TRANSLATION)
+        plan = earlier
     plan = plan.expand_auto(auto_rules)
     for rule in sorted({run.auto_rule[1] for run in plan.runs if run.auto_rule is not None}):
         note(describe_choice(rule, rule))
-    written_plan, plan = plan, plan.match_stored_runs({*results}.union(*trained.values()))
+    written_plan, plan = plan, plan.match_stored_runs(stored_ids)
     runs = plan.select_part(part_index, parts, trained)
     stored = {run.id: result for run in runs if (result := run.find_entry(results)) is not None}
     pending = [run for run in runs if again or run.id not in stored or stored[run.id].error]

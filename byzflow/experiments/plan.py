@@ -26,7 +26,8 @@ from byzflow.config.config import (
     resolve_relative_path,
     set_key,
 )
-from byzflow.config.typed_file import prefix_errors
+from byzflow.config.foreign_formats import translate_as_before
+from byzflow.config.typed_file import get_fields, prefix_errors, read_config_file
 from byzflow.errors import SpecError, suggest_names
 from byzflow.experiments import identity
 
@@ -43,6 +44,10 @@ DEPENDENT_KEYS = (
     "training.lr", AGGREGATOR, "aggregation.f", "federation.quorum", "clusters.count",
 )  # fmt: skip
 """The keys whose defaults depend on other keys."""
+EARLIER_TRANSLATION = (
+    "the stored runs are of an inexact translation by byzflow 0.3 or earlier, with another network and other inputs: "
+    "`byzflow sweep --again` trains the experiment of the file"
+)
 OUTPUT_FILE_KEYS = ("federation.checkpoint", "federation.ledger", "metrics.file", "metrics.monitors", "model.file")
 
 
@@ -219,6 +224,35 @@ def read_plan(name: str, overrides: Iterable[str] = (), note: Note = lambda text
     """
     path = Path(name)
     data = load_raw(path, (), note) if path.exists() or path.suffix else tomllib.loads(read_preset(name))
+    return _make_plan(data, path, overrides)
+
+
+def find_earlier_translation(
+    plan: Plan, name: str, overrides: Iterable[str], stored_ids: Collection[str]
+) -> Plan | None:
+    """Return the sweep as an earlier release translated this file of another library, if its runs are the stored ones.
+
+    The result is None as soon as a run of today's `plan` is stored, so that a table never has runs of both.
+    """
+    path = Path(name)
+    if not stored_ids or not path.is_file():
+        return None
+    try:
+        data = translate_as_before(read_config_file(path), path, {*get_fields(Config), "sweep"})
+        if data is None:
+            return None
+        earlier = _make_plan(data, path, overrides)
+        earlier_ids = {id for run in earlier.match_stored_runs(stored_ids).runs for id in run.ids}
+    except SpecError:  # earlier releases refused the file
+        return None
+    current_ids = {id for run in plan.runs for id in run.ids}
+    has_earlier_runs = not (earlier_ids - current_ids).isdisjoint(stored_ids)
+    has_current_runs = not (current_ids - earlier_ids).isdisjoint(stored_ids)
+    return earlier if has_earlier_runs and not has_current_runs else None
+
+
+def _make_plan(data: dict[str, Any], path: Path, overrides: Iterable[str]) -> Plan:
+    """Return the sweep of a file's data, which it changes."""
     table = data.pop("sweep", {})
     only_tolerated = table.pop("only_tolerated", False) if isinstance(table, dict) else False
     if not isinstance(only_tolerated, bool):

@@ -1,14 +1,20 @@
-"""Translation of ByzFL's config.json to byzflow's keys. A key without a meaning here gives an error or a note."""
+"""Translation of ByzFL's config.json to byzflow's keys. A key without the same meaning gives an error or a note.
+
+`translate_as_before` gives the runs of byzflow 0.3 and earlier, so that the sweeps which they stored keep their tables.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import product
 from typing import Any
 
 from byzflow.errors import SpecError, suggest_names
+from byzflow_compat import byzfl_training
 from byzflow_compat.devices import translate_device
 
+# These tables have the names of byzflow 0.3. `_EXACT` corrects and extends them.
 MODELS = {"cnn_mnist": "cnn", "fc_mnist": "mlp", "logreg_mnist": "softmax"}
 DATA = {"mnist": "mnist", "fashionmnist": "fashion_mnist", "cifar10": "cifar10"}
 PARTITIONS = {
@@ -49,6 +55,50 @@ ATTACKS = {
 """byzflow's spec, with the parameters of ByzFL that it takes and their defaults."""
 
 
+@dataclass(frozen=True)
+class _Vocabulary:
+    """The names and defaults of one translation."""
+
+    models: Mapping[str, str]
+    data: Mapping[str, str]
+    operators: Mapping[str, str]
+    attacks: Mapping[str, str]
+    weight_decay: float
+    batch_size: int
+
+
+_EARLIER = _Vocabulary(MODELS, DATA, OPERATORS, ATTACKS, weight_decay=0.0, batch_size=25)
+_EXACT = _Vocabulary(
+    MODELS | {"cnn_mnist": "cnn_mnist", "fc_mnist": "fc_mnist", "cnn_cifar": "cnn_cifar", "ResNet18": "resnet18"},
+    DATA | {"cifar100": "cifar100"},
+    OPERATORS
+    | {
+        "Krum": "krum(neighbors=n-f-1, strict=false)",
+        "MultiKrum": "multi_krum(neighbors=n-f-1, strict=false)",
+    },
+    ATTACKS
+    | {
+        "Optimal_InnerProductManipulation": "opt_ipm(evaluations={evals:20})",
+        "Optimal_ALittleIsEnough": "opt_alie(evaluations={evals:20})",
+        "NoAttack": "no attack",
+    },
+    weight_decay=0.0001,
+    batch_size=32,
+)
+_SEARCH = "it tries factors of both signs, and ByzFL only positive ones"
+_POWER_ITERATION = "it is exact, and ByzFL takes one step from a random vector"
+_OPERATOR_DIFFERENCES = {
+    "GeometricMedian": "it converges, and ByzFL takes T steps from zero with the absolute smoothing nu",
+    "SMEA": _POWER_ITERATION,
+    "CAF": _POWER_ITERATION,
+    "Optimal_InnerProductManipulation": _SEARCH,
+    "Optimal_ALittleIsEnough": _SEARCH,
+    "Gaussian": "each attacker draws its own noise",
+    "LabelFlipping": "the attackers get a part of the data, and train on it",
+    "Inf": "its updates are rejected before the aggregator sees them",
+}
+
+
 def recognises(data: Mapping[str, Any]) -> bool:
     """Return whether a file is a configuration of ByzFL's benchmark."""
     return "benchmark_config" in data
@@ -59,14 +109,14 @@ KEYS = {
         "training_algorithm nb_steps training_seed nb_training_seeds nb_honest_clients f tolerated_f "
         "set_honest_clients_as_clients size_train_set nb_data_distribution_seeds data_distribution device"
     ),
-    "model": "name dataset_name learning_rate learning_rate_decay milestones",
+    "model": "name dataset_name learning_rate learning_rate_decay milestones loss optimizer_name",
     "honest_clients": "momentum weight_decay batch_size",
     "evaluation_and_results": "evaluation_delta data_folder",
 }
 """The keys of each table that are translated."""
 UNUSED = {
     "benchmark_config": "data_distribution_seed filter_non_matching_f_tolerated_f nb_workers",
-    "model": "nb_labels loss accuracy_name",
+    "model": "nb_labels accuracy_name",
     "honest_clients": "",
     "evaluation_and_results": (
         "batch_size_evaluation evaluate_on_test store_per_client_metrics store_training_accuracy store_training_loss "
@@ -74,7 +124,7 @@ UNUSED = {
     ),
 }
 """Keys without a meaning here."""
-FIXED_MODEL_VALUES = {"is_snn": False, "optimizer_name": "SGD", "loss_params": {}, "model_params": {}, "encoding": {}}
+FIXED_MODEL_VALUES = {"is_snn": False, "loss_params": {}, "model_params": {}, "encoding": {}}
 """Keys of `model` that have a meaning here only with this value, and that value."""
 SERVER_KEY_TABLES = {"nb_steps": "benchmark_config", "batch_size_evaluation": "evaluation_and_results"}
 """The present table of each key of the earlier table `server`; all others are in `model`."""
@@ -82,7 +132,42 @@ SERVER_KEY_TABLES = {"nb_steps": "benchmark_config", "batch_size_evaluation": "e
 
 def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None]) -> dict[str, Any]:
     """Return a sweep with the runs of ByzFL's benchmark. Raises SpecError for settings that have no meaning here."""
-    tables, chains = _read_tables(data, source, note), _drop_null_keys(data)
+    tables = _read_tables(data, source, note)
+    chains = _drop_null_keys(data)
+    chains.setdefault("attack", "NoAttack")
+    config = _translate_sweep(tables, chains, _EXACT, source)
+    if "no attack" in config["sweep"]["worst"]["attack.name"] and any(config["sweep"]["each"]["nodes.byzantine"]):
+        raise SpecError(f"{source}: attack: f is above 0, so name an attack, such as SignFlipping")
+    benchmark, model = tables["benchmark_config"], tables["model"]
+    models = _as_list(model.get("name", "cnn_mnist"))
+    datasets = _as_list(model.get("dataset_name", "mnist"))
+    config["federation"]["exchange"] = "gradients"
+    optimizer = _get_scalar(model, "optimizer_name", "SGD", source)
+    config["training"] |= _translate_name(byzfl_training.OPTIMIZERS, optimizer, "model.optimizer_name", source)
+    differences = byzfl_training.set_inputs(config, datasets)
+    differences += byzfl_training.list_model_differences(models, _as_list(model.get("loss", "NLLLoss")))
+    differences += _list_operator_differences(chains)
+    if _get_scalar(benchmark, "nb_data_distribution_seeds", 1, source) > 1:
+        differences.append("nb_data_distribution_seeds changes nothing: each seed draws data and batches")
+    if _get_scalar(benchmark, "nb_training_seeds", 1, source) > 1:
+        differences.append("nb_training_seeds: each seed also draws the first model and the split, which ByzFL shares")
+    for difference in differences:
+        note(f"{source}: {difference}")
+    return config
+
+
+def translate_as_before(data: Mapping[str, Any], source: str) -> dict[str, Any]:
+    """Return the sweep as byzflow 0.3 trained it. Raises SpecError for a file that it refused."""
+    tables = _read_tables(data, source, lambda text: None)
+    if _as_list(tables["model"].get("optimizer_name", "SGD")) != ["SGD"]:
+        raise SpecError(f"{source}: model.optimizer_name: byzflow 0.3 had only SGD")
+    return _translate_sweep(tables, _drop_null_keys(data), _EARLIER, source)
+
+
+def _translate_sweep(
+    tables: Mapping[str, Mapping[str, Any]], chains: Mapping[str, Any], vocabulary: _Vocabulary, source: str
+) -> dict[str, Any]:
+    """Return the settings and axes that both translations have."""
     benchmark, model, nodes, results = (tables[name] for name in KEYS)
     for algorithm in _as_list(benchmark.get("training_algorithm", "DSGD")):
         if (name := _get_name(algorithm)) != "DSGD":
@@ -108,8 +193,8 @@ def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None])
     all_nodes = _get_scalar(benchmark, "set_honest_clients_as_clients", False, source)
     datasets, models = _as_list(model.get("dataset_name", "mnist")), _as_list(model.get("name", "cnn_mnist"))
     axes: dict[str, list[Any]] = {
-        "data.name": [_translate_name(DATA, name, "dataset_name", source) for name in datasets],
-        "model.name": [_translate_name(MODELS, name, "model", source) for name in models],
+        "data.name": [_translate_name(vocabulary.data, name, "dataset_name", source) for name in datasets],
+        "model.name": [_translate_name(vocabulary.models, name, "model", source) for name in models],
         "nodes.count" if all_nodes else "nodes.honest": _as_list(benchmark.get("nb_honest_clients", 10)),
     }
     for setting, values in list(axes.items()):
@@ -121,24 +206,23 @@ def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None])
         axes[key] = parameters
     if "tolerated_f" in benchmark:
         axes["aggregation.f"] = _as_list(benchmark["tolerated_f"])
-    axes["aggregation.aggregator"] = list(_translate_aggregators(chains, source))
+    axes["aggregation.aggregator"] = list(_translate_aggregators(chains, vocabulary.operators, source))
     choose = {
         "training.lr": model.get("learning_rate", 0.1),
         "training.worker_momentum": nodes.get("momentum", 0.9),
-        "training.weight_decay": nodes.get("weight_decay", 0.0),
-        "training.batch_size": nodes.get("batch_size", 25),
+        "training.weight_decay": nodes.get("weight_decay", vocabulary.weight_decay),
+        "training.batch_size": nodes.get("batch_size", vocabulary.batch_size),
     }
     for key, value in choose.items():
         if not isinstance(value, list):
             config["training"][key.partition(".")[2]] = value
-    first, attacks = _get_scalar(benchmark, "training_seed", 0, source), _as_list(chains.get("attack", []))
+    first = _get_scalar(benchmark, "training_seed", 0, source)
+    attacks = []
+    for attack in _as_list(chains.get("attack", [])):
+        attacks += _translate_operator(vocabulary.attacks, attack, "attack", source)
     config["sweep"] = {
         "each": axes,
-        "worst": {
-            "attack.name": [
-                spec for attack in attacks for spec in _translate_operator(ATTACKS, attack, "attack", source)
-            ]
-        },
+        "worst": {"attack.name": attacks},
         "choose": {key: value for key, value in choose.items() if isinstance(value, list)},
         "mean": {"federation.seed": list(range(first, first + _get_scalar(benchmark, "nb_training_seeds", 1, source)))},
     }
@@ -146,9 +230,25 @@ def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None])
         if max(axes["aggregation.f"]) < min(axes["nodes.byzantine"]):
             raise SpecError(f"{source}: tolerated_f: must be at least {min(axes['nodes.byzantine'])}, the smallest f")
         config["sweep"]["only_tolerated"] = True
-    if _get_scalar(benchmark, "nb_data_distribution_seeds", 1, source) > 1:
-        note(f"{source}: nb_data_distribution_seeds changes nothing: each seed draws data and batches")
     return config
+
+
+def _list_operator_differences(chains: Mapping[str, Any]) -> list[str]:
+    """Return a line for each operator that computes something else here, or has parameters that are not used."""
+    operators = [*_as_list(chains.get("aggregator", [])), *_as_list(chains["attack"])]
+    for stages in _as_list(chains.get("pre_aggregators", [])):
+        operators += _as_list(stages)
+    templates = {**_EXACT.operators, **_EXACT.attacks}
+    lines = []
+    for operator in operators:
+        name = _get_name(operator)
+        if name in _OPERATOR_DIFFERENCES:
+            lines.append(f"{name} differs here: {_OPERATOR_DIFFERENCES[name]}")
+        parameters = operator.get("parameters", {}) if isinstance(operator, Mapping) else {}
+        unused = [key for key in parameters if f"{{{key}:" not in templates.get(name, "")]
+        if unused:
+            lines.append(f"{name}: without effect here: {', '.join(unused)}")
+    return list(dict.fromkeys(lines))
 
 
 def _read_tables(data: Mapping[str, Any], source: str, note: Callable[[str], None]) -> dict[str, dict[str, Any]]:
@@ -220,12 +320,12 @@ def _translate_partitions(distributions: Sequence[Any], source: str) -> tuple[st
     return kind, key, list(dict.fromkeys(values))
 
 
-def _translate_aggregators(data: Mapping[str, Any], source: str) -> Iterator[str]:
+def _translate_aggregators(data: Mapping[str, Any], templates: Mapping[str, str], source: str) -> Iterator[str]:
     """Yield each aggregator after the pre-aggregators, which are one list or several."""
     steps = _as_list(data.get("pre_aggregators", []))
     for before in steps if steps and isinstance(steps[0], list) else [steps]:
         for last in _as_list(data.get("aggregator", "Average")):
-            stages = (_translate_operator(OPERATORS, stage, "aggregator", source) for stage in (*before, last))
+            stages = (_translate_operator(templates, stage, "aggregator", source) for stage in (*before, last))
             yield from map(" | ".join, product(*stages))
 
 

@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
+from byzflow.cli import group
 from byzflow.config import config
+from byzflow.config.resolved import Resolved
 from byzflow.errors import SpecError
-from byzflow.experiments.plan import read_plan
+from byzflow.experiments.plan import find_earlier_translation, read_plan
 from byzflow.experiments.report import build_tables
+from byzflow.experiments.trainer import train
+from byzflow_compat import byzfl
+from tests.config.images import write_mnist
+
+STORED_BY_0_3 = Path(__file__).parents[1] / "data" / "byzfl_0_3"
 
 DEFAULT: dict[str, Any] = {
     "benchmark_config": {
@@ -47,9 +56,12 @@ def written(folder: Path, **changes: Any) -> str:
 
 
 def test_the_default_file_has_the_runs_of_the_preset(tmp_path: Path) -> None:
-    ours, theirs = read_plan("byzfl"), read_plan(written(tmp_path))
+    ours, theirs = read_plan("byzfl-2025"), read_plan(written(tmp_path))
     assert len(theirs.runs) == 288
     assert {run.id for run in theirs.runs} == {run.id for run in ours.runs}
+    released_ids = {run.id for run in read_plan("byzfl").runs}
+    earlier = find_earlier_translation(theirs, written(tmp_path), (), released_ids)
+    assert {run.id for run in earlier.runs} == released_ids
 
 
 def test_lists_of_settings_are_chosen_and_parameters_are_kept(tmp_path: Path) -> None:
@@ -87,7 +99,8 @@ def test_keys_that_newer_releases_add_at_their_usual_value_change_nothing(tmp_pa
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"model__optimizer_name": "Adam"}, "model.optimizer_name: can only be 'SGD' here, got 'Adam'"),
+        ({"model__optimizer_name": "RMSprop"}, "model.optimizer_name: 'RMSprop' is not translated"),
+        ({"attack": "NoAttack"}, "attack: f is above 0"),
         ({"benchmark_config__data_distribution": ["iid", "dirichlet_niid"]}, "write a file for each kind"),
         ({"attack": {"name": "LabelFlip"}}, "attack: 'LabelFlip' is not translated; did you mean LabelFlipping"),
         ({"benchmark_config__training_algorithm": {"name": "FedAvg"}}, "training_algorithm: FedAvg"),
@@ -100,7 +113,8 @@ def test_untranslatable_settings_are_errors(tmp_path: Path, changes: dict[str, A
 
 
 def test_byzflow_run_refers_a_benchmark_to_sweep(tmp_path: Path) -> None:
-    path, notes = written(tmp_path), list[str]()
+    path = written(tmp_path, aggregator="TrMean", attack="SignFlipping", benchmark_config__nb_training_seeds=1)
+    notes = list[str]()
     with pytest.raises(SpecError, match="start them by `byzflow sweep"):
         config.load(path, note=notes.append)
     assert not notes
@@ -115,3 +129,76 @@ def test_only_pairs_with_f_at_most_tolerated_f_are_trained(tmp_path: Path) -> No
     assert {pair for pair, cell in cells.items() if str(cell)} == pairs
     with pytest.raises(SpecError, match="tolerated_f: must be at least 1"):
         read_plan(written(tmp_path, benchmark_config__tolerated_f=0, **changes))
+
+
+def test_momentum_0_is_one_gradient_and_absent_keys_have_the_defaults_of_byzfl(tmp_path: Path) -> None:
+    resolved = Resolved(read_plan(written(tmp_path, honest_clients={"momentum": 0.0})).runs[0].config, "star")
+    assert (resolved.exchange, resolved.momentum) == ("gradients", 0)
+    assert (resolved.config.training.weight_decay, resolved.config.training.batch_size) == (0.0001, 32)
+
+
+def test_the_optimiser_the_inputs_and_the_parameters_of_operators_are_translated(tmp_path: Path) -> None:
+    changes = {
+        "model": {"name": "ResNet18", "dataset_name": "cifar100", "optimizer_name": "AdamW"},
+        "aggregator": {"name": "CenteredClipping", "parameters": {"L": 2}},
+        "attack": {"name": "Optimal_ALittleIsEnough", "parameters": {"evals": 7}},
+    }
+    run = read_plan(written(tmp_path, **changes)).runs[0].config
+    assert (run.model.name, run.training.optimizer, run.training.momentum) == ("resnet18", "adamw", 0.9)
+    assert run.data.standardize == ((0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010))
+    assert run.aggregation.aggregator == "clipping(c=2.0) | nnm | centered_clipping(tau=100.0, iterations=2)"
+    assert run.attack.name == "opt_alie(evaluations=7)"
+
+
+@pytest.mark.parametrize("name", byzfl.OPERATORS)
+def test_each_operator_trains_without_an_attack(tmp_path: Path, name: str) -> None:
+    is_last = name not in ("Clipping", "NNM", "ARC", "Bucketing")
+    data = {"benchmark_config": {"nb_steps": 1, "nb_honest_clients": 3}}
+    data |= {"aggregator": name} if is_last else {"pre_aggregators": [name]}
+    (tmp_path / "c.json").write_text(json.dumps(data))
+    (run,) = read_plan(str(tmp_path / "c.json"), ["data.name=synthetic", "model.name=softmax"]).runs
+    ((metrics, _, error),) = train([run.config.as_dict()], alone=True)
+    assert metrics, error
+
+
+@pytest.mark.parametrize(
+    ("changes", "told"),
+    [
+        ({}, "GeometricMedian: without effect here: nu, T"),
+        ({}, "Optimal_ALittleIsEnough differs here"),
+        ({}, "nb_training_seeds"),
+        (
+            {"pre_aggregators": [[{"name": "Clipping", "parameters": {"tau": 1.0}}]]},
+            "Clipping: without effect here: tau",
+        ),
+        ({"attack": "LabelFlipping"}, "LabelFlipping differs here"),
+        ({"model__name": "logreg_mnist"}, "logreg_mnist differs here"),
+        ({"model__name": "cnn_cifar"}, "loss: cnn_cifar"),
+        ({"model__loss": "MultiMarginLoss"}, "MultiMarginLoss in ByzFL"),
+        ({"model__dataset_name": ["mnist", "cifar10"]}, "dataset_name: ByzFL scales"),
+    ],
+)
+def test_a_note_names_each_difference(tmp_path: Path, changes: dict[str, Any], told: str) -> None:
+    notes = list[str]()
+    read_plan(written(tmp_path, benchmark_config__f=1, **changes), note=notes.append)
+    assert [note for note in notes if told in note]
+
+
+@pytest.mark.slow
+def test_a_sweep_of_version_0_3_keeps_its_table_until_it_is_trained_again(tmp_path: Path, monkeypatch) -> None:
+    def invoke(*words: str) -> Any:
+        result = CliRunner().invoke(group, words, catch_exceptions=False)
+        assert result.exit_code == 0, result.output
+        return result
+
+    monkeypatch.chdir(shutil.copytree(STORED_BY_0_3, tmp_path / "sweep"))
+    write_mnist(Path("data"))
+    table = Path("table.md").read_text()
+    for words in (["report"], ["sweep"]):
+        result = invoke(*words, "config.json")
+        assert result.stdout == table
+        assert "--again" in result.stderr
+    invoke("sweep", "config.json", "--again", "--on", "thread:", "--set", "nodes.byzantine=[1]")
+    result = invoke("report", "config.json")
+    assert "1 of 2 runs are done" in result.stderr
+    assert "--again" not in result.stderr

@@ -251,7 +251,7 @@ def test_red_s_getting_started_file_runs(tmp_path: Path) -> None:
         0.0,
         "updates",
     )
-    assert {"federation_id", "test_batch_size", "client_role"} == {
+    assert {"federation_id", "test_batch_size", "client_role", "model_type:"} == {
         note.removeprefix(f"{path}: ").split()[0] for note in notes
     }
     mnist_files(tmp_path / "FashionMNIST" / "raw")
@@ -394,3 +394,18 @@ def test_invalid_own_data_are_reported(tmp_path: Path, monkeypatch: pytest.Monke
     found = config.load(written(tmp_path, f"[data]\nname = 'own:{name}'\n"))
     with pytest.raises(SpecError, match=told):
         build.make_plan(found, "star")
+
+
+@pytest.mark.parametrize(
+    ("keys", "told"),
+    [
+        ({"number_of_clients": 4, "model_type": "cnn"}, "model_type: cnn is byzflow's network"),
+        ({"number_of_clients": 4, "weight_decay": 0.1}, "weight_decay is applied here"),
+        ({"number_of_clients": 4, "dataset_type": "cifar-100"}, "data.standardize"),
+        ({"server": {"host": "localhost"}, "workers": [{"id": 0}, {"id": 1}]}, "SmallCNN"),
+    ],
+)
+def test_a_note_tells_where_red_or_byzpy_train_something_else(tmp_path: Path, keys: dict, told: str) -> None:
+    notes = list[str]()
+    config.load(written(tmp_path, json.dumps(keys), "run.json"), note=notes.append)
+    assert [told in note for note in notes] == [True]

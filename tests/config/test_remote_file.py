@@ -51,7 +51,8 @@ def test_a_file_of_byzpy_is_read_as_it_is(tmp_path: Path) -> None:
     assert any("fewer than 2f + 3 = 5" in line for line in said)
     for key in ("host", "port"):
         assert f"workers[].{key} is for your information: workers only dial the server" in said
-    found = config.load(EXAMPLE)
+    with pytest.warns(UserWarning, match="SmallCNN"):
+        found = config.load(EXAMPLE)
     assert str(deploy(found, schemas.resolve_topology(found)).operator) == "median(f=1)"
     path.write_text(ORIGINAL.replace("multi_krum", "coordinate_wise_median"))
     config.load(path, note=said.append)
@@ -60,7 +61,9 @@ def test_a_file_of_byzpy_is_read_as_it_is(tmp_path: Path) -> None:
 
 def test_a_file_of_byzpy_s_peers_is_a_mesh(tmp_path: Path) -> None:
     nodes = [{"id": id, "host": "127.0.0.1", "port": 9001 + id} for id in range(3)]
-    found = config.load(write({"nodes": [*nodes, nodes[0] | {"id": 3, "type": "byzantine"}]}, tmp_path / "nodes.json"))
+    path = write({"nodes": [*nodes, nodes[0] | {"id": 3, "type": "byzantine"}]}, tmp_path / "nodes.json")
+    with pytest.warns(UserWarning, match="SmallCNN"):
+        found = config.load(path)
     assert (found.federation.topology, found.nodes.byzantine) == ("mesh", (3,))
     assert found.nodes.addresses[2].port == 9003
 

@@ -158,6 +158,8 @@ def translate(data: Mapping[str, Any], path: str | Path, note: Callable[[str], N
         }
     for section, values in sections.items():
         config[section] = config.get(section, {}) | values
+    if "name" not in config["model"]:
+        note("the file names no model, and ByzPy's SmallCNN is not built in: for it, set model.name to module:attr")
     return config
 
 

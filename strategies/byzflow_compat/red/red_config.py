@@ -30,7 +30,7 @@ RENAMED = {
 }
 """Red's key -> the key with the same meaning."""
 NAMES = {
-    "dataset_type": ("data.name", {"fmnist": "fashion_mnist", "cifar-10": "cifar10"}),
+    "dataset_type": ("data.name", {"fmnist": "fashion_mnist", "cifar-10": "cifar10", "cifar-100": "cifar100"}),
     "model_type": ("model.name", {}),
 }
 """Red's key -> byzflow's key, and the values that have other names."""
@@ -103,11 +103,26 @@ def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None])
         dotted["training.device"] = device
     if role in ("train", "train-aggregate"):
         note(f"{source}: client_role is train: no node evaluates, and no accuracy is shown; write train-eval")
+    for difference in _list_differences(dotted):
+        note(f"{source}: {difference}")
     sections: dict[str, Any] = {}
     for key, value in dotted.items():
         section, name = key.split(".")
         sections.setdefault(section, {})[name] = value
     return sections
+
+
+def _list_differences(dotted: Mapping[str, Any]) -> list[str]:
+    """Return a line for each translated key with which Red trains something else."""
+    lines = []
+    model = dotted.get("model.name")
+    if model is not None and ":" not in model:
+        lines.append(f"model_type: {model} is byzflow's network of this name: for Red's, set model.name to module:attr")
+    if dotted.get("training.weight_decay"):
+        lines.append("weight_decay is applied here, and Red's schemas ignore it: set it to 0 for their training")
+    if dotted.get("data.name") in ("cifar10", "cifar100"):
+        lines.append("dataset_type: the images are 0 to 1 and unchanged: see data.standardize and training.augment")
+    return lines
 
 
 def _normalize_choice(value: Any) -> str:
