@@ -11,7 +11,8 @@ from byzflow.config.config import AttackSection, Config
 from byzflow.errors import ByzflowError, NotEnoughSenders
 from byzflow.experiments.plan import ATTACK, NO_ATTACK, Plan, PlannedRun
 
-MAX_VALUES, MAX_CELLS = 4, 3  # in one note
+MAX_VALUES = 4  # in one note
+MAX_CELLS = 3  # for one value
 MEANINGS = {"nodes.honest": "The number of nodes that share the data"}
 SIZE_KEYS = ("nodes.count", "nodes.honest")
 Point = Mapping[str, Any]
@@ -22,18 +23,37 @@ def describe_differences(plan: Plan) -> list[str]:
 
     A note on attacks without attackers comes first.
     """
-    varied = {key for axes in plan.axes.values() for key, values in axes.items() if len(values) > 1}
-    first_seeds = {key: values[0] for key, values in plan.axes["mean"].items()}
-    runs = [run for run in plan.runs if all(run.point[key] == value for key, value in first_seeds.items())]
+    varied = set()
+    for axes in plan.axes.values():
+        varied |= {key for key, values in axes.items() if len(values) > 1}
     cases: dict[str, list[tuple[Point, Any]]] = {}
-    for run in runs if varied - {*first_seeds} else ():
-        for key, value in run.dependent_settings.items():
-            cases.setdefault(key, []).append((run.point, value))
-    if cases and varied & {*SIZE_KEYS}:
+    has_several_cells = not varied.issubset(plan.axes["mean"])
+    if has_several_cells:
+        cases = _collect_dependent_settings(plan)
+    if cases and not varied.isdisjoint(SIZE_KEYS):
         cases["nodes.honest"] = _select_one_size(cases["nodes.honest"])
         varied.discard("nodes.honest")
-    notes = (_describe_setting(plan, key, cases[key]) for key in cases if key not in {*varied, *plan.follows})
-    return [note for note in (_describe_unused_attacks(plan), *notes) if note]
+    notes = [_describe_unused_attacks(plan)]
+    for key in cases:
+        if key not in varied and key not in plan.follows:
+            notes.append(_describe_setting(plan, key, cases[key]))
+    return [note for note in notes if note]
+
+
+def _collect_dependent_settings(plan: Plan) -> dict[str, list[tuple[Point, Any]]]:
+    """Return for each dependent key its value in each run of the first seed."""
+    first_seeds = {key: values[0] for key, values in plan.axes["mean"].items()}
+    cases: dict[str, list[tuple[Point, Any]]] = {}
+    for run in plan.runs:
+        if any(run.point[key] != value for key, value in first_seeds.items()):
+            continue
+        for key, value in run.dependent_settings.items():
+            cases.setdefault(key, []).append((run.point, value))
+    return cases
+
+
+def _has_several_values(cases: Sequence[tuple[Point, Any]]) -> bool:
+    return len({value for _, value in cases}) > 1
 
 
 def _select_one_size(cases: Sequence[tuple[Point, Any]]) -> list[tuple[Point, Any]]:
@@ -41,15 +61,25 @@ def _select_one_size(cases: Sequence[tuple[Point, Any]]) -> list[tuple[Point, An
     by_size: dict[tuple[Any, ...], list[tuple[Point, Any]]] = {}
     for point, value in cases:
         by_size.setdefault(tuple(map(point.get, SIZE_KEYS)), []).append((point, value))
-    return next((group for group in by_size.values() if len({value for _, value in group}) > 1), [])
+    for group in by_size.values():
+        if _has_several_values(group):
+            return group
+    return []
 
 
 def describe_failing_attacks(runs: Sequence[PlannedRun]) -> list[str]:
     """Return a line for each attack that needs more updates than an attacker with `knowledge = "own"` sees."""
-    own = (run.config for run in runs if run.config.nodes.byzantine and run.config.attack.knowledge == "own")
-    counts = Counter(config.attack.name for config in own if _needs_several_updates(config))
+    counts: Counter[Any] = Counter()
+    for run in runs:
+        config = run.config
+        if config.nodes.byzantine and config.attack.knowledge == "own" and _needs_several_updates(config):
+            counts[config.attack.name] += 1
     cause = 'needs several updates, and attack.knowledge = "own" shows it one: leave out the key or the attack'
-    return [f"{count} run{'s' * (count != 1)} will fail: {attack} {cause}" for attack, count in counts.items()]
+    lines = []
+    for attack, count in counts.items():
+        noun = "run" if count == 1 else "runs"
+        lines.append(f"{count} {noun} will fail: {attack} {cause}")
+    return lines
 
 
 def _needs_several_updates(config: Config) -> bool:
@@ -60,8 +90,11 @@ def _needs_several_updates(config: Config) -> bool:
     from byzflow.config.schemas import resolve_topology
     from byzflow.federation.nodes import AttackNode
 
+    if not isinstance(config.attack.name, str):
+        return False
     try:
-        if isinstance(config.attack.name, str) and (resolved := Resolved(config, resolve_topology(config))).star:
+        resolved = Resolved(config, resolve_topology(config))
+        if resolved.star:
             node = AttackNode(config.attack.name)
             node.attack_against(str(resolved.aggregator), "honest_gradient_for_next_batch")
             node.lies([torch.arange(8.0)], 1)
@@ -73,13 +106,17 @@ def _needs_several_updates(config: Config) -> bool:
 def _describe_unused_attacks(plan: Plan) -> str:
     """Return a note if the report would name attacks that no node makes; else ""."""
     alone = [run for run in plan.runs if not run.config.nodes.byzantine]
-    if all(run.point.get(ATTACK, NO_ATTACK) == NO_ATTACK and run.config.attack == AttackSection() for run in alone):
+    if not any(map(_names_an_attack, alone)):
         return ""
     if len(alone) == len(plan.runs):
         return "Note: no run has an attacker, so the attacks have no effect. Set nodes.byzantine, such as 2."
     if len(plan.axes["each"].get(ATTACK, ())) > 1:
         return f'Note: with nodes.byzantine 0, the attacks have no effect. List "{NO_ATTACK}" in {ATTACK} instead.'
     return ""
+
+
+def _names_an_attack(run: PlannedRun) -> bool:
+    return run.point.get(ATTACK, NO_ATTACK) != NO_ATTACK or run.config.attack != AttackSection()
 
 
 def _advise_on_data(plan: Plan) -> str:
@@ -89,21 +126,20 @@ def _advise_on_data(plan: Plan) -> str:
         steps.append(f'Write "{NO_ATTACK}" instead of "none", whose attackers get data too.')
     if any(run.config.nodes.honest is None for run in plan.runs):
         steps.append("Set nodes.honest instead of nodes.count.")
-    return (
-        " ".join(steps)
-        or 'Attackers that train get data too. To accept that, set follows = ["nodes.honest"] in [sweep].'
-    )
+    if steps:
+        return " ".join(steps)
+    return 'Attackers that train get data too. To accept that, set follows = ["nodes.honest"] in [sweep].'
 
 
 def _describe_setting(plan: Plan, key: str, cases: Sequence[tuple[Point, Any]]) -> str:
     """Return the values of a setting with their cells, the rarest first; "" if it has one value."""
-    if len({value for _, value in cases}) < 2:
+    if not _has_several_values(cases):
         return ""
-    axes = [axis for axis in cases[0][0] if _has_effect(axis, cases)] or list(cases[0][0])
-    axes += [axis for axis in SIZE_KEYS if key == "nodes.honest" and axis in cases[0][0] and axis not in axes]
+    axes = _choose_named_axes(key, cases)
     cells: dict[Any, dict[str, None]] = {}
     for point, value in cases:
-        cells.setdefault(value, {})[" with ".join(f"{axis} {point[axis]}" for axis in axes)] = None
+        cell = " with ".join(f"{axis} {point[axis]}" for axis in axes)
+        cells.setdefault(value, {})[cell] = None
     *rare, usual = sorted(cells, key=lambda value: len(cells[value]))
     parts = [f"{value} for {join_names(cells[value], MAX_CELLS)}" for value in rare[:MAX_VALUES]]
     rest = "others" if len(rare) > MAX_VALUES else usual
@@ -111,8 +147,22 @@ def _describe_setting(plan: Plan, key: str, cases: Sequence[tuple[Point, Any]]) 
     return f"Note: the cells train differently. {MEANINGS.get(key, key)} is {'; '.join(parts)}; else {rest}. {advice}"
 
 
+def _choose_named_axes(key: str, cases: Sequence[tuple[Point, Any]]) -> list[str]:
+    """Return the axes by which a note names the cells: those that change the setting, or else all."""
+    all_axes = list(cases[0][0])
+    axes = [axis for axis in all_axes if _has_effect(axis, cases)]
+    if not axes:
+        return all_axes
+    if key == "nodes.honest":  # the cases are of one size, which the note must tell
+        axes += [axis for axis in SIZE_KEYS if axis in all_axes and axis not in axes]
+    return axes
+
+
 def _has_effect(axis: str, cases: Sequence[tuple[Point, Any]]) -> bool:
     """Return whether two cases that differ in this axis alone have different values."""
     values: dict[tuple[Any, ...], Any] = {}
-    rests = ((tuple(x for key, x in point.items() if key != axis), value) for point, value in cases)
-    return any(values.setdefault(rest, value) != value for rest, value in rests)
+    for point, value in cases:
+        other_axes = tuple(choice for key, choice in point.items() if key != axis)
+        if values.setdefault(other_axes, value) != value:
+            return True
+    return False
