@@ -56,6 +56,12 @@ def run_with_keys_of_the_training():
 
 
 @program
+def run_as_papers_train():
+    settings = ("training.optimizer=adam", "training.lr_schedule=cosine", "data.standardize=true", "model.init_std=0.5")
+    return {setting: run("aggregation.aggregator=mean", setting) for setting in settings}
+
+
+@program
 def sweep_and_report():
     each = '[sweep.each]\n"aggregation.aggregator" = ["mean", "median"]\n'
     Path("sweep.toml").write_text(f"{FILE}nodes.byzantine = 1\n{each}")
