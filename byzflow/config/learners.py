@@ -436,6 +436,7 @@ def _build_own_model(config: Config, split: Split, node: int, shared: nn.Module)
 
 def _draw_model(config: Config, split: Split, seed: int) -> nn.Module:
     name = config.model.name
+    module: nn.Module
     if ":" not in name:
         module = make_model(name, split.shape, split.classes, seed)
     else:  # module:attr

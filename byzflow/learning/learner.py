@@ -39,7 +39,7 @@ class TrainResult:
 def _make_step_property(name: str) -> Any:
     """Return a property that reads and writes a field of the learner's `optimizer_step`."""
 
-    def set_value(learner: Learner, value: float) -> None:
+    def set_value(learner: Learner, value: Any) -> None:
         learner.optimizer_step = replace(learner.optimizer_step, **{name: value})
 
     return property(lambda learner: getattr(learner.optimizer_step, name), set_value)
