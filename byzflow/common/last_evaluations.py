@@ -11,7 +11,7 @@ from byzflow.common.metric_names import drop_recalls
 def average_last_evaluations(rounds: Iterable[Mapping[str, float]], count: int) -> dict[str, Any] | None:
     """Return the "metrics" averaged over the last `count` rounds that have some, and the number of "evaluations".
 
-    A metric that one of these rounds lacks is left out. The result is None if `count` is 1, or no round has metrics.
+    Only metrics that all these rounds have count. The result is None if `count` is 1, or no round has metrics.
     """
     last = [metrics for metrics in rounds if metrics][-count:]
     if count == 1 or not last:

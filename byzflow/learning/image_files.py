@@ -142,7 +142,7 @@ def _read_idx(path: Path, dims: int, name: str = "mnist", max_bytes: int = MAX_F
 
 
 def _read_records(path: Path, classes: int = 10) -> NDArray[np.uint8]:
-    """Return the records of a binary file, each a label and an image. CIFAR-100's coarse labels are left out."""
+    """Return the records of a binary file, each a label and an image. Of CIFAR-100, it is the fine label."""
     name = f"cifar{classes}"
     size = path.stat().st_size
     record_bytes = RECORD_BYTES if classes == 10 else RECORD_BYTES + 1

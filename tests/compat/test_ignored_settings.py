@@ -18,7 +18,8 @@ from byzflow_compat.red import TopologyManager, ray
 @pytest.mark.parametrize(("workers", "warnings"), [(2, 1), (3, 0)])
 def test_an_attacker_that_the_file_does_not_withstand(method, workers, warnings):
     members, notes = [{"id": id, "type": "honest" if id else "byzantine"} for id in range(workers)], []
-    translate({"server": {"host": "a"}, "workers": members, "aggregation": {"method": method}}, "f.yaml", notes.append)
+    file = {"server": {"host": "a"}, "workers": members, "aggregation": {"method": method}, "model": {"name": "mlp"}}
+    translate(file, "f.yaml", notes.append)
     assert sum("withstands 0" in note for note in notes) == len(notes) == warnings
 
 

@@ -85,9 +85,9 @@ class Description(_Part, frozen=True):
     label: Label
     columns: tuple[Input, ...] = ()
     array: Array | None = None
+    _format: Annotated[int, Meta(ge=1, le=formats.DESCRIPTION)] = msgspec.field(default=1, name="format")
     standardize: tuple[tuple[Centre, ...], tuple[Annotated[float, Meta(gt=0)], ...]] | None = None
     """Only in a model's file: the means and deviations by which `data.standardize` changed the encoded inputs."""
-    _format: Annotated[int, Meta(ge=1, le=formats.DESCRIPTION)] = msgspec.field(default=1, name="format")
 
     @property
     def shape(self) -> tuple[int, ...]:
