@@ -193,7 +193,7 @@ def test_a_sweep_of_version_0_3_keeps_its_table_until_it_is_trained_again(tmp_pa
 
     monkeypatch.chdir(shutil.copytree(STORED_BY_0_3, tmp_path / "sweep"))
     write_mnist(Path("data"))
-    table = Path("table.md").read_text()
+    table = Path("table.txt").read_text()
     for words in (["report"], ["sweep"]):
         result = invoke(*words, "config.json")
         assert result.stdout == table
