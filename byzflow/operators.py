@@ -47,7 +47,8 @@ from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Rows
 
 MAX_ATTACK_ROWS = 1_000_000  # that an attack makes: specs come from other machines, too
-ROUND_START = "round_start"  # the extra vector for the model with which a node of a graph began its round
+ROUND_START = "round_start"
+"""The name of the extra vector with the model from which a node of a graph began its round."""
 Measures = Literal["distances", "own", "norms", "nothing"]
 Knowledge = Literal["omniscient", "colluders", "own"]
 

@@ -178,12 +178,12 @@ def test_schemas_are_of_names_shapes_and_dtypes() -> None:
 @pytest.mark.parametrize("name", MODELS)
 def test_models_by_name_depend_on_the_seed_alone(name: str) -> None:
     state = torch.get_rng_state()
-    one, two = make_model(name, (1, 8, 8), 10, seed=4), make_model(name, (1, 8, 8), 10, seed=4)
+    one, two = make_model(name, (1, 16, 16), 10, seed=4), make_model(name, (1, 16, 16), 10, seed=4)
     assert torch.equal(torch.get_rng_state(), state)
     assert ModelVector(one).digest() == ModelVector(two).digest()
-    assert one(torch.zeros(5, 1, 8, 8)).shape == (5, 10)
+    assert one(torch.zeros(5, 1, 16, 16)).shape == (5, 10)
     if name not in ("softmax", "linear"):
-        assert ModelVector(make_model(name, (1, 8, 8), 10, seed=5)).digest() != ModelVector(one).digest()
+        assert ModelVector(make_model(name, (1, 16, 16), 10, seed=5)).digest() != ModelVector(one).digest()
 
 
 def test_invalid_model_names_and_shapes_are_refused() -> None:

@@ -24,6 +24,7 @@ from byzflow.config.build import make_plan
 from byzflow.errors import ByzflowError, DataError, ModelError
 from byzflow.learning import load_model
 from byzflow.learning.layers import ARGUMENTS, build_layers, describe_layers
+from byzflow.learning.own_layers import ChannelsLast, PaddedShortcut, Residual
 from byzflow.learning.trained_model import read_model_file
 from tests.sites.runs import SITES, Sites
 
@@ -212,13 +213,15 @@ def test_a_model_with_its_own_code_needs_its_module() -> None:
 def test_each_known_layer_is_built_again() -> None:
     shared = nn.Tanh()
     module = nn.Sequential(
+        PaddedShortcut(0),
         nn.Conv2d(2, 4, 3, 2, 1, groups=2, bias=False, padding_mode="reflect"), nn.BatchNorm2d(4, eps=0.5),
         nn.GroupNorm(2, 4), nn.MaxPool2d(2, ceil_mode=True), nn.AvgPool2d(2, 1), nn.AdaptiveAvgPool2d((3, 2)),
+        ChannelsLast(), Residual(nn.Identity(), nn.ReLU()),
         nn.Dropout2d(), nn.Flatten(2), nn.Conv1d(4, 4, 3, padding="same"), nn.MaxPool1d(2), nn.BatchNorm1d(4), shared,
         nn.Sequential(nn.Flatten(), nn.LayerNorm(12), nn.LeakyReLU(0.3), nn.ELU(2), nn.GELU("tanh"), nn.SiLU()), shared,
         nn.Linear(12, 3), nn.Sigmoid(), nn.ReLU(), nn.Dropout(), nn.Identity(), nn.LogSoftmax(1),
     ).eval()  # fmt: skip
-    assert {type(layer).__name__ for layer in module.modules()} == {*ARGUMENTS, "Sequential"}
+    assert {type(layer).__name__ for layer in module.modules()} == {*ARGUMENTS, "Sequential", "Residual"}
     built, x = build_layers(describe_layers(module)).eval(), torch.randn(3, 2, 13, 13)
     built.load_state_dict(module.state_dict(), assign=True)
     assert built(x).equal(module(x))
