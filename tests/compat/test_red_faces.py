@@ -26,6 +26,7 @@ def test_the_factory_returns_a_registered_executor(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*is byzflow's network of this name")
 def test_a_built_in_executor_trains(tmp_path: Any) -> None:
     file = tmp_path / "config.yaml"
     file.write_text("".join(f"{key}: {value}\n" for key, value in KEYS.items()))
