@@ -12,7 +12,7 @@ from torch import Tensor
 from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError, SpecError
 from byzflow.gram import Floats, Gram
-from byzflow.operators import ROUND_START, ClampedSum, faults, param
+from byzflow.operators import ClampedSum, faults, param
 from byzflow_aggregators.bounded_mean import MAX_NORM_RATIO, TINY, compute_usual_norm, measure_products
 from byzflow_aggregators.clamped_mean import ClampedRule
 
@@ -47,7 +47,7 @@ class ClampedGossip(ClampedRule):
     """
 
     name: ClassVar[str] = "clamped_gossip"
-    vectors: ClassVar[tuple[str, ...]] = (ROUND_START,)
+    vectors: ClassVar[tuple[str, ...]] = ("round_start",)
     permutation_equivariant: ClassVar[bool] = False
     starts_from_own: ClassVar[bool] = True
     stackable: ClassVar[bool] = True
