@@ -217,7 +217,11 @@ class DataSection(Section, frozen=True):
     ) = None
     spread: Annotated[float, Meta(gt=0, description="Spread of the classes of synthetic. Default: 0.55.")] | None = None
     min_rows: (
-        Annotated[int, Meta(ge=1, description="People that a word or a mean needs to leave a site. Default: 5.")] | None
+        Annotated[
+            int,
+            Meta(ge=1, description="Rows, or people with data.person, that a value needs to leave a site. Default: 5."),
+        ]
+        | None
     ) = None
     person: (
         Annotated[str | int, Meta(description="The column that tells the person. Default: one named like patient_id.")]

@@ -338,6 +338,18 @@ def test_sites_that_can_name_no_class_are_simulated_together(tmp_path: Path, cap
     assert "no site alone" in caplog.text
 
 
+@pytest.mark.parametrize("columns", [slice(None, None, 5), slice(5, 6)], ids=["with an id", "without"])
+def test_a_raised_min_rows_counts_rows_unless_the_person_is_named(tmp_path: Path, columns: slice) -> None:
+    file = write_visits(tmp_path / "a.csv", HEADERS["English"], visits=10, columns=columns)
+    assert set(get_words(claim(file, "data.min_rows=50"))["job"]) == {"cook", "clerk"}
+
+
+def test_min_rows_counts_the_people_of_a_named_column(tmp_path: Path) -> None:
+    file = write_visits(tmp_path / "a.csv", HEADERS["English"], visits=10)
+    described = claim(file, "data.min_rows=15", "data.person=patient_id")
+    assert get_words(described)["job"] == ("clerk",)  # 14 people are cooks
+
+
 def test_sites_of_one_patient_each_are_simulated_together(tmp_path: Path) -> None:
     for site in range(5):
         columns = {"patient_id": lambda row, site=site: f"P{site}", "outcome": lambda row, site=site: 1.5 * site}

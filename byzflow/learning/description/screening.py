@@ -37,7 +37,7 @@ from byzflow.learning.readers.personal_columns import (
     is_id_name,
     is_person_name,
 )
-from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words
+from byzflow.learning.samples import MIN_ROWS, Column, Numbers, ReadOptions, Samples, Words
 
 FEW_ROWS_REASON = "its values have fewer rows than data.min_rows"
 FEW_PEOPLE_REASON = "its values have fewer people than data.min_rows"
@@ -65,6 +65,8 @@ class Screen:
     def __init__(self, samples: Samples, options: ReadOptions, is_site: bool, listed: Collection[str] = ()) -> None:
         self._samples = samples
         self._min_rows = options.min_rows
+        # Without data.person, a user may have raised min_rows to allow for the rows of one person.
+        self._min_people = options.min_rows if options.person else min(options.min_rows, MIN_ROWS)
         self._is_site = is_site
         self._declared = fold_name(options.person)
         self._group = fold_name(options.group)
@@ -105,7 +107,7 @@ class Screen:
         if not is_binding and not _holds_most_rows(is_shared, rows):  # the task may be to recognize the person
             return set()
         for key in self._guessed_ids:
-            is_spread = key.count_by_word(labels) >= self._min_rows
+            is_spread = key.count_by_word(labels) >= self._min_people
             if _holds_most_rows(is_spread, rows):
                 is_shared &= is_spread
         if self._is_site and not self.is_person_known:
@@ -172,19 +174,19 @@ class Screen:
             return False
         if not is_id_name(key.name):  # "subject" may be maths or physics
             return key.has_many_even_values and self._is_spelt_like_id(key)
-        return self._is_site or key.count >= self._min_rows
+        return self._is_site or key.count >= self._min_people
 
     def _is_spelt_like_id(self, key: Key) -> bool:
         return key.name not in self._samples.columns or bool(explain_if_personal(key.name, key.column))
 
     @cached_property
     def is_person_known(self) -> bool:
-        return bool(self._declared) or any(key.count >= self._min_rows for key in self._ids)
+        return bool(self._declared) or any(key.count >= self._min_people for key in self._ids)
 
     def _count_needed_people(self, key: Key, column: Column) -> int:
-        """Return `min_rows`. If a found id has fewer people, a value that changes between visits needs all of them."""
-        if self._declared or key.count >= self._min_rows or key.is_fixed(column):
-            return self._min_rows
+        """Return the usual number. If a found id has fewer people, a value that changes between visits needs all."""
+        if self._declared or key.count >= self._min_people or key.is_fixed(column):
+            return self._min_people
         return key.count
 
     def _has_people(self, column: Words, is_label: bool = False) -> NDArray[np.bool_]:
@@ -256,7 +258,7 @@ class Screen:
         """Return whether a column follows the person one to one. A height may do so too, and is no id."""
         if self._min_rows == 1 or not _holds_codes(key):
             return False
-        people = [person for person in self._ids if person.count >= self._min_rows]
+        people = [person for person in self._ids if person.count >= self._min_people]
         if isinstance(key.column, Numbers):
             people += [person for person in self._guessed_ids if isinstance(person.column, Words)]
         return any(person.is_twin(key) for person in people)
@@ -268,7 +270,7 @@ class Screen:
         is_spread_over_people = False
         for key in self._guessed_ids:
             people = key.count_by_word(column)
-            is_usual = _holds_most_rows(people >= self._min_rows, rows)
+            is_usual = _holds_most_rows(people >= self._min_people, rows)
             if is_usual or not is_listed:
                 doubts |= self._find_words_of_few_people(key, people)
             if is_usual and _holds_codes(key) and key.count >= max(MIN_PEOPLE, 2 * len(rows)):
@@ -290,11 +292,11 @@ class Screen:
         is_likely_person = self._is_site and key.has_few_rows
         has_many_words = len(people) >= min(MIN_PEOPLE, key.count / 3)
         if is_likely_person or has_many_words:
-            return (people > 0) & (people < self._min_rows)
+            return (people > 0) & (people < self._min_people)
         return np.equal(people, 1)  # a word of a category may well belong to a few countries or products
 
     def _find_doubts_by_rows(self, name: str, column: Words, rows: NDArray[np.int64]) -> NDArray[np.bool_]:
-        may_be_few_people = rows < self._min_rows * MAX_PERSON_ROWS
+        may_be_few_people = rows < self._min_people * MAX_PERSON_ROWS
         is_small = rows <= MAX_PERSON_ROWS
         if 2 * is_small.sum() >= len(rows) and explain_if_personal(name, column):
             return may_be_few_people
@@ -324,7 +326,7 @@ class Screen:
             if not key.is_filled:
                 continue
             values = key.count_by_word(column)
-            max_values = self._min_rows - 1 if _holds_codes(key) else 1  # an age group has few ages
+            max_values = self._min_people - 1 if _holds_codes(key) else 1  # an age group has few ages
             has_rows_of_people = (rows >= MIN_VISITS * values) & (rows <= MAX_PERSON_ROWS * values)
             is_tied |= has_rows_of_people & (values <= max_values)
         return is_tied
