@@ -124,16 +124,17 @@ def late_buffers():
 class Gathers(Net):
     """Rank 1 fails after the step's last collective operation, or has fewer batches."""
 
-    def __init__(self, is_short):
+    def __init__(self, is_short=False, operations=1, failed_step=2):
         super().__init__()
-        self.is_short = is_short
+        self.is_short, self.operations, self.failed_step = is_short, operations, failed_step
 
     def training_step(self, batch, index):
         loss = super().training_step(batch, index)
         if self.is_short:
             return self.all_gather(loss, sync_grads=True).mean()
-        dist.all_reduce(torch.ones(1))
-        if (rank(), index) == (1, 2):
+        for _ in range(self.operations):
+            dist.all_reduce(torch.ones(1))
+        if (rank(), index) == (1, self.failed_step):
             raise ValueError("after the last one")
         return loss
 
@@ -143,9 +144,15 @@ class Gathers(Net):
 
 def survived_steps():
     reports = {}
-    for name, is_short in (("late error", False), ("fewer batches", True)):
+    modules = {
+        "late error": Gathers(),
+        "fewer batches": Gathers(is_short=True),
+        "error after 20 operations": Gathers(operations=20),
+        "the same in the first step": Gathers(operations=20, failed_step=0),
+    }
+    for name, module in modules.items():
         robust = RobustDDP(f=1)
-        trainer = fit(Gathers(is_short), {}, {"use_distributed_sampler": False}, robust)
+        trainer = fit(module, {}, {"use_distributed_sampler": False}, robust)
         reports[name] = [trainer.global_step, dict(robust.reducer.record.rejected)]
     return reports
 

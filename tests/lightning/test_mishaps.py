@@ -52,7 +52,12 @@ def test_buffers_that_appear_during_training_are_agreed(joined):
 
 @pytest.mark.slow
 def test_a_step_that_communicates_is_survived_if_no_rank_waits_in_it(joined):
-    assert joined["survived_steps"] == {"late error": [5, {"1": 1}], "fewer batches": [5, {"1": 2}]}
+    assert joined["survived_steps"] == {
+        "late error": [5, {"1": 1}],
+        "fewer batches": [5, {"1": 2}],
+        "error after 20 operations": [5, {"1": 1}],
+        "the same in the first step": [5, {"1": 1}],
+    }
 
 
 @pytest.mark.slow

@@ -66,7 +66,8 @@ class FailureHandler:
             raise
         except Exception as error:
             self._raise_if_group_fails(error)
-            if self.collectives.is_past_claims() or not self.collectives.claim_missing_loss(format_error(error)):
+            may_skip = self.collectives.is_next_claimed() and self.collectives.claim_missing_loss(format_error(error))
+            if not may_skip:
                 self._leave_other_ranks(error)
             self._count_training_error(error)
         else:

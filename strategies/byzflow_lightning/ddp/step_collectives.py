@@ -3,6 +3,9 @@
 A rank claims each collective operation of a step in the group's store before it starts it. A failed rank claims the
 first one that it misses. The later of two such claims ends the run at once, so no two different operations ever meet.
 A step that neither fails nor communicates does not use the store.
+
+Each claim takes a message. So after the first few operations, ranks claim only where a pass may end: where an earlier
+pass ended, or beyond the longest. An error at another place ends the run, since the others most likely wait.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from byzflow.common.torch_internals import get_default_store
 from byzflow.errors import sanitize_line
 from byzflow_lightning.reducer.program_collectives import listen_to_collectives, wrap_group_methods
 
-MAX_CLAIMS = 8  # of a pass, since each takes a message to the store; an error after so many operations ends the run
+FIRST_CLAIMS = 8  # so many operations of each pass are always claimed
 MAX_CAUSE_CHARS = 400
 STARTED, MISSED = "started", "missed"
 
@@ -29,6 +32,7 @@ class StepCollectives:
         self.has_left_others = False  # whether this rank ends the run while others wait elsewhere
         self._run_id = run_id
         self._phase = self._pass = self._count = 0
+        self._final_counts = {0}  # the numbers of operations of the earlier passes
         self._own_keys: list[str] = []
         self._is_failed = False  # in this phase
         self.release = wrap_group_methods(type(dist.group.WORLD))
@@ -42,6 +46,7 @@ class StepCollectives:
         self._is_failed = False
 
     def begin_pass(self) -> None:
+        self._final_counts.add(self._count)
         self._pass += 1
         self._count = 0
 
@@ -55,24 +60,28 @@ class StepCollectives:
 
     def claim_rest_of_pass(self, cause: str) -> bool:
         """Return whether this rank may skip the rest of the pass."""
-        return self._count < MAX_CLAIMS and self._claim_miss(self._pass, self._count, cause)
+        return self.is_next_claimed() and self._claim_miss(self._pass, self._count, cause)
 
     def claim_missing_loss(self, cause: str) -> bool:
         """Return whether this rank may go on without the loss of a training step, and so without its backward pass."""
         self._is_failed = True
-        if self._count < MAX_CLAIMS and not self.claim_rest_of_pass(cause):
+        if self.is_next_claimed() and not self.claim_rest_of_pass(cause):
             return False
         return not self.has_communicated or self._claim_miss(self._pass + 1, 0, cause)
 
-    def is_past_claims(self) -> bool:
-        return self._count >= MAX_CLAIMS
+    def is_next_claimed(self) -> bool:
+        """Return whether the ranks claim the next operation of this pass."""
+        if self._count < FIRST_CLAIMS or self._count in self._final_counts:
+            return True
+        return self._count > max(self._final_counts)
 
     def _claim_miss(self, number: int, position: int, cause: str) -> bool:
         return self._claim(number, position, MISSED, cause)[0] == MISSED
 
     def _claim_start(self) -> None:
         self.has_communicated = True
-        if self._count >= MAX_CLAIMS:
+        if not self.is_next_claimed():
+            self._count += 1
             return
         kind, rank, cause = self._claim(self._pass, self._count, STARTED)
         self._count += 1
