@@ -52,6 +52,18 @@ def test_a_node_that_cannot_return_its_model_is_refused():
         Federation([Stepping(k) for k in range(3)], "complete", "auto", f=1)
 
 
+@pytest.mark.parametrize("lockstep", [False, True])
+def test_a_node_that_fails_to_return_its_model_is_reported(lockstep):
+    class Failing(Moving):
+        def get_parameters(self):
+            raise OSError("the disk is away")
+
+    nodes = [*make_nodes(), Failing(5)]
+    history = Federation(nodes, "complete", "auto", f=1, rounds=Rounds(lockstep=lockstep)).train(2)
+    assert [list(report.errors) for report in history] == [[5], [5]]
+    assert "the disk is away" in history[-1].errors[5]
+
+
 def test_a_ledger_can_be_checked(tmp_path):
     Federation(make_nodes(), "complete", "auto", f=1, reports=Reports(ledger=tmp_path)).train(2)
     assert len((tmp_path / "0.jsonl").read_text().splitlines()) == 2

@@ -208,9 +208,9 @@ class NodeContext:
             return None  # `send` makes the attack, from the vectors that the node sees then
         if self.barrier.finished_rounds > t and ("train", t) not in self._results:
             return None  # too late: this node skips the round to catch up
-        if self.aggregator is not None and ROUND_START in self.aggregator.operator.vectors:
-            self._round_start = t, await self._read_model()  # now, because a step may change the model in place
         try:
+            if self.aggregator is not None and ROUND_START in self.aggregator.operator.vectors:
+                self._round_start = t, await self._call_node("get_parameters")  # the step may change the model in place
             vector = self._validate_vector(await self._call_node(self.participant.train), t)
             return self._results.setdefault(("train", t), vector) if self.again else vector
         except (WorkerDied, Stopped):

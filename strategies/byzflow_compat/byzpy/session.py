@@ -105,7 +105,7 @@ class ExecutionSession:
         return key in self._results
 
     def get_cached(self, key: str) -> Any:
-        """Return the last result of a node. Raises KeyError if there is none."""
+        """Return the last result of a node. Raises KeyError for a node without a result."""
         return self._results[key].value
 
     def clear_cache(self) -> None:
