@@ -70,6 +70,24 @@ def sweep_and_report():
 
 
 @program
+def run_with_a_falling_step_and_a_mean_result():
+    return {
+        "inverse_sqrt": run("training.lr_schedule=inverse_sqrt"),
+        "mean_of_last": run("metrics.every=1", "metrics.mean_of_last=2"),
+    }
+
+
+@program
+def run_with_clamped_rules():
+    figures = {}
+    for rule, topology in (("clamped_mean", "star"), ("clamped_gossip", "complete")):
+        settings = [f"aggregation.aggregator={rule}", f"federation.topology={topology}", "nodes.byzantine=1"]
+        for attack in ("sign_flip(scale=10.0)", "one_answer", "small_arrays"):
+            figures[f"{rule}, {attack}"] = run(*settings, f"attack.name={attack}")
+    return figures
+
+
+@program
 def sweep_with_names_and_spreads():
     tables = """
     [sweep.each]
