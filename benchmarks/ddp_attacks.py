@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
+from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state, build_attack_extras
 from byzflow.aggregation.participation import DEFAULT
 from byzflow.learning.datasets import digits
 from byzflow.poisoning import LocalAttack
@@ -68,22 +69,20 @@ class AttackedModule(lightning.LightningModule):
 
     def make_attack(self, step: int) -> Arrays:
         assert self.attack is not None
-        extras: dict[str, Any]
         if isinstance(self.attack, LocalAttack):
             rows = [self.compute_gradient(self.compute_loss(step, ATTACKER))]
-            extras = {"own": rows, "gradients": True}
-            if self.attack.wanted_class is None:
-                extras["received"] = dict(self.named_parameters())
-            else:
-                extras["descent"] = [
-                    self.compute_gradient(-self.compute_loss(step, ATTACKER, self.attack.wanted_class))
-                ]
+            more: dict[str, Any] = {"gradients": True}
+            if self.attack.wanted_class is not None:
+                loss = self.compute_loss(step, ATTACKER, self.attack.wanted_class)
+                more["descent"] = [self.compute_gradient(-loss)]
+            inputs = AttackInputs(own=rows, received=dict(self.named_parameters()), more=more)
         else:
             rows = [self.compute_gradient(self.compute_loss(step, rank)) for rank in range(ATTACKER)]
-            extras = {"against": self.against, **self.attack_state}
+            inputs = AttackInputs(against=self.against)
+        extras = build_attack_extras(self.attack, inputs, self.attack_state)
         with torch.no_grad():
             result = self.attack.explain(rows, **extras)
-        self.attack_state = dict(result.state)
+        self.attack_state = advance_attack_state(extras, result)
         gradient: Arrays = result.value[0]
         return gradient
 
