@@ -90,6 +90,7 @@ def wait_for_training(
     nodes = strategy._round_nodes
 
     def count_needed(sampled: int, connected: int) -> int:
+        """Return the smallest valid sample. If too few nodes are left without those set aside, add their number."""
         needed = strategy.rule.count_needed(sampled, max(connected, nodes.max_connected), strategy._rounds)
         if not strategy._trail.set_aside:
             return needed
@@ -115,7 +116,7 @@ def _guard_share_of_nodes(
     nodes = strategy._round_nodes
     count_malicious = strategy.rule.count_malicious
     advice = f"give f as a number, or set {sampling.available_setting} to nearly all nodes"
-    if not nodes.max_connected:
+    if not nodes.max_connected:  # no round has begun yet; later rounds do not wait, and only warn of growth
         may_grow = wait_for_last_node(list_nodes, grid)
         if may_grow and sampling.minimum <= FLOWER_MINIMUM:
             connected = len(list_nodes())
@@ -351,6 +352,7 @@ class Robust(Strategy):
         self.strategy = strategy  # from here on, its attributes can be set through this object
 
     def _set_rule(self, rule: round_settings.RoundSettings) -> None:
+        """Set `rule`, and the `operator` and `f` that hold until `configure_train` chooses those of a round."""
         self.rule = rule
         first_f = rule.f
         if first_f == "auto":  # the first round chooses the real one
@@ -424,6 +426,7 @@ class Robust(Strategy):
                 self._check_fixed_grid(grid)
 
         def prepare_loop(loop_call: StartCall) -> None:
+            """Change the call that reaches Flower's own loop: record the server's evaluations, and resume a run."""
             self._uses_flower_loop = True
             if rounds is None:
                 self._rounds = max(1, loop_call.get_argument("num_rounds"))
@@ -446,7 +449,10 @@ class Robust(Strategy):
             return result
 
     def _check_fixed_grid(self, grid: Grid) -> None:
-        """Raise TooFewClients before the server evaluates, if no more nodes can come."""
+        """Raise TooFewClients if the first sample will be too small, on a `LocalGrid`, which gets no more nodes.
+
+        So the run fails before the server evaluates the initial model. Other grids are checked in `configure_train`.
+        """
         sampling = Sampling(self.strategy, "train", "nodes")
         is_first_round = len(self.audit) == 0
         if is_first_round and sampling.is_certain and sampling.fraction and choose_patience(grid) == 0:
@@ -458,6 +464,7 @@ class Robust(Strategy):
         return self._trail.judge_run()
 
     def _start_resumable(self, file: Path, call: StartCall, prepare_loop: Callable[[StartCall], None]) -> Result:
+        """Run the wrapped strategy's `start` after the last round in `file`, and save each further round there."""
         if self._run is not None:
             raise FederationError(f"{file} holds one run: make another Robust, with another folder, for the next one")
         get_notes = self._make_checkpoint_notes if self._trail.kept_folder else None
@@ -470,6 +477,7 @@ class Robust(Strategy):
             self._run.close()
 
     def _make_checkpoint_notes(self) -> dict[str, Any]:
+        """Return the notes of a kept checkpoint: the suspects of the latest round, and the audit's file."""
         names = []
         if self.audit and self.audit[-1].suspects:
             names = [name_node(node, self._trail.names.get(node)) for node in self.audit[-1].suspects]
@@ -481,6 +489,7 @@ class Robust(Strategy):
         return {"nodes": counts, "memory": self._collect_saved_state()}
 
     def _collect_saved_state(self) -> dict[str, Any]:
+        """Return the states of the aggregator and the reader, the reputations, the evidence and the rule of "auto"."""
         state = {**self.state, **self._trail.reputation.as_state(), EVIDENCE_KEY: memory.ByNode(self._trail.evidence)}
         if self.rule.auto_rule:
             state[AUTO_KEY] = self.rule.auto_rule
@@ -515,7 +524,7 @@ class Robust(Strategy):
             self._wrapped.warn_of_own_loop()
         if isinstance(grid, Grid):  # the older API has waited already
             wait_for_training(self, Sampling(self.strategy, "train", "nodes"), lambda: set(grid.get_node_ids()), grid)
-        names = frozenset(arrays)
+        names = frozenset(arrays)  # before the strategy attaches arrays of its own
         nodes = self._round_nodes
         nodes.requests = list(self.strategy.configure_train(server_round, arrays, config, grid))
         messages = nodes.select_requests("train", nodes.requests, self._trail.unasked)
@@ -553,7 +562,7 @@ class Robust(Strategy):
         has_step = has_update or self._noise is not None
         arrays, metrics = self._wrapped.finish_training(result, self, self._buffer_rule, is_first)
         if arrays is None or not has_step:
-            self._trail.unchanged_rounds += 1
+            self._trail.unchanged_rounds += 1  # in a row
         else:
             self._trail.unchanged_rounds = 0
         return arrays, MetricRecord({**dict(metrics or {}), **self.audit[-1].totals()})
@@ -570,8 +579,12 @@ class Robust(Strategy):
         self._set_saved_state(memory.load_state(file), file)
 
     def _set_saved_state(self, saved: Mapping[str, Any], file: object) -> None:
-        own_keys = (*reputation.STATE_KEYS, EVIDENCE_KEY, AUTO_KEY, READING_KEY)
-        state = {name: value for name, value in saved.items() if name not in own_keys}
+        """Restore the result of `_collect_saved_state`. `file` only names its source in an error.
+
+        With "auto", the saved rule replaces the advised one. Raises ByzflowError for the state of another aggregator.
+        """
+        keys_of_robust = (*reputation.STATE_KEYS, EVIDENCE_KEY, AUTO_KEY, READING_KEY)
+        state = {name: value for name, value in saved.items() if name not in keys_of_robust}
         if self.rule.auto_rule and saved.get(AUTO_KEY, self.rule.auto_rule) != self.rule.auto_rule:
             self._set_rule(replace(self.rule, auto_rule=str(saved[AUTO_KEY])))
         unknown = state.keys() - self.operator.accepts
@@ -614,11 +627,13 @@ class Robust(Strategy):
 
     @property
     def _buffer_rule(self) -> str:
+        """The option `buffers`, or "mean" for the plain mean if the option is not given."""
         if self._wrapped.is_plain_mean and is_default(self.buffers):
             return "mean"
         return self.buffers
 
     def _choose_round_aggregator(self, num_sampled: int, num_connected: int) -> None:
+        """Set `operator` and `f` for this round. In the first round, also raise if the clients are too few for them."""
         f = self.rule.choose_f(num_sampled, self._round_nodes.max_connected, self._rounds)
         self.operator = self.rule.build_operator(f)
         self.f = self.operator.declared or f or 0
@@ -631,6 +646,7 @@ class Robust(Strategy):
             round_settings.warn_if_flower_may_hang(self._wrapped.innermost, self.f, num_connected)
 
     def _check_set_aside(self, num_sampled: int) -> None:
+        """Raise if too few nodes remain without `exclude_nodes`, and warn of its ids that are not connected."""
         connected = self._round_nodes.connected
         set_aside = set(self._trail.set_aside)
         present = set_aside & connected
