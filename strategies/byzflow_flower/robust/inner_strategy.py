@@ -83,10 +83,12 @@ class InnerStrategy:
         self._strategy = strategy
         self._privacy_wrappers = find_privacy_wrappers(strategy)
         averages = (wrapping.AVERAGING_CLASSES | {FIXED_CLIPPING}) if noise else wrapping.AVERAGING_CLASSES
+        # "Own" steps are those that may do more than average. These two hold the name of such a method, or "".
         self._own_train = wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS, averages)
         self._own_evaluate = wrapping.find_custom_step(strategy, wrapping.EVALUATE_STEPS)
         self._own_loop = getattr(type(strategy), "start", Strategy.start) is not Strategy.start
         self._repeats = LogBackoff()
+        # Whether `aggregate_train` gets each client's model, and not the robust one in all replies.
         self._gets_own_replies = is_plain and bool(self._own_train) and not self._privacy_wrappers
         self.innermost = wrapping.find_innermost(strategy)  # it samples nodes and names the weights
 
@@ -124,6 +126,7 @@ class InnerStrategy:
             self.guard.warn_once(name, _describe_unknown_step(f"{type(self._strategy).__name__}.{name}"))
 
     def _describe_own_train(self) -> str:
+        """Return the notice that a custom step of training gets equal replies, or "" if none is due."""
         if not self._own_train or self._gets_own_replies or self._metrics is not None:
             return ""
         return (
@@ -133,6 +136,7 @@ class InnerStrategy:
         )
 
     def _describe_own_evaluate(self) -> str:
+        """Return the notice that a custom step of evaluation gets protected metrics, or "" if none is due."""
         if not self._own_evaluate or self.is_plain_mean or self._metrics is not None:
             return ""
         if wrapping.extends_fedavg_evaluation(self._strategy):
@@ -146,6 +150,7 @@ class InnerStrategy:
         )
 
     def _describe_own_loop(self) -> str:
+        """Return the notice that a custom `start` is only partly protected, or "" if none is due."""
         if not self._own_loop or self.is_plain_mean:
             return ""
         return (
@@ -174,9 +179,12 @@ class InnerStrategy:
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Let the strategy apply a round's update, and return the next model and the metrics.
 
+        If the round has no update, or the step raises StepFailed, the result is `_get_unchanged_model()` and None. A
+        model of None tells Flower to keep its present one.
+
         Raises FederationError if the strategy needs a value that honest clients do not agree on in the first round.
         """
-        if result.audit.kept_model:
+        if result.audit.kept_model:  # the reason why the aggregation failed, or ""
             return self._get_unchanged_model(), None
         replies = result.replies
         f = settings.f
@@ -215,9 +223,9 @@ class InnerStrategy:
                 logger.warning("aggregate_train: round %d changes nothing: %s", result.audit.server_round, error)
             return self._get_unchanged_model(), None
         can_pass_on = bool(self._own_train) and wrapping.can_pass_on(self._strategy)
-        is_affected = handover.was_read or not can_pass_on
+        is_affected = handover.was_read or not can_pass_on  # whether the step may depend on single replies
         if self._gets_own_replies and is_affected:
-            self._warn_of_means("train", replies, examples, True)
+            self._warn_of_means("train", replies, examples, differs=True)
         if can_pass_on and handover.was_read:
             text = self._describe_own_train()
             if text:
@@ -229,10 +237,14 @@ class InnerStrategy:
     def finish_evaluation(
         self, server_round: int, replies: Sequence[Reply], settings: AggregatorSettings
     ) -> MetricRecord | None:
+        """Return the result of the strategy's `aggregate_evaluate` for protected replies; None after StepFailed.
+
+        If the step raises another error with "plausible" values, it is called once more, with stricter protection.
+        """
         f = min(settings.f, (len(self._participants.asked["evaluate"]) - 1) // 2)  # the most that so many withstand
         examples = self._cap_claimed_examples(replies, settings.examples_cap)
         self.guard.f = settings.f
-        self._warn_of_means("evaluate", replies, examples, False)
+        self._warn_of_means("evaluate", replies, examples, differs=False)
 
         def call_strategy(protection: Protection) -> MetricRecord | None:
             weights = examples if self.is_plain_mean else None
@@ -269,6 +281,7 @@ class InnerStrategy:
         return wrapping.wrap_with_robust_average(self._strategy, self._model.finalize_model)
 
     def _choose_training_protection(self) -> Protection:
+        """Return "own" if the strategy gets each client's values in training, or "agreed" if all get the same."""
         if self._gets_own_replies:
             return "own"
         if self._metrics == "own" and not self.is_plain_mean:
@@ -276,6 +289,7 @@ class InnerStrategy:
         return "agreed"
 
     def _choose_evaluation_protection(self, f: int) -> Protection:
+        """Return the `protection` of the `Handover` for an evaluation. An "own" result means no protection at all."""
         if self.is_plain_mean:
             return "own" if self._own_evaluate else "clipped"
         if self._metrics == "own":
@@ -286,7 +300,7 @@ class InnerStrategy:
             return "plausible"
         if self._metrics is None and wrapping.extends_fedavg_evaluation(self._strategy):  # FedAvg's result is a median
             return "plausible"
-        return "clipped" if f else "agreed"
+        return "clipped" if f else "agreed"  # with f = 0, clipping would change no finite value
 
     def _warn_of_means(self, step: Step, replies: Sequence[Reply], examples: list[float], differs: bool) -> None:
         """Warn once if the plain mean gives another result than medians. With `differs`, that is known already."""
@@ -306,13 +320,17 @@ class InnerStrategy:
             )
 
     def _get_unchanged_model(self) -> ArrayRecord | None:
-        """Return the model that was sent, or None for a custom step, which may return a difference and no model."""
+        """Return the result of a round without a step: the model that was sent, or None.
+
+        It is None for a custom step, or if replies are differences. The caller may then expect a difference, and would
+        add the sent model to itself.
+        """
         if self._own_train or self._model.differences:
             return None
         return self._model.record
 
     def _cap_claimed_examples(self, replies: Sequence[Reply], cap: float | None) -> list[float]:
-        """Return the numbers of examples up to `cap`. Without one, all replies get the lower median."""
+        """Return each reply's claimed number of examples, at most `cap`. Without a cap, all get the lower median."""
         claims = [cast(float, reply.metrics[self.weighted_by_key]) for reply in replies]
         if cap is None:
             return [median_low(claims)] * len(claims) if claims else []
