@@ -83,7 +83,7 @@ class Handover:
         self._guard = guard
         self._warnings: dict[Hashable, str] = {}  # of changed values; they matter only to a step that reads them
         self._examples_key = (MAIN_RECORD, MetricRecord, weighted_by)
-        self._weights: dict[int, float] = {}
+        self._weights: dict[int, float] = {}  # by the id of a reply; empty for medians
         if weights:
             self._weights = {id(reply): weight for reply, weight in zip(replies, weights, strict=True)}
         self._arrays_name, self._metrics_name = _find_usual_record_names(replies)
@@ -99,6 +99,7 @@ class Handover:
             self._messages.append(WatchedReply.copy_message(reply.message, content))
 
     def _protect_values(self, replies: Sequence[Reply], protection: Protection) -> ProtectedClaims:
+        """Return the values of each reply under this protection. "clipped" and "plausible" include its arrays."""
         claims: list[Claims] = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
         if protection == "agreed":
             return protect_claims(claims, self._f)
@@ -125,8 +126,11 @@ class Handover:
         return protected
 
     def _restore_declared_claims(self, protected: ProtectedClaims, nodes: list[int], claims: Sequence[Claims]) -> None:
-        """Give a site that is as large as declared its number of examples back, and the counts that grew with it."""
-        growths: dict[int, float] = {}
+        """Undo the clipping for each node that claims no more examples than the server's owner has declared for it.
+
+        It gets that claim back, and each value that is plausible for so many examples. `protected` changes in place.
+        """
+        growths: dict[int, float] = {}  # by client: its claimed examples, divided by the clipped ones
         for client, key in protected.replaced:
             declared = self._guard.sizes.get(nodes[client], 0)
             if key == self._examples_key and claims[client][key] <= declared:
@@ -135,30 +139,39 @@ class Handover:
             if client not in growths:
                 continue
             own = np.array(claims[client][key], object)
-            bounded = np.array(protected.values[client][key], np.float64)
-            if np.all((own >= 0) & (own <= MAX_OWN_FACTOR * growths[client] * bounded)):
+            clipped = np.array(protected.values[client][key], np.float64)
+            if np.all((own >= 0) & (own <= MAX_OWN_FACTOR * growths[client] * clipped)):
                 protected.values[client][key] = claims[client][key]
                 protected.replaced.remove((client, key))
 
     def set_models(self, models: Iterable[ArrayRecord]) -> None:
+        """Put one model into each reply that the strategy gets, in the order of the replies."""
         for client, model in zip(self._clients, models, strict=True):
             name = client.reply.arrays_name if client.reply.arrays_name in client.content.array_records else None
             client.content[name or self._arrays_name] = model.copy()  # strategies empty the records that they get
 
     def set_num_examples(self, examples: Sequence[float]) -> None:
+        """Overwrite the number of examples in each reply that the strategy gets."""
         for client, number in zip(self._clients, examples, strict=True):
             record = next(record for record in client.content.metric_records.values() if self._weighted_by in record)
             record[self._weighted_by] = number
 
     def pad_replies(self, count: int, model: ArrayRecord, request: Message) -> None:
-        """Add replies with this model until there are `count`. They are copies of a request, and report no metrics."""
+        """Add replies with this model until there are `count`.
+
+        Each is a copy of `request`, with the first client's protected values. Metric functions do not get them.
+        """
         while len(self._messages) < count:
             content = self._build_content(self._protected.values[0] if self._clients else {})
             content[self._arrays_name] = model.copy()
             self._messages.append(WatchedReply.copy_message(request, content))
 
     def call_strategy(self, strategy: Any, step: Step, server_round: int) -> Any:
-        """Return the result of the strategy's `aggregate_train` or `aggregate_evaluate`. Raises StepFailed."""
+        """Return the result of the strategy's `aggregate_train` or `aggregate_evaluate`.
+
+        Raises StepFailed for an error that a withheld value, a client's label or too few replies may have caused. Other
+        errors pass unchanged. Afterwards, the arrays of the clients' replies are released.
+        """
         layers = list_nested_strategies(strategy)
         name = f"{step}_metrics_aggr_fn"
         functions = [vars(layer).get(name) for layer in layers]
@@ -169,8 +182,9 @@ class Handover:
             with patch_metric_functions(layers, name, lambda function: partial(self._aggregate_metrics, function)):
                 return getattr(strategy, f"aggregate_{step}")(server_round, list(self._messages))
         except (LookupError, TypeError, AggregationError) as error:
-            too_few = self._f and len(self._clients) <= 2 * self._f and not isinstance(error, TypeError)
-            if not (self._protected.withheld or self._protected.labels or too_few):
+            has_too_few_replies = self._f and len(self._clients) <= 2 * self._f
+            may_lack_name = has_too_few_replies and not isinstance(error, TypeError)  # of a record or a metric
+            if not (self._protected.withheld or self._protected.labels or may_lack_name):
                 raise
             raise StepFailed(f"the strategy raised {format_error(error):.200}; {self._explain_failure()}") from error
         finally:
@@ -204,7 +218,11 @@ class Handover:
     def _aggregate_metrics(
         self, function: MetricFunction, contents: Iterable[RecordDict], weighted_by: str
     ) -> MetricRecord:
-        """Return the metrics of the clients whose contents the strategy has chosen."""
+        """Stand in for the strategy's metric function `function`, and return the metrics of these contents.
+
+        Flower's own function is not called: medians, or weighted means, replace it. An app's function gets the clients'
+        values as the guard chooses them. If it fails on all fallbacks, the result is empty.
+        """
         by_content = {id(client.content): client for client in self._clients}
         padding = {id(message.content) for message in self._messages[len(self._clients) :]}
         contents = [content for content in contents if id(content) not in padding]
@@ -220,7 +238,7 @@ class Handover:
         chosen = self._guard.select_for_function([reply.node_id for reply in replies], sent, self._examples_key)
         claimed = []
         for reply, own, values in zip(replies, sent, chosen, strict=True):
-            if values is own:
+            if values is own:  # the guard has changed nothing
                 claimed.append(reply.message.content)
             else:
                 claimed.append(_replace_values(reply, values))
@@ -228,13 +246,14 @@ class Handover:
         return MetricRecord() if result is None else result
 
     def _build_content(self, values: Mapping[Any, Any]) -> RecordDict:
+        """Return records with these flat values, and without a model. A missing number of examples becomes 1."""
         records: dict[str, Any] = {self._metrics_name: MetricRecord()}
         for (record_name, kind, name), value in values.items():
             if record_name is MAIN_RECORD:
                 records[self._metrics_name][name] = copy.copy(value)
             elif record_name in (self._arrays_name, self._metrics_name):
-                continue
-            elif isinstance(kind, tuple):
+                continue  # these names are reserved for the model and the main record
+            elif isinstance(kind, tuple):  # an array from `_flatten_arrays`
                 dtype, shape = kind
                 array = np.array(value, dtype).reshape(shape)
                 records.setdefault(record_name, ArrayRecord())[name] = encode_array(array)
@@ -254,7 +273,7 @@ def _find_usual_record_names(replies: Sequence[Reply]) -> tuple[str, str]:
 
 
 def _format_names(keys: Sequence[Any]) -> str:
-    """Return the first names of values for a message. Clients choose them, so they are cut."""
+    """Return the names in the first three keys, for a message. Clients choose them, so each is cut to 40 characters."""
     return ", ".join(repr(name[:40]) for _, _, name in keys[:3])
 
 
@@ -263,7 +282,10 @@ def _get_layout(content: RecordDict) -> frozenset[tuple[Any, Hashable]]:
 
 
 def _flatten_values(content: RecordDict, metrics_name: str | None = None) -> dict[Any, Any]:
-    """Return all values besides arrays, by the name and type of their record and their own name."""
+    """Return all values besides arrays, each under the key (name of its record, class of its record, its name).
+
+    In the keys of the record `metrics_name`, MAIN_RECORD stands for that name.
+    """
     values = {}
     for record_name, record in content.items():
         place = MAIN_RECORD if record_name == metrics_name else record_name
@@ -292,7 +314,11 @@ def _replace_values(reply: Reply, values: Claims) -> RecordDict:
 
 
 def _flatten_arrays(content: RecordDict) -> dict[Any, Any]:
-    """Return the arrays of an evaluation, such as a confusion matrix, as lists, with dtype and shape for their type."""
+    """Return the arrays of an evaluation, such as a confusion matrix, as flat lists.
+
+    The keys are (name of the record, (dtype, shape), name of the array). An array that is too large has the value None,
+    and an unreadable one is omitted.
+    """
     values = {}
     for record_name, record in content.array_records.items():
         for name, array in record.items():
