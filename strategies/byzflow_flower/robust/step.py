@@ -113,7 +113,11 @@ class RoundAggregator:
         is_first: bool,
         evidence: Mapping[int, Any],
     ) -> RoundResult:
-        """Return the result of round `number`. Raises FederationError if all clients fail in the first round."""
+        """Return the result of round `number`. Raises FederationError if all clients fail in the first round.
+
+        If no update can be computed, the result has no replies and an empty update, and keeps the aggregator's state.
+        `evidence` is the state of `judge_updates` before this round.
+        """
         operator = str(settings.operator)
         nodes = [reply.node_id for reply in replies]
         try:
@@ -136,12 +140,12 @@ class RoundAggregator:
         accepted = [reply for index, reply in enumerate(replies) if index not in step.rejected]
         if not self.needs_audit:
             return RoundResult(accepted, dict(step.value), state, audit)
-        compared, names = self._select_compared_part(accepted)
+        compared, compared_arrays = self._select_compared_part(accepted)
         senders = [reply.node_id for reply in compared]
         models = [reply.arrays for reply in compared]
         origin = self.model.origin
-        sample = _sample_changed_arrays(origin, models, names)
-        view_rows = partial(origin.view_updates, models, names)
+        sample = _sample_changed_arrays(origin, models, compared_arrays)
+        view_rows = partial(origin.view_updates, models, compared_arrays)
         if text := self._concentration.check_round(settings.operator, settings.f, senders, view_rows):
             logger.warning("aggregate_train: %s", insert_names(text, self.participants.names))
         sizes = self.participants.list_declared_sizes(senders)
@@ -157,6 +161,7 @@ class RoundAggregator:
         return RoundResult(accepted, dict(step.value), state, audit, warning, evidence, has_changes)
 
     def _describe_fault(self, arrays: Arrays) -> str:
+        """Return where the update of these arrays has NaN or Inf, or "" if it is finite."""
         return self.model.origin.describe_non_finite_update(arrays)
 
     def _reject_non_finite(self, replies: Sequence[Reply]) -> list[Rejection]:
@@ -168,19 +173,24 @@ class RoundAggregator:
         return rejections
 
     def _select_compared_part(self, replies: Sequence[Reply]) -> tuple[list[Reply], list[str]]:
-        """Return one reply of each node that sent the part with the most senders, and the arrays of that part."""
+        """Return one reply of each node that sent the part with the most senders, and the names of its arrays."""
         once = list({reply.node_id: reply for reply in replies}.values())
         parts = _group_weights_by_senders(self.model.origin, once)
         indices = max(parts, key=len)
         return [once[index] for index in indices], parts[indices]
 
     def _find_sizes(self, replies: Sequence[Reply], examples_cap: float | None) -> dict[int, float]:
+        """Return each node's number of examples for the audit: its capped claim, or its declared size; else {}."""
         nodes = [reply.node_id for reply in replies]
         if examples_cap is not None:
             return {reply.node_id: min(reply.examples, examples_cap) for reply in replies}
         return dict(zip(nodes, self.participants.list_declared_sizes(nodes) or (), strict=False))
 
     def _run_aggregator(self, replies: list[Reply], nodes: list[int], settings: AggregatorSettings) -> Aggregation:
+        """Return the robust update of the replies, which may hold weights or differences.
+
+        The model and the reader keep which of both it was. Raises RowsError or NotEnoughSenders without an update.
+        """
         sent = self.model.sent
         extras = memory.state_to_extras(settings.state, nodes)
         array_f = choose_array_f(settings.operator, settings.f, len(replies))
@@ -195,7 +205,7 @@ class RoundAggregator:
             keeps_buffers = settings.buffers == "server"
             extras[SERVER_LOSS] = make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
         step = self._aggregate_parts(replies, extras, settings.operator, settings.f)
-        if step.votes and self.reader.patterns is None:
+        if step.votes and self.reader.patterns is None:  # missing clients have voted for no change
             self.check_missing_votes(replies)
         if reading == "doubt":
             step, reading = self._choose_safe_reading(step, replies, extras, settings)
@@ -203,7 +213,11 @@ class RoundAggregator:
         return step if self.noise is None else self.noise.divide_by_sampled(step, len(replies))
 
     def _mark_differences(self, reading: Reading, replies: Sequence[Reply], settings: AggregatorSettings) -> None:
-        """Tell the model for which of its arrays this round's replies hold differences."""
+        """Set `model.differences` and `model.open_buffers` for this round.
+
+        The former are the arrays whose replies hold differences. The latter are the buffers whose next values the
+        strategy makes itself, from the median of the replies.
+        """
         sent = self.model.sent
         differences = self.reader.select_named_arrays(sent)
         open_buffers = differences.intersection(sent.buffers)
@@ -218,12 +232,16 @@ class RoundAggregator:
     def _choose_safe_reading(
         self, step: Aggregation, replies: Sequence[Reply], extras: Mapping[str, Any], settings: AggregatorSettings
     ) -> tuple[Aggregation, Reading]:
-        """Return `step`, which has read the replies as weights, unless it is far from the result for differences."""
+        """Aggregate the replies again as differences, and return one of both results with its reading.
+
+        `step` has read them as weights. It is returned if both results agree, and else the new one. `model.differences`
+        is set to match.
+        """
         sent = self.model.sent
         self.model.differences = frozenset(sent.weights)
-        other = self._aggregate_parts(replies, extras, settings.operator, settings.f)
-        if not self.reader.do_results_agree(sent, replies, step.value, other.value):
-            return other, "differences"
+        as_differences = self._aggregate_parts(replies, extras, settings.operator, settings.f)
+        if not self.reader.do_results_agree(sent, replies, step.value, as_differences.value):
+            return as_differences, "differences"
         self.model.differences = frozenset()
         return step, "weights"
 
@@ -232,27 +250,29 @@ class RoundAggregator:
     ) -> Aggregation:
         """Return the update of the arrays that any client sent. With the audit, it always has distances.
 
+        A part is a set of arrays with the same senders, and is aggregated by itself.
+
         Raises RowsError if no reply can be used, and NotEnoughSenders if the round was too small for the aggregator.
         """
         if not replies:
             raise RowsError("no reply can be used")
-        sent = self.model.origin
+        origin = self.model.origin
         audit = self.needs_audit
         missing = self.participants.max_sampled - len(replies)
         sizes = self.participants.list_declared_sizes([reply.node_id for reply in replies])
-        parts = _group_weights_by_senders(sent, replies)
+        parts = _group_weights_by_senders(origin, replies)
         models = [reply.arrays for reply in replies]
         if operator.needs_server_loss:  # or a client could have a part to itself, where it is the majority
             parts = {tuple(range(len(replies))): [name for names in parts.values() for name in names]}
-            models = [{**sent.arrays, **arrays} for arrays in models]
+            models = [{**origin.arrays, **arrays} for arrays in models]
         results: dict[tuple[int, ...], Aggregation] = {}
         failures: list[RowsError] = []
         for indices, names in parts.items():
-            rows = sent.view_updates([models[index] for index in indices], names)
+            rows = origin.view_updates([models[index] for index in indices], names)
             part_extras = select_extras_with_votes(operator, extras, indices, len(replies))
             if SERVER in part_extras:
                 part_extras[SERVER] = {name: part_extras[SERVER][name] for name in names}
-            absent = missing + len(replies) - len(indices)
+            absent = missing + len(replies) - len(indices)  # the number of clients that did not send this part
             declared = None
             if sizes is not None:  # those of the senders come first
                 others = sorted(set(range(len(replies) + missing)) - set(indices))
@@ -267,16 +287,17 @@ class RoundAggregator:
             results[indices] = result
         if not results:
             raise failures[0]
-        if len(parts) == 1 and len(indices) == len(replies):
+        if len(parts) == 1 and len(indices) == len(replies):  # the usual case: all clients sent the same arrays
             return result
         faulty = set()
         if failures:
-            faulty = {index for index, reply in enumerate(replies) if sent.describe_non_finite_update(reply.arrays)}
+            faulty = {index for index, reply in enumerate(replies) if origin.describe_non_finite_update(reply.arrays)}
         return _join_parts(results, len(replies), faulty)
 
     def _raise_if_all_failed(self, num_accepted: int, rejected: Sequence[Rejection], f: int) -> None:
-        """Raise FederationError if all clients but f fail for one reason, whatever its numbers: the app is wrong.
+        """Raise FederationError if all clients but f fail for one reason: the app is wrong.
 
+        Reasons that differ only in the numbers within their text count as one.
         A missing reply is no such reason. Otherwise f malicious clients could end the run when others are silent.
         """
         reasons = [rejection.reason for rejection in rejected]
@@ -293,7 +314,10 @@ class RoundAggregator:
 
 
 def _sample_changed_arrays(origin: SentModel, models: Sequence[Arrays], names: list[str]) -> NDArray[Any]:
-    """Return coordinates of the updates, (n, k). If few of them change, leave out the arrays that are frozen."""
+    """Return k coordinates of each update, (n, k).
+
+    If nearly all sampled values are 0, the sample is taken again, from the arrays that most clients change.
+    """
 
     def sample_arrays(names: list[str]) -> NDArray[Any]:
         chosen = suspects.choose_coordinates(sum(origin.arrays[name].size for name in names))
@@ -324,6 +348,7 @@ def _read_loss(reply: Reply) -> float:
 
 
 def _add_claims(audit: RoundAudit, replies: Sequence[Reply]) -> RoundAudit:
+    """Return the audit with the number of examples and the finite loss that each client reports."""
     losses = {}
     for reply in replies:
         loss = _read_loss(reply)
@@ -383,19 +408,20 @@ def _estimate_distances(rows: Shifted, value: Any) -> Tensor:
         return measure_distances(rows, result)
     squares = torch.zeros(rows.n, dtype=torch.float64, device="cpu")
     coordinates = 0
-    ends = np.cumsum([leaf.numel for leaf in rows.layout.leaves])
+    leaf_ends = np.cumsum([leaf.numel for leaf in rows.layout.leaves])
     for _ in range(SAMPLED_SPANS):
         index = SystemRandom().randrange(d)  # numpy's generators take 3 MB to import
-        leaf = int(np.searchsorted(ends, index, side="right"))
-        end = rows.layout.leaves[leaf].numel
-        start = index - int(ends[leaf]) + end
-        span = Span(leaf, min(start, max(0, end - SPAN_WIDTH)), min(start + SPAN_WIDTH, end))
+        leaf = int(np.searchsorted(leaf_ends, index, side="right"))
+        leaf_size = rows.layout.leaves[leaf].numel
+        start = index - int(leaf_ends[leaf]) + leaf_size  # the place of `index` within its leaf
+        span = Span(leaf, min(start, max(0, leaf_size - SPAN_WIDTH)), min(start + SPAN_WIDTH, leaf_size))
         squares += measure_distances(rows.cut(span), result.cut(span)).square()
         coordinates += span.stop - span.start
     return (squares * d / coordinates).sqrt()
 
 
 def _group_weights_by_senders(sent: SentModel, replies: Sequence[Reply]) -> dict[tuple[int, ...], list[str]]:
+    """Return the parts of the model: for each tuple of indices of replies, the weights that exactly these hold."""
     parts: dict[tuple[int, ...], list[str]] = {}
     for name in sent.weights:
         indices = tuple(index for index, reply in enumerate(replies) if name in reply.arrays)
@@ -405,12 +431,13 @@ def _group_weights_by_senders(sent: SentModel, replies: Sequence[Reply]) -> dict
 
 
 def _join_parts(results: Mapping[tuple[int, ...], Aggregation], n: int, faulty: Collection[int]) -> Aggregation:
-    """Return one step made of several parts.
+    """Return one aggregation of n replies from those of its parts, which are keyed by the indices of their senders.
 
-    Weights are means over all coordinates. Distances are scaled as if each client had sent all parts.
+    Weights are means over all coordinates. Distances are scaled as if each client had sent all parts. `faulty` are the
+    indices of further replies that count as rejected.
     """
     update: dict[str, NDArray[Any]] = {}
-    weights, squares, sizes = (torch.zeros(n, dtype=torch.float64, device="cpu") for _ in range(3))
+    weights, squares, sent_coordinates = (torch.zeros(n, dtype=torch.float64, device="cpu") for _ in range(3))
     rejected = set(faulty)
     for indices, result in results.items():
         size = sum(values.size for values in result.value.values())
@@ -420,13 +447,13 @@ def _join_parts(results: Mapping[tuple[int, ...], Aggregation], n: int, faulty: 
             weights[rows] += size * result.weights
         if result.distances is not None:
             squares[rows] += result.distances.square()
-        sizes[rows] += size
+        sent_coordinates[rows] += size
         rejected |= {indices[row] for row in result.rejected}
     total = sum(values.size for values in update.values())
     mean_weights = distances = None
     if result.distances is not None:  # the round has an audit
         mean_weights = weights / total
-        distances = (squares * total / sizes).sqrt()
+        distances = (squares * total / sent_coordinates).sqrt()
     return replace(
         result,
         value=update,
