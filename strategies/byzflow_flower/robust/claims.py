@@ -48,8 +48,10 @@ def protect_claims(
     the median, and another value the most common one. Labels that differ between honest clients stay.
 
     With `clip`, each client keeps its own number, clipped to the range that is left without the f lowest and the f
-    highest. With f = 0, half of the clients are enough for a value. With `keep_plausible` too, only numbers beyond
-    MAX_OWN_FACTOR are clipped: f clients then choose theirs within this bound. Its range for f = 0 is the median.
+    highest. With `keep_plausible` too, a number between 0 and MAX_OWN_FACTOR times that range stays as it is. So f
+    clients can choose theirs within this bound. For f = 0, the bound is measured from the median.
+
+    A name without a safe value is withheld from all clients: see `_find_agreed_value`.
     """
     protected = ProtectedClaims([{} for _ in claims], [], [])
     for (name, form), reporters in _group_clients_by_form(claims).items():
@@ -137,7 +139,7 @@ def as_float(value: float) -> float:
 
 
 def _get_form(value: Any) -> Any:
-    """Return the type of a value; for a list, the type of its items and its length."""
+    """Return the type of a value, or NUMBER for an int or a float. For a list, return (form of its items, length)."""
     if isinstance(value, list):
         item_form = _get_form(value[0]) if value else None
         return item_form, len(value)
@@ -160,7 +162,12 @@ def _group_clients_by_form(claims: Sequence[Claims]) -> dict[tuple[Any, Hashable
 
 
 def _find_agreed_value(reported: Sequence[Any], form: Hashable, f: int) -> Any:
-    """Return a value that an honest client reports, or that lies between honest ones; None without such a value."""
+    """Return a value that an honest client reports, or that lies between honest ones; None without such a value.
+
+    The most common value is backed if more than f clients report it, or at least half of them for f = 0. Numbers get
+    their median if more than 2f are finite, and NaN if more than 2f are not. Other values, and numbers with too few
+    reports, get the most common value if it is backed.
+    """
     value, votes = _find_most_common(reported)
     min_votes = f + 1 if f else len(reported) / 2  # one honest client, or half of all if none is malicious
     is_backed = votes >= min_votes
@@ -170,15 +177,16 @@ def _find_agreed_value(reported: Sequence[Any], form: Hashable, f: int) -> Any:
     is_backed = is_backed and bool(np.isfinite(_as_matrix([value])).all())
     if is_backed and 2 * votes > len(reported):
         return value  # the median, with all its digits
-    finite = np.isfinite(numbers).sum(0)
-    has_median = finite > 2 * f
-    is_honestly_nan = len(reported) - finite > 2 * f
+    num_finite = np.isfinite(numbers).sum(0)
+    has_median = num_finite > 2 * f
+    is_honestly_nan = len(reported) - num_finite > 2 * f
     if not (has_median | is_honestly_nan).all():
         return value if is_backed else None
     return _cast_like(reported, np.where(has_median, _compute_finite_median(numbers), np.nan))
 
 
 def _find_most_common(reported: Sequence[Any]) -> tuple[Any, int]:
+    """Return the most common value, and how many clients report it."""
     keys = [_make_typed_key(value) for value in reported]
     ((key, votes),) = Counter(keys).most_common(1)
     return reported[keys.index(key)], votes
@@ -207,7 +215,10 @@ def _has_distinct_labels(reported: Sequence[str], clients: int, f: int) -> bool:
 
 
 def _clip_to_honest_range(reported: Sequence[Any], agreed: Any, f: int) -> list[Any]:
-    """Return each client's numbers between the f + 1 lowest and the f + 1 highest. NaN and Inf become `agreed`."""
+    """Return each client's numbers, clipped to the range that is left without the f lowest and the f highest.
+
+    NaN and Inf become `agreed`, and so do all numbers if too few are finite for a range.
+    """
     numbers = _as_matrix(reported)
     clipped = np.clip(numbers, *_find_honest_range(numbers, f))
     return [_cast_like([agreed], row) for row in np.where(np.isfinite(clipped), clipped, _as_matrix([agreed]))]
@@ -228,7 +239,10 @@ def _clip_implausible(reported: Sequence[Any], agreed: Any, f: int) -> tuple[lis
 
 
 def _find_plausible(reported: Sequence[Any], f: int) -> list[bool]:
-    """Return for each client whether all its numbers lie between 0 and MAX_OWN_FACTOR times the honest range."""
+    """Return for each client whether all its numbers lie between 0 and MAX_OWN_FACTOR times the honest range.
+
+    All items of a list share one range. Negative numbers are plausible only if that range has some.
+    """
     numbers = _as_matrix(reported)
     low, high = _find_honest_range(numbers, f)
     shrunk = numbers / MAX_OWN_FACTOR
