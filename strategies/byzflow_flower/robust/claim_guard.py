@@ -57,7 +57,8 @@ class ClaimGuard:
     ) -> list[Claims]:
         """Return the claims, cut by `cap_weights` if that changes a mean much, and name clients with extreme values.
 
-        `warn` takes the warnings in place of `warn_once`.
+        Only numbers of examples are cut, and the counts that grew with them. Extreme values stay, and get a warning.
+        A client without a cut keeps its own object. `warn` takes the warnings in place of `warn_once`.
         """
         warn = warn or self.warn_once
         capped = list(claims)
@@ -76,7 +77,7 @@ class ClaimGuard:
                 scaled[examples_key] = int(cap) if cap.is_integer() else cap
                 capped[client] = scaled
                 is_among_largest = 2 * examples[client] >= examples.max()
-                if is_among_largest:
+                if is_among_largest:  # smaller claims are cut without a warning
                     warn(
                         (nodes[client], examples_key),
                         f"node {nodes[client]} claims {examples[client]:g} examples. To protect the metrics with f={f},"
@@ -98,6 +99,7 @@ class ClaimGuard:
         return capped
 
     def warn_once(self, condition: Hashable, warning: str) -> None:
+        """Log the warning, unless one was logged for this `condition`, which is any key."""
         if condition not in self._reported:
             self._reported.add(condition)
             logger.warning("%s", insert_names(warning, self.names))
@@ -141,7 +143,10 @@ class _Metric:
         return scaled if isinstance(value, list) else scaled[0]
 
     def find_extreme_clients(self, examples: Floats, weights: Floats, f: int) -> list[int]:
-        """Return at most f clients that each move the mean much. A count must do so per example too."""
+        """Return at most f clients that each move the mean much. A count must do so per example too.
+
+        The result holds indices of claims. `weights` weigh the mean, and `examples` turn a count into a rate.
+        """
         if len(self.clients) <= 2 * f:
             return []
         examples = examples[self.clients]
@@ -153,6 +158,7 @@ class _Metric:
 
 
 def _needs_cap(metrics: Sequence[_Metric], examples: Floats, caps: Floats, f: int) -> bool:
+    """Return whether the claims above `caps` must be cut: they inflate the total, or a metric needs the cut."""
     if not (examples > caps).any():
         return False
     is_inflated = examples.sum() > MAX_INFLATION * np.minimum(examples, caps).sum()
@@ -171,22 +177,25 @@ def _scale_counts(metrics: Sequence[_Metric], client: int, own: Claims, examples
 
 
 def _read_metrics(claims: Sequence[Claims], examples_key: Any, examples: Floats, f: int) -> Iterator[_Metric]:
-    """Yield each number or list that several clients report. In doubt, whole numbers are counts."""
+    """Yield each number or list that several clients report, and decide whether it is a count.
+
+    A mean is alike for all clients, and a count is alike per example. In doubt, whole numbers are counts.
+    """
     for key, clients, values in list_numeric_claims(claims):
         if key == examples_key or len(clients) < 2:
             continue
         weights = examples[clients]
-        smaller = np.argsort(weights, kind="stable")[: max(len(clients) - f, 1)]
+        smaller = np.argsort(weights, kind="stable")[: max(len(clients) - f, 1)]  # without the f largest claims
         totals = np.nansum(np.abs(values[smaller]), axis=1)
         rates = totals / weights[smaller]
-        as_mean = _compute_relative_spread(totals)
-        as_count = _compute_relative_spread(rates)
+        spread_as_mean = _compute_relative_spread(totals)
+        spread_as_count = _compute_relative_spread(rates)
         is_whole = 2 * (values % 1 == 0).all(1).sum() > len(clients)
         if is_whole:  # in doubt, and with NaN, whole numbers are counts
-            is_clearly_mean = CLEAR_FIT * as_mean < as_count
+            is_clearly_mean = CLEAR_FIT * spread_as_mean < spread_as_count
             is_count = not is_clearly_mean
         else:
-            is_count = CLEAR_FIT * as_count < as_mean
+            is_count = CLEAR_FIT * spread_as_count < spread_as_mean
         yield _Metric(key, clients, values, bool(is_count), float(np.median(totals)), float(np.median(rates)))
 
 
@@ -212,7 +221,10 @@ def _sort_by_deviation(values: Floats) -> NDArray[np.intp]:
 
 
 def _compute_tolerance(usual: Floats, spreads: float) -> float:
-    """Return the largest change of a mean that is not much: a part of the usual values, or `spreads` of their range."""
+    """Return the largest change of a mean that is still small, as one number for all columns of `usual`.
+
+    It is MIN_CHANGE of the middle of the usual values, or `spreads` times their range if that is more.
+    """
     high = np.fmax.reduce(usual)
     low = np.fmin.reduce(usual)
     by_size = MIN_CHANGE * np.abs(high + low) / 2
