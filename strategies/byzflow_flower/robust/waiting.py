@@ -33,7 +33,8 @@ SIMULATION_CLASSES = ("InMemoryGrid", "RayActorClientProxy")
 def choose_patience(source: Any) -> float:
     """Return the seconds to wait for one more node of a grid, or of the server of a `ClientProxy`.
 
-    None stands for a server of the older API without any client. A simulation has registered its clients by then.
+    A `source` of None stands for a server of the older API without any client. That is a deployment, because a
+    simulation would have registered its clients already. The result is 0 for a `LocalGrid`, whose nodes are fixed.
     """
     if source is None:
         return DEPLOYMENT_SECONDS
@@ -55,17 +56,17 @@ def _choose_patience_of_nodes(nodes: Collection[Any], grid: Any) -> float:
 
 def wait_for_last_node(list_nodes: Callable[[], Collection[Any]], grid: Any = None) -> bool:
     """Wait while nodes connect one after another. Return whether more may connect later, unlike in a simulation."""
-    most = -1
+    max_connected = -1
     start = time.monotonic()
-    since = start
+    last_arrival = start
     while True:
         nodes = list_nodes()
         patience = _choose_patience_of_nodes(nodes, grid)
         now = time.monotonic()
-        if len(nodes) > most:
-            most = len(nodes)
-            since = now
-        if now - since >= min(patience, QUIET_SECONDS) or now - start >= MAX_ARRIVAL_SECONDS:
+        if len(nodes) > max_connected:
+            max_connected = len(nodes)
+            last_arrival = now
+        if now - last_arrival >= min(patience, QUIET_SECONDS) or now - start >= MAX_ARRIVAL_SECONDS:
             return patience > SIMULATION_SECONDS
         time.sleep(POLL_SECONDS)
 
@@ -74,6 +75,12 @@ class Sampling:
     """The sampling of a step: "train", "fit" or "evaluate". `unit` is "nodes", or "clients" in the older API.
 
     A strategy that neither calls its base nor reads Flower's settings for the sample is expected to take all nodes.
+
+    Attributes
+    ----------
+    is_certain : whether Flower's own method samples, so that `predict_size` is exact.
+    fraction, smallest : the sampled share of the connected nodes, and the smallest size of a sample.
+    minimum, setting : the number of connected nodes for which Flower waits, and the name of the setting that gives it.
     """
 
     def __init__(self, strategy: Any, step: str, unit: str) -> None:
@@ -107,8 +114,11 @@ class Sampling:
     ) -> None:
         """Wait until the strategy has its minimum of nodes, and its sample is large enough, or no more nodes come.
 
-        Without `grid`, the nodes are `ClientProxy` objects. `count_needed` returns the smallest valid sample. `before`
-        nodes were connected in the last round. Raises FederationError if Flower would wait for ever in a simulation.
+        Without `grid`, the nodes are `ClientProxy` objects. `count_needed(sampled, connected)` returns the size of the
+        smallest valid sample. `before` is the number of nodes in the last round, or 0 in the first one.
+
+        Each new node starts the time limit again. At the limit, this returns although nodes are lacking. It raises
+        FederationError only if Flower would then wait for ever in a simulation.
         """
 
         def lacks_nodes(connected: int) -> bool:
@@ -118,17 +128,17 @@ class Sampling:
         def has_waited_before() -> bool:  # one wait for each loss of nodes
             return before > 0 and lacks_nodes(before)
 
-        most = -1
-        since = 0.0
-        while self.fraction:
+        max_connected = -1
+        last_arrival = 0.0
+        while self.fraction:  # it never changes: a step with the fraction 0 is skipped, and needs no nodes
             nodes = list_nodes()
             connected = len(nodes)
             patience = _choose_patience_of_nodes(nodes, grid)
             has_simulation_started = patience == SIMULATION_SECONDS and connected > 0
-            is_fixed = patience == 0 or has_simulation_started
+            has_fixed_nodes = patience == 0 or has_simulation_started
             if connected < self.minimum:
                 reason = f"{self.setting} is {self.minimum}"
-                if not is_fixed:
+                if not has_fixed_nodes:
                     patience = MINIMUM_SECONDS
             elif lacks_nodes(connected) and not has_waited_before():
                 size = self.predict_size(connected)
@@ -140,16 +150,16 @@ class Sampling:
                     patience = min(patience, SHORT_SECONDS)
             else:
                 return
-            if connected > most:
-                most = connected
-                since = time.monotonic()
+            if connected > max_connected:
+                max_connected = connected
+                last_arrival = time.monotonic()
                 if patience:
                     message = "%s: %d nodes are connected, %s: waiting up to %d s for the next one"
                     if connected >= self.minimum:
                         message += ". If no more nodes exist, stop the run and lower f"
                     logger.info(message, self.step, connected, reason, patience)
-            if time.monotonic() - since >= patience:
-                if is_fixed and self.is_certain and connected < self.minimum:
+            if time.monotonic() - last_arrival >= patience:
+                if has_fixed_nodes and self.is_certain and connected < self.minimum:
                     raise FederationError(f"{connected} nodes exist, but {reason}: lower it, or simulate more nodes")
                 return
             time.sleep(POLL_SECONDS)
