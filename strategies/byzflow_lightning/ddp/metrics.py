@@ -34,6 +34,7 @@ def mark_synced(value: Tensor, *_: Any, **__: Any) -> Tensor:
 
 
 def mark_unsynced(value: Tensor, *_: Any, **__: Any) -> Tensor:
+    """Return the value unchanged. As `sync_dist_fn`, it marks a metric that was logged without `sync_dist`."""
     return value
 
 
@@ -68,7 +69,7 @@ class LoggedMetrics:
         self._started: tuple[list[NewValue], JoinedCopy] = [], JoinedCopy([])
         self._maybe_derived: set[str] = set()  # names that were logged after torchmetrics had computed other numbers
         self._always_pooled: set[str] = set()  # names of torchmetrics that only get `update`, which 0.1 pooled too
-        self._last: Numbers = {}
+        self._last: Numbers = {}  # the last finite agreed value of each "KIND NAME"
         for results in internals.list_result_collections(self.trainer):
             results.log = partial(self._log_without_sync, type(results).log.__get__(results))
 
@@ -77,6 +78,10 @@ class LoggedMetrics:
             vars(results).pop("log", None)
 
     def _log_without_sync(self, log: Any, *args: Any, sync_dist: bool = False, **options: Any) -> None:
+        """Call Lightning's `log` with a marker as its function of sync, so that the value does not communicate.
+
+        A value that is synced over a group of the program's own is left to Lightning.
+        """
         if sync_dist and options.get("sync_dist_group") not in (None, dist.group.WORLD):
             log(*args, sync_dist=True, **options)
         elif not self.is_muted:
@@ -103,6 +108,8 @@ class LoggedMetrics:
 
         KIND is the value's reduction, "weight" or "estimate". It is "score" for the estimate of a metric that says
         whether higher is better.
+
+        Each value is returned only once. Its tensor is kept, for `write_agreed_values` to fill.
         """
         numbers: dict[str, float] = {}
         self._tensors = {}
@@ -129,7 +136,7 @@ class LoggedMetrics:
 
     def _find_estimate(self, entry: Any, value: float, reduction: str, on_step: bool) -> Estimate | None:
         """Return this rank's estimate of a logged value, if a metric of torchmetrics computed it over all ranks."""
-        if not entry.is_tensor:
+        if not entry.is_tensor:  # the metric itself was logged, and not a number
             if on_step:
                 return None
             # A metric that is composed of others has no estimate of its own.
@@ -141,6 +148,7 @@ class LoggedMetrics:
         return None
 
     def _iter_new_values(self, on_step: bool, synced_only: bool) -> Iterator[NewValue]:
+        """Yield the single numbers that were logged with a marker, and that `collect_new_values` has not yet taken."""
         results = internals.get_active_results(self.trainer)
         for entry in list((results or {}).values()):
             markers = (mark_synced,) if synced_only else (mark_synced, mark_unsynced)
@@ -180,6 +188,10 @@ class LoggedMetrics:
                 _fill_tensor(tensor, value)
 
     def _warn_if_not_trimmed(self, reduction: str, name: str, senders: list[Numbers], value: float) -> None:
+        """If `value` really differs from the trimmed mean of version 0.1, warn on rank 0 and set `rule` to "pooled".
+
+        That rule changes no value, and only ends these warnings.
+        """
         estimates = _list_estimates(reduction, name, senders)
         if len(estimates) < self.n or not all(map(math.isfinite, [value, *estimates])):
             return
@@ -196,7 +208,11 @@ class LoggedMetrics:
                 )
 
     def _combine_rank_values(self, reduction: str, name: str, senders: list[Numbers], is_monitored: bool) -> float:
-        """Return the value for all ranks. The first rule that applies decides."""
+        """Return the value for all ranks. The first rule that applies decides.
+
+        `senders` are the messages of the ranks that logged it. A value is pooled if torchmetrics computed it from the
+        states of all ranks. If a monitored value seems derived from such ones, this sets `states.estimates_only`.
+        """
         n = self.n
         f = self.f
         key = f"{reduction} {name}"
@@ -225,6 +241,7 @@ class LoggedMetrics:
         return trimmed(values, reduction=reduction)
 
     def _combine_sums(self, values: list[float], last: float | None, is_monitored: bool) -> float:
+        """Return the sum over the ranks. If it controls the run, or with "trimmed", it is n times a trimmed mean."""
         controls_run = self.f > 0 and is_monitored
         if not controls_run and self.rule != "trimmed":
             return sum_robustly(values, self.n, self.f)
@@ -232,7 +249,7 @@ class LoggedMetrics:
         return combine_robustly(values, self.n, self.f, "sum", last_of_one_rank)
 
     def _select_estimates(self, reduction: str, name: str, senders: list[Numbers], is_monitored: bool) -> list[float]:
-        """Return the ranks' own estimates if the value controls the run, or is a score with an outlier; else none."""
+        """Return the ranks' own estimates if the value is monitored, or is a score with an outlier; else []."""
         estimates = _list_estimates(reduction, name, senders)
         estimates = [estimate for estimate in estimates if not math.isnan(estimate)]  # as of a rank without samples
         if is_monitored or not estimates:
@@ -249,6 +266,7 @@ class LoggedMetrics:
         return all(mark_plausible(weights, self.f)) and min(weights) > 0
 
     def _find_monitored_names(self) -> set[str]:
+        """Return the names that callbacks and schedulers monitor. With f = 0 or outside `fit`, none need protection."""
         if not self.f or self.trainer.state.fn != "fit":
             return set()
         controllers = (*self.trainer.callbacks, *self.trainer.lr_scheduler_configs)
@@ -294,6 +312,7 @@ def _differs_by_chance(pooled: float, estimates: list[float], is_score: bool) ->
 
 
 def _list_estimates(reduction: str, name: str, senders: list[Numbers]) -> list[float]:
+    """Return the number that each sender has from its own samples: its estimate, or else the value that it logged."""
     return [sent.get(f"score {name}", sent.get(f"estimate {name}", sent[f"{reduction} {name}"])) for sent in senders]
 
 
