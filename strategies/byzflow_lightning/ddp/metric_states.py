@@ -36,8 +36,8 @@ class Estimate(NamedTuple):
     """One rank's estimate of a number that was computed over all ranks."""
 
     value: float
-    is_score: bool  # whether the number does not grow with the samples, as an accuracy
-    was_called: bool = False  # whether the metric got samples by a call
+    is_score: bool  # whether the metric sets `higher_is_better`; such a number does not grow with the samples
+    was_called: bool = False  # whether the metric got samples by `metric(...)`, and not by `update` alone
 
 
 class MetricStates:
@@ -66,6 +66,7 @@ class MetricStates:
                     self._replace_sync(name, metric, internals.has_default_sync(metric))
 
     def _replace_sync(self, name: str, metric: Any, has_default_sync: bool) -> None:
+        """Let a metric with the usual sync compute through `agreement`. With f > 0, switch any other sync off."""
         if has_default_sync and metric.dist_sync_fn is None and metric.process_group in (None, self.agreement.group):
             self.metrics[name] = metric
             hooks.wrap_method(metric, "compute", partial(self._compute_across_ranks, name))
@@ -87,7 +88,10 @@ class MetricStates:
             internals.set_cached_result(metric, None)
 
     def find_estimate(self, result: float, metric: Any = None) -> Estimate | None:
-        """Return this rank's estimate of a number, if that metric or any other has just computed it."""
+        """Return this rank's estimate of a number, if that metric or any other has just computed it.
+
+        The number is found by its value, `result`. With `metric`, only the results of that one are searched.
+        """
         tables = self.estimates.values() if metric is None else [self.estimates.get(id(metric), {})]
         for table in tables:
             estimate = table.get(_round_as_logged(result))
@@ -96,13 +100,18 @@ class MetricStates:
         return None
 
     def _compute_across_ranks(self, name: str, compute: Callable[[], Any]) -> Any:
+        """Stand in for a metric's `compute`: return its result over the usable states of all ranks.
+
+        With f > 0, it also computes an estimate from this rank's state alone, and stores it in `estimates`. That
+        estimate is returned instead if `estimates_only` is set, or if the states of all ranks raise an error.
+        """
         metric = self.metrics[name]
         if not internals.needs_sync(metric):
             return compute()
         was_called = internals.was_called(metric) or metric.dist_sync_on_step
         if was_called and not self._pools:
             return internals.compute_without_sync(metric, compute, internals.count_updates(metric))
-        self.agreement.exchange({}, Topic.METRIC, name)
+        self.agreement.exchange({}, Topic.METRIC, name)  # all ranks run `_exchange_states`, which fills `_states`
         states = self._states
         self._states = []
         local = _get_state(metric)
@@ -135,7 +144,10 @@ class MetricStates:
         return result
 
     def _exchange_states(self, name: str) -> None:
-        """Exchange the states of a metric. All ranks call this when one of them computes it."""
+        """Set `_states` to each rank's state of a metric, with None for a rank without a valid one.
+
+        All ranks call this when one of them computes the metric.
+        """
         metric = self.metrics.get(name)
         agreement = self.agreement
         message = None
@@ -175,6 +187,7 @@ def _encode_tensor(tensor: Tensor) -> EncodedTensor:
 
 
 def _decode_state(message: dict[str, list[EncodedTensor]] | None, metric: Any) -> State | None:
+    """Return the state in a rank's message; None if the rank sent none, or one that does not fit the metric."""
     if message is None or not message.keys() <= internals.get_reductions(metric).keys():
         return None
     if any(len(parts) != 1 for key, parts in message.items() if key not in internals.list_growing_entries(metric)):
@@ -195,7 +208,11 @@ def _decode_tensor(dtype: str, shape: list[int], data: bytes) -> Tensor:
 
 
 def _select_usable_states(metric: Any, states: list[State | None], f: int) -> list[State]:
-    """Return the states of the ranks that have one. A typical state replaces one that is not plausible."""
+    """Return the states of the ranks that have one. A typical state replaces each one that is not plausible.
+
+    The typical one has the median magnitude of the plausible ones. If more than max(f, 1) states are not plausible, or
+    none is plausible, no single rank is at fault and no state is replaced.
+    """
     present = [state for state in states if state is not None]
     if not present:
         return []
@@ -216,7 +233,11 @@ def _select_usable_states(metric: Any, states: list[State | None], f: int) -> li
 
 
 def _compute_magnitude(metric: Any, state: State, f: int) -> float:
-    """Return the sum of the absolute values in a state. Where they may be Inf or NaN by design, these do not count."""
+    """Return the sum of the absolute values in a state.
+
+    Inf counts as 0 in a running maximum or minimum, which starts there. With f = 0, NaN and Inf count as 0 in lists of
+    samples.
+    """
     magnitude = 0.0
     for key, parts in state.items():
         is_extreme = getattr(internals.get_reductions(metric)[key], "__name__", "") in ("dim_zero_max", "dim_zero_min")
@@ -234,7 +255,10 @@ def _compute_magnitude(metric: Any, state: State, f: int) -> float:
 
 
 def _compute_merged(metric: Any, compute: Callable[[], Any], states: list[State]) -> Any:
-    """Return the result of a metric for the states of several ranks, merged as torchmetrics does."""
+    """Return the result of a metric for the states of several ranks, merged as torchmetrics does.
+
+    The metric holds the merged state only during this call, and then gets its own back.
+    """
     saved = {key: getattr(metric, key) for key in states[0]}
     try:
         for key, original in saved.items():
