@@ -36,11 +36,16 @@ class FailureHandler:
         self._failed_steps = 0  # in a row, with an error on this rank
         self._skipped_steps = 0  # in a row, without any rank's gradient
         self._failed_evaluations = 0
-        self._returned_none = False  # as training_step may
+        self._returned_none = False  # whether the last training_step returned None, which Lightning allows
         self._error_counts: Counter[type] = Counter()
-        self.collectives = StepCollectives(run.gather_counts(randbits(48))[0])  # the store may outlive the run
+        run_id = run.gather_counts(randbits(48))[0]  # that of rank 0; the store may hold keys of an earlier run
+        self.collectives = StepCollectives(run_id)
 
     def move_or_repeat_batch(self, move: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        """Return the batch on its device. If it is missing or cannot be moved, return the last batch of this stage.
+
+        `missing_batch` is set to the reason, or to None. Without an earlier batch, the `MissingBatch` is returned.
+        """
         stage = self._module.trainer.state.stage
         if not isinstance(batch, MissingBatch):
             try:
@@ -51,7 +56,11 @@ class FailureHandler:
         return self._last_batches.get(stage, batch)
 
     def run_training_step(self, step: Method, *args: Any, **kwargs: Any) -> Any:
-        """Return the loss of a step, or else one that lets this rank join the backward pass without counting."""
+        """Return the loss of a step, or else one that lets this rank join the backward pass without counting.
+
+        That stand-in is a zero that depends on all trained parameters, and this rank's gradient is marked as unusable.
+        An error ends the run with FSDP or manual optimization, or if other ranks wait for this one within the step.
+        """
         self.collectives.begin_phase()
         self.collectives.begin_pass()
         if self.is_sharded or not self._module.automatic_optimization:
@@ -80,7 +89,10 @@ class FailureHandler:
         return torch.stack([p.sum() for p in self._module.parameters() if p.requires_grad]).sum() * 0.0
 
     def _run_skippable_step(self, step: Method, *args: Any, **kwargs: Any) -> Any:
-        """Run a step. Without a new batch, only a step that communicates runs, and repeats the last one."""
+        """Return the output of a step. Without a new batch, raise `missing_batch`, so that the caller skips the step.
+
+        If steps communicate, the other ranks would wait. The step then runs on the last batch, without its metrics.
+        """
         with self.collectives.watch_step():
             if self.missing_batch is None:
                 return step(*args, **kwargs)
@@ -117,6 +129,11 @@ class FailureHandler:
         return output
 
     def run_backward(self, backward: Method, loss: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+        """Run the backward pass, and return its loss.
+
+        If it fails and can be skipped, this rank's gradient is marked as unusable, and the missing gradients are filled
+        in. A step without any failure resets the count of errors in a row.
+        """
         reducer = self._strategy.reducer
         earlier_failures = self._failed_steps
         was_usable = reducer.has_usable_gradient and self.missing_batch is None
@@ -156,7 +173,10 @@ class FailureHandler:
             self._print_error(error)
 
     def _print_error(self, error: Exception) -> None:
-        """Show an error before this rank waits for the others, which may never come. Rank 0 reports it later."""
+        """Log the 1st, 2nd, 4th and so on error of each type, before this rank waits for others that may never come.
+
+        Rank 0 reports each error later.
+        """
         self._error_counts[type(error)] += 1
         is_power_of_two = self._error_counts[type(error)].bit_count() == 1
         if is_power_of_two:
@@ -171,6 +191,11 @@ class FailureHandler:
             raise ByzflowError(f"{fault}: {format_error(error)}. Next: {RESTART}") from error
 
     def raise_if_all_ranks_fail(self, is_step_skipped: bool, loss_scale: float) -> None:
+        """End the run if no rank had a usable gradient, which `is_step_skipped` tells. Call it after each step.
+
+        An error of this rank in such a step is raised at once. Otherwise, ByzflowError is raised after `max_errors`
+        such steps in a row, unless nearly all ranks have returned None on purpose.
+        """
         error = self._error
         self._error = None
         if is_step_skipped and error is not None:
@@ -181,11 +206,18 @@ class FailureHandler:
             self._skipped_steps = 0
         count = self._skipped_steps
         is_due = count > 0 and count % self._strategy.max_errors == 0
-        if is_due and self.run.gather_counts(self._returned_none).count(0) > self.run.f:  # f ranks cannot end the run
+        if not is_due:
+            return
+        ranks_without_none = self.run.gather_counts(self._returned_none).count(0)
+        if ranks_without_none > self.run.f:  # f ranks cannot end the run
             reason = "the loss or the gradient is NaN or Inf"
             raise ByzflowError(f"no rank had a usable gradient in {count} steps in a row: {reason}")
 
     def run_evaluation_step(self, step: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        """Return the output of a step that does not train; None if it fails or has no batch, and can be skipped.
+
+        With FSDP, an error ends the run, and a missing batch is replaced by the last one, without its metrics.
+        """
         missing = self.missing_batch
         self.missing_batch = None
         if self.is_sharded:  # an error ends the run: the other ranks wait for this one
@@ -194,7 +226,7 @@ class FailureHandler:
             with nullcontext() if missing is None else self.run.exclude_from_metrics():
                 return step(batch, *args, **kwargs)
         output = None
-        error = None if missing is None else missing.__cause__
+        error = None if missing is None else missing.__cause__  # also None if the data have only ended
         self.collectives.begin_pass()
         if missing is None:
             try:
