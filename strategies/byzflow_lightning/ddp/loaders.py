@@ -37,6 +37,7 @@ class EvenLoader:
     """
 
     def __init__(self, loader: Any, length: int | None, should_continue: Callable[[bool], bool]) -> None:
+        # Through `vars`, because `__setattr__` writes to the wrapped loader.
         vars(self).update(loader=loader, length=length, should_continue=should_continue)
 
     def __getattr__(self, name: str) -> Any:
@@ -78,12 +79,17 @@ class SizedLoader(EvenLoader):
 
 
 def wrap_loader(loader: Any, run: RunAgreement, is_sharded: bool) -> Any:
-    """Return the loader for the Trainer's current stage. Every rank must call this."""
+    """Return the loader for the Trainer's current stage. Every rank must call this.
+
+    In training, all ranks make as many steps: the most that more than f ranks have batches for. With FSDP, an
+    evaluation takes the steps of the longest rank. Without FSDP, each rank evaluates its own number of batches. For a
+    prediction, the loader is returned as it is.
+    """
     trainer = run.trainer
     try:
         length = len(loader)
     except (TypeError, NotImplementedError):
-        length = -1
+        length = -1  # unknown
     if trainer.predicting and not is_sharded:
         return loader
     lengths = run.gather_counts(length)
@@ -94,7 +100,7 @@ def wrap_loader(loader: Any, run: RunAgreement, is_sharded: bool) -> Any:
         return loader
     if is_evaluating and not is_sharded:
         if length < 0:
-            return EvenLoader(loader, None, bool)
+            return EvenLoader(loader, None, should_continue=bool)  # while this rank has a batch
         if length == 0 and any(lengths):  # a rank without any batch would skip the hooks
             length = 1
         return SizedLoader(loader, length, bool)
