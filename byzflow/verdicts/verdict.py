@@ -95,8 +95,9 @@ class Verdict:
         lines = [self._format_headline()]
         for index, group in enumerate(groups):
             fair_share = max(1, room // len(groups))
-            later_lines = sum(min(len(later), fair_share) for later in groups[index + 1 :])
-            free_lines = room + 1 - len(lines) - later_lines
+            reserved_lines = sum(min(len(later), fair_share) for later in groups[index + 1 :])  # for later kinds
+            used_lines = len(lines) - 1  # without the headline
+            free_lines = room - used_lines - reserved_lines
             lines += _format_findings(group, max(1, free_lines))
         return [sanitize_line(line, MAX_LINE_CHARS) for line in (*lines, *ending)][:MAX_LINES]
 
@@ -154,7 +155,10 @@ def needs_attention(verdict: Verdict) -> bool:
 
 
 def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_round: int | None = None) -> Verdict:
-    """Return the verdict of one round or more. Of the `earlier` ones, before a resume, only the metrics count.
+    """Return the verdict of one round or more.
+
+    `earlier` are the rounds before a resume. They give no findings, and count only for the state of the training and
+    for `rarely_compared`.
 
     The model is judged as it was after `kept_round`, which its file holds; by default after the last round.
     """
@@ -211,7 +215,7 @@ def _describe_reasons(rounds: Sequence[Round], kind: str) -> dict[str, str]:
 
 
 def _describe_departures(rounds: Sequence[Round]) -> dict[str, str]:
-    """Return the last departure of each participant that left, and its next round."""
+    """Return for each participant that left a text on its last departure, and on its return if it came back."""
     texts: dict[str, str] = {}
     away: set[str] = set()
     for round in rounds:
@@ -224,12 +228,19 @@ def _describe_departures(rounds: Sequence[Round]) -> dict[str, str]:
 
 
 def _count_rarely_compared(rounds: Sequence[Round], named: set[str]) -> int:
+    """Return how many participants without a finding took part in too few rounds to be suspect.
+
+    `named` are those with a finding. In a run that is itself too short, only those count that missed a round.
+    """
     counts = Counter(name for round in rounds for name in round.participants if name not in named)
     return sum(count < min(MIN_COMPARED_ROUNDS, len(rounds)) for count in counts.values())
 
 
 def _count_participants(rounds: Sequence[Round], named: set[str]) -> int | None:
-    """Return their number; None if the rounds list only those that did not count, as Flower's do with `audit=False`."""
+    """Return the number of distinct participants in all rounds, with those in `named`; None if it is not known.
+
+    It is not known if the rounds list only rejected, missing and failed ones, as Flower's do with `audit=False`.
+    """
     if all(set(round.participants) <= {*round.rejected, *round.missing, *round.failed} for round in rounds):
         return None
     return len(named.union(*(round.participants for round in rounds)))
@@ -245,13 +256,13 @@ def _describe_suspects(rounds: Sequence[Round]) -> dict[str, str]:
             numbers.setdefault(name, []).append(round.number)
     texts = {}
     places = {round.number: place for place, round in enumerate(rounds)}
-    for name, own in sorted(numbers.items(), key=lambda item: -len(item[1])):
-        first = own[0]
-        last = own[-1]
+    for name, suspect_rounds in sorted(numbers.items(), key=lambda item: -len(item[1])):
+        first = suspect_rounds[0]
+        last = suspect_rounds[-1]
         span = f"since round {first}" if last == rounds[-1].number else f"from round {first} to {last}"
-        has_gaps = len(own) < places[last] - places[first] + 1
+        has_gaps = len(suspect_rounds) < places[last] - places[first] + 1
         if has_gaps:
-            span = f"in {len(own)} rounds {span}"
+            span = f"in {len(suspect_rounds)} rounds {span}"
         texts[name] = f"{evidence[name]}, {span}"
     return texts
 
