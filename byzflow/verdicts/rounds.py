@@ -65,8 +65,11 @@ class Round:
     """These two are claims of Flower's clients, for the page."""
 
     def compute_shares(self) -> dict[str, float]:
-        """Return each weight divided by its part in the mean, so 1 is the usual share; {} if weights are no shares."""
-        if self.solver:  # it gives a large site a small factor
+        """Return each weight divided by its part in the mean, so 1 is the usual share; {} if weights are no shares.
+
+        A participant's part in the mean is its size, divided by the sum of all sizes. Rejected ones have no share.
+        """
+        if self.solver:  # the solver's weights are no shares: it gives a large site a small one
             return {}
         weights = {name: weight for name, weight in self.weights.items() if name not in self.rejected}
         total = sum(weights.values())
@@ -83,6 +86,7 @@ class Round:
 
 
 def name_node(node: object, site_name: str | None = None) -> str:
+    """Return the name of a site, or "node 3" if it has none or only the default one, "node-3"."""
     if site_name and site_name != f"node-{node}":
         return site_name
     return f"node {node}"
@@ -146,7 +150,11 @@ def _restore_nan(metrics: Mapping[str, float | None]) -> dict[str, float]:
 
 
 def _average_received_weights(by_receiver: Mapping[Any, Mapping[Any, float]]) -> dict[Any, float]:
-    """Return the weight of each node of a graph at its neighbours, relative to their other neighbours."""
+    """Return one weight for each node of a graph, from the weights that each receiver gave to its senders.
+
+    At each receiver, the weights of its neighbours are scaled to a mean of 1. A node gets the mean of these over its
+    receivers, divided by the number of senders in the graph.
+    """
     relative = defaultdict[Any, list[float]](list)
     for receiver, weights in by_receiver.items():
         others = {sender: weight for sender, weight in weights.items() if sender != receiver}
@@ -161,7 +169,8 @@ def find_low_shares(rounds: Sequence[Round], limit: float = MAX_LOW_SHARE) -> di
     """Return the mean share and its number of rounds for each participant below the limit, the lowest first.
 
     Only a participant's last rounds count: at least 10, and 5 for each participant of a round. An aggregator such as
-    `krum` selects few participants in a round. There, a participant must have had no weight in all of these.
+    `krum` gives a weight to at most half of a round. There, `limit` plays no part: a share is low only if the
+    participant had no weight in a whole window of such rounds.
     """
     latest = next((round.weights for round in reversed(rounds) if round.weights), {})
     window = max(MIN_WINDOW_ROUNDS, WINDOW_ROUNDS_PER_PARTICIPANT * len(latest))
@@ -198,7 +207,10 @@ class RoundLog:
         self._next_check = MIN_WINDOW_ROUNDS
 
     def add_round(self, round: Round) -> list[str]:
-        """Return a line for each change of the suspects, and once for another participant with a weight near 0."""
+        """Return a line for each change of the suspects, and once for another participant with a weight near 0.
+
+        The round is appended to `rounds`. Weights are checked only now and then, at growing intervals.
+        """
         lines = describe_changes(self.rounds[-1].suspects if self.rounds else None, round.suspects)
         self.rounds.append(round)
         self._named.update(round.suspects or ())
