@@ -33,12 +33,16 @@ def select_kept_rounds(rounds: Sequence[Round], kept_round: int | None) -> Seque
 
 
 def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int | None = None) -> dict[str, str]:
-    """Return a sentence with the next step for each state of the training that holds; see `Verdict.training`."""
+    """Return a sentence with the next step for each state of the training that holds; see `Verdict.training`.
+
+    A run without metrics has no state, and "diverged" excludes all others. "constant" and "missed class" describe the
+    model after `kept_round`, by default the last one.
+    """
     evaluated = [round.metrics for round in rounds if round.metrics]
     if not evaluated:
         return {}
     kept_rounds = select_kept_rounds(rounds, kept_round)
-    last = next((round.metrics for round in reversed(kept_rounds) if round.metrics), evaluated[-1])
+    model_metrics = next((round.metrics for round in reversed(kept_rounds) if round.metrics), evaluated[-1])
     solver = rounds[-1].solver
     losses = [metrics.get("loss", math.nan) for metrics in evaluated]  # a node leaves out what is not finite
     remedy = _choose_remedy(losses, bool(solver), has_suspects)
@@ -50,24 +54,24 @@ def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int 
         return {"diverged": f"{finding}. Next: {remedy}."}
     states = {}
     decline = 0.0
-    start = 0
+    decline_start = 0
     is_early = False
     if solver != SOLVER_CONVERGED:
-        decline, start = _measure_late_decline(rounds)
+        decline, decline_start = _measure_late_decline(rounds)
         is_early = len(rounds) < MIN_TREND_ROUNDS and losses[-1] <= losses[0]
-    evidence = _describe_constant_model(last)
-    recalls = _select_recalls(last)
-    if evidence and not _serves_other_sites(kept_rounds):
+    constant_evidence = _describe_constant_model(model_metrics)
+    recalls = _select_recalls(model_metrics)
+    if constant_evidence and not _serves_other_sites(kept_rounds):
         may_need_rounds = decline or is_early
         if may_need_rounds and not has_suspects:
             remedy = "raise federation.rounds"
-        states["constant"] = f"The model is no better than a constant: {evidence}. Next: {remedy}."
-    elif hides_rare_classes(last) and not decline and recalls:
+        states["constant"] = f"The model is no better than a constant: {constant_evidence}. Next: {remedy}."
+    elif hides_rare_classes(model_metrics) and not decline and recalls:
         worst = min(recalls, key=recalls.__getitem__)
         finding = f'The model finds {recalls[worst]:.0%} of class "{worst}", which the accuracy hides.'
         states["missed class"] = f"{finding} Next: if it is rare, give it more weight by training.class_weights."
     if decline:
-        finding = f"the loss fell by {decline:.1%} since round {start}"
+        finding = f"the loss fell by {decline:.1%} since round {decline_start}"
         states["improving"] = f"The model is still improving: {finding}. Next: raise federation.rounds."
     return states
 
@@ -111,7 +115,10 @@ def _get_last_sites(rounds: Sequence[Round]) -> Mapping[str, Mapping[str, float]
 
 
 def _serves_other_sites(rounds: Sequence[Round]) -> bool:
-    """Return whether some sites are served badly, and so spoil the metrics of a model that serves most others."""
+    """Return whether some sites are served badly, while the model beats a constant at most other sites.
+
+    Poor metrics of the whole run then come from those sites, and not from the model.
+    """
     badly_served = describe_badly_served(rounds)
     if not badly_served:
         return False
@@ -132,17 +139,21 @@ def _describe_worse_model(metrics: Mapping[str, float]) -> str:
 
 
 def _estimate_auc_error(metrics: Mapping[str, float]) -> float:
-    """Return the standard error of the AUC of a random ranking. The accuracy tells the shares of both classes."""
-    first, second = _select_recalls(metrics).values()
-    if first == second:
+    """Return the standard error of the AUC of a random ranking, for two classes; Inf if their shares are not known.
+
+    The accuracy is the mean of both recalls, weighted by the shares of the classes. So it gives these shares.
+    """
+    first_recall, second_recall = _select_recalls(metrics).values()
+    if first_recall == second_recall:
         return math.inf
-    share = (metrics.get("accuracy", math.nan) - second) / (first - second)
+    share = (metrics.get("accuracy", math.nan) - second_recall) / (first_recall - second_recall)
     if not 0 < share < 1:
         return math.inf
     return 1 / math.sqrt(12 * metrics["samples"] * share * (1 - share))
 
 
 def _is_falling_slowly(losses: Sequence[float]) -> bool:
+    """Return whether the loss fell in each of its evaluations, but by less than MAX_SLOW_DECLINE in all."""
     if len(losses) <= 2:
         return False
     is_falling = all(later < loss for loss, later in pairwise(losses))
@@ -150,18 +161,21 @@ def _is_falling_slowly(losses: Sequence[float]) -> bool:
 
 
 def _measure_late_decline(rounds: Sequence[Round]) -> tuple[float, int]:
-    """Return the share by which the loss fell in the last fifth of its values, and the round before them; or zeros."""
+    """Return the share by which the loss fell in the last fifth of its values, and the evaluated round before them.
+
+    The result is (0.0, 0) for too few rounds, or unless the last loss is clearly below all before that fifth.
+    """
     evaluated = [round for round in rounds if math.isfinite(round.metrics.get("loss", math.nan))]
     if len(rounds) < MIN_TREND_ROUNDS or len(evaluated) < MIN_TREND_LOSSES:
         return 0.0, 0
     losses = [round.metrics["loss"] for round in evaluated]
-    end = len(evaluated) * 4 // 5
-    lowest = min(losses[:end])
-    limit = max(MIN_LOSS_DECLINE * lowest, MIN_SHARE_OF_DECLINE * (losses[0] - losses[-1]))
-    is_falling = lowest - losses[-1] > limit > 0 and lowest > 0
+    num_early = len(evaluated) * 4 // 5
+    lowest_early = min(losses[:num_early])
+    min_decline = max(MIN_LOSS_DECLINE * lowest_early, MIN_SHARE_OF_DECLINE * (losses[0] - losses[-1]))
+    is_falling = lowest_early - losses[-1] > min_decline > 0 and lowest_early > 0
     if not is_falling:
         return 0.0, 0
-    return 1 - losses[-1] / losses[end - 1], evaluated[end - 1].number
+    return 1 - losses[-1] / losses[num_early - 1], evaluated[num_early - 1].number
 
 
 def _describe_constant_model(metrics: Mapping[str, float]) -> str:
@@ -173,7 +187,7 @@ def _describe_constant_model(metrics: Mapping[str, float]) -> str:
     if classes < 2 or balanced > 1 / classes + MIN_GAIN_OVER_CHANCE:
         return ""
     if hides_rare_classes(metrics) and metrics.get("auc", 0.0) > MIN_RANKING_AUC:
-        return ""
+        return ""  # it predicts the frequent class, but still ranks the samples well
     return f"its balanced accuracy is {balanced:.3g}, and one fixed class has {1 / classes:.3g}"
 
 
