@@ -104,9 +104,10 @@ def _aggregate_records(
 
 
 def _aggregate_statistics(median: Operator, rows: list[Arrays], nonfinite: Policy, missing: list[int]) -> Arrays:
-    """Return the median of each array. A row with NaN or Inf in one array still counts in the others."""
+    """Return the median of each buffer. A row with NaN or Inf in one buffer still counts in the others."""
     devices = {_get_device(array) for array in rows[0].values()}
-    if len(devices) == 1 and CPU not in devices and not missing:  # the host would wait for each array
+    # On a GPU, first try all arrays in one call, because the host waits for the device in each call.
+    if len(devices) == 1 and CPU not in devices and not missing:
         with suppress(NonFiniteRows):
             return dict(median(rows, nonfinite="raise"))
     medians = {}
@@ -123,7 +124,11 @@ def _get_device(array: Any) -> torch.device:
 def _aggregate_weights(
     operator: Operator, records: Records, nonfinite: Policy, missing: list[int], extras: Mapping[str, Any]
 ) -> Any:
-    """Aggregate the weights of the records. Constants are only searched for if a row holds NaN or Inf."""
+    """Return the aggregate of the records' weights; {} if they have none.
+
+    An array with Inf that most rows share, such as a mask, is a constant: `records` sets it aside. The search for those
+    is slow, so "reject" and "raise" first try without it.
+    """
 
     def aggregate_with(policy: Policy) -> Any:
         vectors = {name: records.select_weights(extras[name]) for name in operator.vectors if name in extras}
@@ -149,7 +154,7 @@ def _apply_operator(
     if missing:
         present = Rows.of(rows)
         sources = list(present.sources)
-        placeholder = tuple(torch.zeros_like(leaf) for leaf in sources[0])
+        placeholder = tuple(torch.zeros_like(leaf) for leaf in sources[0])  # it keeps the positions of the other rows
         for position in missing:
             sources.insert(position, placeholder)
         rows = Rows(tuple(sources), present.layout)
