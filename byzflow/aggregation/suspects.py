@@ -64,7 +64,11 @@ NEW_SENDER = {
 
 
 class _Update(NamedTuple):
-    """One update. Its length, size and loss are relative to the median of the round."""
+    """One update. `norm` is absolute. `length` is that norm relative to the median of the round.
+
+    `size`, the sender's number of examples, and `loss` are relative to their medians too. `cosine` is with the
+    progress, which is the sum of the trusted updates over the rounds.
+    """
 
     norm: float
     length: float
@@ -78,7 +82,10 @@ class _Update(NamedTuple):
 
     @property
     def work(self) -> float:
-        """The length that the sender's examples explain. Few examples explain none, because the steps may be fixed."""
+        """The length that the sender's examples explain.
+
+        It is from 1 to MAX_WORK: few examples need not give a short update, because the steps may be fixed.
+        """
         return min(max(1.0, self.size), MAX_WORK)
 
 
@@ -88,7 +95,10 @@ def count_rounds(state: Mapping[Any, Any]) -> int:
 
 
 def choose_coordinates(size: int, number: int = 0) -> slice:
-    """Return sample `number`: coordinates at equal distances. A run keeps the first, so that its rounds add up."""
+    """Return sample `number`: coordinates at equal distances. A run keeps the first, so that its rounds add up.
+
+    The slice picks at most SAMPLE_COORDINATES of `size` coordinates. `number` shifts its start.
+    """
     stride = -(-size // SAMPLE_COORDINATES)  # rounded up
     stride |= 1  # odd, to vary the column of a matrix
     return slice(number % stride, size, stride)
@@ -107,6 +117,9 @@ def judge_updates(
     `sample` has coordinates of finite updates, (n, k). `sizes` are the senders' numbers of examples, and `losses` the
     losses that they report, with NaN for none. Both are claims: a size explains a length within a limit, and a loss
     only counts against its sender.
+
+    `before` is the result of the last call, and is not changed. A copy of it is returned for fewer than three senders,
+    or if most updates are zero.
     """
     if len(senders) < MIN_SENDERS:
         return ByNode(before)
@@ -153,7 +166,7 @@ def _iterate_senders(state: Mapping[Any, Any], members: Collection[Hashable] | N
 
 
 def _find_median(claims: Sequence[float]) -> float:
-    """Return the median of the positive claims; 0 unless most senders made one."""
+    """Return the lower median of the claims that are positive and finite; 0 unless most claims are so."""
     valid = [claim for claim in claims if 0 < claim < math.inf]
     return median_low(valid) if 2 * len(valid) > len(claims) else 0.0
 
@@ -164,7 +177,10 @@ def _compare_claim(claim: float, median_claim: float) -> float:
 
 
 def _compare_losses(losses: Sequence[float], first_loss: float) -> list[float]:
-    """Return each loss relative to the median. A loss that has fallen well since the first round counts as 1."""
+    """Return each loss relative to the median; [] unless most senders report one.
+
+    A loss that is NaN, or well below `first_loss`, the median of the first round, counts as 1.
+    """
     median_loss = _find_median(losses)
     if not median_loss:
         return []
@@ -192,13 +208,16 @@ def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequen
 
 
 def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:
-    """Return the strength of the evidence in one update, and its text. 1 is strong; below 0, it clears the sender."""
-    length = update.length / update.work
-    if is_long and length > MIN_EXTREME_LENGTH:
+    """Return the strength of the evidence in one update, and its text, which is "" without evidence.
+
+    A strength of 1 is strong, and only an extreme length has more. One below 0 lowers the sender's score.
+    """
+    length_per_work = update.length / update.work
+    if is_long and length_per_work > MIN_EXTREME_LENGTH:
         return EXTREME_STRENGTH, _describe_length(update.length, update.size)
-    if not length:
+    if not length_per_work:
         return 1.0, "its updates are zero"
-    strength = (update.min_cosine - update.cosine) * min(max(length, 1.0), MAX_LENGTH_FACTOR)
+    strength = (update.min_cosine - update.cosine) * min(max(length_per_work, 1.0), MAX_LENGTH_FACTOR)
     if strength >= 1:
         return 1.0, _describe_direction(update)
     if is_long:
@@ -225,7 +244,10 @@ def _describe_length(length: float, size: float) -> str:
 
 
 def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) -> dict[str, Any]:
-    """Return the state of a sender after one more update."""
+    """Return the state of a sender after one more update.
+
+    `peak_norm` is the largest median norm of any round so far. It stands for the usual norm of a new sender.
+    """
     state = dict(before)
     state["rounds"] += 1
     norm = update.norm / update.work
@@ -233,7 +255,7 @@ def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) 
     has_grown = before["is_long"] or norm > MAX_GROWTH * usual_norm
     state["is_long"] = has_grown and update.length / update.work > MAX_LENGTH
     if state["is_long"]:
-        state["norm"] = usual_norm
+        state["norm"] = usual_norm  # a long update must not become the usual one
         state["longest"] = max(before["longest"], update.length / update.work)
     else:
         state["norm"] = _add_to_mean(usual_norm, norm, USUAL_DECAY)
