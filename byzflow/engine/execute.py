@@ -109,7 +109,11 @@ class Call:
 def execute_operator(
     operator: Operator, rows: Any, nonfinite: Nonfinite, extras: Mapping[str, Any], audit: bool | None
 ) -> Aggregation:
-    """Run an operator, see `Operator.explain`."""
+    """Run an operator, see `Operator.explain`.
+
+    `audit` has three values, here and in the functions below. With None, only the value is wanted. False adds the
+    rejected rows and the next state. True also adds the weight of each row, and its distance where that is known.
+    """
     if nonfinite not in ("reject", "raise", "keep"):
         expected = "'reject', 'raise' or 'keep', or 'vote' in byzflow.aggregate"
         raise ExtraError(f"nonfinite must be {expected}, got {nonfinite!r}")
@@ -117,14 +121,14 @@ def execute_operator(
     are_tensors = type(rows[0] if is_list else rows) is Tensor
     if not are_tensors and not isinstance(rows, AnyRows):
         returns_vectors = audit is not None and operator.vector_names  # in its state
-        must_hold = operator.needs_server_loss or returns_vectors  # the user's code may keep a view of the rows
+        may_keep_views = operator.needs_server_loss or returns_vectors  # the user's code may keep a view of the rows
         plain = None
-        if is_list and not must_hold:
+        if is_list and not may_keep_views:
             plain = read_plain_rows(rows, borrow=True)
         rows = Rows.of(rows) if plain is None else Rows(*plain)
     if are_tensors or isinstance(rows, Rows):
         result = run_small_call(operator, rows, extras, audit)
-        if result is not None:
+        if result is not None:  # None: this call needs the general path
             return result
     if are_tensors:
         rows = Rows.of(rows)
@@ -135,6 +139,7 @@ def execute_operator(
 def _run_on_rows(
     operator: Operator, rows: AnyRows, nonfinite: Nonfinite, extras: Mapping[str, Any], audit: bool | None
 ) -> Aggregation:
+    """Check the extras, and choose the path for this kind of operator; see the docstring of the module."""
     if needs_host_copy(rows.layout.device):
         return _run_on_host(operator, rows, nonfinite, extras, audit)
     if isinstance(operator, Chain) and len(operator.stages) == 1:
@@ -144,7 +149,7 @@ def _run_on_rows(
         for name in extras.keys() - operator.accepts:
             accepted = ", ".join(sorted(operator.accepts)) or "no extras"
             raise ExtraError(f"{operator} does not take {name!r}; it takes {accepted}")
-    if rows.layout.total is not None:
+    if rows.layout.total is not None:  # the rows are one shard of longer rows
         check_shardable(operator, has_named_leaves=rows.layout.leaves[0].name is not None)
     first = operator.stages[0] if isinstance(operator, Chain) else operator
     if isinstance(first, CoordinateWise) and not isinstance(first, Mixing):
@@ -188,7 +193,10 @@ def check_shardable(operator: Operator, has_named_leaves: bool = False) -> None:
 def _run_coordinate_wise(
     operator: CoordinateWise, rows: AnyRows, nonfinite: Nonfinite, extras: Mapping[str, Any], audit: bool | None
 ) -> Aggregation:
-    """Run the operator in one pass, which also finds NaN and Inf. If there are any, run it again on the other rows."""
+    """Run the operator in one pass, which also finds NaN and Inf.
+
+    If there are any, it runs again: without those rows for "reject", and with them for "keep".
+    """
     operator.check(rows.n)
     all_rows = tuple(range(rows.n))
     first_error: ByzflowError | None = None
@@ -196,7 +204,7 @@ def _run_coordinate_wise(
         call = Call(operator, rows, all_rows, {}, select_extras(operator, extras, all_rows, rows.n), nonfinite, None)
         answers, bad = reduce_columns(rows, call.bind_columns(operator), rule=call.get_kernel_rule(operator, rows.n))
     except ByzflowError as error:  # perhaps caused by the extras of a row that will be rejected
-        answers, bad = reduce_columns(rows, lambda tile: tile[0])
+        answers, bad = reduce_columns(rows, lambda tile: tile[0])  # only to find the rows with NaN or Inf
         first_error = error
     (bad,) = rows.layout.everywhere(bad)
     if first_error is not None:
@@ -205,7 +213,7 @@ def _run_coordinate_wise(
             raise first_error
     call = _apply_nonfinite_policy(operator, rows, bad, nonfinite, extras)
     assert isinstance(call.operator, CoordinateWise)
-    if call.rows is not rows or call.infinite is not None:
+    if call.rows is not rows or call.infinite is not None:  # some rows have NaN or Inf, so the first answers are wrong
         rule = call.get_kernel_rule(call.operator, call.rows.n)
         answers, _ = compute_columns(call.rows, call.bind_columns(call.operator), rule=rule)
     value = _restore_result(call.operator, rows, answers)
@@ -272,7 +280,7 @@ def _run_with_gram(
 
     mixer.apply_stages(stages, weigh_stage, extras=call.extras)
     last = stages[-1]
-    influence = mixer.mixing
+    influence = mixer.mixing  # the weight of each input row in the result
     if not isinstance(last, Mixing):
         check_stage_extras(last, call.extras, mixer.rows.n, call.rows.n)
         inputs.append(_StageInput(mixer.rows, None))
@@ -313,7 +321,8 @@ def _run_with_gram(
 def _compute_result_distances(call: Call, n: int, gram: Gram | None, mixing: Floats | None) -> Tensor | None:
     """Return the distances of the n input rows to the result; None if they are not known.
 
-    They are known if the result is one combination of the input rows: `mixing` is (1, p - 1).
+    They are known if the result is one combination of the input rows and extra vectors, and the Gram has all their
+    inner products. `mixing` then has one row, with a weight for each of them. A rejected row has the distance Inf.
     """
     last = call.operator.parts[-1]
     is_mixing = isinstance(last, Mixing) and type(last).finish is Mixing.finish
@@ -330,7 +339,10 @@ def _compute_result_distances(call: Call, n: int, gram: Gram | None, mixing: Flo
 def _run_rows_operator(
     operator: RowsOperator, mixer: RowsChainMixer, extras: Mapping[str, Any], audit: bool | None
 ) -> tuple[list[Flat], Floats | None]:
-    """Return the answers and, for an audit, the weight of each row in them."""
+    """Return the operator's output rows, flat, and the weight of each input row of the chain in them.
+
+    The weights are None without an audit, or if the operator reports none.
+    """
     method: Callable[..., Any] = operator.explained if audit else operator.produce
     output = call_on_rows(mixer.rows.layout.device, method, mixer.rows, **extras)
     answers, weights = output if audit else (output, None)
@@ -372,7 +384,10 @@ def _proves_rows_finite(mixer: RowsChainMixer, answers: list[Flat]) -> bool:
 def _prepare_call(
     operator: Operator, rows: AnyRows, nonfinite: Nonfinite, extras: Mapping[str, Any], skip_gram: bool
 ) -> tuple[Call, RowsChainMixer]:
-    """Find rows with NaN or Inf, in the pass that the first stage needs anyway."""
+    """Return the call with the rows that `nonfinite` leaves, and a mixer with their Gram and the extra vectors.
+
+    One pass gives the Gram and finds NaN and Inf. With `skip_gram` there is no pass, and all rows count as finite.
+    """
     vectors = collect_extra_vectors(operator, rows, extras, rows.n)
     first = operator.stages[0] if isinstance(operator, Chain) else operator
     pivoted = isinstance(first, Mixing) and bool(first.pivots)  # then another Gram follows, of the rows that are left
@@ -393,7 +408,7 @@ def _prepare_call(
         if not bool(torch.isfinite(inner[points, points]).all()):
             raise ExtraError(f"{name} holds NaN or Inf")
     call = _apply_nonfinite_policy(operator, rows, bad, nonfinite, extras)
-    if len(call.indices) < rows.n:
+    if len(call.indices) < rows.n:  # remove the rejected rows, and their memories, from the Gram
         remaining = [*call.indices]
         for name, vector in vectors.items():
             points = list(gram.points(name))
@@ -415,7 +430,10 @@ def _prepare_call(
 
 
 def collect_extra_vectors(operator: Operator, rows: AnyRows, extras: Mapping[str, Any], n: int) -> dict[str, Rows]:
-    """Return the extras that become points of the Gram, as rows: one vector each, or n, in which None is zero."""
+    """Return the extras that become points of the Gram, as rows: one vector each, or n, in which None is zero.
+
+    A name in `operator.vectors` has one vector. A name in `operator.memories` has one for each of the n rows.
+    """
     vectors = {name: rows.vector(name, extras[name]) for name in operator.vectors if name in extras}
     for name in operator.memories & extras.keys():
         if len(extras[name]) != n:
@@ -432,7 +450,11 @@ def collect_extra_vectors(operator: Operator, rows: AnyRows, extras: Mapping[str
 def _apply_nonfinite_policy(
     operator: Operator, rows: AnyRows, bad: Tensor, nonfinite: Nonfinite, extras: Mapping[str, Any]
 ) -> Call:
-    """Apply `nonfinite`, then check that the operator is valid for the rows that are left."""
+    """Return the call that `nonfinite` makes of these rows. `bad`, (n,) bool, marks those with NaN or Inf.
+
+    "raise" raises NonFiniteRows for them, and "keep" keeps them. "reject" removes them, and warns if the operator must
+    lower its f for the rest. Too few rows for the operator are an error.
+    """
     flags = bad.tolist()
     rejected: tuple[int, ...] = ()
     if True in flags:
@@ -459,6 +481,7 @@ def _apply_nonfinite_policy(
 
 
 def _make_pivot_row(rows: AnyRows, pivot: CoordinateWise, call: Call) -> Ranked:
+    """Return the result of the column rule `pivot`, such as the median, as a row that is computed when it is read."""
     columns = call.bind_columns(pivot)
     rule = call.get_kernel_rule(pivot, rows.n)
     return Ranked(rows, lambda part: compute_columns(part, columns, rule=rule)[0][0][0])
@@ -466,7 +489,7 @@ def _make_pivot_row(rows: AnyRows, pivot: CoordinateWise, call: Call) -> Ranked:
 
 def _restore_result(last_stage: Operator, rows: AnyRows, answers: Sequence[Flat]) -> Any:
     """Return the result in the form of the input: one row, m rows, or the f rows of an attack."""
-    if isinstance(last_stage, Attack) and len(answers) == 1:
+    if isinstance(last_stage, Attack) and len(answers) == 1:  # all f attackers send this row
         first = answers[0]
         copies = []
         for _ in range(last_stage.f - 1):
@@ -482,6 +505,10 @@ def _restore_result(last_stage: Operator, rows: AnyRows, answers: Sequence[Flat]
 def _build_aggregation(
     call: Call, rows: AnyRows, value: Any, shares: Floats | None, state: Mapping[str, Any], extras: Mapping[str, Any]
 ) -> Aggregation:
+    """Return the `Aggregation`, with weights and state for all input `rows`. A rejected row has the weight 0.
+
+    `shares` has a row for each output. Its first columns belong to the rows of `call`, and any others are dropped.
+    """
     rejected = tuple(sorted(set(range(rows.n)) - set(call.indices)))
     weights = None
     if shares is not None:
