@@ -136,7 +136,10 @@ class Learners:
         return cls(split, makers, samples, server, aim, task, names, validation=validation, moments=moments)
 
     def compute_sample_weights(self, resolved: Resolved) -> dict[NodeId, float]:
-        """Return the weight of each node by its samples, at most twice the median; nothing if all count alike."""
+        """Return the weight of each node by its samples, at most twice the median; nothing if all count alike.
+
+        The result is {} unless `aggregation.sample_weights` is set. Raises SpecError if the aggregator takes none.
+        """
         if not resolved.config.aggregation.sample_weights:
             return {}
         rule = resolved.aggregator
@@ -161,7 +164,7 @@ class Learners:
         if isinstance(sizes, tuple) and len(sizes) != config.nodes.count:
             raise SpecError(f"nodes.sizes: needs one number for each of {config.nodes.count} nodes, got {len(sizes)}")
         by_node: Mapping[int, float]
-        if isinstance(sizes, str):
+        if isinstance(sizes, str):  # no numbers are listed, so the nodes' samples are counted
             by_node = self.samples
         elif isinstance(sizes, dict):
             by_node = sizes
@@ -180,7 +183,7 @@ class _Poisoning:
     split: Split
     operators: Mapping[int, Attack]
     flipping_nodes: frozenset[int]
-    max_input: float
+    max_input: float  # the largest value in the training inputs, if any attack poisons them; else 1
 
     @classmethod
     def from_attacks(cls, attacks: Mapping[int, str], split: Split) -> _Poisoning:
@@ -196,7 +199,10 @@ class _Poisoning:
         return cls(split, operators, flipping_nodes, max_input)
 
     def find_aim(self) -> Pair | None:
-        """Return the test samples of the first attack that has an aim. A server may have no test set."""
+        """Return the test samples of the first attack that has an aim.
+
+        They have the labels that the attacker wants. The result is None without such an attack, or without a test set.
+        """
         test = self.split.test_x, self.split.test_y
         aims = [operator.aim(*test, self.max_input) for operator in dict.fromkeys(self.operators.values())]
         return next((aim for aim in aims if len(aim[1])), None)
@@ -229,7 +235,10 @@ def _collect_training_settings(resolved: Resolved, split: Split, moments: Moment
 
 
 def _select_server_data(resolved: Resolved, split: Split, holdouts: Mapping[str, Pair]) -> Pair | None:
-    """Return the server's samples if the aggregator uses them. Raises SpecError if its share gives it none."""
+    """Return the server's own samples; None if it has none, or the aggregator does not use them.
+
+    Raises SpecError if `data.server_share` is too small for one sample.
+    """
     if not resolved.uses_server_data or SERVER not in holdouts:
         return None
     share = resolved.config.data.server_share
@@ -249,7 +258,10 @@ def list_data_nodes(resolved: Resolved) -> list[int]:
 
 
 def needs_own_data(attack: str) -> bool:
-    """Return whether the nodes of an attack train, also if they see the honest vectors."""
+    """Return whether the nodes of an attack train, also if they see the honest vectors.
+
+    That holds for label flipping, "none", poisoning, and attacks that need a local model.
+    """
     if attack in TRAINING_ATTACKS or parse_poisoning_attack(attack) is not None:
         return True
     return isinstance(parse_attack(attack, own=True), LocalAttack)
@@ -272,7 +284,7 @@ def _log_once(text: str, level: int = logging.INFO) -> None:
 
 def _log_data_summary(resolved: Resolved, split: Split, sizes: list[int]) -> None:
     """Log how a file was read and divided. Other data have no summary."""
-    if not split.told:
+    if not split.told:  # the text on how the file was read
         return
     for line in split.told.splitlines():
         _log_once(line)
@@ -311,7 +323,10 @@ def _assign_attacks(resolved: Resolved) -> dict[int, str]:
 
 
 def _check_attacker_knowledge(attack: str, attacks: Mapping[int, str], resolved: Resolved) -> None:
-    """Raise SpecError if an attack that poisons batches needs to know more than this run shows to it."""
+    """Raise SpecError if an attack that poisons batches needs more than this run shows to it.
+
+    Only attacks that use the honest updates are checked. One that also needs the server must be the run's only attack.
+    """
     operator = parse_poisoning_attack(attack)
     if not (isinstance(operator, PoisoningAttack) and operator.poisons_batches and operator.uses_honest_grads):
         return
@@ -356,7 +371,10 @@ def _check_local_attack(attack: str, resolved: Resolved, task: Task, classes: in
 
 
 def _poison_data(attack: Attack, data: Pair, max_input: float, classes: int) -> Pair:
-    """Return an attacker's data: clean if it poisons each batch. Raises SpecError if the attack does not fit them."""
+    """Return an attacker's poisoned data. Raises SpecError if the attack does not fit the data.
+
+    An attack that poisons each batch during the training gets the clean data, after a trial on one sample.
+    """
     poisoned = attack.poisoned(*data, max_input)
     if len(poisoned[1]) and int(poisoned[1].max()) >= classes:
         raise SpecError(f"attack.name: {attack} has a label outside 0 to {classes - 1}")
@@ -370,7 +388,10 @@ def _poison_data(attack: Attack, data: Pair, max_input: float, classes: int) -> 
 
 
 def _partition_samples(config: Config, split: Split, data_nodes: list[int]) -> dict[int, tuple[Any, Any]]:
-    """Return each node's training and test indices. The latter are None if it uses the shared test set."""
+    """Return for each node its rows of the training set: those to train on, and those held out for its own test.
+
+    The latter are None if the node uses the shared test set.
+    """
     data = config.data
     seed = config.federation.seed
     options = {name: getattr(data, name) for name in OPTIONS if getattr(data, name) is not None}
@@ -403,17 +424,17 @@ def _count_local_steps(config: Config, sample_count: int) -> int | None:
 
 def _make_honest_node(learner: nn.Module, **settings: Any) -> LearnerNode:
     """Return an honest node, with a copy of the model."""
-    node_class = LinearNode if "num_sites" in settings else LearnerNode
+    node_class = LinearNode if "num_sites" in settings else LearnerNode  # only a run with a solver has that setting
     return node_class(deepcopy(learner), **settings)
 
 
 def _make_attacker(attack: str, settings: Mapping[str, Any] | None, max_input: float) -> AttackNode:
-    """Return a Byzantine node, with its own learner if it has data."""
+    """Return a Byzantine node, with a learner made of `settings`. These are None for a node without data."""
     if settings is None:
         return AttackNode(attack)
     learner = _make_honest_node(**settings)
     if attack in TRAINING_ATTACKS:
-        return PoisonedNode(learner)
+        return PoisonedNode(learner)  # it sends its true result; any wrong labels are in its data already
     operator = parse_poisoning_attack(attack)
     if isinstance(operator, PoisoningAttack) and operator.poisons_batches:
         return PoisoningNode(operator, learner, settings["data"], max_input)
@@ -465,7 +486,10 @@ def _build_user_model(name: str, split: Split, seed: int) -> nn.Module:
 
 @torch.no_grad()
 def _compute_first_scores(module: nn.Module, split: Split) -> Any:
-    """Return the outputs for two samples, which also gives lazy layers their shapes; None without samples."""
+    """Return the outputs for two samples, which also gives lazy layers their shapes.
+
+    Without samples, zeros stand for them if the data have a description. Otherwise the result is None.
+    """
     sample = split.train_x[:2] if len(split.train_y) else split.test_x[:2]
     if not len(sample) and split.description is not None:
         sample = torch.zeros(2, *split.shape)
