@@ -68,9 +68,14 @@ class _TextReader:
         self.kept: dict[str, list[str]] = {name: [] for name in self.layout.kept}
 
     def read(self) -> tuple[Table, str]:
+        """Return the table, and the decimal mark of its numbers: "" if they show none, or both.
+
+        The first scan decides the kind of each column. A second one reads the columns with marks of thousands again,
+        and those whose words the first scan did not keep.
+        """
         layout = self.layout
         rows = sum(file.count_lines() for file in self.files)
-        narrow = rows * len(layout.names) > FLOAT64_CELLS and not self.is_prediction
+        narrow = rows * len(layout.names) > FLOAT64_CELLS and not self.is_prediction  # float32 where it fits
         self._create_builders(rows, narrow)
         hidden_names = []
         if layout.counts_people:
@@ -90,7 +95,7 @@ class _TextReader:
                 marks = detect_thousands(name, decimals)
                 if marks:
                     numbers[name] = NumberBuilder(layout.get_missing(name), marks, rows, narrow)
-        for name in numeric:
+        for name in numeric:  # the ambiguous cells are decided now, so they show a decimal mark too
             thousands = numbers[name].thousands if name in numbers else ""
             for mark in self.numbers[name].ambiguous:
                 decimals.add(OTHER_MARK[mark] if mark in thousands else mark)
@@ -132,11 +137,12 @@ class _TextReader:
         return WordBuilder(MAX_SPELLINGS, keeps_hashes=self.layout.counts_people)
 
     def _hide_column(self, name: str, words: WordBuilder) -> None:
-        """Keep a column that is no input, because it may tell the person."""
+        """Keep an unused column in `hidden` if people are counted, because it may show which rows are of one person."""
         if self.layout.counts_people:
             self.hidden[name] = words.build_hashes() if words.has_overflowed else self._merge_spellings(name, words)
 
     def _merge_spellings(self, name: str, words: WordBuilder) -> Words:
+        """Return a column in which the spellings of one word are joined, and markers of missing values are missing."""
         missing = self.layout.get_missing(name)
         absent = _select_absent(map(normalize_cell, words.spellings), MISSING, missing)
         return merge_words(words.build_column(), absent, ignore_case=not self.is_prediction)
@@ -148,7 +154,11 @@ class _TextReader:
             yield f"in column {name}{others}, {example}"
 
     def _feed_builders(self, numbers: dict[str, NumberBuilder], words: dict[str, WordBuilder], is_first: bool) -> None:
-        """Feed the builders. In the first scan, a column whose first rows hold words gets a builder of words."""
+        """Scan all files, and add the cells of each column to its builders. Rows without a label are counted anew.
+
+        `numbers` and `words` may change. In the first scan, a column whose first chunk has other cells than plain
+        numbers gets a builder of words. A column with many words and no number loses its builder of numbers.
+        """
         label = self.layout.label if self.options.labelled else None
         self.rows_by_file = []
         self.unlabelled = Counter()
@@ -195,18 +205,18 @@ class _TextReader:
         """Return whether a column is one of numbers. Raises DataError for numbers with a few words among them."""
         builder = self.numbers[name]
         kind = self.layout.get_kind(name)
-        if not builder.forms:
+        if not builder.forms:  # all cells are plain numbers, or missing
             return True
-        strays = builder.list_stray_cells()
+        strays = builder.list_stray_cells()  # words, and units that only some cells have
         values = builder.values[:KIND_SAMPLE_ROWS]
         distinct = len(np.unique(values[~np.isnan(values)]))
         if not strays:
             return kind == "number" or not self._names_ranges(name, distinct)
         num_words = max(builder.words, sum(stray.count for stray in strays))
-        share = 1 - num_words / (builder.count + builder.words)  # of the cells that are numbers
+        number_share = 1 - num_words / (builder.count + builder.words)
         is_label_or_group = name in (self.layout.label, self.layout.group)
-        has_codes = share <= 0 or len(strays) > MAX_WORDS // 2 or is_label_or_group
-        has_few_word_cells = distinct >= 5 and share >= MIN_NUMBER_SHARE
+        has_codes = number_share <= 0 or len(strays) > MAX_WORDS // 2 or is_label_or_group
+        has_few_word_cells = distinct >= 5 and number_share >= MIN_NUMBER_SHARE
         has_few_distinct_words = distinct > 10 and len(strays) <= 5
         is_mostly_numbers = has_few_word_cells or has_few_distinct_words
         are_words_mistakes = is_mostly_numbers and not has_codes
@@ -220,7 +230,10 @@ class _TextReader:
         return False
 
     def _names_ranges(self, name: str, distinct: int) -> bool:
-        """Return whether a column has so few cells such as "<5" or "10 mg" that they are names, and no numbers."""
+        """Return whether cells such as "<5" or "10 mg" are names of categories, because the column has few values.
+
+        `distinct` is the number of its distinct values. Truth values, percentages and money never count as such names.
+        """
         forms = set()
         for form, unit in self.numbers[name].forms:
             is_percent_or_money = form == "unit" and unit in f"%{CURRENCIES}"
@@ -233,7 +246,11 @@ class _TextReader:
         return distinct <= MAX_RANGES
 
     def _detect_thousands_marks(self, name: str, file_decimals: set[str]) -> str:
-        """Return the marks that separate thousands in cells such as 22,161. Raises DataError if they are ambiguous."""
+        """Return the marks that separate thousands in this column's cells such as 22,161; "" if none does.
+
+        `file_decimals` are the decimal marks that the cells of any column prove. Each guess is noted in `guesses`.
+        Raises DataError if nothing decides between thousands and a fraction.
+        """
         builder = self.numbers[name]
         file = self.files[0]
         usual = self._usual_decimal
@@ -245,30 +262,34 @@ class _TextReader:
             is_excel_comma = file.excel and mark == ","
             may_be_thousands = mark != usual or mark == ","
             if len(decimals) == 1 or mark in builder.decimals:  # the option or other cells decide
-                thousands = mark not in decimals
+                is_thousands = mark not in decimals
             elif file.separator == "," or is_excel_comma:
-                thousands = mark == ","
+                is_thousands = mark == ","
             elif file.excel or not builder.plain:  # all cells have three decimals
-                thousands = False
+                is_thousands = False
                 if file.excel or mark != usual:
                     guess = f"{example.cell} is read as a fraction: for thousands, set data.decimal"
                     self.guesses.setdefault("fraction", {})[name] = guess
             elif example.count >= 3 and may_be_thousands:  # decimals would have other lengths, too
-                thousands = True
+                is_thousands = True
             elif example.count < 3 and mark == usual:
-                thousands = False
+                is_thousands = False
             else:
                 raise DataError(
                     f"{self.path}, line {example.line}: column {name} has {example.cell!r}, which may be thousands or "
                     'a fraction: set data.decimal to "." or ",", whichever marks fractions in this file'
                 )
-            if thousands:
+            if is_thousands:
                 marks += mark
                 self.guesses.setdefault(mark, {})[name] = f"{example.cell} is read as {example.cell.replace(mark, '')}"
         return marks
 
     def _apply_trained_mark(self, name: str, file_decimals: set[str]) -> str:
-        """Return the mark that separates thousands in a prediction. Other cells can refute it, but never choose it."""
+        """Return the mark that separates thousands in a prediction. Other cells can refute it, but never choose it.
+
+        The result is "" if the column's ambiguous cells are fractions. A refuted mark raises DataError, and an unsure
+        one is noted in `guesses`.
+        """
         options = self.options
         builder = self.numbers[name]
         if options.decimal:
@@ -299,9 +320,9 @@ class _TextReader:
         scales = self._count_scales_to_thousand(name)
         if self.files[0].separator == "," or scales is None:
             return self._usual_decimal
-        if scales <= 0:
+        if scales <= 0:  # the column's numbers were 1000 or more, so `mark` separates thousands
             return OTHER_MARK[mark]
-        if scales > USUAL_SCALES:
+        if scales > USUAL_SCALES:  # they were far below 1000, so the cell is a fraction
             return mark
         return self._usual_decimal
 
@@ -328,7 +349,7 @@ class _TextReader:
         return may_have_thousands and builder.plain > 0 and builder.ambiguous[mark].count >= 3
 
     def _build_column(self, name: str, numeric: bool) -> Column | str:
-        """Return a column, or the reason why it is not used."""
+        """Return a column, or a text with the reason why it is not used. Its builders are removed."""
         numbers = self.numbers.pop(name, None)
         words = self.words.pop(name, None)
         is_label_or_group = name in (self.layout.label, self.layout.group)
@@ -353,7 +374,10 @@ class _TextReader:
         return column
 
     def _build_classes(self, name: str, spelt: Words, has_numbers: bool) -> Words | None:
-        """Return the label or the group as words; None if its cells are numbers, and no truth values or codes."""
+        """Return the label or the group as words; None if its cells are ordinary numbers, which then stay numbers.
+
+        Truth values, and codes such as 007, are words.
+        """
         cells = {normalize_cell(cell) for cell in spelt.words}
         absent = _select_absent(cells, NEVER_LABELS, self.layout.get_missing(name))
         if not has_numbers:
@@ -384,7 +408,10 @@ def _find_sheet_numbers(cells: Sequence[str]) -> dict[int, float]:
 
 
 def _find_missing_markers(classes: set[str]) -> set[str]:
-    """Return the labels that mean "missing" here. "-" is a class beside "+", and NA among codes such as EU."""
+    """Return which of "-" and "NA" mean "missing" among these labels.
+
+    "-" is a class beside a label with "+", or beside at most one other label. NA is a class among codes such as EU.
+    """
     others = classes - {"-", "NA"}
     missing = set()
     has_plus = any("+" in name for name in others)
@@ -397,7 +424,11 @@ def _find_missing_markers(classes: set[str]) -> set[str]:
 
 
 def _is_code_set(cells: set[str]) -> bool:
-    """Return whether labels are codes such as 007, or would be one number, as 2.1 and 2.10 would. 1.0 is 1."""
+    """Return whether labels that look like numbers must stay texts.
+
+    That holds for codes of one length with a leading zero, such as 007. It also holds if two labels would become one
+    number, as 2.1 and 2.10 would. But 1.0, +1 and 1 count as one spelling.
+    """
     have_one_length = len(set(map(len, cells))) == 1
     has_leading_zero = any(re.fullmatch(r"0\d+", cell) for cell in cells)
     if have_one_length and has_leading_zero:
