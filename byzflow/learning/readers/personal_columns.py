@@ -57,6 +57,11 @@ def explain_if_personal(name: str, column: Column) -> str:
 
 
 def _are_numbers_ids(name: str, numbers: NDArray[Any]) -> bool:
+    """Return whether a column of numbers looks like ids.
+
+    A name such as visit_id is enough, unless the values are flags. Otherwise the numbers must be whole. They are then
+    ids under the name of a role or a phone, or if they are long and form a series or repeat evenly.
+    """
     has_id_name = is_id_name(name)
     name = _split_name(name)
     has_role_name = bool(re.fullmatch(_ROLE, name))
@@ -89,7 +94,10 @@ def _is_dense_series(values: NDArray[np.float64]) -> bool:
 
 
 def _repeats_evenly(values: NDArray[np.float64], counts: NDArray[np.intp]) -> bool:
-    """Return whether each number has as many rows, as a person with several visits has. Prices are often round."""
+    """Return whether all numbers have the same count of rows, above 1, as the ids of people with several visits do.
+
+    The numbers must be of one magnitude. If all are multiples of 10, they are taken for prices.
+    """
     have_equal_counts = 1 < counts.min() == counts.max()
     have_one_magnitude = values[-1] < 10 * values[0]
     are_round = not np.mod(values, 10).any()
@@ -127,7 +135,7 @@ def explain_by_name(name: str, column: Words) -> str:
         return ""
     if is_id_name(name):
         return WORD_IDS
-    if _match(_FLAG, column).all():
+    if _match(_FLAG, column).all():  # such as yes and no in a column "phone"
         return ""
     name = _split_name(name)
     if _PERSON_NAME.search(name):
@@ -140,6 +148,7 @@ def explain_by_name(name: str, column: Words) -> str:
 
 
 def _explain_by_spelling(name: str, column: Words) -> str:
+    """Return WORD_IDS or FREE_TEXT if the cells look like that; else "". The name only tells of a category."""
     if _match(_FLAG, column).all():
         return ""
     if has_contacts(column):
@@ -151,6 +160,7 @@ def _explain_by_spelling(name: str, column: Words) -> str:
 
 
 def _is_spelt_like_ids(column: Words) -> bool:
+    """Return whether the words form a numbered series, or many of them are names of people or codes."""
     stems = Counter(re.sub(r"\d+$", "0", word) for word in column.words)
     if max(stems.values()) >= 20:  # a series, such as A1 to A20
         return True
@@ -160,16 +170,17 @@ def _is_spelt_like_ids(column: Words) -> bool:
 
 
 def _is_spelt_like_text(column: Words, is_category: bool) -> bool:
+    """Return whether the cells are mostly long, or are phrases that occur once, or tell of a person."""
     counts = np.array([*column.count_rows().values()])
-    lengths = np.array([len(word.split()) for word in column.words])
-    is_sparse = 2 * counts.sum() < len(column)
+    words_per_cell = np.array([len(word.split()) for word in column.words])
+    is_sparse = 2 * counts.sum() < len(column)  # most rows are empty, as in a column of remarks
     min_length = 4 if is_sparse else 8
-    if not is_category and _is_usual(lengths >= min_length, column):
+    if not is_category and _is_usual(words_per_cell >= min_length, column):
         return True
-    single_phrases = np.count_nonzero((counts == 1) & (lengths > 1))
+    single_phrases = np.count_nonzero((counts == 1) & (words_per_cell > 1))
     if single_phrases >= max(10, 0.7 * len(column.words)):
         return True
-    return _is_usual(_match(_STORY, column) & (lengths >= 3), column)
+    return _is_usual(_match(_STORY, column) & (words_per_cell >= 3), column)
 
 
 def _split_name(name: str) -> str:
@@ -178,10 +189,14 @@ def _split_name(name: str) -> str:
 
 
 def _match(pattern: re.Pattern[str] | str, column: Words) -> NDArray[np.bool_]:
+    """Return for each distinct cell in `column.words`, and not for each row, whether it contains the pattern."""
     return np.array([re.search(pattern, word) is not None for word in column.words], bool)
 
 
 def _is_usual(hits: NDArray[np.bool_], column: Words, share: float = 0.5) -> bool:
-    """Return whether these words are more than a share of all words, or of all rows."""
+    """Return whether the marked words are more than `share` of the distinct words, or of the rows with a value.
+
+    `hits` has one flag for each of `column.words`.
+    """
     counts = np.array([*column.count_rows().values()])
     return bool(hits.mean() > share or counts[hits].sum() > share * counts.sum())
