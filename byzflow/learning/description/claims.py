@@ -57,7 +57,11 @@ def format_claim(claim: Description) -> list[str]:
 
 
 def list_disputes(description: Description, claims: Sequence[Description], f: int) -> list[str]:
-    """Return the parts in which the claims differ; none if the description fits more than f, and so an honest site."""
+    """Return the parts in which the claims differ; none if the description fits more than f, and so an honest site.
+
+    A part is "the label", "the samples" or the name of a column. It is disputed if any claim does not fit `description`
+    in it. That claim has a word or class that the description lacks, or a scale or size far from it.
+    """
     agreed = defaultdict(float, _list_facts(description))
     disputed: set[str] = set()
     num_fitting = 0
@@ -89,10 +93,12 @@ def _list_facts(description: Description) -> dict[tuple[str, ...], float]:
 
 
 def _is_far(a: float, b: float) -> bool:
+    """Return whether one size is more than MAX_RATIO times the other. So 0, a missing fact, is far from any size."""
     return max(a, b) > MAX_RATIO * min(a, b)
 
 
 def _merge_labels(labels: Sequence[Label], f: int, late: int, trusted_classes: Sequence[str]) -> Label:
+    """Return the label of a regression if most sites claim one, and else a label with the accepted classes."""
     name = _pick_most_common(label.name for label in labels)
     is_regression = 2 * sum(label.scale is not None for label in labels) > len(labels)
     if is_regression:
@@ -115,7 +121,10 @@ def _list_named_classes(classes: Sequence[str]) -> list[str]:
 
 
 def _withholds_further_class(label: Label, named: Sequence[str]) -> bool:
-    """Withheld classes are taken for those that others name, unless a site has more classes than all have named."""
+    """Return whether a site withholds more rare classes than `named` has classes that this site does not name.
+
+    Up to that number, its withheld classes are taken to be those. Beyond it, the label needs the class RARE.
+    """
     named_by_others = set(map(_fold_class, named)) - set(map(_fold_class, label.classes))
     return label.classes.count(RARE) > len(named_by_others)
 
@@ -139,7 +148,7 @@ def merge_columns(claims: Sequence[Description], f: int, late: int = 0) -> tuple
 
 
 def _index_by_folded_name(columns: Sequence[Input]) -> dict[str, Input]:
-    """Return a site's columns, each name once. Names that differ only in letter case, such as t and T, keep it."""
+    """Return a site's columns by their folded names. Names that would then collide, such as t and T, stay unfolded."""
     names = {column.name for column in columns}
     counts = Counter(map(fold_name, names))
     by_name = {}
@@ -151,6 +160,10 @@ def _index_by_folded_name(columns: Sequence[Input]) -> dict[str, Input]:
 
 
 def _merge_column(columns: Sequence[Input], f: int, late: int) -> Input:
+    """Return one column from the claims of the sites on it. It is "unused", with a reason, unless one kind wins.
+
+    Each site votes for numbers, for words or for "unused". A site without values to show has no vote.
+    """
     name = _pick_most_common(column.name for column in columns)
     moments = _list_moments(column for column in columns if column.kind == "number")
     word_columns = [column for column in columns if column.kind == "word"]
@@ -190,8 +203,11 @@ def _merge_column_words(columns: Sequence[Input], f: int) -> list[str]:
 def _merge_moments(moments: Sequence[tuple[float, float]], f: int, late: int) -> tuple[float, float]:
     """Return centre and scale from the mean and deviation of each site. The scale includes how the means differ.
 
-    Where too few sites have values, or a spread, to leave f out, the largest spread counts. A false claim can then
-    make this input small, but never large. Where late sites may be the reason, the (f + 1)-th smallest counts.
+    With more than 2f sites, both are trimmed means. With fewer, the centre is the median, and the scale is the largest
+    spread of a site around it. A false claim can then make the scaled input small, but never large.
+
+    If the `late` sites would make more than 2f, the (f + 1)-th smallest spread counts instead. A scale of 0 is replaced
+    by the largest spread.
     """
     can_trim = len(moments) > 2 * f
     means = [mean for mean, _ in moments]
@@ -220,7 +236,12 @@ def _merge_words(
     fold: Callable[[str], str],
     trusted: Sequence[str] = (),
 ) -> list[str]:
-    """Return the accepted words, ordered by the number of sites that name them."""
+    """Return the accepted words in their most common spelling, those that most sites name first.
+
+    A word is confirmed if more than f sites name it, or if it is `trusted`. A site's other words are all accepted,
+    unless they are more than an honest site has in all. `withheld` tells for each site whether it hides rare words.
+    `fold` gives the form in which words are compared.
+    """
     sites = [_index_words(words, fold) for words in words_by_site]
     votes = Counter(key for site in sites for key in site)
     trusted_words = _index_words(trusted, fold)
@@ -245,7 +266,11 @@ def _index_words(words: Sequence[str], fold: Callable[[str], str]) -> dict[str, 
 
 
 def _merge_arrays(arrays: Sequence[Array], f: int) -> Array:
-    """Return the median size of images, in colour if more than f sites have it; of other arrays the usual shape."""
+    """Return the shape and the range of values of the samples, from the claims of the sites.
+
+    Images get the median height and width, and colour if more than f sites have it. Other arrays get the most common
+    shape. The range ignores the f lowest and the f highest ends.
+    """
     trim = min(f, (len(arrays) - 1) // 2)
     images = [array for array in arrays if array.images]
     image_shapes = [array.shape for array in images if len(array.shape) == 3]
