@@ -17,7 +17,10 @@ MIN_SHIFT_GAP = 20  # in deviations; it finds a unit with another zero, such as 
 
 
 def list_odd_units(column: str, moments: Mapping[str, tuple[float, float]]) -> Iterator[str]:
-    """Yield a line for each site whose mean and deviation are a multiple of those at the median site."""
+    """Yield a line for each site whose mean and deviation are a multiple of those at the median site.
+
+    `moments` has the mean and the deviation of each site. A site is skipped if one of both is 0.
+    """
     moments = {site: own for site, own in moments.items() if 0 not in own}
     for site, own in moments.items():
         usual = sorted(moments.values())[(len(moments) - 1) // 2]
@@ -26,20 +29,24 @@ def list_odd_units(column: str, moments: Mapping[str, tuple[float, float]]) -> I
 
 
 def _has_other_unit(own: Moments, usual: Moments) -> bool:
+    """Return whether two sites differ as by another unit: the deviation grows by about the factor of the mean.
+
+    Means that are very many deviations apart count too. Means of opposite sign, or with a small factor, never do.
+    """
     smaller, larger = sorted((own, usual), key=lambda pair: abs(pair[0]))
-    low, low_deviation = smaller
-    high, high_deviation = larger
-    factor = high / low
+    low_mean, low_deviation = smaller
+    high_mean, high_deviation = larger
+    factor = high_mean / low_mean
     if factor < MIN_UNIT_FACTOR:
         return False
-    spread = high_deviation / low_deviation / factor  # 1 if the deviation grows with the mean
-    gap = abs(high - low) / max(low_deviation, high_deviation)
+    relative_growth = high_deviation / low_deviation / factor  # 1 if the deviation grows with the mean
+    gap = abs(high_mean - low_mean) / max(low_deviation, high_deviation)
     if gap > MIN_SHIFT_GAP:
         return True
     if factor >= HUGE_FACTOR:
-        return 1 / 3 < spread < 3
+        return 1 / 3 < relative_growth < 3
     are_apart = gap > MIN_GAP or factor >= LARGE_FACTOR
-    return are_apart and 2 / 3 < spread < 1.5
+    return are_apart and 2 / 3 < relative_growth < 1.5
 
 
 def list_odd_classes(classes: Mapping[str, Iterable[str]]) -> Iterator[str]:
@@ -64,6 +71,7 @@ def list_odd_classes(classes: Mapping[str, Iterable[str]]) -> Iterator[str]:
 
 
 def _find_notations(classes: Iterable[str]) -> set[str]:
+    """Return how these classes are written: a set with "word", "number" or both."""
     notations = set()
     for name in classes:
         notations.add("word" if math.isnan(parse_number(name)) else "number")
