@@ -118,9 +118,10 @@ class TrainedModel:
 
     def decode(self, scores: Tensor) -> NDArray[Any]:
         """Return the classes or numbers (n,) that the outputs of `module` mean."""
-        target = self.description.target_scale
-        if target is not None:
-            return scores[:, 0].cpu().double().numpy() * target[1] + target[0]
+        centre_and_scale = self.description.target_scale
+        if centre_and_scale is not None:
+            centre, scale = centre_and_scale
+            return scores[:, 0].cpu().double().numpy() * scale + centre
         return np.array(self.classes, dtype=object).take(scores.argmax(1).cpu().numpy())
 
     def read(
@@ -147,7 +148,7 @@ class TrainedModel:
         if isinstance(data, str | PathLike):
             return self.read(data)
         array = self.description.array
-        if array is None:
+        if array is None:  # the model has learnt from a table
             return _convert_table_to_samples(data, self.description, self._decimal)
         if array.images and not isinstance(data, np.ndarray | Tensor):
             images = list(map(_as_image_or_path, _as_list(data)))
@@ -235,6 +236,7 @@ def _warn_of_far_numbers(description: Description, samples: Samples) -> None:
 
 
 def _list_moments(description: Description) -> tuple[tuple[str, float, float], ...]:
+    """Return the name, the centre and the scale of the label and of each column, where they have a scale above 0."""
     parts: list[Label | Input] = [description.label, *description.columns]
     moments = []
     for part in parts:
@@ -293,6 +295,7 @@ def _convert_table_to_samples(data: Any, description: Description, decimal: str)
 
 
 def _is_one_row(data: Any) -> bool:
+    """Return whether a mapping holds the cells of one row, and not whole columns."""
     if not isinstance(data, Mapping):
         return False
     return any(np.ndim(cells) != 1 for cells in data.values())
@@ -313,7 +316,11 @@ def _transpose_rows(rows: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
 
 
 def _make_column(cells: list[Any], spec: Input | None, decimal: str) -> Column:
-    """Return a column in which each cell has the meaning that it would have alone."""
+    """Return a column in which each cell has the meaning that it would have alone.
+
+    `spec` is None for a column that the model lacks. The result is `Words` for a column of words, and for any column
+    with a text that is still to be parsed. Otherwise it is `Numbers`.
+    """
     kind = "unused"
     words: set[str] = set()
     if spec is not None:
@@ -364,16 +371,20 @@ def _read_numbers(cells: Sequence[Any], texts: Sequence[str]) -> list[float] | N
 
 
 def _resolve_ambiguous_cells(cells: list[Any], name: str, decimal: str) -> list[Any]:
-    """Return the cells with numbers for texts such as "22.161". Without `decimal`, "22,161" stays a text."""
+    """Return the cells, with a number in place of each text whose mark may be of thousands or of a fraction.
+
+    `decimal`, the mark of the training, decides. If it is "", then "22.161" is a fraction, and "22,161" stays a text.
+    Other cells are unchanged. The first replaced cell gets a warning, unless its point is known to mark a fraction.
+    """
     parsed = {cell: parse_number(normalize_cell(cell)) for cell in cells if isinstance(cell, str)}
     numbers = {cell: number for cell, number in parsed.items() if number}
     marks = (".", ",") if decimal else (".",)
     thousands = "." if decimal == "," else ","
     values = {cell: number.resolve(thousands) for cell, number in numbers.items() if number.ambiguous in marks}
     shown_marks = "".join({number.decimal for number in numbers.values()})
-    is_point = (decimal or shown_marks) == "."
+    is_decimal_point = (decimal or shown_marks) == "."
     for cell, value in values.items():
-        if not is_point or "," in cell:
+        if not is_decimal_point or "," in cell:
             log.warning("in column %s, %r is read as %s: if not, pass a number", name, cell, format_number(value))
             break
     resolved = list(cells)
