@@ -156,7 +156,7 @@ class RobustReducer(deprecated.RobustReducer):
         self.has_usable_gradient = self.weigh = True
         self._should_audit = audit
         self.is_loss_nan: HostCopy | None = None  # see `note_loss`
-        self._state_keys: frozenset[str] = frozenset()
+        self._state_keys: frozenset[str] = frozenset()  # of the aggregator's state in the trial; empty without one
         self.fault_log = FaultLog(audit_file)
         self.monitor = ReductionMonitor(self.fault_log, exclude_ranks, audit)
         self._guard = StepGuard()
@@ -360,7 +360,10 @@ class RobustReducer(deprecated.RobustReducer):
             gradient[:1].masked_fill_(self.is_loss_nan.source.to(gradient.device), torch.nan)
 
     def _note_backward(self, model: Replica | ShardReducer, is_last: bool) -> None:
-        """Note that a model communicates in the running backward pass, and have `_end_backward` called at its end."""
+        """Note that a model sends gradients in this backward pass. After its last ones, queue `_end_backward`.
+
+        A GradScaler switches the model's `overlap` off for good, and raises SpecError with FSDP.
+        """
         assert self._scalers is not None
         if self._scalers.scaler is not None:
             if isinstance(model, ShardReducer):
@@ -375,10 +378,13 @@ class RobustReducer(deprecated.RobustReducer):
 
     @hide_collectives
     def _end_backward(self) -> None:
-        """Aggregate the gradients that are still this rank's own, count the step, and agree on the buffers."""
+        """Aggregate the gradients that are still this rank's own, count the step, and agree on the buffers.
+
+        With aggregate_in="reduce", it only notes the loss scale, and `reduce` does the rest.
+        """
         models = self._active_models
         self._active_models = []
-        if not models:
+        if not models:  # each model queues this call, and the first call has served them all
             return
         assert self._scalers is not None
         self._scaler = self._scalers.scaler or self._scaler
@@ -408,6 +414,10 @@ class RobustReducer(deprecated.RobustReducer):
         self.is_loss_nan = None
 
     def _compare_if_due(self, model: Replica | ShardReducer) -> None:
+        """Count this reduction in the model's replica checks, which compare the ranks every `compare_every` steps.
+
+        The checks also get the ranks that the reduction has rejected.
+        """
         audits = [self.audit]
         is_pending = _is_deferred(model) and self._aggregate_in != "reduce"
         if is_pending:  # the last audit may be of another group of ranks
@@ -422,7 +432,7 @@ class RobustReducer(deprecated.RobustReducer):
             check.end_backward(rejected, self._list_aggregator_states)
 
     def _list_aggregator_states(self) -> dict[str, Any]:
-        """Return the states of which each rank has a copy. With trust="shard", each has another part."""
+        """Return the aggregator's states for a comparison of replicas; none with trust="shard", where they differ."""
         buffers = [] if self.trust == "shard" else self._deferred.buffers
         return {"aggregator": [buffer.list_states() for buffer in buffers]}
 
@@ -458,17 +468,24 @@ class RobustReducer(deprecated.RobustReducer):
         if self._shards is not None and not replicas:
             if scale != 1.0:
                 raise SpecError(NO_SCALE_WITH_FSDP)
-        elif not _is_covered_by_overlap(replicas, parameter_ids):
+        elif not _is_covered_by_overlap(replicas, parameter_ids):  # from now on, aggregate after the backward pass
             for replica in replicas:
                 replica.overlap = None
             self._end_deferred_step(optimizer, replicas, scale)
         self.has_usable_gradient = True
         self.is_loss_nan = None
-        if scale == 1.0 and self._guard.clear_gradients(optimizer) and not self.audit.skipped:
-            self.audit = StepAudit.of_none(dist.get_world_size())  # by an earlier pass
+        if scale == 1.0:
+            was_blocked = self._guard.clear_gradients(optimizer)  # it sets the gradients of a skipped step to None
+            if was_blocked and not self.audit.skipped:  # an earlier backward pass of this step was skipped
+                self.audit = StepAudit.of_none(dist.get_world_size())
         return self.audit
 
     def _end_deferred_step(self, optimizer: Optimizer, replicas: list[Replica], scale: float) -> None:
+        """End an optimizer's step for models without overlap: aggregate its gradients if needed, and count the step.
+
+        With aggregate_in=None, it also looks for changes that the loop made to them after `backward`. If any rank finds
+        one, the first rank warns, and all ranks go on with aggregate_in="backward", without further looks.
+        """
         deferred = self._deferred
         buffer = self.get_gradient_buffer(optimizer)
         assert self._scalers is not None
@@ -531,6 +548,7 @@ class RobustReducer(deprecated.RobustReducer):
         self._deferred.checkpoint.load_state_dict(state)
 
     def _take_stored_choice(self, stored: AutoChoice) -> None:
+        """Let "auto" take the rule of a checkpoint. Raises SpecError if another aggregator is attached already."""
         aggregator = resolve_aggregator(stored.expand(), stored.f)
         if aggregator != self.aggregator:
             if self._replicas or self._shards is not None:
@@ -542,6 +560,7 @@ class RobustReducer(deprecated.RobustReducer):
         self._auto = stored
 
     def _run_trial(self, group: dist.ProcessGroup, device: torch.device) -> None:
+        """Try the aggregator once, so that an unfit one raises now, and note the keys of its state."""
         result = run_trial(self.aggregator, self._aggregate_rows, self.trust, self._by_layer, group, device)
         self._state_keys = frozenset(result.state)
 
