@@ -72,11 +72,12 @@ class GradientBuffer:
         self.is_unwanted = False  # whether the program has reduced other gradients, and not the pending one
         self._scale: Scale = 1.0
         self._next_state: Mapping[str, Any] = {}
-        self._had_gradient: list[bool] = []
+        self._had_gradient: list[bool] = []  # which parameters had a gradient on this rank, before the aggregation
         self._written: list[bool] = []  # which parameters have a gradient in the pending aggregate
         self._has_new_gradient = self._accumulates = self._holds_inf = False
         self._hooks: list[tuple[Any, Any]] = []
-        self.read_flag: Callable[[], bool] = bool  # of this rank; it travels with each status
+        # The reducer's flag: whether the loop has changed aggregated gradients. It travels with each status.
+        self.read_flag: Callable[[], bool] = bool  # of this rank; `bool()` is False
         self.is_flag_set = False  # on any rank
 
     def set_parameters(self, parameters: list[Tensor]) -> None:
@@ -118,6 +119,7 @@ class GradientBuffer:
         return self.pending is not None and not self._has_new_gradient
 
     def _gather_status(self, status: Tensor) -> Tensor:
+        """Return the status of each rank, (n, k), and update `is_flag_set`. Every rank must call this."""
         message = torch.cat([status, status.new_tensor([self.read_flag()])])
         table = collectives.gather_on_host(message, self.group, self.send_buffer.device)
         self.is_flag_set = bool(table[:, -1].any())
@@ -126,8 +128,9 @@ class GradientBuffer:
     def aggregate(self, is_usable: bool, scale: Scale, always: bool = False) -> StepAudit | None:
         """Replace the gradients by the aggregate, which is then pending. Every rank must call this.
 
-        Returns None, and does nothing, if no rank has a new gradient; unless `always` is set. If no rank has a usable
-        gradient, the gradients become Inf.
+        Returns the audit. Returns None, and does nothing, if no rank has a new gradient; unless `always` is set. If no
+        rank has a usable gradient, the gradients become Inf. They are aggregated without the loss scale `scale`, and
+        then get it back.
         """
         start = time.perf_counter()
         n = self.group.size()
@@ -139,10 +142,10 @@ class GradientBuffer:
         if not table[:, 0].any():  # no rank has a new gradient
             return None
         most_ranks_accumulate = 2 * int(table[:, 1].sum()) > n
-        if not most_ranks_accumulate:
+        if not most_ranks_accumulate:  # a new step begins; otherwise the new aggregate replaces the pending one
             self.end_step()
         present = table[:, 2:]  # (n, parameters)
-        absent = frozenset((~present.any(1)).nonzero().flatten().tolist())
+        absent = frozenset((~present.any(1)).nonzero().flatten().tolist())  # the ranks that offer no gradient
         self._scale = scale
         self.is_unwanted = False
         self._had_gradient = has_gradient
@@ -174,7 +177,11 @@ class GradientBuffer:
         self._write_grads([p.grad is not None for p in self.parameters])
 
     def is_equal_on_all_ranks(self, is_usable: bool) -> bool:
-        """Return whether the gradients of all ranks are usable, and still equal. Every rank must call this."""
+        """Return whether the gradients of all ranks are usable, and still equal. Every rank must call this.
+
+        Only the sums of the gradients are compared. A new backward pass on any rank also gives False. So does NaN or
+        Inf, unless `fill_grads_with_inf` wrote it.
+        """
         pairs = [(p.grad, size) for p, size in zip(self.parameters, self.sizes, strict=True) if p.grad is not None]
         sums = [compute_sum(gradient) for gradient, size in pairs if size > MAX_JOINED_SIZE]
         small = [gradient for gradient, size in pairs if size <= MAX_JOINED_SIZE]
@@ -209,7 +216,7 @@ class GradientBuffer:
         return [part.view(p.shape) for p, part in zip(self.parameters, parts, strict=True)]
 
     def _fill_send_buffer(self, is_absent: bool) -> None:
-        """Copy the gradients, with 0 for missing ones. An absent rank sends NaN."""
+        """Copy the gradients without the loss scale, with 0 for missing ones. An absent or unusable rank sends NaN."""
         if is_absent:
             self.send_buffer.fill_(torch.nan)
             return
@@ -238,7 +245,10 @@ class GradientBuffer:
         self._written = [p.grad is not None for p in self.parameters]
 
     def _restore_local_grads(self) -> bool:
-        """Give this rank its own gradient back if the gradients are still the aggregate, and return whether so."""
+        """Give this rank its own gradient back, and return True, if the gradients still equal the aggregate.
+
+        Return False, and leave them alone, if the program has changed or cleared them, or the aggregate is all zero.
+        """
         written = self._written
         self._written = []
         if written != [p.grad is not None for p in self.parameters]:
@@ -279,6 +289,10 @@ class GradientBuffer:
         self.state = loaded
 
     def _gather_state_entry(self, value: Any) -> Any:
+        """Return a vector of the state on the CPU: whole on the first rank, and only their shard on the others.
+
+        Without shards, each rank has the whole vector.
+        """
         if isinstance(value, list):  # one vector per rank
             return [self._gather_state_entry(vector) for vector in value]
         if value is None:
@@ -295,6 +309,7 @@ class GradientBuffer:
         return value.cpu() if parts is None else torch.cat(parts)[: self.d].cpu()
 
     def _shard_state_entry(self, name: str, value: Any) -> Any:
+        """Return this rank's part of a saved vector, or of each in a list, on the device of the gradient."""
         n = self.group.size()
         rank = self.group.rank()
         if isinstance(value, list):
@@ -327,7 +342,10 @@ def _are_equal(gradient: Tensor, aggregate: Tensor) -> bool:
 
 
 def _note_new_gradient(buffer_ref: weakref.ref[GradientBuffer], _: Any) -> None:
-    """Autograd calls this before it adds to the gradient of a parameter."""
+    """Note a new gradient, before autograd adds it to that of a parameter.
+
+    At the first one after an aggregation, the rank gets its own gradient back. If that works, the loop accumulates.
+    """
     buffer = buffer_ref()
     if buffer is not None and not buffer._has_new_gradient:
         buffer._accumulates = buffer._restore_local_grads()
