@@ -80,7 +80,7 @@ class BufferAgreement:
         self.shared = shared
         self.ignored = ignored
         self._module = module
-        self._statistics: set[str] = set()
+        self._statistics: set[str] = set()  # the names of the running statistics
         self._takes_medians = False
         self._find_owners()
         self._has_buffers = bool(self._tables)  # on any rank, as far as all ranks know
@@ -99,7 +99,10 @@ class BufferAgreement:
         self.agree_on_values()
 
     def _find_owners(self) -> None:
-        """List the modules with buffers. Pruning or a copied teacher adds some during the training."""
+        """List the modules with buffers anew in `_tables`, and note their running statistics.
+
+        Pruning or a copied teacher adds buffers during the training.
+        """
         self._tree = ModuleTree(self._module)
         self._tables: list[tuple[str, Any]] = []
         for path, owner in self._module.named_modules():
@@ -110,7 +113,10 @@ class BufferAgreement:
                     self._statistics |= {f"{prefix}running_mean", f"{prefix}running_var"}
 
     def _look_for_first_buffers(self) -> bool:
-        """Return whether any rank has buffers by now. The ranks ask seldom, because most such models never get any."""
+        """Ask whether any rank has buffers by now, and return the answer. Most calls return False without asking.
+
+        The ranks ask seldom, because most models without buffers never get any.
+        """
         self._idle_calls += 1
         if self._idle_calls > FIRST_LOOKS and self._idle_calls % LOOK_EVERY_CALLS:
             return False
@@ -152,33 +158,43 @@ class BufferAgreement:
         layouts = self._find_majority_layouts([changes for _, changes, _ in messages])
         if not layouts:
             return
-        rows, usable = self._gather_buffers(local, layouts)
+        rows, usable_ranks = self._gather_buffers(local, layouts)
         for name in rows:
             strict = is_step_skipped or name in self._statistics
-            usable[name] = _filter_finite_ranks(rows[name], usable[name], self._last.get(name), strict)
-        values = self._compute_medians(rows, usable)
-        medians = set(values)
+            usable_ranks[name] = _filter_finite_ranks(rows[name], usable_ranks[name], self._last.get(name), strict)
+        values = self._compute_medians(rows, usable_ranks)
+        median_names = set(values)
         if self._should_warn:
-            self._warn_of_selection({name: rows[name][usable[name]] for name in rows if name not in self._statistics})
+            others = [name for name in rows if name not in self._statistics]
+            self._warn_of_selection({name: rows[name][usable_ranks[name]] for name in others})
         order = sorted(range(len(messages)), key=lambda rank: not messages[rank][0])  # usable gradients first
-        values |= self._select_rank_values({name: rows[name] for name in rows if name not in medians}, usable, order)
+        rows_without_median = {name: rows[name] for name in rows if name not in median_names}
+        values |= self._select_rank_values(rows_without_median, usable_ranks, order)
         for name, value in values.items():
             self._last[name] = value
-            if name not in medians:
+            if name not in median_names:
                 self._unrounded.pop(name, None)
-            replaces = self.shared or name in medians or self.group.rank() not in usable[name]
+            replaces = self.shared or name in median_names or self.group.rank() not in usable_ranks[name]
             if replaces and name in local and _get_layout(local[name]) == _get_layout(value):
                 self._copies.write(name, buffers[name], local[name], value)
         self._flatten_last_values(set(values))
 
     def _exchange_changes(self, is_usable: bool, local: Tensors, flat_changes: dict[bytes, bytes]) -> list[Message]:
+        """Tell all ranks which buffers have changed here, and return the message of each rank.
+
+        A malformed message counts as one of an unusable rank without changes.
+        """
         changes = {name: _get_layout(t) for name, t in local.items() if not is_bitwise_equal(t, self._last.get(name))}
         messages = exchange_messages((is_usable, changes, flat_changes), Message, self.f, self.group, self._device)
         invalid: Message = (False, {}, {})
         return [invalid if message is None else message for message in messages]
 
     def _agree_on_flats(self, flats: list[FlatBuffers], messages: list[Message]) -> set[bytes]:
-        """Agree on the flat vectors that need no decision for single buffers, and return their keys."""
+        """Agree on the flat vectors that need no decision for single buffers, and return their keys.
+
+        Unchanged vectors count as agreed. The caller agrees on the buffers of all other vectors one by one. With f = 0,
+        one rank must give all buffers. So if any other buffer needs a decision, no changed vector is agreed here.
+        """
         claims = [flat_changes for _, _, flat_changes in messages]
         keys = {flat.key for flat in flats}.intersection(*claims)  # all ranks have these
         selections = {}
@@ -189,10 +205,10 @@ class BufferAgreement:
         if not parts:
             return keys
         gathered = gather_on_host(torch.cat(list(parts.values())), self.group, self._device)
-        first = next((rank for rank, (is_usable, _, _) in enumerate(messages) if is_usable), 0)
+        first_usable_rank = next((rank for rank, (is_usable, _, _) in enumerate(messages) if is_usable), 0)
         values = {}
         for flat, data in zip(parts, gathered.split_with_sizes(list(map(len, parts.values())), 1), strict=True):
-            value = self._combine_flat_rows(flat, selections[flat], data, first)
+            value = self._combine_flat_rows(flat, selections[flat], data, first_usable_rank)
             if value is None:
                 keys.remove(flat.key)
             else:
@@ -206,12 +222,17 @@ class BufferAgreement:
         return keys
 
     def _combine_flat_rows(self, flat: FlatBuffers, coordinates: Any, data: Tensor, first: int) -> Tensor | None:
-        """Return the agreed values from the ranks' bytes. It is None for NaN or Inf, or if a rank must be chosen."""
+        """Return the agreed values of these coordinates, from the bytes of all ranks, (n, bytes).
+
+        Running statistics get their median, and the first rank of the group sets `distances`. Other buffers get the
+        values of the rank `first`. None means that the buffers must be agreed one by one. That holds for NaN or Inf,
+        and with f > 0 for other buffers that differ between the ranks.
+        """
         is_aligned = data.storage_offset() % flat.dtype.itemsize == data.stride(0) % flat.dtype.itemsize == 0
         if not is_aligned:
             data = data.clone(memory_format=torch.contiguous_format)
         rows = data.view(flat.dtype)
-        if flat.unrounded is None:
+        if flat.unrounded is None:  # these buffers get no median
             needs_choice = self.f and (data != data[0]).any()
             if needs_choice or not rows.isfinite().all():
                 return None
@@ -277,6 +298,7 @@ class BufferAgreement:
         return singles
 
     def _find_majority_layouts(self, changes: list[dict[str, Layout]]) -> dict[str, Layout]:
+        """Return the dtype and shape of each buffer that any rank has changed, if most ranks have the same ones."""
         layouts = {}
         for name in sorted(set().union(*changes)):
             unchanged = _get_layout(self._last[name]) if name in self._last else None
@@ -330,7 +352,11 @@ class BufferAgreement:
         return medians
 
     def _select_rank_values(self, rows: Tensors, usable: RanksByName, order: list[int]) -> Tensors:
-        """Return one rank's value of each buffer. It is the same rank where possible, since buffers belong together."""
+        """Return one rank's value of each buffer. It is the same rank where possible, since buffers belong together.
+
+        The rank that is central for most buffers is preferred, and `order` breaks ties. A buffer without a central rank
+        keeps its last agreed value.
+        """
         central = {name: self._find_central_ranks(rows[name], usable[name], self._last.get(name)) for name in rows}
         counts = Counter(rank for ranks in central.values() for rank in ranks)
         order = sorted(order, key=lambda rank: -counts[rank])
@@ -345,7 +371,9 @@ class BufferAgreement:
     def _find_central_ranks(self, rows: Tensor, ranks: list[int], last: Tensor | None) -> list[int]:
         """Return those of the ranks whose buffer lies near that of an honest rank.
 
-        With fewer than 2f + 1 ranks, the last agreed buffer takes the place of missing ones.
+        A rank's radius is the distance within which all buffers but f lie. A rank is kept unless its radius exceeds
+        MAX_RADIUS_RATIO times that of most ranks. With fewer than 2f + 1 ranks, the last agreed buffer takes the place
+        of missing ones.
         """
         if not self.f or not ranks:
             return ranks
@@ -360,9 +388,9 @@ class BufferAgreement:
         points = points[:, (points != points[0]).any(0)].double()
         if not points.numel():
             return ranks
-        honest = max(1, len(points) - self.f)
-        radii = torch.stack([_compute_distances(points, point) for point in points]).kthvalue(honest, 1).values
-        limit = MAX_RADIUS_RATIO * radii.kthvalue(honest).values
+        num_honest = max(1, len(points) - self.f)
+        radii = torch.stack([_compute_distances(points, point) for point in points]).kthvalue(num_honest, 1).values
+        limit = MAX_RADIUS_RATIO * radii.kthvalue(num_honest).values
         near = ((radii <= limit) & radii.isfinite()).tolist()
         return [rank for rank, is_near in zip(ranks, near, strict=False) if is_near]
 
@@ -372,7 +400,10 @@ def _collect_names(flats: list[FlatBuffers]) -> set[str]:
 
 
 def _compute_distances(points: Tensor, point: Tensor) -> Tensor:
-    """Return Euclidean distances. Infinities that differ are as far apart as the two largest finite values."""
+    """Return the Euclidean distance of each of `points` to `point`. Equal infinities, or two NaN, have no gap.
+
+    Any other gap with NaN or Inf counts as 1 plus the largest finite magnitudes of both vectors.
+    """
     size = torch.cat([points, point[None]]).nan_to_num(0, 0, 0).abs().amax(1)
     gaps = torch.where((points == point) | (points.isnan() & point.isnan()), 0, points - point)
     substitute = 1 + size[:-1, None] + size[-1]
@@ -381,7 +412,10 @@ def _compute_distances(points: Tensor, point: Tensor) -> Tensor:
 
 
 def _filter_finite_ranks(rows: Tensor, ranks: list[int], last: Tensor | None, strict: bool) -> list[int]:
-    """Return the ranks without NaN or Inf where the last value had none. Unless `strict`, most ranks may bring them."""
+    """Return those of `ranks` whose buffer has no new NaN or Inf. It is new where `last` is finite.
+
+    Inf on most ranks, or NaN on all, is taken as intended. With `strict`, that holds only without a last value.
+    """
     nonfinite = ~rows.isfinite()
     if not nonfinite.any():
         return ranks
