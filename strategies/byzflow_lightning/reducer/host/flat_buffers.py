@@ -35,7 +35,7 @@ class FlatBuffers:
         self.key = hashlib.sha256(repr((self.names, self._forms, unrounded is None)).encode()).digest()[:8]
         self._are_vectors = all(len(shape) == 1 for shape in self._shapes)
         self._sizes = np.array([value.numel() for value in last.values()])
-        self._starts = (self._sizes.cumsum() - self._sizes) * self.dtype.itemsize
+        self._starts = (self._sizes.cumsum() - self._sizes) * self.dtype.itemsize  # of each buffer, in bytes
         self.last = torch.cat([value.flatten() for value in last.values()])
         self.unrounded: Tensor | None = None
         if unrounded is not None:
@@ -60,6 +60,7 @@ class FlatBuffers:
         return True
 
     def has_started(self, buffers: dict[str, Any]) -> bool:
+        """Return whether a copy of these very tensors has begun, and is not read yet."""
         return self._copy is not None and all(map(is_, map(buffers.get, self.names), self._buffers))
 
     def read_changes(self) -> bytes:
@@ -70,7 +71,11 @@ class FlatBuffers:
         return np.packbits(self._compare_with_last()).tobytes()
 
     def select_coordinates(self, changes: list[bytes]) -> NDArray[np.bool_] | slice | None:
-        """Return the coordinates of all changed buffers, or None without a change."""
+        """Return the coordinates of all changed buffers, or None without a change.
+
+        `changes` has the result of `read_changes` of each rank, and a change on any rank counts. The coordinates are a
+        mask over the flat vector, or a slice if all buffers have changed.
+        """
         width = -(-len(self.names) // 8)  # bytes for one bit of each buffer
         bits = np.stack([np.frombuffer(claim[:width].ljust(width, b"\0"), np.uint8) for claim in changes])
         is_changed = np.unpackbits(bits, axis=1, count=len(self.names)).any(0)
@@ -81,6 +86,7 @@ class FlatBuffers:
         return None
 
     def read_bytes(self, coordinates: Any) -> Tensor:
+        """Return this rank's present values at these coordinates, as bytes."""
         return torch.from_numpy(_view_as_items(self._local)[coordinates].view(np.uint8))
 
     def view_local_values(self) -> Tensors:
@@ -92,7 +98,11 @@ class FlatBuffers:
         return dict(zip(self.names, views, strict=True))
 
     def keep_values(self, coordinates: Any, values: Tensor, should_write: bool) -> None:
-        """Replace last values in place. With `should_write`, the buffers get them too, unseen by autograd."""
+        """Replace last values in place.
+
+        `values` are the agreed ones at `coordinates`. With `should_write`, each of the model's buffers that differs
+        from its last value is overwritten too, unseen by autograd.
+        """
         if self.unrounded is not None:
             self.unrounded.numpy()[coordinates] = values.numpy()
         _view_as_items(self.last)[coordinates] = _view_as_items(values.to(self.dtype))
@@ -113,10 +123,11 @@ class FlatBuffers:
         return self._staged[1]
 
     def _compare_with_last(self) -> NDArray[np.bool_]:
+        """Return for each buffer whether this rank's value differs from the last agreed one, in any bit."""
         differs = view_as_bytes(self._local).numpy() != view_as_bytes(self.last).numpy()
         return np.logical_or.reduceat(differs, self._starts)
 
 
 def _view_as_items(flat: Tensor) -> NDArray[Any]:
-    """Return the elements without a meaning, since numpy lacks some dtypes."""
+    """Return a numpy view with one item of raw bytes for each element, since numpy lacks dtypes such as bfloat16."""
     return view_as_bytes(flat).numpy().view(f"V{flat.itemsize}")
