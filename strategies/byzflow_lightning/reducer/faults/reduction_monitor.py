@@ -80,7 +80,10 @@ class AggregationEvidence:
             self._samples.append(sample)
 
     def pop_step(self) -> tuple[Tensor, Tensor]:
-        """Return the distances to the aggregate, (n,) or NaN if unknown, and this rank's part of the sketches, flat."""
+        """Return the distances to the aggregate, (n,) or NaN if unknown, and this rank's part of the sketches, flat.
+
+        This empties the collection for the next step.
+        """
         known = [distances for distances in self._distances if distances is not None]
         if known and len(known) == len(self._distances):
             distances = torch.stack(known).norm(dim=0)
@@ -95,14 +98,20 @@ class AggregationEvidence:
 
 
 def join_evidence(distances: Tensor, parts: Tensor) -> Tensor:
-    """Return each gradient's distance and sketch as one row, from the parts of all n ranks, (n, k)."""
+    """Return each gradient's distance and sketch as one row, from the parts of all n ranks, (n, k).
+
+    A row has the distance in its first column, and the sketch in all others.
+    """
     n = len(distances)
     sketches = parts.view(n, n, -1).transpose(0, 1).flatten(1)
     return torch.cat([distances.double()[:, None], sketches.double()], 1)
 
 
 def find_faults(statistics: RankStatistics, audit: StepAudit, table: Tensor) -> list[Finding]:
-    """Return the faults of ranks that were not rejected, from `join_evidence`."""
+    """Return the faults of ranks that were not rejected, from `join_evidence`.
+
+    `table` is the result of that function. The step is added to `statistics`, and each rank has one finding at most.
+    """
     is_usable = np.ones(statistics.n, dtype=bool)
     is_usable[list(audit.rejected)] = False
     sizes = table[:, 0].numpy()
@@ -161,7 +170,7 @@ class CutHistory:
             self._is_cut = audit.weights[rank] < MAX_CUT_WEIGHT / len(norms)
         if not (is_long and self._is_cut):
             return ""
-        own = [index for index, cut in enumerate(self._cuts) if cut[1] == rank]
+        own = [index for index, cut in enumerate(self._cuts) if cut[1] == rank]  # this rank's, the oldest first
         if len(own) == MAX_CUTS_PER_RANK:
             del self._cuts[own[0]]
         self._cuts = [*self._cuts[1 - MIN_CUTS :], (self._step, rank, norms[rank], sketches[rank] / norms[rank])]
@@ -169,7 +178,8 @@ class CutHistory:
         span = self._step - steps[0] + 1
         if len(steps) < MIN_CUTS or span > CUT_WINDOW_STEPS:
             return ""
-        cosine = np.einsum("ik,jk->ij", directions, directions)[ranks[:, None] != ranks].mean()
+        is_other_rank = ranks[:, None] != ranks
+        cosine = np.einsum("ik,jk->ij", directions, directions)[is_other_rank].mean()
         if cosine < MIN_CUT_COSINE and np.median(lengths) < MIN_LONG_RATIO * self._peak_norm:
             return ""
         return (
@@ -232,6 +242,7 @@ class ReductionMonitor:
             log.warning("exclude_ranks: the gradients of ranks %s do not count", sorted(self._excluded))
 
     def start_sample(self, rows: Any) -> HostCopy | None:
+        """Begin to copy some coordinates of the rows, for `note_aggregation`; None if their group has no audit."""
         if not self._evidence:
             return None
         rows = Rows.of(rows)
@@ -252,7 +263,7 @@ class ReductionMonitor:
         self._fault_log.note_backward()
         cause = self.cause
         self.cause = None
-        if not cause:
+        if not cause:  # it matters only if this rank is rejected: a gradient offered as usable then had NaN or Inf
             cause = NONFINITE if is_usable else NO_BATCH
         causes = {}
         rejected = [row for row in audit.rejected if ranks[row] not in self._excluded]
@@ -288,7 +299,11 @@ class ReductionMonitor:
                 self._fault_log.report(ranks[finding.rank], *finding[1:])
 
     def _gather_table(self, group: Any) -> Tensor | None:
-        """Return the evidence about all ranks, if it is needed here. A replica of hybrid sharding sees only its own."""
+        """Return the table of `join_evidence` for all ranks of the group. Every rank must call this.
+
+        Only the first rank gets it, and the others get None. With hybrid sharding, each replica has the evidence of its
+        own ranks alone. So the replicas exchange their tables, and every rank gets the whole one.
+        """
         is_hybrid = hasattr(group, "mesh")
         shard_group = group.get_group(1) if is_hybrid else group
         distances, part = self._evidence[shard_group.size()].pop_step()
@@ -301,6 +316,10 @@ class ReductionMonitor:
         return gathered
 
     def _explain_rejections(self, ranks: tuple[int, ...], causes: dict[int, str], loss_scale: float) -> list[Finding]:
+        """Return the findings for the rejected ranks, and log those that are not to blame. Call it in each step.
+
+        `causes` has the cause that each rejected rank has sent, by its place in `ranks`.
+        """
         is_nonfinite: Mask = np.array([causes.get(row) == NONFINITE for row in range(len(ranks))])
         findings = self._statistics[ranks].add_nonfinite(is_nonfinite, loss_scale > 1)
         errors = {row: cause for row, cause in causes.items() if cause not in (NONFINITE, NO_BATCH)}
