@@ -114,7 +114,11 @@ class RankStatistics:
         self._cosines: deque[FloatArray] = deque(maxlen=STEADY_WINDOWS[-1])
 
     def add_nonfinite(self, is_nonfinite: Mask, is_scaled: bool) -> list[Finding]:
-        """Begin a step with the ranks that have NaN or Inf. With a loss scale, a rank must have most overflows."""
+        """Begin a step with the ranks that have NaN or Inf.
+
+        Nobody is named if most ranks have them, nor for some steps after that. With a loss scale, single overflows are
+        usual. A rank is then named only if it is in most of the latest steps with an overflow.
+        """
         self._diverged_steps = max(0, self._diverged_steps - 1)
         self._is_nonfinite = is_nonfinite
         self._steps += 1
@@ -132,20 +136,24 @@ class RankStatistics:
         return [Finding(rank, "NaN", evidence, CHECK_BATCH_AND_DEVICE) for rank in list_ranks(is_nonfinite)]
 
     def add_sizes(self, sizes: FloatArray, noun: str = "norm") -> list[Finding]:
-        """Add the norm of each gradient, or another size that `noun` names. Sizes that are not finite do not count."""
+        """Add the norm of each gradient, or another size that `noun` names. Sizes that are not finite do not count.
+
+        A "jump" is one size far above all recent ones. A rank is "large" if its size stays above the median for many
+        steps. A further finding takes an earlier jump back, once other ranks have had such sizes too.
+        """
         is_known = np.isfinite(sizes)
         median = _find_median_size(sizes, is_known)
         if median is None:
             return []
         ratios = np.where(is_known, sizes, 0) / median
-        is_jump = is_strong = ratios > WARMUP_JUMP_RATIO
+        is_jump = is_strong = ratios > WARMUP_JUMP_RATIO  # a strong jump is reported at once, and a weak one waits
         if len(self._largest_sizes) >= JUMP_WARMUP_STEPS:
             limit = JUMP_RATIO * max(self._largest_sizes) / median
             is_jump = ratios > limit
             is_strong = ratios > COMPARABLE_RATIO * limit
         self._peak_ratios = np.maximum(self._peak_ratios, np.where(is_strong, 0, ratios))
         is_jump[is_jump] = [not self._is_common(rank, ratios[rank]) for rank in list_ranks(is_jump)]
-        if 2 * is_jump.sum() >= is_known.sum():
+        if 2 * is_jump.sum() >= is_known.sum():  # the model diverges, and no single rank is at fault
             is_jump[:] = False
             self._diverged_steps = DIVERGED_STEPS
         self._largest_sizes.append(float(sizes[is_known & ~is_jump].max()))
@@ -169,7 +177,10 @@ class RankStatistics:
         return findings + self._withdraw_common_jumps(jumps)
 
     def _withdraw_common_jumps(self, new_jumps: dict[int, float]) -> list[Finding]:
-        """Note the jumps that are reported now. Return a finding for each earlier one that other ranks have had too."""
+        """Add `new_jumps` to the reported ones. Take back each earlier one that other ranks have had too.
+
+        Return a finding of the kind RARE_SAMPLE for each rank whose jumps are taken back.
+        """
         reported = dict(self._reported_jumps)
         for rank, ratio in new_jumps.items():
             count, peak = reported.get(rank, (0, 0.0))
@@ -196,28 +207,39 @@ class RankStatistics:
         return findings
 
     def _is_common(self, rank: int, ratio: float) -> bool:
-        """Return whether two other ranks have had a comparable ratio; or one, where two are no minority."""
+        """Return whether enough other ranks have had a ratio above `ratio / COMPARABLE_RATIO`, so that it is no fault.
+
+        Two ranks are enough, and one in a group of three or four.
+        """
         comparable = np.delete(self._peak_ratios, rank) > ratio / COMPARABLE_RATIO
         min_ranks = min(2, (self.n - 1) // 2)
         return bool(sum(comparable) >= min_ranks)
 
     def _confirm_jumps(self, ratios: FloatArray, is_jump: Mask, is_strong: Mask) -> dict[int, float]:
-        """Return the ratios to report. A weak jump may be the first rare sample, so it waits for a full history."""
+        """Add this step's jumps to the waiting ones, and return the latest ratio of each rank to report now.
+
+        A weak jump may be the first rare sample. So it waits until the history is full, or it repeats too often for
+        chance. It is dropped if other ranks have such ratios too.
+        """
         for rank in list_ranks(is_jump):
             self._waiting_jumps.setdefault(rank, []).append(ratios[rank])
         waiting = {rank: own for rank, own in self._waiting_jumps.items() if not self._is_common(rank, max(own))}
         self._waiting_jumps = waiting
         has_full_history = len(self._largest_sizes) == JUMP_HISTORY_STEPS
         jumps = {}
-        for rank, own in list(waiting.items()):
-            repeats_too_often = self.n ** (1 - len(own)) < MAX_REPEAT_PROBABILITY
+        for rank, own_ratios in list(waiting.items()):
+            repeats_too_often = self.n ** (1 - len(own_ratios)) < MAX_REPEAT_PROBABILITY
             if is_strong[rank] or has_full_history or repeats_too_often:
-                jumps[rank] = own[-1]
+                jumps[rank] = own_ratios[-1]
                 del waiting[rank]
         return jumps
 
     def add_weights(self, weights: FloatArray, is_usable: Mask) -> list[Finding]:
-        """Add each rank's weight in the aggregate. It counts once in `memory_steps`, for which a decision lasts."""
+        """Add each rank's weight in the aggregate.
+
+        Return the ranks whose weight stays near 0. With momentum, one decision of the aggregator lasts for
+        `memory_steps` steps, so only one call in so many steps counts.
+        """
         if self._memory_steps > 1 and self._steps < self._next_weighed_step:
             return []
         self._next_weighed_step = self._steps + self._memory_steps
@@ -242,7 +264,7 @@ class RankStatistics:
         deviations = _normalize_rows(deviations, MIN_DEVIATION)
         if self._has_rare_samples:  # all ranks without one deviate in the same direction
             deviations[is_usable] -= deviations[is_usable].mean(0)
-        if isinstance(self._deviation_sums, np.ndarray):
+        if isinstance(self._deviation_sums, np.ndarray):  # it is 0.0 before the first step
             self._cosines.append(np.einsum("ij,ij->i", deviations, _normalize_rows(self._deviation_sums)))
         self._deviation_sums = STEADY_DECAY * self._deviation_sums + deviations
         return self._find_steady_ranks(is_usable)
@@ -318,6 +340,7 @@ def list_ranks(mask: Mask) -> list[int]:
 
 
 def _normalize_rows(rows: FloatArray, min_norm: float = 0.0) -> FloatArray:
+    """Return the rows with length 1. A row no longer than `min_norm` becomes zero."""
     norms = np.sqrt(np.einsum("ij,ij->i", rows, rows))
     normalized: FloatArray = rows / np.where(norms > min_norm, norms, np.inf)[:, None]
     return normalized
@@ -325,4 +348,5 @@ def _normalize_rows(rows: FloatArray, min_norm: float = 0.0) -> FloatArray:
 
 @cache
 def _compute_binomial_tail(count: int, total: int, chance: float) -> float:
+    """Return the probability of at least `count` hits in `total` trials, each with this chance."""
     return sum(math.comb(total, k) * chance**k * (1 - chance) ** (total - k) for k in range(count, total + 1))
