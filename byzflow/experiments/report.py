@@ -177,7 +177,10 @@ class Table:
 
 
 def get_database_path(file: str, part: str = "") -> Path:
-    """Return the path of a sweep's database: beside its file, or in the working directory for a preset."""
+    """Return the path of a sweep's database: beside its file, or in the working directory for a preset.
+
+    `part` goes before ".db", such as ".1-of-4" for one part of a sweep.
+    """
     path = Path(file)
     return path.with_suffix(f"{part}.db") if path.suffix else Path(f"{file}{part}.db")
 
@@ -248,7 +251,10 @@ def _select_cells(
 
 
 def _collect_series(run: PlannedRun, results: Mapping[str, Result]) -> Series:
-    """Return the values of a run by metric and round; nothing unless it is finished."""
+    """Return the values of a run by metric and round; {} if it has failed, or has not reached its last round.
+
+    With `metrics.mean_of_last`, each value is the mean of the last evaluations up to its round.
+    """
     series: Series = {}
     result = run.find_entry(results)
     if result is None or result.error:
@@ -281,7 +287,7 @@ def list_further_metrics(plan: Plan, results: Mapping[str, Result], tables: Sequ
 def _compute_cells(plan: Plan, series: Sequence[Series], best: bool, metric: str, style: Style) -> dict[Point, Cell]:
     """Return the cell of each point of [sweep.each]. Those of SUCCESS omit the runs of untargeted attacks."""
     runs: dict[Point, Cases] = {}
-    wanted: dict[Point, int] = {}
+    wanted: dict[Point, int] = {}  # the number of runs that each cell needs
     scores: dict[Point, set[str]] = {}
     for run, values in zip(plan.runs, series, strict=True):
         point, worst, choose, repeat = (_get_point(plan, run, role) for role in ROLES)
@@ -290,7 +296,7 @@ def _compute_cells(plan: Plan, series: Sequence[Series], best: bool, metric: str
         if is_untargeted:
             continue
         wanted[point] += 1
-        done = runs.setdefault(point, {}).setdefault((choose, worst), {})
+        done = runs.setdefault(point, {}).setdefault((choose, worst), {})  # it stays empty for a case without a result
         if metric in values:
             done[repeat] = values
             scores.setdefault(point, set()).add(get_score_name(run, values))
@@ -306,7 +312,7 @@ def _get_point(plan: Plan, run: PlannedRun, role: str) -> Point:
 
 
 def _select_scores(scores: Mapping[Point, set[str]]) -> dict[Point, str]:
-    """Return the one score of each cell. Raises SpecError for a cell with several."""
+    """Return the name of the metric by which `--best` picks each cell's round. Raises SpecError if its runs differ."""
     for names in scores.values():
         if len(names) > 1:
             raise SpecError(f"--best needs one score in a cell, got {' and '.join(sorted(names))}: leave it out")
@@ -314,7 +320,11 @@ def _select_scores(scores: Mapping[Point, set[str]]) -> dict[Point, str]:
 
 
 def _compute_cell(plan: Plan, runs: Cases, wanted: int, metric: str, best_by: str, style: Style) -> Cell:
-    """Return the cell of a metric after the last round, or after the best one by the metric `best_by`."""
+    """Return the cell of a metric after the last round, or after the best one by the metric `best_by`.
+
+    Of [sweep.choose], it takes the point whose worst case is best on validation data. Of [sweep.worst], it then takes
+    the point that is worst in `metric`. The cell has no mean while any case lacks a finished run.
+    """
     cases = {case: list(repeats.values()) for case, repeats in runs.items()}
     done = sum(map(len, cases.values()))
     if not cases or not all(cases.values()):
@@ -376,7 +386,7 @@ def _describe_repeats(axes: Mapping[str, Sequence[Any]], style: Style) -> str:
 
 
 def format_caption(plan: Plan, tables: Sequence[Table], *, best: bool = False) -> str:
-    """Return the meaning of the numbers in these tables, in words. `best` is as in `tables`."""
+    """Return the meaning of the numbers in these tables, in words. `best` is as in `build_tables`."""
     axes = plan.axes
     rounds = " or ".join(map(str, sorted({run.config.federation.rounds for run in plan.runs})))
     metrics = list(dict.fromkeys(table.metric for table in tables if table.metric != SUCCESS))
@@ -480,7 +490,7 @@ def _escape_markdown(text: str) -> str:
 
 
 def _escape_formula(value: Any) -> Any:
-    """Return a value for a spreadsheet, which takes a text for a formula if it begins like one."""
+    """Return the value, with a quote before a text that a spreadsheet would run as a formula."""
     if isinstance(value, str) and value.startswith(("=", "+", "-", "@", "\t", "\r")):
         return f"'{value}"
     return value
@@ -508,8 +518,9 @@ def format_json(plan: Plan, tables: Sequence[Table], note: str = "", seeds: bool
 
 
 def _list_records(plan: Plan, tables: Sequence[Table], note: str, seeds: bool) -> list[dict[str, Any]]:
+    """Return one flat record for each cell, for CSV and JSON. All have the same keys, with None for a missing value."""
     repeats = name_repeats(plan) if seeds else {}
-    roles = [*plan.axes["worst"], *plan.axes["choose"]]
+    worst_and_chosen_keys = [*plan.axes["worst"], *plan.axes["choose"]]
     metrics = [table.metric for table in tables]
     records = []
     for table in tables:
@@ -519,7 +530,7 @@ def _list_records(plan: Plan, tables: Sequence[Table], note: str, seeds: bool) -
             if cell.mean is not None:
                 record |= {table.metric: cell.mean.value, "margin": cell.mean.margin}
             choices = {**cell.worst, **cell.chosen}
-            record |= {role: choices.get(role) for role in roles}
+            record |= {key: choices.get(key) for key in worst_and_chosen_keys}
             if table.style.spread == "range":
                 record["min"], record["max"] = (None, None) if cell.mean is None else cell.mean.band
             record |= {name: cell.repeats.get(point) for point, name in repeats.items()}
