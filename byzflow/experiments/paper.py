@@ -66,7 +66,7 @@ def _describe_partitions(configs: Sequence[Config]) -> str:
 
 
 def _list_partition_options(config: Config) -> dict[str, object]:
-    """Return the options of a run's partition that have a value, also by default."""
+    """Return the options that a run sets for its partition; if it sets none, those with a default other than None."""
     from byzflow.learning.partitions import PARTITIONS
 
     partition = PARTITIONS.get(config.data.partition.replace("-", "_"))
@@ -84,7 +84,10 @@ def read_references() -> dict[str, str]:
 
 
 def format_references(plan: Plan) -> str:
-    """Return the BibTeX entries of a sweep's aggregators and attacks, each after the names of its operators."""
+    """Return the BibTeX entries of a sweep's aggregators and attacks, each after the names of its operators.
+
+    Those names stand in a comment above the entry. A last comment lists the operators without an entry.
+    """
     from byzflow.config.resolved import Resolved
     from byzflow.config.schemas import resolve_topology
     from byzflow.registry.plugins import installed
@@ -111,7 +114,10 @@ def format_references(plan: Plan) -> str:
 
 
 def format_booktabs(plan: Plan, tables: Sequence[Table], caption: str) -> str:
-    """Return a float for each table, with the best values in bold. A wide one spans both columns of the page."""
+    """Return a float for each table, with the best values in bold. A wide one spans both columns of the page.
+
+    The result is LaTeX source: a float is an environment `table`, or `table*` for a wide one.
+    """
     parts = [r"% needs \usepackage{booktabs, graphicx}"]
     for number, table in enumerate(tables, 1):
         texts = [[table.heads[0], *list_column_names(table)], *list_row_texts(table)]
@@ -156,7 +162,10 @@ def _format_line(cells: Sequence[str]) -> str:
 
 
 def _find_best_cells(table: Table) -> list[tuple[int, int]]:
-    """Return the places of the best printed values: of each column, or of each row if the columns are aggregators."""
+    """Return the places of the best printed values: of each column, or of each row if the columns are aggregators.
+
+    A place is (index of the row, index of the column). All ties count, and a value without a rival does not.
+    """
     groups: dict[int, dict[tuple[int, int], float]] = {}
     for y, row in enumerate(table.rows):
         for x, column in enumerate(table.columns):
