@@ -21,7 +21,7 @@ Point = Mapping[str, Any]
 def describe_differences(plan: Plan) -> list[str]:
     """Return a note for each setting that differs between cells, though the file neither varies it nor lets it.
 
-    A note on attacks without attackers comes first.
+    The file lets a setting differ by naming it in `sweep.follows`. A note on attacks without attackers comes first.
     """
     varied = set()
     for axes in plan.axes.values():
@@ -30,7 +30,7 @@ def describe_differences(plan: Plan) -> list[str]:
     has_several_cells = not varied.issubset(plan.axes["mean"])
     if has_several_cells:
         cases = _collect_dependent_settings(plan)
-    if cases and not varied.isdisjoint(SIZE_KEYS):
+    if cases and not varied.isdisjoint(SIZE_KEYS):  # the sizes differ on purpose, so compare cells of one size
         cases["nodes.honest"] = _select_one_size(cases["nodes.honest"])
         varied.discard("nodes.honest")
     notes = [_describe_unused_attacks(plan)]
@@ -41,7 +41,10 @@ def describe_differences(plan: Plan) -> list[str]:
 
 
 def _collect_dependent_settings(plan: Plan) -> dict[str, list[tuple[Point, Any]]]:
-    """Return for each dependent key its value in each run of the first seed."""
+    """Return the cases of each key whose default depends on others: (point of a run, the key's value in that run).
+
+    Only the runs of the first seed count.
+    """
     first_seeds = {key: values[0] for key, values in plan.axes["mean"].items()}
     cases: dict[str, list[tuple[Point, Any]]] = {}
     for run in plan.runs:
@@ -57,7 +60,7 @@ def _has_several_values(cases: Sequence[tuple[Point, Any]]) -> bool:
 
 
 def _select_one_size(cases: Sequence[tuple[Point, Any]]) -> list[tuple[Point, Any]]:
-    """Return the cases of the first size of a federation in which the values still differ, or none."""
+    """Return the first group of cases that agree in SIZE_KEYS and still differ in their value; else []."""
     by_size: dict[tuple[Any, ...], list[tuple[Point, Any]]] = {}
     for point, value in cases:
         by_size.setdefault(tuple(map(point.get, SIZE_KEYS)), []).append((point, value))
@@ -83,7 +86,11 @@ def describe_failing_attacks(runs: Sequence[PlannedRun]) -> list[str]:
 
 
 def _needs_several_updates(config: Config) -> bool:
-    """Return whether the one attack of a star fails on a single update. Some try the aggregator on it."""
+    """Return whether a trial of the run's attack on a single update raises NotEnoughSenders.
+
+    Some attacks try the aggregator on the updates that they see. The result is False without a star, or if the nodes
+    have different attacks.
+    """
     import torch
 
     from byzflow.config.resolved import Resolved
@@ -105,10 +112,10 @@ def _needs_several_updates(config: Config) -> bool:
 
 def _describe_unused_attacks(plan: Plan) -> str:
     """Return a note if the report would name attacks that no node makes; else ""."""
-    alone = [run for run in plan.runs if not run.config.nodes.byzantine]
-    if not any(map(_names_an_attack, alone)):
+    without_attackers = [run for run in plan.runs if not run.config.nodes.byzantine]
+    if not any(map(_names_an_attack, without_attackers)):
         return ""
-    if len(alone) == len(plan.runs):
+    if len(without_attackers) == len(plan.runs):
         return "Note: no run has an attacker, so the attacks have no effect. Set nodes.byzantine, such as 2."
     if len(plan.axes["each"].get(ATTACK, ())) > 1:
         return f'Note: with nodes.byzantine 0, the attacks have no effect. List "{NO_ATTACK}" in {ATTACK} instead.'
@@ -116,6 +123,7 @@ def _describe_unused_attacks(plan: Plan) -> str:
 
 
 def _names_an_attack(run: PlannedRun) -> bool:
+    """Return whether the sweep gives a run an attack, or the file changes any default of `[attack]`."""
     return run.point.get(ATTACK, NO_ATTACK) != NO_ATTACK or run.config.attack != AttackSection()
 
 
@@ -136,7 +144,7 @@ def _describe_setting(plan: Plan, key: str, cases: Sequence[tuple[Point, Any]]) 
     if not _has_several_values(cases):
         return ""
     axes = _choose_named_axes(key, cases)
-    cells: dict[Any, dict[str, None]] = {}
+    cells: dict[Any, dict[str, None]] = {}  # for each value, the names of its cells as an ordered set
     for point, value in cases:
         cell = " with ".join(f"{axis} {point[axis]}" for axis in axes)
         cells.setdefault(value, {})[cell] = None
