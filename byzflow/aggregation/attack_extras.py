@@ -7,13 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
+from functools import cache
+from logging import getLogger
 from typing import Any
 
+from byzflow.aggregation.state import encode_state
 from byzflow.engine.result import Aggregation
 from byzflow.engine.walk import has_state
-from byzflow.errors import SpecError
+from byzflow.errors import CheckpointError, SpecError
 from byzflow.operators import Attack, Operator
 from byzflow.registry.spec import parse_aggregator
+
+log = getLogger("byzflow")
 
 
 @dataclass(frozen=True)
@@ -66,6 +71,19 @@ def advance_attack_state(extras: Mapping[str, Any], result: Aggregation) -> dict
     return state
 
 
+def drop_unstorable_memory(memory: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return an attack's memory for a checkpoint or a client's context; empty, with a warning, if these cannot hold it.
+
+    A plugin may remember anything, such as a list. That must not cost the checkpoint of the training.
+    """
+    try:
+        encode_state(memory)
+    except CheckpointError as error:
+        _warn_once(f"the memory of an attack is not saved, so the attack will begin anew: {error}")
+        return {}
+    return memory
+
+
 def has_memory(attack: Attack) -> bool:
     """Return whether an attack, or one inside it, remembers more than the number of rounds."""
     if type(attack).remember is not Operator.remember:
@@ -82,6 +100,11 @@ def list_inner_operators(operator: Operator) -> list[Operator]:
     """Return the parameters of an operator that are operators, such as the two attacks of `mixture`."""
     values = [getattr(operator, parameter.name) for parameter in fields(operator)]
     return [value for value in values if isinstance(value, Operator)]
+
+
+@cache
+def _warn_once(text: str) -> None:
+    log.warning("%s", text)
 
 
 def _keeps_state(aggregator: Operator) -> bool:

@@ -13,6 +13,7 @@ from byzflow.aggregation.attack_extras import (
     AttackInputs,
     advance_attack_state,
     build_attack_extras,
+    drop_unstorable_memory,
     has_memory,
     list_inner_operators,
     needs_aggregator_state,
@@ -115,7 +116,7 @@ class AttackRunner:
         """Return the entries for the node's state; none for an attack that keeps nothing."""
         state: dict[str, Any] = {}
         if self._memories:
-            state["memories"] = dict(self._memories)
+            state["memories"] = {name: drop_unstorable_memory(memory) for name, memory in self._memories.items()}
         if self._last_step is not None:
             state["last_step"] = self._last_step
         return state

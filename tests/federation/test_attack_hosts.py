@@ -215,6 +215,37 @@ def test_an_attacker_that_cannot_see_the_state_ends_the_run():
         train("centered_clipping(tau=1)")
 
 
+@dataclass(frozen=True)
+class Listing(byzflow.Attack, byzflow.Mixing):
+    """Send the honest mean backwards, and remember a list, which no checkpoint holds."""
+
+    name: ClassVar[str] = "listing"
+
+    def weights(self, gram, *, counts=()):
+        return -gram.mean_of(range(gram.n))
+
+    def remember(self, step):
+        return {"counts": [*step.extras.get("counts", ()), step.rows.n]}
+
+
+@pytest.mark.parametrize("run", [run_federation, run_flower])
+def test_a_memory_that_cannot_be_saved_does_not_cost_the_checkpoint(run, tmp_path):
+    torch.testing.assert_close(run(Listing(f=F), tmp_path, (STOP, ROUNDS)), run(Listing(f=F), None, (ROUNDS,)))
+    assert list(tmp_path.glob("*.safetensors"))
+
+
+def test_the_mod_of_one_client_attacks_with_a_memory_that_cannot_be_saved():
+    app = ClientApp(mods=[send(Listing(f=1))])
+
+    @app.train()
+    def train(message, context):
+        arrays = ArrayRecord([message.content["arrays"].to_numpy_ndarrays()[0] + 1])
+        return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
+
+    result = FedAvg(fraction_evaluate=0.0).start(LocalGrid({10: app, 11: app}), ArrayRecord([np.zeros(2)]), 2)
+    assert result.arrays.to_numpy_ndarrays()[0] == pytest.approx(-2)
+
+
 def test_the_mod_of_one_client_keeps_the_centre():
     app = ClientApp(mods=[send("rop(z=0)")])
 

@@ -17,6 +17,7 @@ from byzflow.aggregation.attack_extras import (
     AttackInputs,
     advance_attack_state,
     build_attack_extras,
+    drop_unstorable_memory,
     needs_aggregator_state,
 )
 from byzflow.aggregation.participation import count_required_participants
@@ -132,7 +133,7 @@ class AttackedGrid(Grid):
         """Return the state from which the attack can continue; empty if it keeps nothing."""
         state: dict[str, Any] = {}
         if self._state:
-            state["memory"] = self._state
+            state["memory"] = drop_unstorable_memory(self._state)
         if self._last_model is not None:
             state["last_model"] = self._last_model
         return {self.attack.name: state} if state else {}

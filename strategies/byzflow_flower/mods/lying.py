@@ -8,7 +8,13 @@ from typing import Any
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord
 
 import byzflow
-from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state, build_attack_extras, has_memory
+from byzflow.aggregation.attack_extras import (
+    AttackInputs,
+    advance_attack_state,
+    build_attack_extras,
+    drop_unstorable_memory,
+    has_memory,
+)
 from byzflow.aggregation.state import decode_state, encode_state, index_state_by_node, state_to_extras
 from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow.poisoning import LocalAttack, PoisoningAttack
@@ -83,13 +89,14 @@ def _run_with_state(attack: byzflow.Attack, inputs: AttackInputs, received: Sent
     if "model" in state:
         center = {name: -change for name, change in received.compute_update(state["model"]).items()}
         inputs = replace(inputs, center=center)
-    if has_memory(attack):
+    if has_memory(attack) and "memory" not in state:  # the first call
         inputs = replace(inputs, round=0)
     memory = state.get("memory", {})
     extras = build_attack_extras(attack, inputs, state_to_extras(memory, [0]))
     result = attack.explain(inputs.own, **extras)
     if has_memory(attack):
-        state["memory"] = index_state_by_node(advance_attack_state(extras, result), [0], memory)
+        memory = index_state_by_node(advance_attack_state(extras, result), [0], memory)
+        state["memory"] = drop_unstorable_memory(memory)
     if "center" in attack.vector_names:
         state["model"] = {name: received.arrays[name].copy() for name in received.weights}
     tree, tensors = encode_state(state)
