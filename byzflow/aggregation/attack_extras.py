@@ -14,7 +14,7 @@ from typing import Any
 from byzflow.aggregation.state import encode_state
 from byzflow.engine.result import Aggregation
 from byzflow.engine.walk import has_state
-from byzflow.errors import CheckpointError, SpecError
+from byzflow.errors import CheckpointError
 from byzflow.operators import Attack, Operator
 from byzflow.registry.spec import parse_aggregator
 
@@ -44,14 +44,14 @@ class AttackInputs:
 def build_attack_extras(attack: Attack, inputs: AttackInputs, state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of an attack's call: the inputs that it takes, and the `state` of its last call.
 
-    Raises SpecError if the attack needs the aggregator's state, and the host cannot see it.
+    Warns once if the attack takes the aggregator's state, and the host cannot see it.
     """
     if inputs.against_state is None and inputs.against is not None and "against_state" not in state:
         aggregator = parse_aggregator(inputs.against, attack.f)
         if needs_aggregator_state(attack, aggregator):
-            raise SpecError(
-                f"{attack.name} needs the state of {aggregator}, which this attacker cannot see: "
-                'take an attack that does not search, or use byzflow run with attack.knowledge = "omniscient"'
+            _warn_once(
+                f"{attack.name} may be too weak without the state of {aggregator}, which this attacker cannot see: "
+                'use byzflow run with attack.knowledge = "omniscient"'
             )
     offers = {"against": inputs.against, "own": inputs.own, "round": inputs.round, **inputs.more}
     if inputs.against is not None:

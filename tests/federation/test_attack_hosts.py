@@ -22,7 +22,6 @@ import byzflow
 from byzflow import AttackNode, Federation
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.config.config import parse_config
-from byzflow.errors import FederationError
 from byzflow.experiments.identity import compute_outdated_ids
 from byzflow.federation import Checkpoint, Reports
 from byzflow.parameters import list_parameters
@@ -205,14 +204,20 @@ def test_gossip_resumes_with_the_same_attack(spec, tmp_path):
     torch.testing.assert_close(run_federation(spec, tmp_path / "parts", (STOP, ROUNDS), "full"), whole)
 
 
-def test_an_attacker_that_cannot_see_the_state_ends_the_run():
+@pytest.mark.parametrize(("graph", "tau"), [("star", 2), ("full", 3)])
+def test_an_attacker_with_only_its_own_data_gets_a_warning_in_place_of_the_state(graph, tau, caplog):
     def train(rule):
         nodes = [*map(Scripted, range(3)), AttackNode(Spy(f=1), Scripted(3))]
-        return Federation(nodes, "full", rule, 1, reports=NO_TESTS).train(1)
+        history = Federation(nodes, graph, rule, 1, reports=NO_TESTS).train(2)
+        assert not any(report.errors for report in history)
 
-    assert not train("median")[0].errors
-    with pytest.raises(FederationError, match="spy needs the state of centered_clipping"):
-        train("centered_clipping(tau=1)")
+    train("median")
+    assert "too weak" not in caplog.text
+    Spy.seen.clear()
+    train(f"centered_clipping(tau={tau})")
+    assert caplog.text.count("spy may be too weak without the state of centered_clipping") == 1
+    assert not any("against_state" in extras for extras in Spy.seen)
+    assert "center" in Spy.seen[-1]
 
 
 @dataclass(frozen=True)

@@ -248,12 +248,10 @@ class Attacker:
         """Return a receiver as the attackers know it. It has ended the last round, since they saw the new vectors."""
         context, view = self.context, self.context.adversary_view
         attackers = audience.attackers
-        if self._view is None:  # the attack is made from the node's own vector alone
-            honest = attackers = (context.participant.id,)
+        if self._view is None:  # it knows only its own data, in a simulation as on a machine of its own
+            return Target(senders=(context.participant.id,), state=None)
         if view is not None and view.server is not None and view.server.aggregator is not None:
             return view.server.aggregator.describe_target(honest, attackers)
-        if self._view is None:
-            return Target(state=None)
         name = f"{type} to {audience.receiver}"
         receiver = self._view.receivers.get(audience.receiver)
         if receiver is None or receiver.aggregator is None or receiver.participant.byzantine:
