@@ -24,6 +24,7 @@ from byzflow.aggregation.participation import aggregate_round
 from byzflow.config.config import parse_config
 from byzflow.experiments.identity import compute_outdated_ids
 from byzflow.federation import Checkpoint, Reports
+from byzflow.federation.nodes import ByzantineNode
 from byzflow.parameters import list_parameters
 from byzflow.poisoning import LocalAttack
 from byzflow.registry.plugins import installed
@@ -249,6 +250,25 @@ def test_the_mod_of_one_client_attacks_with_a_memory_that_cannot_be_saved():
 
     result = FedAvg(fraction_evaluate=0.0).start(LocalGrid({10: app, 11: app}), ArrayRecord([np.zeros(2)]), 2)
     assert result.arrays.to_numpy_ndarrays()[0] == pytest.approx(-2)
+
+
+class Delegating(ByzantineNode):
+    """Passes its work on to an `AttackNode`."""
+
+    def __init__(self, spec):
+        inner = AttackNode(spec)
+        self.attack_against = inner.attack_against
+        self.lie = self.half_lie = inner.lie
+
+    def byzantine_gradient(self, x=None, y=None, honest_grads=None):
+        raise NotImplementedError
+
+
+@pytest.mark.parametrize("graph", ["star", "full"])
+def test_a_node_that_holds_an_attack_node_needs_no_method_for_the_target(graph):
+    nodes = [*map(Scripted, range(3)), Delegating("mixture(first=zero, second=ipm)")]
+    history = Federation(nodes, graph, "median", 1, reports=NO_TESTS).train(2)
+    assert not any(report.errors for report in history)
 
 
 def test_the_mod_of_one_client_keeps_the_centre():

@@ -225,7 +225,7 @@ class Attacker:
             method = "half_lie" if participant.train == "half_step" else "lie"
             try:
                 target = Target()
-                if "target" in self._needs:
+                if self._takes_target:
                     target = await self._describe_target(audience, list(vectors), type)
                     await self.call_node("set_attack_target", target)
                 if "round" in self._needs:
@@ -298,7 +298,7 @@ class Attacker:
         self._extra_needs = ()
         if self._view is not None and "round" not in self._needs:
             self._extra_needs = [need for need in self._needs[1:] if need != "target"]
-        has_target = self._view is not None and "target" in self._needs
+        has_target = self._view is not None and self._takes_target
         attackers, away = set(participant.accomplices), run.find_away_nodes(t)
         groups: dict[Any, tuple[list[NodeId], Audience]] = {}
         for receiver in (id for id in to if id not in away):
@@ -319,6 +319,12 @@ class Attacker:
         if self._view is None or not audience.honest:
             return {}
         return await self._view.wait_for_vectors(DERIVED_FROM.get(type, type), t, audience.honest, self._patience)
+
+    @property
+    def _takes_target(self) -> bool:
+        """A node of the user's may pass `attack_against` on to an `AttackNode`, and lack its other methods."""
+        node = self.context.participant.node
+        return "target" in self._needs and callable(getattr(node, "set_attack_target", None))
 
     @property
     def _patience(self) -> float | None:
