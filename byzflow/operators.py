@@ -18,7 +18,7 @@ extras of the next one.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from functools import partial
 from itertools import accumulate, chain
 from typing import Any, ClassVar, Literal, Self
@@ -452,6 +452,22 @@ class Chain(Operator):
 
     def __str__(self) -> str:
         return " | ".join(map(str, self.stages))
+
+
+def takes_round_start(operator: Operator) -> bool:
+    """Return whether a node passes it the model from which it began the round, as the vector `round_start`.
+
+    Only a `ClampedMixing` gets that model. In any other operator, a vector of this name is the operator's own.
+    """
+    if ROUND_START not in operator.vectors:
+        return False
+    for stage in operator.parts:
+        if isinstance(stage, ClampedMixing) and ROUND_START in stage.vectors:
+            return True
+        parameters = [getattr(stage, parameter.name) for parameter in fields(stage)]
+        if any(isinstance(inner, Operator) and takes_round_start(inner) for inner in parameters):
+            return True
+    return False
 
 
 def get_own_index(operator: Operator) -> int:

@@ -29,7 +29,7 @@ from byzflow.aggregation.layers import (
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.learning.descent import DescentProbe
 from byzflow.learning.learner import Learner
-from byzflow.operators import ROUND_START, Attack
+from byzflow.operators import Attack, takes_round_start
 from byzflow.poisoning import LocalAttack
 from byzflow.registry.spec import parse
 
@@ -184,7 +184,7 @@ def _needs_target(attack: Attack, setting: AttackSetting) -> bool:
     if not setting.aggregator or "against_state" not in attack.accepts:
         return False
     aggregator = parse(setting.aggregator)
-    if setting.sees_receivers and ROUND_START in aggregator.vectors:
+    if setting.sees_receivers and takes_round_start(aggregator):
         return True
     return needs_aggregator_state(attack, aggregator)
 

@@ -30,7 +30,7 @@ from byzflow.federation.network.messages import NodeId
 from byzflow.federation.rounds.aggregation import NOT_FINITE, Outcome, is_valid_vector
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.ledger import INPUTS, Ledger
-from byzflow.operators import ROUND_START, Operator
+from byzflow.operators import ROUND_START, Operator, takes_round_start
 from byzflow.verdicts.rounds import convert_report
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
@@ -327,7 +327,10 @@ def check_recordable(operator: Operator) -> None:
             f"{operator} remembers the layers of earlier rounds, so a ledger's rounds could not be checked one by "
             "one: remove ledger, or use an aggregator without a memory"
         )
-    if remembered := operator.vector_names - {ROUND_START}:
+    remembered = operator.vector_names
+    if takes_round_start(operator):
+        remembered -= {ROUND_START}
+    if remembered:
         raise FederationError(
             f"{operator} remembers {', '.join(sorted(remembered))} from round to round, so a ledger's "
             "rounds could not be checked one by one: remove ledger, or use an aggregator without a memory"

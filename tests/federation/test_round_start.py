@@ -1,5 +1,8 @@
 """Each host of gossip gives `clamped_gossip` the model with which a node began its round."""
 
+from dataclasses import dataclass
+from typing import ClassVar
+
 import pytest
 import torch
 
@@ -10,6 +13,8 @@ from byzflow.federation import Reports
 from byzflow.federation.nodes import HonestNode
 from byzflow.federation.rounds.schedule import Rounds
 from byzflow.ledger import check
+from byzflow.operators import takes_round_start
+from tests.federation.small import Fixed
 from tests.federation.test_lockstep import Moving, check_same
 
 
@@ -99,3 +104,39 @@ def test_an_attack_that_searches_knows_the_start_of_its_receiver(lockstep, monke
     monkeypatch.setattr(kind, "run", record_start)
     train(2)
     torch.testing.assert_close(starts[5:], after_first_round)
+
+
+@dataclass(frozen=True)
+class Steady(byzflow.Mixing):
+    """Weigh the rows by their nearness to the last result, which it keeps as its one vector."""
+
+    name: ClassVar[str] = "steady"
+    vectors: ClassVar[tuple[str, ...]] = ("last",)
+    f: int = byzflow.parameters.faults()
+
+    def weights(self, gram):
+        distances = gram.squared_norms
+        if self.vectors[0] in gram.vectors:
+            distances = gram.squared_distances_to(gram.unit(gram.point(self.vectors[0])))
+        return torch.softmax(-distances[: gram.n], 0)
+
+    def remember(self, step):
+        return {self.vectors[0]: step.value}
+
+
+@dataclass(frozen=True)
+class Namesake(Steady):
+    vectors: ClassVar[tuple[str, ...]] = ("round_start",)
+
+
+def test_a_plugin_keeps_its_own_vector_of_this_name():
+    def train(rule):
+        nodes = [Fixed([k / 4, 1.0]) for k in range(4)]
+        for node in nodes:
+            node.half_step = lambda node=node: node.x + node.gradient
+            node.get_parameters = lambda: torch.zeros(2)
+        Federation(nodes, "ring", rule, 1, reports=Reports(evaluate_every=0)).train(3)
+        return nodes[0].x
+
+    assert torch.equal(train(Namesake(f=1)), train(Steady(f=1)))
+    assert takes_round_start(byzflow.parse("layerwise(rule=clamped_gossip)", f=1))

@@ -16,7 +16,7 @@ from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.schedule import Run
-from byzflow.operators import ROUND_START
+from byzflow.operators import ROUND_START, takes_round_start
 from byzflow.topology.analysis import fiedler
 
 if TYPE_CHECKING:
@@ -258,7 +258,7 @@ class Attacker:
             return Target(name, honest)
         target = receiver.aggregator.describe_target(honest, attackers)
         model = await receiver.model()
-        if target.state is not None and ROUND_START in receiver.aggregator.operator.vectors:
+        if target.state is not None and takes_round_start(receiver.aggregator.operator):
             target = replace(target, state={**target.state, ROUND_START: model})
         return replace(target, name=name, center=model)
 

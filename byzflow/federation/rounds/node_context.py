@@ -21,7 +21,7 @@ from byzflow.federation.rounds.adversary import DERIVED_FROM, AdversaryView, Att
 from byzflow.federation.rounds.aggregation import NO_VECTOR, NodeAggregator, Outcome, is_valid_vector, is_vector
 from byzflow.federation.rounds.schedule import RoundBarrier, Run
 from byzflow.ledger import Ledger
-from byzflow.operators import ROUND_START
+from byzflow.operators import takes_round_start
 
 if TYPE_CHECKING:
     from byzflow.federation.network.tcp import TcpNetwork
@@ -209,7 +209,7 @@ class NodeContext:
         if self.barrier.finished_rounds > t and ("train", t) not in self._results:
             return None  # too late: this node skips the round to catch up
         try:
-            if self.aggregator is not None and ROUND_START in self.aggregator.operator.vectors:
+            if self.aggregator is not None and takes_round_start(self.aggregator.operator):
                 self._round_start = t, await self._call_node("get_parameters")  # the step may change the model in place
             vector = self._validate_vector(await self._call_node(self.participant.train), t)
             return self._results.setdefault(("train", t), vector) if self.again else vector
@@ -292,7 +292,7 @@ class NodeContext:
         needs_server = self.run.server_trains or aggregator.operator.needs_server_update
         server = await self.train(t) if needs_server else None
         start = None
-        if ROUND_START in aggregator.operator.vectors and own is not None:
+        if takes_round_start(aggregator.operator) and own is not None:
             start = self._round_start[1] if self._round_start[0] == t else await self._read_model()
         if needs_server and server is None:
             problem = "the server made no update of its own"

@@ -22,7 +22,7 @@ from byzflow.federation.rounds.adversary import AttackVectors, Audience, Audienc
 from byzflow.federation.rounds.aggregation import Outcome, is_vector
 from byzflow.federation.rounds.node_context import NodeEvent, is_training_attacker
 from byzflow.federation.runtime.lockstep_context import Exchange, SteppedContext
-from byzflow.operators import ROUND_START, Operator
+from byzflow.operators import ROUND_START, Operator, takes_round_start
 from byzflow.registry.spec import parse_attack
 from byzflow.topology.topology import Topology
 
@@ -129,7 +129,7 @@ def aggregate_in_batches(
         exchange.stacked = *_stack_vectors(exchange.vectors), np.array(exchange.senders)
     vectors, invalid, senders = exchange.stacked
     groups: dict[tuple[int, int, bool], list[int]] = defaultdict(list)
-    starts = [context.get_round_start(t) for context in contexts] if ROUND_START in operator.vectors else []
+    starts = [context.get_round_start(t) for context in contexts] if takes_round_start(operator) else []
     for k, context in enumerate(contexts):
         (heard, own), slots, byzantine = context.arguments, context.slots, context.participant.byzantine
         is_unchanged = heard is context.heard and context.exchange is exchange

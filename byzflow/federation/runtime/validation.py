@@ -13,7 +13,7 @@ from byzflow.federation.nodes import AttackNode, HonestNode, LearnerNode
 from byzflow.federation.rounds.node_context import STEPS, has_method
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.members import Member
-from byzflow.operators import ROUND_START, Operator
+from byzflow.operators import Operator, takes_round_start
 from byzflow.poisoning import CourseAttack
 from byzflow.registry.spec import parse_attack
 from byzflow.topology.mixing_weights import compute_max_byzantine_weight, mixing
@@ -62,7 +62,7 @@ def check_nodes(members: Iterable[Member], step: str) -> None:
 
 def check_round_starts(operator: Operator, members: Iterable[Member]) -> None:
     """Raise FederationError if the aggregator needs the model before a node's step, and a node cannot return it."""
-    if ROUND_START not in operator.vectors:
+    if not takes_round_start(operator):
         return
     for member in members:
         if member.virtual is not None or member.byzantine or not member.is_trainer():

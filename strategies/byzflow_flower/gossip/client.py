@@ -16,7 +16,7 @@ from byzflow.aggregation.model_arrays import BATCH_NORM
 from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
-from byzflow.operators import ROUND_START
+from byzflow.operators import ROUND_START, takes_round_start
 from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
@@ -118,7 +118,7 @@ def mix(
     except (NotEnoughSenders, RowsError) as error:
         models, update, kept_model = [own_model], own_model.update, str(error)
     report = ConfigRecord({DROPPED: [f"{entry.node_id} {entry.reason}" for entry in dropped], KEPT_MODEL: kept_model})
-    if ROUND_START in operator.vectors:
+    if takes_round_start(operator):
         report[NEEDS_START] = True
     mixed = own.apply_update(update, compute_median_buffers(own, models))
     return Message(RecordDict({OWN: mixed, REPORT: report}), reply_to=message)
@@ -134,7 +134,7 @@ def _aggregate_models(
 ) -> Arrays:
     """Return the mixed weights minus the own ones. The own model is the first."""
     aggregate = partial(aggregate_round, operator, missing=missing, f=f, neutral="own", audit=False)
-    if ROUND_START not in operator.vectors:
+    if not takes_round_start(operator):
         update: Arrays = aggregate([model.update for model in models]).value
         return update
     records = message.content.array_records
