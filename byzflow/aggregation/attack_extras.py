@@ -5,7 +5,8 @@ A host is the code that runs the rounds: a federation, a sweep, Flower, Lightnin
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 from functools import cache
 from logging import getLogger
@@ -14,8 +15,8 @@ from typing import Any
 from byzflow.aggregation.state import encode_state
 from byzflow.engine.result import Aggregation
 from byzflow.engine.walk import has_state
-from byzflow.errors import CheckpointError
-from byzflow.operators import Attack, Operator
+from byzflow.errors import CheckpointError, ExtraError
+from byzflow.operators import METHODS, Attack, Operator, get_keyword_names
 from byzflow.registry.spec import parse_aggregator
 
 log = getLogger("byzflow")
@@ -61,6 +62,23 @@ def build_attack_extras(attack: Attack, inputs: AttackInputs, state: Mapping[str
             offers[name] = vector
     extras = {name: value for name, value in offers.items() if name in attack.accepts and value is not None}
     return extras | dict(state)
+
+
+@contextmanager
+def report_missing_extras(attack: Attack, extras: Mapping[str, Any]) -> Iterator[None]:
+    """Raise ExtraError if the attack's call fails without an argument that has no default.
+
+    This is not checked before the call, because a plugin may add the argument in its own `run`.
+    """
+    try:
+        yield
+    except TypeError as error:
+        for method in METHODS:
+            missing = get_keyword_names(type(attack), method, required_only=True) - extras.keys()
+            if missing:
+                name = min(missing)
+                raise ExtraError(f"{attack.name} needs {name}, which this attacker lacks: give it a default") from error
+        raise
 
 
 def advance_attack_state(extras: Mapping[str, Any], result: Aggregation) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from byzflow.aggregation.attack_extras import (
     has_memory,
     list_inner_operators,
     needs_aggregator_state,
+    report_missing_extras,
 )
 from byzflow.aggregation.layers import (
     Layers,
@@ -107,9 +108,10 @@ class AttackRunner:
         if follows_rounds(attack):
             return self._run_with_memory(attack, honest, inputs, layers)
         extras = build_attack_extras(attack, replace(inputs, round=round), {})
-        if layers is not None:
-            return apply_attack(attack, honest, layers, extras)
-        vectors: Sequence[Tensor] = attack(list(honest), **extras)
+        with report_missing_extras(attack, extras):
+            if layers is not None:
+                return apply_attack(attack, honest, layers, extras)
+            vectors: Sequence[Tensor] = attack(list(honest), **extras)
         return vectors
 
     def state(self) -> dict[str, Any]:
@@ -166,7 +168,8 @@ class AttackRunner:
         if layers is not None:
             rows = [split_layers(vector, layers) for vector in rows]
             extras = split_attack_extras(attack, extras, layers)
-        result = attack.explain(rows, **extras)
+        with report_missing_extras(attack, extras):
+            result = attack.explain(rows, **extras)
         self._memories[self.target.name] = index_state_by_node(advance_attack_state(extras, result), senders, memory)
         return [join_layers(row) for row in result.value]
 

@@ -22,6 +22,7 @@ import byzflow
 from byzflow import AttackNode, Federation
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.config.config import parse_config
+from byzflow.errors import FederationError
 from byzflow.experiments.identity import compute_outdated_ids
 from byzflow.federation import Checkpoint, Reports
 from byzflow.federation.nodes import ByzantineNode
@@ -219,6 +220,40 @@ def test_an_attacker_with_only_its_own_data_gets_a_warning_in_place_of_the_state
     assert caplog.text.count("spy may be too weak without the state of centered_clipping") == 1
     assert not any("against_state" in extras for extras in Spy.seen)
     assert "center" in Spy.seen[-1]
+
+
+@dataclass(frozen=True)
+class NeedsState(byzflow.Attack, byzflow.Mixing):
+    """Send the honest mean. The aggregator's state has no default."""
+
+    name: ClassVar[str] = "needs_state"
+
+    def weights(self, gram, *, against_state):
+        return gram.mean_of(range(gram.n))
+
+
+@dataclass(frozen=True)
+class NeedsStateAndCounts(NeedsState):
+    def remember(self, step):
+        return {}
+
+
+@dataclass(frozen=True)
+class BringsState(NeedsState):
+    def run(self, rows, **extras):
+        return super().run(rows, **{"against_state": {}, **extras})
+
+
+@pytest.mark.parametrize("graph", ["star", "full"])
+def test_an_argument_that_the_attacker_lacks_ends_the_run(graph):
+    def train(attack):
+        nodes = [*map(Scripted, range(3)), AttackNode(attack, Scripted(3))]
+        return Federation(nodes, graph, "centered_clipping(tau=1)", 1, reports=NO_TESTS).train(1)
+
+    for attack in NeedsState(f=1), NeedsStateAndCounts(f=1):
+        with pytest.raises(FederationError, match="needs_state needs against_state, which this attacker lacks"):
+            train(attack)
+    assert not train(BringsState(f=1))[0].errors
 
 
 @dataclass(frozen=True)
