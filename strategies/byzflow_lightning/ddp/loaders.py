@@ -71,7 +71,11 @@ class EvenLoader:
 
 
 class SizedLoader(EvenLoader):
-    """An `EvenLoader` with a length."""
+    """An `EvenLoader` with a length, which alone ends it."""
+
+    def __init__(self, loader: Any, length: int, should_continue: Callable[[bool], bool] = bool) -> None:
+        """Wrap the loader. `should_continue` is never called."""
+        super().__init__(loader, length, should_continue)
 
     def __len__(self) -> int:
         length: int = self.length
@@ -83,7 +87,7 @@ def wrap_loader(loader: Any, run: RunAgreement, is_sharded: bool) -> Any:
 
     In training, all ranks make as many steps: the most that more than f ranks have batches for. With FSDP, an
     evaluation takes the steps of the longest rank. Without FSDP, each rank evaluates its own number of batches. For a
-    prediction, the loader is returned as it is.
+    prediction, the loader is returned as it is. A rank with too few batches gets a `MissingBatch` in each further step.
     """
     trainer = run.trainer
     try:
@@ -103,7 +107,7 @@ def wrap_loader(loader: Any, run: RunAgreement, is_sharded: bool) -> Any:
             return EvenLoader(loader, None, should_continue=bool)  # while this rank has a batch
         if length == 0 and any(lengths):  # a rank without any batch would skip the hooks
             length = 1
-        return SizedLoader(loader, length, bool)
+        return SizedLoader(loader, length)
     f = 0 if is_evaluating else run.f
 
     def should_continue(has_batch: bool) -> bool:
@@ -115,4 +119,4 @@ def wrap_loader(loader: Any, run: RunAgreement, is_sharded: bool) -> Any:
     steps = int(combine_robustly(lengths, len(lengths), f, "max"))
     if trainer.is_global_zero and len(set(lengths)) > 1:
         log.warning("ranks have %s batches: all make %d steps, without a gradient where data lack", lengths, steps)
-    return SizedLoader(loader, steps, bool)
+    return SizedLoader(loader, steps)
