@@ -4,6 +4,7 @@ The result depends on the set of claims alone, so nodes with the same claims fin
 
 * A column exists if more than f sites name it. Its kind is the one that most of them give it.
 * Centre and scale are means over the sites, without the f largest and the f smallest values.
+  With 2f sites or fewer, see `_merge_moments`.
 * A word or class counts if more than f sites name it. A site may add others, but not more than an honest site has.
   A site that withholds rare words may have any of them, so it counts as one with `MAX_WORDS`.
 """
@@ -31,7 +32,8 @@ def merge_claims(
 ) -> Description:
     """Return the description on which the sites agree. `trusted_classes` are those of the server's own samples.
 
-    `late` is the number of sites whose claims have not arrived. Raises DataError if no model can learn from such data.
+    `late` is the number of sites whose claims have not arrived. It only changes how a scale is chosen if at most 2f
+    sites give one. Raises DataError if no model can learn from such data.
     """
     claims = [claim for claim in claims if _has_samples(claim)]
     if len(claims) <= f:
