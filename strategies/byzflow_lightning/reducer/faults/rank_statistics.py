@@ -138,8 +138,9 @@ class RankStatistics:
     def add_sizes(self, sizes: FloatArray, noun: str = "norm") -> list[Finding]:
         """Add the norm of each gradient, or another size that `noun` names. Sizes that are not finite do not count.
 
-        A "jump" is one size far above all recent ones. A rank is "large" if its size stays above the median for many
-        steps. A further finding takes an earlier jump back, once other ranks have had such sizes too.
+        A "jump" is one size far above all recent ones. A further finding takes it back, once other ranks have had such
+        sizes too. A rank is "large" if its size exceeds `MAX_SIZE_RATIO` times the median in most recent steps, or
+        `GROSS_SIZE_RATIO` times in `GROSS_WINDOW` steps in a row. Chance must not explain that.
         """
         is_known = np.isfinite(sizes)
         median = _find_median_size(sizes, is_known)
