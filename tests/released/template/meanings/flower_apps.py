@@ -81,6 +81,29 @@ def buffers_are_medians():
     return figures
 
 
+class Adding(FedAvg):
+    def configure_train(self, server_round, arrays, config, grid):
+        self.model = arrays["w"].numpy()
+        return super().configure_train(server_round, arrays, config, grid)
+
+    def aggregate_train(self, server_round, replies):
+        average, metrics = super().aggregate_train(server_round, replies)
+        return make_arrays(w=self.model + average["w"].numpy()), metrics
+
+
+@program
+def clients_send_differences():
+    app = ClientApp()
+
+    @app.train()
+    def send_difference(message, context):
+        return reply(message, {"num-examples": 10}, w=UPDATES[context.node_config["partition-id"]])
+
+    first = make_arrays(w=[100.0, -100.0])
+    strategy = Robust(Adding(fraction_evaluate=0.0), "clamped_mean", f=1, differences="*")
+    return {"model": strategy.start(grid=make_grid(app), initial_arrays=first, num_rounds=2).arrays["w"].numpy()}
+
+
 @program
 def reported_metrics_are_medians():
     figures = {}

@@ -88,3 +88,16 @@ def ids_and_rare_words_stay_at_their_site():
         return [{key: value for key, value in each.items() if key != "reason"} for each in columns]
 
     return {"default": claim(), "min_rows": claim("--set", "data.min_rows=1")}
+
+
+@program
+def words_need_several_people():
+    diets = ["fish"] * 6 + ["meat", "plants", "plants"] * 18  # one patient eats fish, at six visits
+    rows = [f"P-{k // 6:07};{2 + math.sin(k):.3f};{diet};{('no', 'yes')[k % 2]}" for k, diet in enumerate(diets)]
+    Path("visits.csv").write_text("\n".join(["patient;dose;diet;ill", *rows]))
+
+    def claim(setting):
+        columns = read_json("describe", "linear.toml", "visits.csv", "--claim", "--set", setting)["columns"]
+        return [{key: value for key, value in each.items() if key != "reason"} for each in columns]
+
+    return {"person": claim("data.person=patient"), "inputs": claim('data.inputs=["dose"]')}
