@@ -37,3 +37,8 @@ def free_port() -> int:
                 continue
         return port
     raise AssertionError
+
+
+def choose_lightning_port() -> dict[str, str]:
+    """Return the variable with a port for Lightning's ranks. Another test could take Lightning's own choice."""
+    return {"STANDALONE_PORT": str(free_port())}

@@ -27,6 +27,7 @@ from unittest import mock
 
 from byzflow.registry.plugins import GROUP, Registry, load_registry
 from tests.metadata_mock import protect_children
+from tests.ports import choose_lightning_port
 from tests.preloaded import preloaded_python
 
 ROOT = Path(__file__).parents[2]
@@ -146,6 +147,7 @@ def run_shell(command: str, folder: Path, preloaded: bool = False) -> subprocess
     programs = (preloaded_python(), sys.executable) if preloaded else (sys.executable,)
     path = os.pathsep.join([*(str(Path(program).parent) for program in programs), os.environ["PATH"]])
     environment = os.environ | {"PATH": path, "MPLBACKEND": "Agg", "FLWR_TELEMETRY_ENABLED": "0"}
+    environment |= choose_lightning_port()
     return subprocess.run(
         ["bash", "-euc", command], capture_output=True, text=True, timeout=900, cwd=folder, env=environment
     )

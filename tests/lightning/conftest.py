@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import torch.distributed as dist
 
+from tests.ports import choose_lightning_port
 from tests.preloaded import LIGHTNING, preloaded_python
 
 ROOT = Path(__file__).parents[2]
@@ -25,6 +26,7 @@ def run_python(folder: Path, *arguments: str, python: str | None = None) -> str:
     """Run a Python that has imported Lightning already, or another one; its output."""
     paths = [str(ROOT), str(ROOT / "plugins"), str(ROOT / "strategies"), os.environ.get("PYTHONPATH", "")]
     variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+    variables |= choose_lightning_port()
     done = subprocess.run(
         [python or preloaded_python(LIGHTNING), *arguments], cwd=folder, env=os.environ | variables,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=900,
