@@ -75,9 +75,11 @@ def report_missing_extras(attack: Attack, extras: Mapping[str, Any]) -> Iterator
     except TypeError as error:
         for method in METHODS:
             missing = get_keyword_names(type(attack), method, required_only=True) - extras.keys()
-            if missing:
-                name = min(missing)
-                raise ExtraError(f"{attack.name} needs {name}, which this attacker lacks: give it a default") from error
+            named = [name for name in missing if repr(name) in str(error)]  # Python's message quotes the argument
+            if named:
+                raise ExtraError(
+                    f"{attack.name} needs {min(named)}, which this attacker lacks: give it a default"
+                ) from error
         raise
 
 

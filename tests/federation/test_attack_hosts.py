@@ -257,6 +257,18 @@ def test_an_argument_that_the_attacker_lacks_ends_the_run(graph):
 
 
 @dataclass(frozen=True)
+class BringsStateAndFails(BringsState):
+    def weights(self, gram, *, against_state):
+        raise TypeError("another mistake")
+
+
+def test_another_type_error_of_an_attack_keeps_its_message():
+    nodes = [*map(Scripted, range(3)), AttackNode(BringsStateAndFails(f=1), Scripted(3))]
+    (report,) = Federation(nodes, "star", "centered_clipping(tau=1)", 1, reports=NO_TESTS).train(1)
+    assert report.errors == {3: "TypeError: another mistake"}
+
+
+@dataclass(frozen=True)
 class Listing(byzflow.Attack, byzflow.Mixing):
     """Send the honest mean backwards, and remember a list, which no checkpoint holds."""
 
