@@ -1,4 +1,4 @@
-"""The parts of the manual, and the text of a page that no command writes."""
+"""The parts of the manual."""
 
 from __future__ import annotations
 
@@ -7,15 +7,9 @@ import re
 from tests.docs.pages import ROOT
 
 TOCTREE = re.compile(r"^```\{toctree\}\n:hidden:\n:caption: ([^\n]+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-GENERATED = re.compile(r"^<!-- (?:(?!^<!-- ).)*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
 
 
 def read_contents() -> dict[str, list[str]]:
     """Return the names of the pages in each part of the manual, in the order of reading."""
     index = (ROOT / "docs" / "index.md").read_text(encoding="utf-8")
     return {caption: names.split() for caption, names in TOCTREE.findall(index)}
-
-
-def remove_generated(text: str) -> str:
-    """Return a page without the parts between a comment and `<!-- end -->`."""
-    return GENERATED.sub("", text)
