@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from benchmarks import bad_gpu
+from benchmarks.lightning import bad_gpu
 
 
 @pytest.mark.slow

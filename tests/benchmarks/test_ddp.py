@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.ddp import ROOT
-from benchmarks.ddp_rank import PLAIN, contestants
+from benchmarks.lightning.ddp import ROOT
+from benchmarks.lightning.ddp_rank import PLAIN, contestants
 
 
 @pytest.mark.slow
 def test_it_runs(tmp_path: Path) -> None:
     d, file = 100_000, tmp_path / "ddp.json"
-    command = [sys.executable, "-m", "benchmarks.ddp", "--d", str(d), "--ranks", "2", "--rounds", "1"]
+    command = [sys.executable, "-m", "benchmarks.lightning.ddp", "--d", str(d), "--ranks", "2", "--rounds", "1"]
     done = subprocess.run(
         [*command, "--json", str(file)], cwd=ROOT, capture_output=True, text=True, timeout=900, check=False
     )
@@ -30,7 +30,7 @@ def test_it_runs(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_time_of_the_host_is_measured() -> None:
-    command = [sys.executable, "-m", "benchmarks.host_time", "--rounds", "1", "--steps", "1"]
+    command = [sys.executable, "-m", "benchmarks.lightning.host_time", "--rounds", "1", "--steps", "1"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
     assert done.returncode == 0, done.stderr
     rows = [line.strip("| ").split(" | ") for line in done.stdout.splitlines()[2:]]

@@ -24,8 +24,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
-from benchmarks import small_gpt
-from benchmarks.rank_watch import draw_noise, flip_exponent_bits
+from benchmarks.lightning import small_gpt
+from benchmarks.lightning.rank_watch import draw_noise, flip_exponent_bits
 from byzflow.common.fault_file import read_faults
 from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer

@@ -1,4 +1,4 @@
-"""Trains the GPT of `benchmarks.bad_gpu` on real ranks, and compares it with the simulation of these ranks."""
+"""Trains the GPT of `benchmarks.lightning.bad_gpu` on real ranks, and compares it with the simulation of these ranks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
-from benchmarks import bad_gpu, small_gpt
+from benchmarks.lightning import bad_gpu, small_gpt
 from byzflow_lightning import RobustReducer
 from tests.lightning.ranks import silence
 

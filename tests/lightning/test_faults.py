@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from benchmarks import rank_watch as benchmark
+from benchmarks.lightning import rank_watch as benchmark
 from byzflow.common.fault_file import read_faults
 from byzflow.errors import SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer

@@ -10,7 +10,7 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-from benchmarks import bad_gpu, rare_signals, small_gpt
+from benchmarks.lightning import bad_gpu, rare_signals, small_gpt
 from byzflow.aggregation.participation import DEFAULT, aggregate_round, resolve_aggregator
 from byzflow_lightning import RobustReducer
 from byzflow_lightning.reducer.faults import reduction_monitor

@@ -1,4 +1,4 @@
-"""The simulated ranks of `benchmarks.bad_gpu` train as real ranks do."""
+"""The simulated ranks of `benchmarks.lightning.bad_gpu` train as real ranks do."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Measure the host's time of a step, beside plain DDP: `python -m benchmarks.host_time`.
+"""Measure the host's time of a step, beside plain DDP: `python -m benchmarks.lightning.host_time`.
 
 The ranks use the CPU and gloo, with one thread each. A figure is the CPU time of a rank's process, as the mean of the
 ranks and the median of the steps. Plain and robust steps take turns, so a busy machine slows both.

@@ -1,6 +1,6 @@
 """One of four ranks attacks the real `RobustDDP(f=1)`, which trains a network of 352,000 weights with Adam.
 
-python -m benchmarks.ddp_attacks
+python -m benchmarks.lightning.ddp_attacks
 
 The ranks start once, and use gloo. The searching attacks know the aggregator and the gradients of the honest ranks.
 """

@@ -1,7 +1,7 @@
 """Flipped bits, false alarms and the cost of the comparison of replicas, with a small GPT on real ranks.
 
-    python -m benchmarks.replicas --ranks 4 --trainings 9
-    python -m benchmarks.replicas --ranks 8 --trainings 1
+    python -m benchmarks.lightning.replicas --ranks 4 --trainings 9
+    python -m benchmarks.lightning.replicas --ranks 8 --trainings 1
 
 All parts share one start of the ranks, which are forks of this process and talk over gloo.
 """
@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks import small_gpt
+from benchmarks.lightning import small_gpt
 from byzflow_lightning import RobustReducer
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, ReplicaCheck
 

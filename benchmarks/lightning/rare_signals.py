@@ -1,7 +1,7 @@
 """The recall of rare samples in data-parallel training, with healthy ranks and with a faulty one.
 
-    python -m benchmarks.rare_signals                     # the default and the advised rule: 2 to 3 minutes
-    python -m benchmarks.rare_signals "momentum | median" --tasks tuning --seeds 2 --json FILE
+    python -m benchmarks.lightning.rare_signals                     # the default and the advised rule: 2 to 3 minutes
+    python -m benchmarks.lightning.rare_signals "momentum | median" --tasks tuning --seeds 2 --json FILE
 
 One process computes the gradients of all ranks, and aggregates them as `RobustReducer` does, with f = 1. Most batches
 hold no rare sample. The baseline is plain DDP with healthy ranks. Choose a rule on the tuning tasks alone.
@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from benchmarks.bad_gpu import Fault, draw_garbage
+from benchmarks.lightning.bad_gpu import Fault, draw_garbage
 from byzflow import Aggregation
 from byzflow.aggregation.participation import DEFAULT, aggregate_round, resolve_aggregator
 from byzflow.errors import ByzflowError

@@ -1,7 +1,7 @@
 """False alarms in long healthy trainings, and how soon the log names a faulty rank.
 
-    python -m benchmarks.rank_watch                       # 10 trainings of 600 steps, then the faults with 4 seeds
-    python -m benchmarks.rank_watch --steps 100 --seeds 1
+    python -m benchmarks.lightning.rank_watch                       # 10 trainings of 600 steps, then the faults with 4 seeds
+    python -m benchmarks.lightning.rank_watch --steps 100 --seeds 1
 
 One process computes the gradients of all ranks of a small GPT. It shows them to the same tests as `RankWatch()` does,
 and as `RobustReducer` does with each of two aggregators. The training takes the plain mean. Faults of
@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from benchmarks import small_gpt
+from benchmarks.lightning import small_gpt
 from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
 from byzflow.rows import Rows
 from byzflow_lightning.reducer.faults import reduction_monitor

@@ -1,8 +1,8 @@
 """Robust data-parallel reduction beside DDP's own: step time, bytes on the wire and peak memory.
 
-    python -m benchmarks.ddp                    # d = 1.27e7, 4 ranks on this machine, gloo
-    python -m benchmarks.ddp --json FILE --d 1000000 --ranks 2 --rounds 5
-    python -m benchmarks.ddp --dtype float32 bfloat16 float16 --only "arc | caf" "FSDP, arc | caf"
+    python -m benchmarks.lightning.ddp                    # d = 1.27e7, 4 ranks on this machine, gloo
+    python -m benchmarks.lightning.ddp --json FILE --d 1000000 --ranks 2 --rounds 5
+    python -m benchmarks.lightning.ddp --dtype float32 bfloat16 float16 --only "arc | caf" "FSDP, arc | caf"
 
 A step is a forward pass that costs next to nothing, the backward pass with whatever is reduced in it, and the
 reduction after it. The contestants take turns within one run; a ratio is the median over the rounds of a step's time
@@ -21,17 +21,17 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 DTYPES = ["float32", "bfloat16", "float16"]
 COLUMNS = ("step ms", "time", "CPU", "MB sent", "bytes", "extra MB", "memory")
 
 
 def measure(ranks: int, d: int, rounds: int, limit: float, dtypes: list[str], only: list[str]) -> dict[str, Any]:
-    """Run `benchmarks.ddp_rank` under torchrun, and return the figures of rank 0 by dtype and contestant."""
+    """Run `benchmarks.lightning.ddp_rank` under torchrun, and return the figures of rank 0 by dtype and contestant."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "out.json")
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(ranks)]
-        command += ["-m", "benchmarks.ddp_rank", str(file), str(d), str(rounds), ",".join(dtypes), *only]
+        command += ["-m", "benchmarks.lightning.ddp_rank", str(file), str(d), str(rounds), ",".join(dtypes), *only]
         done = subprocess.run(
             command, cwd=ROOT, env=os.environ | {"OMP_NUM_THREADS": "1"}, timeout=limit, capture_output=True, text=True
         )

@@ -1,4 +1,4 @@
-"""Run one rank of `benchmarks.ddp`: `torchrun -m benchmarks.ddp_rank FILE D ROUNDS DTYPES [NAME ...]`."""
+"""Run one rank of `benchmarks.lightning.ddp`: `torchrun -m benchmarks.lightning.ddp_rank FILE D ROUNDS DTYPES [NAME ...]`."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """The cost of an aggregator in validation loss, with healthy ranks and with a faulty one.
 
-    python -m benchmarks.bad_gpu                          # 4 and 8 ranks, 4 seeds: about 12 minutes on one core
-    python -m benchmarks.bad_gpu --ranks 4 --seeds 1 --scenarios NaN garbage --json FILE
+    python -m benchmarks.lightning.bad_gpu                          # 4 and 8 ranks, 4 seeds: about 12 minutes on one core
+    python -m benchmarks.lightning.bad_gpu --ranks 4 --seeds 1 --scenarios NaN garbage --json FILE
 
-One process computes the gradients of all ranks of `benchmarks.small_gpt`, and aggregates them as `RobustReducer` does,
+One process computes the gradients of all ranks of `benchmarks.lightning.small_gpt`, and aggregates them as `RobustReducer` does,
 with f = 1. Each training is compared with its baseline: the plain mean of the healthy ranks, with the same seed.
 """
 
@@ -22,7 +22,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from benchmarks import small_gpt
+from benchmarks.lightning import small_gpt
 from byzflow.aggregation.participation import DEFAULT, aggregate_round, resolve_aggregator
 
 AGGREGATORS = (DEFAULT, "accidents")
