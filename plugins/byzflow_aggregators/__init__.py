@@ -30,6 +30,7 @@ from byzflow_aggregators.meamed import MeaMed
 from byzflow_aggregators.mean import Mean
 from byzflow_aggregators.median import Median
 from byzflow_aggregators.medoid import Medoid
+from byzflow_aggregators.monitored_mean import MonitoredMean
 from byzflow_aggregators.monna import MoNNA
 from byzflow_aggregators.mva import MVA
 from byzflow_aggregators.phocas import Phocas
@@ -82,4 +83,5 @@ def byzflow_aggregators() -> list[type[Operator]]:
         BoundedMean,
         ClampedMean,
         LossSelection,
+        MonitoredMean,
     ]

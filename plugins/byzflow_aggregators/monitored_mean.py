@@ -1,0 +1,150 @@
+"""The mean for data-parallel training, which compares the ranks over many steps."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from byzflow.bounds import Bounds
+from byzflow.errors import ExtraError
+from byzflow.gram import Floats, Gram
+from byzflow.operators import Mixing, Step, faults, param
+from byzflow.passes import PerRow
+from byzflow_aggregators.sender_history import HISTORY, History, find_reference, stack_entries
+
+MAX_PEAK_RATIO = 3.0  # of a norm to the largest one that more than f senders have had
+PEAK_DECAY = 0.999
+MEAN_DECAY = 0.9
+MAX_RECORDED_RATIO = 1e4  # to that peak; beyond it, a norm is garbage even if it occurs on several senders
+FREE_RATIO = 1.1  # to the usual norm; up to it, an update is never clipped
+EXCESS_DECAY = 0.995
+MAX_EXCESS_RATIO = 2.0  # of a sender's summed excess to the (f + 1)-th largest sum
+MIN_LARGE_RATIO = 1.5  # to the median norm; half the batch size gives 1.41
+MAX_UNRELATED_RATIO = 0.2  # of the size of a sender's cosines to that of all cosines
+MIN_DIRECTION_RATIO = 1e-3  # to the median norm; the direction of a smaller update may be a rounding error
+MIN_COSINE = 1e-6  # smaller ones are rounding errors
+MIN_NORM = 1e-150  # so that ratios of norms are defined
+
+
+@dataclass(frozen=True)
+class MonitoredMean(Mixing):
+    """Take the mean, but clip unusual norms and exclude up to f senders that keep standing out. Needs n >= 2f + 1.
+
+    It is made for data-parallel training, where healthy ranks read shuffled data: a rare sample reaches each of them
+    sooner or later. It is not made for non-IID clients. Pass its state, `sender_history`, to the next call.
+
+    An update is scaled down if its norm exceeds 3 times the largest that more than f senders have recently had. It is
+    also clipped if its sender has had far more large norms than the others.
+
+    A sender is excluded if its updates are large, point against the others, or are unrelated to them more often than
+    chance allows. It is still scored, and returns 100 steps after the last such evidence. That time doubles with each
+    further exclusion, up to 1,600 steps.
+
+    Let P be the largest honest norm so far, discounted by 0.999 a step. The result's norm is at most 3 P, of which f
+    attackers contribute at most 3 P f / (n - f). This also holds if all excluded senders are honest.
+
+    The last `neutral_votes` updates stand for missing senders, and get no weight.
+    """
+
+    name: ClassVar[str] = "monitored_mean"
+    f: int = faults()
+    sender_momentum: float = param(
+        "momentum that the senders apply to their updates; evidence then grows more slowly", 0.0, ge=0, lt=1
+    )
+
+    def bounds(self, n: int, f: int, d: int | None) -> Bounds:
+        peak = f"the largest honest norm so far, discounted by {PEAK_DECAY:g} a step"
+        return Bounds(breakdown=0.5, note=f"the result's norm is at most {MAX_PEAK_RATIO:g} times {peak}")
+
+    def weights(
+        self, gram: Gram, *, sender_history: Sequence[Tensor | None] | None = None, neutral_votes: int = 0
+    ) -> Tensor:
+        """Return the weights, (n,). Their sum is at most 1."""
+        n = gram.n
+        if not isinstance(neutral_votes, int) or not 0 <= neutral_votes < n:
+            raise ExtraError(f"{self}: neutral_votes must be an int from 0 to {n - 1}, got {neutral_votes!r:.80}")
+        if sender_history is None:
+            sender_history = [None] * n
+        if len(sender_history) != n:
+            raise ExtraError(f"{self}: {HISTORY} needs one entry for each of {n} updates, got {len(sender_history)}")
+        history = gram.notes[self.name] = History(stack_entries(sender_history))
+        finite_gram = gram if gram.infinite is None else replace(gram, infinite=None)
+        products = finite_gram.products.numpy()[:n, :n]
+        norms = np.sqrt(np.maximum(products.diagonal(), MIN_NORM**2))
+        senders = n - neutral_votes
+        rate = 1 - self.sender_momentum
+        is_included = history.excluded_steps[:senders] == 0
+        scores = _score_updates(products[:senders, :senders], norms[:senders], is_included, self.f)
+        history.add_scores(scores, self.f, rate)
+        shares, factors = _limit_norms(norms, history, self.f, rate)
+        shares[history.excluded_steps > 0] = 0
+        shares[senders:] = 0
+        if gram.infinite is not None:
+            shares[gram.infinite.numpy()] = 0
+        return torch.from_numpy(shares * factors / max(shares.sum(), n - self.f))
+
+    def remember(self, step: Step) -> Mapping[str, Any]:
+        """Return the history with this step."""
+        assert step.gram is not None
+        return {HISTORY: PerRow(step.gram.notes[self.name].list_entries())}
+
+
+def _score_updates(products: Floats, norms: Floats, is_included: NDArray[np.bool_], f: int) -> Floats:
+    """Return how much each update shows each symptom, (3, n) from 0 to 1. Cosines are with included updates."""
+    n = len(norms)
+    ratios = norms / find_reference(norms, n // 2)
+    scales = (ratios > MIN_DIRECTION_RATIO) / norms
+    cosines = (products * scales[:, None] * (scales * is_included)).clip(-1, 1)
+    cosines.flat[:: n + 1] = 0
+    partners = np.maximum(is_included.sum() - is_included, 1)
+    squares = (cosines**2).sum(1) / partners + MIN_COSINE**2
+    usual_cosine = (squares.sum() / n) ** 0.5
+    large = np.log2(ratios / MIN_LARGE_RATIO)
+    mean_cosines = cosines.sum(1) / partners
+    low_cosines = np.sort(cosines)[:, min(f, n - 1)]  # f attackers alone cannot make an update look opposed
+    opposed = np.maximum(mean_cosines, low_cosines) / -usual_cosine
+    unrelated = 2 - np.sqrt(squares) * (2 / (MAX_UNRELATED_RATIO * usual_cosine))
+    scores: Floats = np.array([large, opposed, unrelated]).clip(0, 1)
+    return scores
+
+
+def _limit_norms(norms: Floats, history: History, f: int, rate: float) -> tuple[Floats, Floats]:
+    """Return each update's share of one vote in the mean, and the factor that clips it.
+
+    An update far beyond the peak loses its vote too, so that garbage adds next to nothing.
+    """
+    usual_norm, peak_ratio = _record_norms(norms, history, f)
+    ratios = norms / usual_norm
+    max_ratio = MAX_PEAK_RATIO * peak_ratio
+    history.excess *= EXCESS_DECAY**rate
+    budgets = max_ratio + MAX_EXCESS_RATIO * find_reference(history.excess, f) - history.excess
+    history.excess += rate * (ratios.clip(FREE_RATIO, max_ratio) - FREE_RATIO) * (history.excluded_steps == 0)
+    limits = budgets.clip(FREE_RATIO, max_ratio)
+    return np.minimum(max_ratio / ratios, 1), np.minimum(limits / ratios, 1)
+
+
+def _record_norms(norms: Floats, history: History, f: int) -> tuple[float, float]:
+    """Return the usual norm of this step, and the largest multiple of it that more than f senders have recently had.
+
+    A peak must hold both as a norm and as a ratio. So the large norms of early training give no room to a late attack.
+    """
+    reference = find_reference(norms, f)
+    known_peak = max(reference, find_reference(history.peak_norms, f))
+    if known_peak > MIN_NORM:
+        norms = np.where(norms > MAX_RECORDED_RATIO * known_peak, reference, norms)
+    history.mean_norms += (1 - MEAN_DECAY) * (norms - history.mean_norms)
+    np.maximum(PEAK_DECAY * history.peak_norms, norms, out=history.peak_norms)
+    peak_norm = find_reference(history.peak_norms, f)
+    usual_norm = min(peak_norm, max(reference, find_reference(history.mean_norms, f)))
+    np.maximum(PEAK_DECAY * history.peak_ratios, norms / usual_norm, out=history.peak_ratios)
+    peak_ratio = find_reference(history.peak_ratios, f)
+    for sender in np.flatnonzero(history.excluded_steps):  # its norms must not justify another sender's later ones
+        history.peak_norms[sender] = min(history.peak_norms[sender], peak_norm)
+        history.peak_ratios[sender] = min(history.peak_ratios[sender], peak_ratio)
+    return usual_norm, max(1.0, min(peak_ratio, peak_norm / usual_norm))

@@ -1,0 +1,107 @@
+"""What `monitored_mean` remembers of each sender, and the sequential test by which it excludes one.
+
+In each step, each sender gets a score from 0 to 1 for each of three symptoms. Its likelihood ratio is
+exp(SENSITIVITY * score), divided by the mean of that over the senders. If the senders are exchangeable, this ratio has
+the expectation 1 for any distribution of the data, however rare or large some samples are. The evidence is the CUSUM of
+its logarithm. So a healthy sender's evidence needs exp(threshold) steps on average, or more, to pass a threshold.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from byzflow.errors import ExtraError
+from byzflow.gram import Floats
+
+HISTORY = "sender_history"
+SYMPTOMS = ("had a much larger norm than the others", "pointed against the others", "was unrelated to the others")
+COLUMNS = 15
+SENSITIVITY = 3.0
+MIN_STEPS_PER_FALSE_ALARM = 1e5  # for each symptom, over all senders
+EVIDENCE_LEAK = 0.05  # in each step, so that a slight difference never adds up to an exclusion
+SURPLUS_DECAY = 0.9  # of the evidence above the threshold: an old fault must not outrank a present one
+INCUMBENT_EVIDENCE = 2.0  # by which a sender must lead to replace an excluded one, so that they do not alternate
+MIN_EXCLUSION_STEPS = 100  # after the last evidence
+MAX_DOUBLINGS = 4  # of that time, one for each earlier exclusion
+
+
+def stack_entries(entries: Sequence[Tensor | None]) -> NDArray[np.float32]:
+    """Return the senders' entries as a new table, (n, COLUMNS). A new sender has None, and gets zeros."""
+    table = np.zeros((len(entries), COLUMNS), np.float32)
+    for row, entry in enumerate(entries):
+        if entry is None:
+            continue
+        if not isinstance(entry, Tensor) or entry.shape != (COLUMNS,):
+            raise ExtraError(f"{HISTORY} must be the state of the last call, got the entry {entry!r:.80}")
+        table[row] = entry.cpu().numpy()
+    return table
+
+
+def find_reference(values: Floats, f: int) -> float:
+    """Return the (f + 1)-th largest value, which f senders cannot raise above all honest ones."""
+    reference: float = sorted(values.tolist())[-1 - f]
+    return reference
+
+
+class History:
+    """Named columns of a copy of a table. They are views, so change them in place."""
+
+    def __init__(self, table: NDArray[np.float32]) -> None:
+        self._columns = columns = np.array(table.T, dtype=np.float64, order="C")
+        self.mean_norms = columns[0]
+        self.peak_norms = columns[1]
+        self.peak_ratios = columns[2]  # of the norm to the usual norm of its step
+        self.excess = columns[3]  # the recent sum of such ratios, as far as they were above the usual
+        self.excluded_steps = columns[4]  # that are left
+        self.exclusions = columns[5]  # that have ended
+        self.evidence = columns[6:9]  # these three have a row for each symptom
+        self.observed_steps = columns[9:12]  # since the evidence was 0
+        self.symptom_steps = columns[12:15]
+
+    def list_entries(self) -> list[Tensor]:
+        """Return one tensor for each sender. They are float32, which each device and each kind of checkpoint holds."""
+        table = np.minimum(self._columns.T, np.finfo(np.float32).max).astype(np.float32, order="C")
+        return [torch.from_numpy(row) for row in table]
+
+    def add_scores(self, scores: Floats, f: int, rate: float) -> None:
+        """Add the scores of the first m senders, (symptoms, m), and update the exclusions.
+
+        `rate` is the share of an independent observation that one step is worth.
+        """
+        threshold = math.log(MIN_STEPS_PER_FALSE_ALARM * len(self.excess))
+        senders = scores.shape[1]
+        likelihoods = np.exp(SENSITIVITY * scores)
+        gains = np.zeros_like(self.evidence)
+        gains[:, :senders] = np.log(senders * likelihoods / likelihoods.sum(1, keepdims=True)) - EVIDENCE_LEAK
+        earlier = np.minimum(self.evidence, threshold + SURPLUS_DECAY * (self.evidence - threshold))
+        self.evidence[:] = np.maximum(earlier + rate * gains, 0)
+        has_evidence = self.evidence > 0
+        has_symptom = gains > 0
+        self.observed_steps[:] = (self.observed_steps + 1) * has_evidence
+        self.symptom_steps[:] = (self.symptom_steps + has_symptom) * has_evidence
+        is_confirmed = has_symptom & (self.evidence > threshold)
+        if is_confirmed.any() or self.excluded_steps.any():
+            self._update_exclusions(is_confirmed.any(0), f)
+
+    def _update_exclusions(self, is_confirmed: NDArray[np.bool_], f: int) -> None:
+        was_excluded = self.excluded_steps > 0
+        durations = MIN_EXCLUSION_STEPS * 2 ** np.minimum(self.exclusions, MAX_DOUBLINGS)
+        steps = np.where(is_confirmed, durations, self.excluded_steps - was_excluded)
+        priorities = np.where(steps > 0, self.evidence.max(0) + INCUMBENT_EVIDENCE * was_excluded, -1)
+        is_excluded = priorities > find_reference(priorities, f)
+        self.excluded_steps[:] = steps * is_excluded
+        self.exclusions += was_excluded & ~is_excluded
+
+    def describe_evidence(self, sender: int) -> str:
+        symptom = self.evidence[:, sender].argmax()
+        count = self.symptom_steps[symptom, sender]
+        total = self.observed_steps[symptom, sender]
+        if not count:  # a resumed run may continue an exclusion whose evidence has faded
+            return "its gradient stood out in earlier steps"
+        return f"its gradient {SYMPTOMS[symptom]} in {count:.0f} of the last {total:.0f} steps"
