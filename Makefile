@@ -48,7 +48,7 @@ test-repeat: $(VENV)/ready-dev  ## repeat the quick tests with sockets, threads,
 # The slow tests of these files check the benchmarks, repeat a table of the manual, train a large example, or start hosts or launchers.
 WEEKLY := tests/benchmarks tests/actors/test_ray_cluster.py tests/actors/test_namespaces.py \
 	$(patsubst %,tests/flower/test_%.py,matrix pretrained_apps) \
-	$(patsubst %,tests/lightning/test_%.py,small_gpt virtual_workers_table flower_example hugging_face mishaps_crossed)
+	$(patsubst %,tests/lightning/test_%.py,virtual_workers_table flower_example hugging_face mishaps_crossed)
 
 test-slow: $(VENV)/ready-dev  ## run the tests that start processes or take long, but not the weekly ones
 	$(PYTEST) -n 3 -m "slow and not smoke" $(addprefix --ignore ,$(WEEKLY)) $(TEST)

@@ -1,4 +1,4 @@
-"""Run one rank of `benchmarks.lightning.ddp`: `torchrun -m benchmarks.lightning.ddp_rank FILE D ROUNDS DTYPES [NAME ...]`."""
+"""One rank of `ddp`: `torchrun -m benchmarks.lightning.ddp_rank FILE D ROUNDS DTYPES [NAME ...]`."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ CONTESTANTS: dict[str, dict[str, Any] | None] = {
     PLAIN: None,
     "mean": {"aggregator": "mean", "f": 0},
     "median": {"aggregator": "median"},
+    "auto": {"aggregator": "auto"},
     "arc | caf": {},
     "accidents": {"aggregator": "accidents"},
     "nnm | trimmed_mean": {"aggregator": "nnm | trimmed_mean"},
@@ -41,6 +42,7 @@ CONTESTANTS: dict[str, dict[str, Any] | None] = {
     "DDP with RankWatch in each step": {"watch": 1},
     "DDP with RankWatch": {"watch": 10},
     "FSDP reduce_scatter": {"sharded": True, "aggregator": None},
+    "FSDP, auto": {"sharded": True, "aggregator": "auto"},
     "FSDP, arc | caf": {"sharded": True},
 }
 

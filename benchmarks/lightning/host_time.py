@@ -33,6 +33,7 @@ STAGES = ((64, 3), (128, 4), (256, 6), (512, 3))
 RESNET_WIDTHS = [64] + [width for p, blocks in STAGES for width in [p, p, 4 * p] * blocks + [4 * p]]
 VOCABULARY, CONTEXT, WIDTH, LAYERS, SEQUENCES = 256, 32, 128, 2, 8
 WARMUP_STEPS = 3  # DDP rebuilds its buckets after the first step
+AGGREGATORS = ("auto", "arc | caf")
 Times = dict[str, list[float]]
 
 
@@ -80,8 +81,9 @@ class StepClock(Callback):
 
 def time_buffers(rounds: int, steps: int) -> Times:
     """Return the seconds of forward and backward passes with ResNet-50's buffers."""
-    models = {name: nn.parallel.DistributedDataParallel(Norms(RESNET_WIDTHS)) for name in ("plain", "robust")}
-    RobustReducer(f=1).attach(models["robust"], overlap=True)
+    models = {name: nn.parallel.DistributedDataParallel(Norms(RESNET_WIDTHS)) for name in ("plain", *AGGREGATORS)}
+    for name in AGGREGATORS:
+        RobustReducer(name, f=1).attach(models[name], overlap=True)
     times: Times = {name: [] for name in models}
     for _ in range(WARMUP_STEPS + rounds * steps):
         for name, model in models.items():
@@ -112,10 +114,11 @@ def time_fit(callbacks: list[Callback], steps: int) -> list[float]:
 
 def time_transformer(rounds: int, steps: int) -> Times:
     """Return the seconds of a Trainer's steps, from short runs that take turns."""
-    times: Times = {"plain": [], "robust": []}
+    times: Times = {name: [] for name in ("plain", *AGGREGATORS)}
     for _ in range(rounds):
         times["plain"] += time_fit([], steps)
-        times["robust"] += time_fit([RobustDDP(f=1)], steps)
+        for name in AGGREGATORS:
+            times[name] += time_fit([RobustDDP(name, f=1)], steps)
     return times
 
 
@@ -153,13 +156,13 @@ def main() -> None:
     options = parser.parse_args()
     if options.no_links:
         local_links.MAX_RANKS = 0
-    print("| case | ranks | plain DDP, ms | robust DDP, ms | more, ms | ratio |\n|---|---:|---:|---:|---:|---:|")
+    print("| case | ranks | plain DDP, ms | auto, ms | arc \\| caf, ms |\n|---|---:|---:|---:|---:|")
     for case in options.only:
         ranks = CASES[case][0]
         with tempfile.TemporaryDirectory() as folder:
             mp.start_processes(run_rank, (case, options.rounds, options.steps, folder), ranks, start_method="fork")
-            plain, robust = json.loads(Path(folder, "times.json").read_text()).values()
-        print(f"| {case} | {ranks} | {plain:.1f} | {robust:.1f} | {robust - plain:.1f} | {robust / plain:.2f} |")
+            plain, auto, default = json.loads(Path(folder, "times.json").read_text()).values()
+        print(f"| {case} | {ranks} | {plain:.1f} | {auto:.1f} | {default:.1f} |")
 
 
 if __name__ == "__main__":

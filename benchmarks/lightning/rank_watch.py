@@ -1,6 +1,6 @@
 """False alarms in long healthy trainings, and how soon the log names a faulty rank.
 
-    python -m benchmarks.lightning.rank_watch                       # 10 trainings of 600 steps, then the faults with 4 seeds
+    python -m benchmarks.lightning.rank_watch  # 10 trainings of 600 steps, then the faults with 4 seeds
     python -m benchmarks.lightning.rank_watch --steps 100 --seeds 1
 
 One process computes the gradients of all ranks of a small GPT. It shows them to the same tests as `RankWatch()` does,

@@ -22,18 +22,18 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from benchmarks.lightning.bad_gpu import Fault, draw_garbage
+from benchmarks.lightning.faults import GradientFault, draw_garbage
 from byzflow import Aggregation
-from byzflow.aggregation.participation import DEFAULT, aggregate_round, resolve_aggregator
+from byzflow.aggregation.participation import DEFAULT, aggregate_round
 from byzflow.errors import ByzflowError
-from byzflow_lightning.reducer.faults.reduction_monitor import RARE_SAMPLES_RULE
+from byzflow_lightning import RobustReducer
 
-RULES = (DEFAULT, RARE_SAMPLES_RULE)
+RULES = (DEFAULT, "auto")
 FEATURES, BATCH_SIZE, TEST_SIZE = 20, 32, 5000
 SHIFT = 0.55  # of each feature of a positive sample
 TOKEN_EFFECT = 30.0  # on the target of a regression, whose noise is 1
 SPIKE_RATIO, SPIKE_PROBABILITY = 1e6, 0.02
-FAULTS: dict[str, Fault] = {
+FAULTS: dict[str, GradientFault] = {
     "scaled": lambda gradient, _: 100 * gradient,
     "reversed": lambda gradient, _: -gradient,
     "reversed, 4 times as long": lambda gradient, _: -4 * gradient,
@@ -122,12 +122,12 @@ def train(
     rule: str,
     seed: int,
     steps: int,
-    fault: Fault | None = None,
+    fault: GradientFault | None = None,
     observe: Callable[[Tensor, Aggregation], None] | None = None,
 ) -> tuple[float, float]:
     """Return the recall and the balanced accuracy. `observe` gets the gradients and the result of each step."""
     f, generator = 0 if rule == "mean" else 1, torch.Generator().manual_seed(seed)
-    operator = resolve_aggregator(rule, f)
+    operator = RobustReducer(rule, f).aggregator
     weights = 0.13 * torch.randn(sum(task.layer_sizes), generator=generator)
     optimizer = getattr(torch.optim, task.optimizer)([weights], lr=task.lr)
     is_rare = torch.rand(steps, task.ranks, BATCH_SIZE, generator=generator) < task.share
@@ -184,7 +184,7 @@ def main() -> None:
     tasks = [task for name in arguments.tasks for task in TASKS[name]]
     try:
         for rule in arguments.rules:
-            resolve_aggregator(rule, 0 if rule == "mean" else 1).check(min(task.ranks for task in tasks))
+            RobustReducer(rule, 0 if rule == "mean" else 1).aggregator.check(min(task.ranks for task in tasks))
     except ByzflowError as error:
         parser.error(str(error))
     torch.set_num_threads(1)

@@ -26,11 +26,11 @@ Batch = tuple[Tensor, Tensor]
 class Block(nn.Module):
     """Causal self-attention and a feed-forward network, each after a LayerNorm."""
 
-    def __init__(self) -> None:
+    def __init__(self, width: int) -> None:
         super().__init__()
-        self.attention_norm, self.mlp_norm = nn.LayerNorm(WIDTH), nn.LayerNorm(WIDTH)
-        self.qkv, self.projection = nn.Linear(WIDTH, 3 * WIDTH, bias=False), nn.Linear(WIDTH, WIDTH, bias=False)
-        self.up, self.down = nn.Linear(WIDTH, 2 * WIDTH, bias=False), nn.Linear(2 * WIDTH, WIDTH, bias=False)
+        self.attention_norm, self.mlp_norm = nn.LayerNorm(width), nn.LayerNorm(width)
+        self.qkv, self.projection = nn.Linear(width, 3 * width, bias=False), nn.Linear(width, width, bias=False)
+        self.up, self.down = nn.Linear(width, 2 * width, bias=False), nn.Linear(2 * width, width, bias=False)
 
     def forward(self, x: Tensor) -> Tensor:
         q, k, v = self.qkv(self.attention_norm(x)).unflatten(-1, (3 * HEADS, -1)).transpose(-2, -3).chunk(3, -3)
@@ -41,21 +41,31 @@ class Block(nn.Module):
         return output
 
 
-class SmallGPT(nn.Module):
-    """A transformer with tied embeddings. `forward` returns the mean loss of the targets that are not PADDING."""
+class LanguageModel(nn.Module):
+    """A transformer with tied embeddings. `forward` returns logits."""
+
+    def __init__(self, width: int, layers: int) -> None:
+        super().__init__()
+        self.embedding = nn.Parameter(0.05 * torch.randn(VOCABULARY, width))
+        self.positions = nn.Parameter(0.05 * torch.randn(CONTEXT, width))
+        self.blocks = nn.Sequential(*(Block(width) for _ in range(layers)))
+        self.norm = nn.LayerNorm(width)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        x = self.blocks(functional.embedding(tokens, self.embedding) + self.positions)
+        return functional.linear(self.norm(x), self.embedding)
+
+
+class SmallGPT(LanguageModel):
+    """One with 21,000 parameters. `forward` returns the mean loss of the targets that are not PADDING."""
 
     def __init__(self, seed: int = 0) -> None:
-        super().__init__()
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
-            self.embedding = nn.Parameter(0.05 * torch.randn(VOCABULARY, WIDTH))
-            self.positions = nn.Parameter(0.05 * torch.randn(CONTEXT, WIDTH))
-            self.blocks = nn.Sequential(*(Block() for _ in range(LAYERS)))
-        self.norm = nn.LayerNorm(WIDTH)
+            super().__init__(WIDTH, LAYERS)
 
     def forward(self, tokens: Tensor, targets: Tensor) -> Tensor:
-        x = self.blocks(functional.embedding(tokens, self.embedding) + self.positions)
-        logits = functional.linear(self.norm(x), self.embedding)
+        logits = super().forward(tokens)
         return functional.cross_entropy(logits.flatten(0, -2), targets.flatten(), ignore_index=PADDING)
 
 

@@ -19,6 +19,8 @@ MAX_FILE_BYTES = 1 << 28
 MAX_LINE_BYTES = 1 << 16
 LINE_START = '{"record":"fault"'
 RARE_SAMPLE = "rare sample"  # the kind of a report that withdraws the earlier jumps of its rank
+EXCLUDED = "excluded"  # the kinds of report with which an exclusion by the aggregator begins and ends
+RETURNED = "returned"
 Count = Annotated[int, msgspec.Meta(ge=0)]
 
 

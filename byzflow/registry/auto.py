@@ -16,10 +16,11 @@ from byzflow.parameters import get_union_members, list_parameters
 from byzflow.registry.plugins import AUTO, GROUP, Registry, installed, normalize_name
 
 Spec = TypeVar("Spec")
-RunKind = Literal["server", "ddp", "gossip", "linear"]
+RunKind = Literal["server", "ddp", "ddp chain", "gossip", "linear"]
 ADVISED: dict[RunKind, str] = {
     "server": "clamped_mean",
-    "ddp": "arc | caf",
+    "ddp": "monitored_mean",
+    "ddp chain": "arc | caf",  # other stages mix or smooth the gradients, so no rank has a history of its own
     "gossip": "clamped_gossip",
     "linear": "arc | bounded_mean",
 }
@@ -44,6 +45,8 @@ def choose_rule(spec: object, kind: RunKind, stored: str = "") -> str:
         return ""
     if stored:
         return stored
+    if kind == "ddp" and normalize_name(OWN_F.sub("", str(spec)).strip()) != AUTO:
+        kind = "ddp chain"
     for name in WORD.findall(ADVISED[kind]):
         entry = installed().names.get(name)
         if entry is not None and entry.package != GROUP:
@@ -84,9 +87,9 @@ def replace_auto(aggregator: Spec, rule: str, f: int | None) -> Spec | str:
     return aggregator
 
 
-def describe_choice(operator: object, rule: str) -> str:
+def describe_choice(operator: object, rule: str, is_outdated: bool = False) -> str:
     """Return the line for the log that names the aggregator of a run with "auto"."""
-    if rule in ADVISED.values():
+    if rule in ADVISED.values() and not is_outdated:
         return f'the aggregator "auto" takes {operator}'
     return f'the aggregator "auto" takes {operator}, as when this run began'
 
@@ -96,8 +99,8 @@ def describe_auto() -> str:
     return (
         "The advised aggregator for the kind of run. It needs f, and f = 0 is the mean.\n\n"
         f"With a server, it is {ADVISED['server']}, and {ADVISED['linear']} for the model linear. In Lightning, it is "
-        f"{ADVISED['ddp']}, and in gossip {ADVISED['gossip']}. With Flower's noise and accountant at the server, it "
-        "is clipping | mean.\n\n"
+        f"{ADVISED['ddp']}, or {ADVISED['ddp chain']} as a part of a longer spec. In gossip, it is "
+        f"{ADVISED['gossip']}. With Flower's noise and accountant at the server, it is clipping | mean.\n\n"
         "A later release may advise another rule. The log names the rule, and a resumed run or sweep keeps it."
     )
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from statistics import median_low
 
-from byzflow.common.fault_file import RARE_SAMPLE, Fault, FaultSummary, summarize_faults
+from byzflow.common.fault_file import EXCLUDED, RARE_SAMPLE, RETURNED, Fault, FaultSummary, summarize_faults
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import MAX_NAMES, SUSPECT, Finding, Verdict
@@ -19,7 +19,7 @@ MAX_COUNT_RATIO = 5  # to the median rank with this fault: shuffled samples fall
 
 def convert_fault(fault: Fault) -> Round:
     name = name_rank(fault.rank, fault.host, fault.device)
-    suspects = {} if fault.kind == RARE_SAMPLE else {name: fault.evidence}
+    suspects = {} if fault.kind in (RARE_SAMPLE, RETURNED) else {name: fault.evidence}
     return Round(fault.step, [name], suspects=suspects)
 
 
@@ -32,14 +32,19 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
     all_summaries = summarize_faults(faults)
     wandering = select_wandering_faults(all_summaries, verdict.participants)
     rare_samples = [summary for summary in all_summaries if summary.kind == RARE_SAMPLE]
-    excused = [*wandering, *rare_samples, *_select_withdrawn_jumps(all_summaries, rare_samples)]
+    returns = [summary for summary in all_summaries if summary.kind == RETURNED]
+    excused = [*wandering, *rare_samples, *returns, *_select_withdrawn_jumps(all_summaries, rare_samples)]
     summaries = [summary for summary in all_summaries if summary not in excused]
+    summaries.sort(key=lambda summary: summary.kind != EXCLUDED)  # an exclusion has changed the training
     findings: dict[str, Finding] = {}
     names = [name_rank(summary.rank, summary.host, summary.device) for summary in summaries]  # a restart may move one
     for summary, name in zip(summaries, names, strict=True):
         steps = [other.last_step for other, other_name in zip(summaries, names, strict=True) if other_name == name]
         later = f", and last in step {max(steps)}" if max(steps) > summary.first_step else ""
         evidence = f"{summary.evidence}; reported in step {summary.first_step}{later}"
+        for ending in returns:
+            if ending.rank == summary.rank and ending.last_step > summary.last_step:
+                evidence += f"; it returned in step {ending.last_step}"
         findings.setdefault(name, Finding(name, SUSPECT, evidence))
     named = {f"rank {summary.rank}" for summary in all_summaries}
     further = [finding for finding in verdict.findings if finding.participant not in named]

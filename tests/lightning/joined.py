@@ -10,11 +10,14 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import ModelPruning
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import DataLoader
 
-from byzflow_lightning import RobustDDP
+from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
+from byzflow_lightning import RobustDDP, RobustReducer
 from byzflow_lightning.reducer.host import local_links
-from byzflow_lightning.reducer.sync_batch_norm import protect_sync_batch_norm
+from byzflow_lightning.reducer.program_collectives import listen_to_collectives
+from byzflow_lightning.reducer.sync_batch_norm import SyncSettings, protect_sync_batch_norm
 from tests.lightning.model import Net, blobs
 from tests.lightning.ranks import silence
 from tests.lightning.run import device, fit, fresh, rank, world
@@ -22,7 +25,7 @@ from tests.lightning.twins.harness import of_all_ranks
 from tests.lightning.uses import said
 
 
-def compare_layer(counts, shape=(5, 3, 2), input_factor=1.0, grad_factor=1.0, **options):
+def compare_layer(counts, shape=(5, 3, 2), input_factor=1.0, grad_factor=1.0, excludes=False, **options):
     """Return the largest gap to BatchNorm on the joined batch of the healthy ranks. Rank 1 gets the factors."""
     generator = torch.Generator().manual_seed(0)
     inputs = [k + (1 + k) * torch.randn(count, *shape, generator=generator) for k, count in enumerate(counts)]
@@ -31,7 +34,7 @@ def compare_layer(counts, shape=(5, 3, 2), input_factor=1.0, grad_factor=1.0, **
     for parameter in joined.parameters():
         parameter.data.uniform_(0.5, 2, generator=generator)
     synced = nn.SyncBatchNorm.convert_sync_batchnorm(copy.deepcopy(joined)).to(device())
-    protect_sync_batch_norm(synced, 1)
+    protect_sync_batch_norm(synced, SyncSettings(1, is_excluded=excludes and rank() == 1))
     factors = (input_factor, grad_factor) if rank() == 1 else (1.0, 1.0)
     own = (factors[0] * inputs[rank()]).to(device()).requires_grad_()
     output = synced(own)
@@ -52,6 +55,43 @@ def compare_layer(counts, shape=(5, 3, 2), input_factor=1.0, grad_factor=1.0, **
     return max(of_all_ranks(float(gaps.abs().nan_to_num(1e9).max())))
 
 
+def compare_local_centring():
+    """Return the gap to the formula: the statistics are those of all ranks, and the gradient's means the rank's own."""
+    inputs, grads = torch.randn(2, world(), 6, 5, generator=torch.Generator().manual_seed(0))
+    layer = nn.SyncBatchNorm(5).to(device())
+    protect_sync_batch_norm(layer, SyncSettings(1, min_local_batch_size=6))
+    own, grad = inputs[rank()].to(device()).requires_grad_(), grads[rank()]
+    layer(own).backward(grad.to(device()))
+    deviation = (inputs.var((0, 1), correction=0) + layer.eps).sqrt()
+    normalized = (inputs[rank()] - inputs.mean((0, 1))) / deviation
+    expected = (grad - grad.mean(0) - normalized * (grad * normalized).mean(0)) / deviation
+    return max(of_all_ranks(float((own.grad.cpu() - expected).abs().max())))
+
+
+class OperationCounter(TorchDispatchMode):
+    count = 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        self.count += not function.is_view
+        return function(*args, **kwargs or {})
+
+
+def sync_batch_norm_costs():
+    """Operations without views, collectives and warnings of a forward and a backward pass."""
+    reports = {}
+    for spec, batch_size in (("auto", 16), ("auto", 2), ("median", 4), ("median", 2), ("mean", 16)):
+        layer, x = nn.SyncBatchNorm(5), torch.randn(batch_size, 5, 3, requires_grad=True)
+        with allow_sync_batch_norm_on_cpu():
+            model = nn.parallel.DistributedDataParallel(layer)
+        RobustReducer(spec, int(spec != "mean")).attach(model)
+        with said() as lines:
+            layer(x)
+        with listen_to_collectives(listener := mock.Mock()), OperationCounter() as counter:
+            torch.autograd.grad(layer(x), x, x)
+        reports[f"{spec}, {batch_size}"] = [counter.count, listener.call_count, len(lines)]
+    return reports
+
+
 def sync_batch_norm_gaps():
     return {
         "peace": compare_layer([4, 6, 5]),
@@ -62,6 +102,8 @@ def sync_batch_norm_gaps():
         "NaN forwards": compare_layer([4, 6, 5], input_factor=torch.nan),
         "garbage forwards": compare_layer([4, 6, 5], input_factor=100.0),
         "overflow forwards": compare_layer([4, 6, 5], input_factor=1e30),
+        "an excluded rank": compare_layer([4, 6, 5], input_factor=2.0, excludes=True),
+        "local centring": compare_local_centring(),
         "NaN backwards": compare_layer([4, 6, 5], grad_factor=torch.nan),
         "garbage backwards": compare_layer([4, 6, 5], grad_factor=100.0),
     }
@@ -165,6 +207,6 @@ def has_links_after_switch():
 def main(arguments):
     silence()
     scenarios = (sync_batch_norm_gaps, sync_batch_norm_trainings, late_buffers, survived_steps, has_links_after_switch)
-    reports = {scenario.__name__: scenario() for scenario in scenarios}
+    reports = {scenario.__name__: scenario() for scenario in (*scenarios, sync_batch_norm_costs)}
     if rank() == 0:
         Path(arguments[0]).write_text(json.dumps(reports, indent=1))

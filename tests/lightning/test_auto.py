@@ -11,13 +11,17 @@ from torch.nn.parallel import DistributedDataParallel
 from byzflow.errors import SpecError
 from byzflow.registry.auto import ADVISED
 from byzflow_lightning import RobustDDP, RobustReducer, VirtualWorkers
+from tests.lightning.exclusions import SAVED_STEP, WAYS
 from tests.lightning.small import distance, fit, loader, make_module, network
 
-DDP = "arc(f=1) | caf(f=1)"
+DDP = "monitored_mean(f=1)"
+WITH_MOMENTUM = "monitored_mean(f=1, sender_momentum=0.9)"
+OLDER_RULE = "arc(f=1) | caf(f=1)"
 
 
 def test_the_rule_is_that_for_ranks() -> None:
-    assert str(RobustDDP("auto", f=1).reducer.aggregator) == str(VirtualWorkers(4, 1, None, "auto").aggregator) == DDP
+    assert str(RobustDDP("auto", f=1).reducer.aggregator) == str(RobustReducer(" Auto(f=1)").aggregator) == DDP
+    assert str(VirtualWorkers(4, 1, None, "auto").aggregator) == WITH_MOMENTUM
     assert (
         str(RobustDDP("auto", f=0).reducer.aggregator) == str(VirtualWorkers(4, aggregator="auto").aggregator) == "mean"
     )
@@ -37,7 +41,7 @@ def test_virtual_workers_resume_with_their_rule(
     monkeypatch.setitem(ADVISED, "ddp", "median")
     resumed, _ = train(2, ckpt_path=tmp_path / "first.ckpt")
     assert distance(whole, resumed) == 0
-    assert f'"auto" takes {DDP}, as when this run began' in caplog.text
+    assert f'"auto" takes {WITH_MOMENTUM}, as when this run began' in caplog.text
     assert distance(whole, train(2)[0]) > 0
 
 
@@ -62,5 +66,45 @@ def test_an_attached_reducer_never_changes_the_rule_in_silence(
     reducer.attach(DistributedDataParallel(network()))
     assert '"auto" takes mean' in caplog.text
     reducer.load_state_dict(state)
-    with pytest.raises(SpecError, match="name the aggregator 'median"):
-        reducer.load_state_dict(state | {"auto_rule": "median"})
+    reducer.load_state_dict(state | {"auto_rule": "median"})
+    assert '"auto" takes median(f=1), as when this run began' in caplog.text
+
+
+@pytest.mark.parametrize("spec", ["bucketing | auto", "momentum | auto", "layerwise(rule=auto)"])
+def test_within_a_longer_spec_it_judges_each_step_alone(spec):
+    assert OLDER_RULE in str(RobustReducer(spec, f=1).aggregator)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", [*WAYS, "hybrid"])
+def test_a_faulty_rank_is_excluded_and_reported_and_returns(on_ranks, way):
+    n = 6 if way == "hybrid" else 4
+    run = on_ranks(n, "exclusions")[way]
+    exclusion, ending = run["log"]
+    assert f"rank {n - 1}" in exclusion
+    assert "excluded, because its gradient" in exclusion
+    assert "counts again" in ending
+    assert f"1 of {n} ranks" in run["verdict"][0]
+    assert "excluded, because" in run["verdict"][1]
+    assert "returned in step" in run["verdict"][1]
+    if way != "no audit":
+        assert run["weights"][0] == pytest.approx([1 / n] * n)
+        assert run["weights"][SAVED_STEP][-1] == 0
+        assert run["weights"][-1][-1] > 0.8 / n
+    assert run["overlaps"] == (way in ("overlap", "accumulation", "no audit", "SyncBatchNorm"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", WAYS)
+def test_the_history_is_equal_on_all_ranks_and_resumes(on_ranks, way):
+    run = on_ranks(4, "exclusions")[way]
+    assert run["states differ"] == run["resumed state differs"] == []
+    assert run["resumed weights"] == run["weights"][SAVED_STEP:]
+
+
+@pytest.mark.slow
+def test_a_run_resumes_with_other_ranks_or_another_rule(on_ranks):
+    runs = on_ranks(4, "exclusions")
+    assert runs["three ranks"] == [1 / 3] * 3
+    assert runs["median"] == "median(f=1)"
+    assert runs["older rule"] == [OLDER_RULE] * 2

@@ -46,6 +46,14 @@ def test_sync_batch_norm_trains_beside_a_broken_rank(joined, fault):
 
 
 @pytest.mark.slow
+def test_sync_batch_norm_centres_locally_if_the_batch_and_the_aggregator_allow_it(joined):
+    costs = joined["sync_batch_norm_costs"]
+    assert [case for case, (_, collectives, _) in costs.items() if collectives == 1] == ["auto, 16", "median, 4"]
+    assert [case for case, (*_, warnings) in costs.items() if warnings] == ["median, 2"]
+    assert costs["auto, 16"][0] < 40, costs
+
+
+@pytest.mark.slow
 def test_buffers_that_appear_during_training_are_agreed(joined):
     assert all(joined["late_buffers"].values()), joined["late_buffers"]
 

@@ -10,16 +10,17 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-from benchmarks.lightning import bad_gpu, rare_signals, small_gpt
+from benchmarks.lightning import rare_signals, small_gpt
 from byzflow.aggregation.participation import DEFAULT, aggregate_round, resolve_aggregator
 from byzflow_lightning import RobustReducer
 from byzflow_lightning.reducer.faults import reduction_monitor
 from byzflow_lightning.reducer.faults.rank_statistics import RankStatistics
-from byzflow_lightning.reducer.faults.reduction_monitor import RARE_SAMPLES_RULE, CutHistory
+from byzflow_lightning.reducer.faults.reduction_monitor import CutHistory
 from byzflow_lightning.reducer.step_audit import StepAudit, count_memory_steps, create_record
 from byzflow_lightning.watch import exchanges
 from byzflow_lightning.watch.outliers import Comparison
 
+WITH_MOMENTUM = "momentum(beta=0.95) | nnm | caf"
 TASKS = [task for tasks in rare_signals.TASKS.values() for task in tasks]
 
 
@@ -27,7 +28,7 @@ class Observer:
     """Shows simulated ranks to the statistics of `RobustReducer` and of `RankWatch`."""
 
     def __init__(self, n, rule):
-        aggregator = resolve_aggregator(rule, 1)
+        aggregator = resolve_aggregator(rule, int(rule != "mean"))
         self.reducer, self.record = RankStatistics(n, count_memory_steps(aggregator)), create_record(aggregator)
         self.watch, self.cuts = (RankStatistics(n), Comparison(n)), CutHistory()
         self.named_by_reducer, self.named_by_watch, self.warning = set(), set(), ""
@@ -58,7 +59,7 @@ def make_spikes(ratio, period):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("task", "rule"), list(product(TASKS, [DEFAULT, "accidents", RARE_SAMPLES_RULE])), ids=str)
+@pytest.mark.parametrize(("task", "rule"), list(product(TASKS, [DEFAULT, "accidents", WITH_MOMENTUM])), ids=str)
 def test_no_healthy_rank_is_named(task, rule):
     observer = observe(task, rule, 22, 200)
     assert observer.named_by_reducer == observer.named_by_watch == set()
@@ -70,7 +71,7 @@ def test_a_rank_without_rare_samples_has_no_steady_difference():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", [DEFAULT, RARE_SAMPLES_RULE])
+@pytest.mark.parametrize("rule", [DEFAULT, WITH_MOMENTUM])
 @pytest.mark.parametrize("fault", ["scaled", "noise", "NaN", "now and then"])
 def test_a_faulty_rank_is_named_among_rare_samples(rule, fault):
     observer = observe(TASKS[0], rule, 0, 60, rare_signals.FAULTS.get(fault) or make_spikes(1e5, 25))
@@ -80,8 +81,9 @@ def test_a_faulty_rank_is_named_among_rare_samples(rule, fault):
 @pytest.mark.slow
 def test_the_advised_rule_keeps_the_recall_that_the_default_loses():
     task = rare_signals.Task(0.005, 4, "SGD", 0.05, 32)
-    plain, default, advised = (rare_signals.train(task, r, 0, 300)[0] for r in ("mean", DEFAULT, RARE_SAMPLES_RULE))
-    assert default < plain - 0.05 < advised
+    plain, default, advised = (rare_signals.train(task, r, 0, 300)[0] for r in ("mean", DEFAULT, "auto"))
+    assert default < plain - 0.05
+    assert advised == pytest.approx(plain, abs=0.01)
 
 
 @pytest.mark.slow
@@ -105,7 +107,7 @@ def test_a_cnn_that_makes_few_mistakes_gives_no_warning():
 
 
 def test_the_default_warns_of_rare_samples():
-    assert RARE_SAMPLES_RULE in observe(TASKS[0], DEFAULT, 0, 110).warning
+    assert '"auto"' in observe(TASKS[0], DEFAULT, 0, 110).warning
 
 
 @pytest.mark.parametrize(
@@ -154,12 +156,12 @@ def test_a_size_is_no_fault_if_other_ranks_have_it_too(n, spikes, reports):
 
 
 def test_with_momentum_a_rank_must_be_ignored_for_longer():
-    reducer, weights, steps = RobustReducer(RARE_SAMPLES_RULE, 1), np.array([0, 1, 1, 1]) / 60, []
+    reducer, weights, steps = RobustReducer(WITH_MOMENTUM, 1), np.array([0, 1, 1, 1]) / 60, []
     statistics = RankStatistics(4, count_memory_steps(reducer.aggregator))
     for step in range(320):
         statistics.add_nonfinite(np.zeros(4, dtype=bool), is_scaled=False)
         steps += [step for _ in statistics.add_weights(weights, np.ones(4, dtype=bool))]
-        reducer.record.add(StepAudit(RARE_SAMPLES_RULE, tuple(weights)))
+        reducer.record.add(StepAudit(WITH_MOMENTUM, tuple(weights)))
         assert list(reducer.record.suspects(1)) == ([0] if step >= 199 else [])
     assert steps == [300]
 
@@ -172,15 +174,3 @@ def test_the_command_takes_any_rule(tmp_path, monkeypatch, capsys):
     assert r"`momentum \| median`" in capsys.readouterr().out
     cases = {(row["rule"], row["fault"]) for row in json.loads((tmp_path / "a.json").read_text())}
     assert cases == {("mean", ""), ("momentum | median", ""), ("momentum | median", "NaN")}
-
-
-def test_the_benchmark_of_faults_keeps_the_state_of_a_rule(monkeypatch):
-    states = []
-
-    def aggregate(*args, **kwargs):
-        states.append(list(kwargs.get("extras", {})))
-        return aggregate_round(*args, **kwargs)
-
-    monkeypatch.setattr(bad_gpu, "aggregate_round", aggregate)
-    bad_gpu.train(RARE_SAMPLES_RULE, bad_gpu.Scenario(), range(3), 0, 2)
-    assert states == [[], ["momentum"]]

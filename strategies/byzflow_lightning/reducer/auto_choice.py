@@ -40,7 +40,8 @@ class AutoChoice:
         """Log the rule as information. It is shown unless warnings are hidden, also if logging is not set up."""
         if not log.isEnabledFor(WARNING):
             return
-        record = log.makeRecord(log.name, INFO, __file__, 0, describe_choice(aggregator, self.rule), (), None)
+        line = describe_choice(aggregator, self.rule, is_outdated=self.rule != choose_rule(self.spec, "ddp"))
+        record = log.makeRecord(log.name, INFO, __file__, 0, line, (), None)
         if log.hasHandlers():
             log.handle(record)
         elif lastResort is not None:

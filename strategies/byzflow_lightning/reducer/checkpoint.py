@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from byzflow import Operator
 from byzflow.common import formats
 from byzflow.errors import SpecError
-from byzflow_lightning.reducer.gradient_buffer import GradientBuffer
+from byzflow_aggregators.sender_history import History
+from byzflow_lightning.reducer.rank_history import STORED_HISTORY, keeps_rank_history, pack_history
 
 
 class CheckpointStates:
@@ -19,22 +20,45 @@ class CheckpointStates:
         self.by_model: list[Any] = []  # for models whose optimizers the reducer never saw
         self._saved_aggregator = ""
 
-    def make_state_dict(
-        self, aggregator: Operator, optimizer_buffers: Iterable[GradientBuffer], model_buffers: Iterable[GradientBuffer]
-    ) -> dict[str, Any]:
-        by_optimizer = [buffer.state_dict() for buffer in optimizer_buffers] + self.by_optimizer
-        by_model = [buffer.state_dict() for buffer in model_buffers] + self.by_model
+    def make_state_dict(self, aggregator: Operator, by_optimizer: list[Any], by_model: list[Any]) -> dict[str, Any]:
+        if keeps_rank_history(aggregator):
+            by_optimizer = list(map(pack_history, by_optimizer))
+            by_model = list(map(pack_history, by_model))
+        by_optimizer = by_optimizer + self.by_optimizer
+        by_model = by_model + self.by_model
         state = {"format": formats.LIGHTNING, "aggregator": str(aggregator), "memories": by_optimizer}
         return state | {"model_memories": by_model} if any(by_model) else state
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any], aggregator: Operator) -> None:
+        """Keep the states. The ranks' histories are dropped if the aggregator has no use for them."""
         formats.check_version("the state of the aggregator", state.get("format", 0), formats.LIGHTNING)
-        self.by_optimizer, self._saved_aggregator = list(state["memories"]), state["aggregator"]
-        self.by_model = list(state.get("model_memories", ()))
+        self._saved_aggregator = state["aggregator"]
+        self.by_optimizer = list(map(dict, state["memories"]))
+        self.by_model = list(map(dict, state.get("model_memories", ())))
+        if not keeps_rank_history(aggregator):
+            for saved in (*self.by_optimizer, *self.by_model):
+                saved.pop(STORED_HISTORY, None)
+
+    def is_rank_excluded(self, rank: int, world_size: int) -> bool:
+        """Return whether a history of as many ranks has this one excluded."""
+        for state in (*self.by_optimizer, *self.by_model):
+            table = state.get(STORED_HISTORY, ())
+            if len(table) == world_size and History(table.cpu().numpy()).excluded_steps[rank]:
+                return True
+        return False
+
+    def pop_history(self) -> Mapping[str, Any]:
+        """Return the next state that only has the ranks' histories, or an empty one."""
+        for states in (self.by_optimizer, self.by_model):
+            if states and states[0].keys() <= {STORED_HISTORY}:
+                return dict(states.pop(0))
+        return {}
 
     def check_state_keys(self, aggregator: Operator, expected_keys: frozenset[str]) -> None:
         for state in (*self.by_optimizer, *self.by_model):
-            if state and (differing := ", ".join(sorted(state.keys() ^ expected_keys))):
+            keys = state.keys() - {STORED_HISTORY}
+            differing = ", ".join(sorted(keys ^ expected_keys))
+            if keys and differing:
                 raise SpecError(
                     f"the checkpoint was saved with {self._saved_aggregator}, and {aggregator} keeps another state "
                     f"({differing}): resume with the same aggregator, or load the weights alone"

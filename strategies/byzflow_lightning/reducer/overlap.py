@@ -17,6 +17,7 @@ from torch import Tensor
 from byzflow import Aggregation
 from byzflow.errors import RowsError
 from byzflow_lightning.reducer import collectives
+from byzflow_lightning.reducer.rank_history import BackwardAggregation
 from byzflow_lightning.reducer.step_audit import StepAudit
 
 
@@ -36,7 +37,7 @@ def make_future(device: torch.device) -> torch.futures.Future[Tensor]:
 class Overlap:
     """Communication hook for DDP, with one asynchronous all_to_all per bucket and one aggregation for all buckets."""
 
-    def __init__(self, aggregate: collectives.Aggregate, group: dist.ProcessGroup) -> None:
+    def __init__(self, aggregate: BackwardAggregation, group: dist.ProcessGroup) -> None:
         self.aggregate, self.group = aggregate, group
         self.audit = StepAudit("")
         self._sent: list[SentBucket] = []

@@ -17,7 +17,6 @@ from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.overlap import Overlap, make_future
 from byzflow_lightning.reducer.program_collectives import hide_collectives
-from byzflow_lightning.reducer.sync_batch_norm import protect_sync_batch_norm
 
 BUFFER_SWITCHES = ("forward_sync_buffers", "broadcast_buffers")
 """DDP's attribute for the broadcast of rank 0's buffers before a forward pass: its present name, and the former one."""
@@ -85,7 +84,6 @@ class Replica:
         self._mark_unusable, self._on_backward = mark_unusable, on_backward
         broadcasts = stop_buffer_broadcast(ddp) and ddp.module is module
         shared = broadcasts or (ddp.module is not module and f > 0)
-        protect_sync_batch_norm(module, f)
         self.buffers = BufferAgreement(module, f, self.group, shared, ddp.parameters_to_ignore, buffer_rule)
         self._buffers_due = False
         if broadcasts and next(module.buffers(), None) is not None:

@@ -23,6 +23,7 @@ from byzflow.common import torch_internals
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.verdicts.verdict import Verdict
+from byzflow_aggregators.sender_history import HISTORY
 from byzflow_lightning import deprecated
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer.auto_choice import AutoChoice
@@ -47,11 +48,13 @@ from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.overlap import Overlap
 from byzflow_lightning.reducer.program_collectives import hide_collectives
+from byzflow_lightning.reducer.rank_history import BackwardAggregation, keeps_rank_history
 from byzflow_lightning.reducer.replica import Replica, find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
 from byzflow_lightning.reducer.step_audit import Record, StepAudit, create_record
 from byzflow_lightning.reducer.step_guard import StepGuard
+from byzflow_lightning.reducer.sync_batch_norm import SyncSettings, choose_min_local_batch_size, protect_sync_batch_norm
 
 log = getLogger("byzflow_lightning")
 NO_SCALE_WITH_FSDP = "with FSDP, robust reduction supports no loss scale: train in bfloat16"
@@ -124,6 +127,7 @@ class RobustReducer(deprecated.RobustReducer):
     _buffer_rule: BufferRule = None
     _changes: ChangeWatch | None = None
     _auto: AutoChoice | None = None
+    _sync_settings: SyncSettings | None = None
 
     @accept_old_arguments(operator="aggregator", overlap="")
     def __init__(
@@ -156,7 +160,7 @@ class RobustReducer(deprecated.RobustReducer):
         self.has_usable_gradient = self.weigh = True
         self._should_audit = audit
         self.is_loss_nan: HostCopy | None = None  # see `note_loss`
-        self._state_keys: frozenset[str] = frozenset()  # of the aggregator's state in the trial; empty without one
+        self._state_keys: frozenset[str] = frozenset()  # of the state in the trial, without the ranks' histories
         self.fault_log = FaultLog(audit_file)
         self.monitor = ReductionMonitor(self.fault_log, exclude_ranks, audit)
         self._guard = StepGuard()
@@ -220,7 +224,8 @@ class RobustReducer(deprecated.RobustReducer):
 
         With `overlap`, gradients are exchanged during the backward pass and not at its end, which takes less memory and
         time. A rank then has one weight for the whole model, whatever its optimizers are. It has no effect with a
-        GradScaler or trust="gather", or if the aggregator keeps a state or is `layerwise`. FSDP always does so.
+        GradScaler or trust="gather", or if the aggregator is `layerwise` or keeps a state, except for that of "auto".
+        FSDP always does so.
         """
         torch_internals.check_torch(distributed=True)
         model = unwrap_fabric_module(model)
@@ -250,7 +255,8 @@ class RobustReducer(deprecated.RobustReducer):
             overlaps = overlap and not self._state_keys and not self._by_layer and self.trust == "shard"
             if overlaps and self._aggregate_in == "reduce":
                 raise SpecError("overlap=True aggregates in the backward pass: remove it, or aggregate_in='reduce'")
-            hook = Overlap(self._aggregate_rows, group) if overlaps else None
+            hook = Overlap(self._make_backward_aggregation(group), group) if overlaps else None
+            protect_sync_batch_norm(module, self._update_sync_settings())
             replica = Replica(ddp, module, self.f, hook, self._mark_unusable, self._note_backward, self._buffer_rule)
             self._replicas.append(replica)
             self._add_checks(replica, ddp if ddp.module is module else module)
@@ -271,9 +277,9 @@ class RobustReducer(deprecated.RobustReducer):
         if self._state_keys:
             raise SpecError(f"{self.aggregator} remembers earlier steps, which FSDP does not support: use another")
         self.monitor.attach(model, shards.group, self.aggregator, shards.hybrid_mesh)
-        name = str(self.aggregator)
-        aggregate = self._aggregate_rows
-        shards.replace_reduction(aggregate, name, self.f, self._mark_unusable, self._note_backward, self._buffer_rule)
+        protect_sync_batch_norm(model, self._update_sync_settings())
+        aggregate = self._make_backward_aggregation(shards.group)
+        shards.replace_reduction(aggregate, self.f, self._mark_unusable, self._note_backward, self._buffer_rule)
         self._shards = shards
         self.buffer_agreements = [shards.buffers]
         self._add_checks(shards, model)
@@ -282,6 +288,23 @@ class RobustReducer(deprecated.RobustReducer):
                 "FSDP: the training is protected from wrong gradients, but not from ranks that send wrong parameters"
             )
 
+    def _make_backward_aggregation(self, group: dist.ProcessGroup) -> BackwardAggregation:
+        return BackwardAggregation(self._aggregate_rows, self._deferred.checkpoint.pop_history, group)
+
+    def _list_backward_aggregations(self) -> list[BackwardAggregation]:
+        aggregations = [replica.overlap.aggregate for replica in self._replicas if replica.overlap is not None]
+        if self._shards is not None:
+            aggregations.append(self._shards.aggregate)
+        return aggregations
+
+    def _update_sync_settings(self) -> SyncSettings:
+        settings = self._sync_settings = self._sync_settings or SyncSettings()
+        settings.f = self.f or 0
+        settings.min_local_batch_size = choose_min_local_batch_size(self.aggregator)
+        was_excluded = self._deferred.checkpoint.is_rank_excluded(dist.get_rank(), dist.get_world_size())
+        settings.is_excluded = was_excluded or self.monitor.is_left_out()
+        return settings
+
     def _add_checks(self, model: Replica | ShardReducer, module: nn.Module) -> None:
         model.checks = create_replica_checks(module, self.fault_log, self.compare_every)
         self._current_checks += model.checks
@@ -289,6 +312,8 @@ class RobustReducer(deprecated.RobustReducer):
     def _forget_models(self, parameter_ids: set[int]) -> None:
         """Forget the aggregator's state, the models that are gone, and those with any of these parameters."""
         self._deferred.clear_buffers()
+        for aggregation in self._list_backward_aggregations():
+            aggregation.states.clear()
         self._model = None
         self._active_models = []
         self.buffer_agreements = []
@@ -336,10 +361,12 @@ class RobustReducer(deprecated.RobustReducer):
     def _record_audit(self, audit: StepAudit) -> None:
         self._record.add(audit)
 
-    def note_audit(self, audit: StepAudit, group: Any, loss_scale: float = 1.0) -> None:
+    def note_audit(self, audit: StepAudit, group: Any, loss_scale: float = 1.0, *, _source: object = None) -> None:
         """Keep the audit of a reduction over a group or a mesh, and report its faults. Every rank must call this."""
         self.audit = audit
-        self.monitor.end_reduction(audit, group, self.has_usable_gradient, loss_scale)
+        self.monitor.end_reduction(audit, group, self.has_usable_gradient, loss_scale, _source)
+        if self._sync_settings is not None:
+            self._sync_settings.is_excluded = self.monitor.is_left_out()
 
     # Each backward pass that communicates
 
@@ -398,12 +425,12 @@ class RobustReducer(deprecated.RobustReducer):
         for model in models:
             if isinstance(model, ShardReducer):
                 group = model.group if model.hybrid_mesh is None else model.hybrid_mesh
-                self.note_audit(model.collect_audit(), group)
+                self.note_audit(model.collect_audit(str(self.aggregator)), group, _source=model)
                 self._record_audit(self.audit)
                 if self.audit.skipped:  # until the step: a later pass would add to an incomplete gradient
                     self._guard.set_blocked(model.model.parameters(), True)
             elif model.overlap is not None:
-                self.note_audit(model.overlap.audit, model.group)
+                self.note_audit(model.overlap.audit, model.group, _source=model.overlap)
                 self._record_audit(self.audit)
                 self._guard.set_blocked(model.parameters, self.audit.skipped)
             has_nan = self.is_loss_nan is not None and bool(self.is_loss_nan.read())
@@ -530,39 +557,52 @@ class RobustReducer(deprecated.RobustReducer):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the aggregator's state as tensors, lists and numbers, complete on rank 0. All ranks must call this."""
-        buffers = self._deferred.by_optimizer.values(), self._deferred.by_model.values()
-        state = self._deferred.checkpoint.make_state_dict(self.aggregator, *buffers)
+        by_optimizer: list[Any] = [buffer.state_dict() for buffer in self._deferred.by_optimizer.values()]
+        by_model = [buffer.state_dict() for buffer in self._deferred.by_model.values()]
+        if keeps_rank_history(self.aggregator):
+            for aggregation in self._list_backward_aggregations():
+                by_optimizer += aggregation.states
+        state = self._deferred.checkpoint.make_state_dict(self.aggregator, by_optimizer, by_model)
         return state if self._auto is None else state | self._auto.make_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load a state that `state_dict` returned, before the first step.
 
         The aggregator may be another one if both keep the same kind of state, or none. Otherwise SpecError is raised
-        when training starts. "auto" takes the rule with which the run began. If that is no longer the advised one,
-        SpecError is raised unless the state is loaded before `attach`.
+        when training starts. "auto" takes the rule with which the run began. Its own state fits any number of ranks,
+        and another aggregator ignores it.
         """
         if self._auto is not None:
             stored = self._auto.read_state(state)
             if stored != self._auto:
                 self._take_stored_choice(stored)
-        self._deferred.checkpoint.load_state_dict(state)
+        self._deferred.checkpoint.load_state_dict(state, self.aggregator)
+        for aggregation in self._list_backward_aggregations():
+            aggregation.states.clear()
+        if self._is_attached():
+            self._update_sync_settings()
+
+    def _is_attached(self) -> bool:
+        return self._sync_settings is not None and dist.is_initialized()
 
     def _take_stored_choice(self, stored: AutoChoice) -> None:
-        """Let "auto" take the rule of a checkpoint. Raises SpecError if another aggregator is attached already."""
+        """Let "auto" take the rule of a checkpoint, also after `attach`: all its rules run in the same ways."""
         aggregator = resolve_aggregator(stored.expand(), stored.f)
-        if aggregator != self.aggregator:
-            if self._replicas or self._shards is not None:
-                raise SpecError(
-                    f"the checkpoint's run took {stored.rule!r} for auto, and {self.aggregator} is attached "
-                    f"already: name the aggregator {stored.expand()!r} to go on"
-                )
-            self._set_aggregator(aggregator)
         self._auto = stored
+        if aggregator == self.aggregator:
+            return
+        self._deferred.clear_buffers()
+        self._set_aggregator(aggregator)
+        self.monitor.set_aggregator(aggregator)
+        if self._is_attached() and dist.get_rank() == 0:
+            stored.log_choice(aggregator)
 
     def _run_trial(self, group: dist.ProcessGroup, device: torch.device) -> None:
         """Try the aggregator once, so that an unfit one raises now, and note the keys of its state."""
         result = run_trial(self.aggregator, self._aggregate_rows, self.trust, self._by_layer, group, device)
         self._state_keys = frozenset(result.state)
+        if keeps_rank_history(self.aggregator):
+            self._state_keys -= {HISTORY}
 
 
 def _is_deferred(model: Replica | ShardReducer) -> TypeGuard[Replica]:

@@ -21,15 +21,14 @@ from byzflow.errors import RowsError, SpecError
 from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import check_all_parameters_reduced
 from byzflow_lightning.reducer.collectives import (
-    Aggregate,
     all_gather_rows,
     gather_on_host,
     make_sharded_rows,
     round_up_to_multiple,
 )
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
+from byzflow_lightning.reducer.rank_history import BackwardAggregation
 from byzflow_lightning.reducer.step_audit import StepAudit
-from byzflow_lightning.reducer.sync_batch_norm import protect_sync_batch_norm
 
 
 class ShardReducer:
@@ -67,17 +66,15 @@ class ShardReducer:
 
     def replace_reduction(
         self,
-        aggregate: Aggregate,
-        aggregator: str,
+        aggregate: BackwardAggregation,
         f: int,
         mark_unusable: Callable[[Tensor], None],
         on_backward: Callable[[ShardReducer, bool], None],
         buffer_rule: BufferRule = None,
     ) -> None:
         """Replace FSDP's reduction. `on_backward` runs before each module is reduced. Every rank must call this."""
-        self._aggregate, self._aggregator = aggregate, aggregator
+        self.aggregate = aggregate
         self._mark_unusable, self._on_backward = mark_unusable, on_backward
-        protect_sync_batch_norm(self.model, f)
         is_shared = f > 0  # FSDP leaves each rank its own buffers
         self.buffers = BufferAgreement(self.model, f, self.group, is_shared, rule=buffer_rule)
         for module in self._fsdp2_modules:
@@ -104,7 +101,7 @@ class ShardReducer:
         received = torch.empty_like(input_tensor)
         dist.all_to_all_single(received, input_tensor, group=group)
         try:
-            result = self._aggregate(make_sharded_rows(received.view(n, -1).unbind(), group))
+            result = self.aggregate(make_sharded_rows(received.view(n, -1).unbind(), group), len(self._results))
             output_tensor.copy_(result.value)
             if op == dist.ReduceOp.SUM:  # FSDP divides by the number of ranks itself
                 output_tensor *= n
@@ -114,7 +111,7 @@ class ShardReducer:
         self._results.append(result)
         self._seconds += time.perf_counter() - start
 
-    def collect_audit(self) -> StepAudit:
+    def collect_audit(self, aggregator: str) -> StepAudit:
         """Return the audit of all modules since the last call. Every rank must call this."""
         results, self._results = self._results, []
         seconds, self._seconds = self._seconds, 0.0
@@ -136,7 +133,7 @@ class ShardReducer:
             return StepAudit.of_none(len(table))
         mean_weights = tuple(table[:, 0].tolist()) if weights else ()
         votes = max((result.votes for result in usable), default=0)
-        return StepAudit(self._aggregator, mean_weights, rejected, votes, seconds)
+        return StepAudit(aggregator, mean_weights, rejected, votes, seconds)
 
 
 def _reduce_fsdp1_gradient(reducer: ShardReducer, gradient: Tensor, output: Tensor | None = None) -> None:

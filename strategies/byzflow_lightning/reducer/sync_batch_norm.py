@@ -1,12 +1,18 @@
-"""SyncBatchNorm that leaves out the ranks whose statistics are not finite or lie far away, forwards and backwards.
+"""SyncBatchNorm that leaves out the ranks whose statistics are not finite or lie far away, and those that are excluded.
 
 It withstands accidents. An attacker can stay within the limits, and so influence the gradients of honest ranks.
-All decisions are made on the device, so the host does not wait for them.
+All decisions about values are made on the device, so the host does not wait for them.
+
+The exact backward pass centres the gradient over all ranks. Each rank's gradient then has a large part that cancels
+only in the plain sum. With unequal weights, that part corrupts the running statistics. Centring on the rank's own batch
+avoids this, but loses about 1 / (batch size) of the signal. So the choice depends on the batch size, and on how often
+the aggregator departs from the mean.
 """
 
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 from logging import getLogger
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -15,24 +21,52 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from byzflow import Operator
 from byzflow.errors import ModelError
-from byzflow_lightning.reducer.collectives import all_gather_rows
+from byzflow_lightning.reducer.collectives import all_gather_rows, gather_on_host
 from byzflow_lightning.reducer.program_collectives import hide_collectives, note_collective
+from byzflow_lightning.reducer.rank_history import keeps_rank_history
 
 log = getLogger("byzflow_lightning")
 MAX_RATIO = 10.0  # of a rank's deviation to the largest one that f ranks cannot have made
 MIN_SAMPLES, MAX_RATIO_OF_FEW_SAMPLES = 4, 1000.0  # the statistics of fewer samples differ widely by chance
 PEAK_DECAY = 0.95  # for each backward pass: a hard sample is no fault if recent gradients were as large
-_TOLERATED: WeakKeyDictionary[nn.Module, int] = WeakKeyDictionary()  # f of each protected model
+MIN_LOSSLESS_BATCH_SIZE = 16  # from here on, local centring trains as well as the exact pass
+MIN_USABLE_BATCH_SIZE = 4  # below it, local centring loses too much of the signal
+EXCLUDED_SHARE = 1e-15  # of an excluded rank's samples; not 0, since a layer's group may have no other rank
+
+
+@dataclass
+class SyncSettings:
+    """What the layers must know of a reducer. It keeps this up to date."""
+
+    f: int = 0
+    min_local_batch_size: float = math.inf
+    is_excluded: bool = False  # whether this rank's gradient is not expected to count
+    has_warned: bool = False
+
+
+_SETTINGS: WeakKeyDictionary[nn.Module, SyncSettings] = WeakKeyDictionary()  # by layer, the latest ones last
+_BATCH_SIZES: WeakKeyDictionary[nn.Module, int] = WeakKeyDictionary()  # of the median rank in each layer's first pass
 _PEAKS: WeakKeyDictionary[nn.Module, Tensor] = WeakKeyDictionary()  # the size of recent gradients of each layer
 _forward_of_torch = nn.SyncBatchNorm.forward
 
 
-def protect_sync_batch_norm(model: nn.Module, f: int) -> None:
+def choose_min_local_batch_size(aggregator: Operator) -> float:
+    """Return the batch size of a rank from which gradients are centred locally."""
+    if aggregator.name == "mean":
+        return math.inf
+    return MIN_LOSSLESS_BATCH_SIZE if keeps_rank_history(aggregator) else MIN_USABLE_BATCH_SIZE
+
+
+def protect_sync_batch_norm(model: nn.Module, settings: SyncSettings) -> None:
     """Replace the forward pass of SyncBatchNorm while a model with one lives. So its copies are protected too."""
     if not any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
         return
-    _TOLERATED[model] = f
+    for module in model.modules():
+        _BATCH_SIZES.pop(module, None)
+        if isinstance(module, nn.SyncBatchNorm):
+            _SETTINGS[module] = settings
     disable: Any = torch.compiler.disable
     nn.SyncBatchNorm.forward = disable(_run_layer)  # type: ignore[method-assign]
     if dist.get_rank() == 0:
@@ -43,79 +77,117 @@ def protect_sync_batch_norm(model: nn.Module, f: int) -> None:
 
 
 def _run_layer(layer: Any, input: Tensor) -> Tensor:
-    if not (_TOLERATED and layer.training and dist.is_initialized()):
+    if not (_SETTINGS and layer.training and dist.is_initialized()):
         return _forward_of_torch(layer, input)
     if input.dim() < 2 or input.shape[1] != layer.num_features:
         raise ModelError(f"SyncBatchNorm expected {layer.num_features} channels, got the shape {tuple(input.shape)}")
     group: Any = layer.process_group or dist.group.WORLD
-    f = min(max(_TOLERATED.values()), (group.size() - 1) // 2)
+    settings = _SETTINGS.get(layer) or list(_SETTINGS.values())[-1]
     apply: Any = _Normalize.apply
-    output: Tensor = apply(input, layer.weight, layer.bias, layer, group, f)
+    output: Tensor = apply(input, layer.weight, layer.bias, layer, group, settings)
     return output
 
 
 class _Normalize(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, weight: Any, bias: Any, layer: Any, group: Any, f: int) -> Tensor:
-        values, channels = _widen(x), x.shape[1]
-        count = values.new_full((1,), x.numel() // channels)
-        if x.numel():
-            variance, mean = torch.var_mean(values, _list_sample_dims(x), correction=0)
-        else:
-            variance = mean = values.new_zeros(channels)
-        rows = _gather_rows(torch.cat([mean, variance, count]), group)
-        means, variances, counts = rows.split_with_sizes([channels, channels, 1], 1)
-        is_valid = rows.isfinite().all(1) & (counts[:, 0] > 0)
-        center = _compute_median(means, is_valid)
-        deviations = (variances + (means - center).square() + layer.eps).sum(1).sqrt()
-        is_valid = is_valid & deviations.isfinite()
-        has_few = _compute_median(counts, is_valid)[0] < MIN_SAMPLES
-        ratio = MAX_RATIO + has_few * (MAX_RATIO_OF_FEW_SAMPLES - MAX_RATIO)
-        is_kept = is_valid & (deviations <= ratio * _find_reference(deviations, is_valid, f))
-
-        total = _sum_rows(counts, is_kept)
-        shares = counts / total
-        mean = _sum_rows(shares * means, is_kept)
-        variance = _sum_rows(shares * (variances + (means - mean).square()), is_kept)
+    def forward(ctx: Any, x: Tensor, weight: Any, bias: Any, layer: Any, group: Any, settings: SyncSettings) -> Tensor:
+        values = x.to(torch.promote_types(x.dtype, torch.float32))
+        weight = None if weight is None else weight.to(values.dtype)
+        bias = None if bias is None else bias.to(values.dtype)
+        ctx.layer = layer
+        ctx.group = group
+        ctx.f = min(settings.f, (group.size() - 1) // 2)
+        ctx.share = EXCLUDED_SHARE if settings.is_excluded else 1.0
+        rows = _gather_rows(_summarize_batch(values, ctx.share), group)
+        ctx.centers_locally = _agree_on_batch_size(layer, x, group, settings) >= settings.min_local_batch_size
+        mean, variance, total, is_kept = _combine_statistics(rows, ctx.f, layer.eps)
         _update_running_statistics(layer, mean, variance, total)
-
-        inverse = (variance + layer.eps).rsqrt()
-        ctx.save_for_backward(x, weight, mean, inverse, is_kept, total, ratio)
-        ctx.layer, ctx.group, ctx.f = layer, group, f
-        scale = inverse if weight is None else inverse * weight
-        output = (values - _spread(mean, x)).mul_(_spread(scale, x))
-        if bias is not None:
-            output += _spread(bias, x)
-        return output.to(x.dtype)
+        ctx.save_for_backward(x, weight, mean, variance, total, is_kept, rows)
+        return _normalize_values(values, weight, bias, mean, variance, layer.eps).to(x.dtype)
 
     @staticmethod
     @torch.autograd.function.once_differentiable
     def backward(ctx: Any, output_grad: Tensor) -> Any:
-        x, weight, mean, inverse, was_kept, total, ratio = ctx.saved_tensors
-        grad, dims = _widen(output_grad), _list_sample_dims(x)
-        normalized = (_widen(x) - _spread(mean, x)).mul_(_spread(inverse, x))
-        bias_grad, weight_grad = grad.sum(dims), (grad * normalized).sum(dims)
-        input_grad = None
-        if ctx.needs_input_grad[0]:
+        x, weight, mean, variance, total, was_kept, statistics = ctx.saved_tensors
+        needs_input, needs_weight, needs_bias, *_ = ctx.needs_input_grad
+        values = x.to(mean.dtype)
+        grad = output_grad.to(mean.dtype)
+        eps = ctx.layer.eps
+        inverse = (variance + eps).rsqrt()
+        if weight is None:
+            weight = torch.ones_like(mean)
+        if x.numel():  # in training mode, the kernel centres on this batch; else it does not centre
+            input_grad, weight_grad, bias_grad = torch.ops.aten.native_batch_norm_backward(
+                grad, values, weight, mean, variance, mean, inverse, ctx.centers_locally, eps, [True] * 3
+            )
+        else:
+            input_grad, weight_grad, bias_grad = map(torch.zeros_like, (grad, mean, mean))
+        if needs_input and not ctx.centers_locally:
             norm = torch.linalg.vector_norm(grad)[None]  # the sums alone may be near 0 by chance
-            rows = _gather_rows(torch.cat([bias_grad, weight_grad, norm]), ctx.group)
-            is_kept = _select_gradient_rows(rows, was_kept, ratio, ctx.layer, ctx.f)
-            mean_grad, slope = (_sum_rows(rows[:, :-1], is_kept) / total).chunk(2)
-            scale = inverse if weight is None else inverse * weight
-            centered = grad - _spread(mean_grad, x) - normalized.mul_(_spread(slope, x))
-            input_grad = centered.mul_(_spread(scale, x)).to(x.dtype)
-        _, needs_weight, needs_bias, *_ = ctx.needs_input_grad
-        return input_grad, weight_grad if needs_weight else None, bias_grad if needs_bias else None, None, None, None
+            rows = _gather_rows(torch.cat([ctx.share * bias_grad, ctx.share * weight_grad, norm]), ctx.group)
+            is_kept = _select_gradient_rows(rows, was_kept, statistics[:, -1:], ctx.layer, ctx.f)
+            sums = (rows[:, :-1] * is_kept).nansum(0).view(2, -1)
+            offset, slope = sums * (inverse * weight / total)
+            input_grad -= _normalize_values(values, slope, offset, mean, variance, eps)
+        weight_grad = weight_grad if needs_weight else None
+        bias_grad = bias_grad if needs_bias else None
+        return input_grad.to(x.dtype), weight_grad, bias_grad, None, None, None
 
 
-def _select_gradient_rows(rows: Tensor, was_kept: Tensor, ratio: Tensor, layer: nn.Module, f: int) -> Tensor:
-    sizes = torch.linalg.vector_norm(rows, dim=1)
-    is_valid = was_kept & sizes.isfinite()
-    reference = _find_reference(sizes, is_valid, f)
+def _agree_on_batch_size(layer: nn.Module, x: Tensor, group: dist.ProcessGroup, settings: SyncSettings) -> int:
+    """Return the layer's usual batch size. It decides on a collective operation, so it is equal on all ranks."""
+    if layer not in _BATCH_SIZES:
+        sizes = gather_on_host(torch.tensor([len(x)], device="cpu"), group, x.device)
+        size = int(sizes.median())
+        is_unsafe = size < settings.min_local_batch_size == MIN_USABLE_BATCH_SIZE
+        if is_unsafe and not settings.has_warned and dist.get_rank() == 0:
+            settings.has_warned = True
+            log.warning(
+                "SyncBatchNorm needs %d samples per rank with this aggregator, got %d, so its running statistics may "
+                'be wrong: use the aggregator "auto", or larger batches',
+                MIN_USABLE_BATCH_SIZE,
+                size,
+            )
+        _BATCH_SIZES[layer] = size
+    return _BATCH_SIZES[layer]
+
+
+def _summarize_batch(values: Tensor, share: float) -> Tensor:
+    """Return the channels' means and variances, the number of samples, and the square of the tolerated ratio."""
+    channels = values.shape[1]
+    count = values.numel() // channels
+    if count:
+        variance, mean = torch.var_mean(values, [0, *range(2, values.dim())], correction=0)
+    else:
+        variance = mean = values.new_full((channels,), math.nan)
+    ratio = MAX_RATIO if count >= MIN_SAMPLES else MAX_RATIO_OF_FEW_SAMPLES
+    return torch.cat([mean, variance, values.new_full((1,), share * count), values.new_full((1,), ratio**2)])
+
+
+def _combine_statistics(rows: Tensor, f: int, eps: float) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+    """Return the mean, the variance and the number of the kept ranks' samples, and which ranks are kept, (n, 1)."""
+    channels = rows.shape[1] // 2 - 1
+    means, variances, counts, squared_ratios = rows.split_with_sizes([channels, channels, 1, 1], 1)
+    center = means.sort(0).values[(len(rows) - 1) // 2].nan_to_num(0.0, 0.0, 0.0)
+    offsets = means - center
+    squares = torch.addcmul(variances, offsets, offsets)
+    deviations = squares.mean(1, keepdim=True)
+    is_kept = deviations < squared_ratios * (_find_reference(deviations, f) + eps)
+    counts = counts * is_kept
+    total = counts.sum()
+    shares = counts / total
+    shift = (shares * offsets).nansum(0)  # a share of 0 turns Inf into NaN
+    variance = torch.addcmul((shares * squares).nansum(0), shift, shift, value=-1).clamp_(min=0)
+    return center + shift, variance, total, is_kept
+
+
+def _select_gradient_rows(rows: Tensor, was_kept: Tensor, squared_ratios: Tensor, layer: nn.Module, f: int) -> Tensor:
+    sizes = torch.linalg.vector_norm(rows, dim=1, keepdim=True) / was_kept  # not finite for the other ranks
+    reference = _find_reference(sizes, f)
     if layer in _PEAKS:
         reference = torch.maximum(reference, PEAK_DECAY * _PEAKS[layer].to(reference))
-    _PEAKS[layer] = torch.where(reference.isfinite(), reference, 0)
-    is_kept: Tensor = is_valid & (sizes <= ratio * reference)
+    _PEAKS[layer] = reference.nan_to_num(posinf=0.0)
+    is_kept: Tensor = sizes < squared_ratios.sqrt() * reference
     return is_kept
 
 
@@ -124,9 +196,11 @@ def _update_running_statistics(layer: Any, mean: Tensor, variance: Tensor, total
         return
     layer.num_batches_tracked.add_(1)
     momentum = 1 / layer.num_batches_tracked if layer.momentum is None else layer.momentum
-    unbiased = variance * total / (total - 1)
+    degrees = total - 1
+    rate = momentum * degrees.clamp(0, 1)  # one sample has no variance, and changes nothing
+    unbiased = torch.addcdiv(variance, variance, degrees.clamp(min=1))
     for running, value in ((layer.running_mean, mean), (layer.running_var, unbiased)):
-        running.copy_(torch.where(total > 1, running + momentum * (value - running), running))
+        running.lerp_(value.to(running.dtype), rate.to(running.dtype))
 
 
 def _gather_rows(row: Tensor, group: dist.ProcessGroup) -> Tensor:
@@ -134,29 +208,12 @@ def _gather_rows(row: Tensor, group: dist.ProcessGroup) -> Tensor:
     return hide_collectives(all_gather_rows)(row, group)
 
 
-def _compute_median(rows: Tensor, is_valid: Tensor) -> Tensor:
-    ordered = torch.where(is_valid[:, None], rows, math.inf).sort(0).values
-    middle = ((is_valid.sum() - 1) // 2).clamp(min=0)
-    return ordered.index_select(0, middle[None])[0]
+def _find_reference(sizes: Tensor, f: int) -> Tensor:
+    """Return the largest finite size but f. It is Inf if too few sizes are finite to outvote f."""
+    return sizes.nan_to_num(-math.inf, -math.inf).sort(0).values[-1 - f].abs()
 
 
-def _find_reference(sizes: Tensor, is_valid: Tensor, f: int) -> Tensor:
-    """Return the largest valid size but f. It is Inf if too few ranks are valid to outvote f."""
-    ordered = torch.where(is_valid, sizes, -math.inf).sort(descending=True).values
-    return torch.where(is_valid.sum() > f, ordered[f], math.inf)
-
-
-def _sum_rows(rows: Tensor, is_kept: Tensor) -> Tensor:
-    return torch.where(is_kept[:, None], rows, 0).sum(0)
-
-
-def _widen(x: Tensor) -> Tensor:
-    return x.to(torch.promote_types(x.dtype, torch.float32))
-
-
-def _list_sample_dims(x: Tensor) -> list[int]:
-    return [0, *range(2, x.dim())]
-
-
-def _spread(by_channel: Tensor, x: Tensor) -> Tensor:
-    return by_channel.view(-1, *[1] * (x.dim() - 2))
+def _normalize_values(values: Tensor, weight: Any, bias: Any, mean: Tensor, variance: Tensor, eps: float) -> Tensor:
+    if not values.numel():
+        return values.clone()
+    return torch.native_batch_norm(values, weight, bias, mean, variance, False, 0.0, eps)[0]

@@ -1,4 +1,4 @@
-"""Run by three ranks: each twin program without byzflow, with the mean, and with the default beside a bad rank.
+"""Run by three ranks: each twin program without byzflow, with the mean, with "auto", and beside a bad rank.
 
 `python -m tests.lightning.ranks 3 tests.lightning.twins.harness FILE ddp|fsdp [PROGRAM ...]`
 """
@@ -148,6 +148,8 @@ def compare(program, kind, folder, fault, bad_rank):
     """Return how a program's runs with byzflow differ from the one without."""
     plain = run(program, kind, folder / "plain")
     mean = run(program, kind, folder / "mean", lambda: [RobustDDP("mean")])
+    auto = run(program, kind, folder / "auto", lambda: [RobustDDP("auto", f=1)])
+    auto_differences = differences(plain, auto, tolerance=program.tolerance)
     if rank():  # DDP gives the other ranks the buffers of rank 0 no sooner than in their next forward pass
         del plain["buffers"], mean["buffers"]
     robust = RobustDDP(f=1)
@@ -158,6 +160,7 @@ def compare(program, kind, folder, fault, bad_rank):
     everyone = of_all_ranks((differences(plain, mean, f"rank {rank()}", program.tolerance), shared))
     return {
         "differences": [line for lines, _ in everyone for line in lines],
+        "differences with auto": auto_differences,
         "disagreements": [line for _, other in everyone for line in differences(shared, other, tolerance=0)],
         "not finite": [
             name for values in shared["metrics"].values() for name, value in values.items() if not math.isfinite(value)

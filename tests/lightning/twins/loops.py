@@ -1,4 +1,4 @@
-"""Run by three ranks: loops without a Trainer, each without byzflow, with the mean, and beside a bad rank.
+"""Run by three ranks: loops without a Trainer, each without byzflow, with the mean, with "auto", and beside a bad rank.
 
 A loop gets a list of no or one reducer, and its batches. It returns its models, and numbers that it has observed.
 """
@@ -186,12 +186,14 @@ def held_out_loss(state):
 def compare(loop, fault, bad_rank):
     expected = of_all_ranks(outcome_of(loop, []))[0]  # DDP's buffers are those of rank 0
     mean = outcome_of(loop, [RobustReducer("mean")])
+    auto = outcome_of(loop, [RobustReducer("auto", f=1)])
     reducer = RobustReducer(f=1)
     attacked = outcome_of(loop, [reducer], fault if rank() == bad_rank else None)
     everyone = of_all_ranks((differences(expected, mean, f"rank {rank()}"), attacked))
     states = (Network().state_dict(), expected["states"][-1], attacked["states"][-1])
     return {
         "differences": [line for lines, _ in everyone for line in lines],
+        "differences with auto": differences(expected, auto),
         "disagreements": [line for _, other in everyone for line in differences(attacked, other, tolerance=0)],
         "not finite": [name for state in attacked["states"] for name in state if not state[name].isfinite().all()],
         "losses": [held_out_loss(state) for state in states],

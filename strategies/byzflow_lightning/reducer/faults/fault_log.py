@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from byzflow.common.fault_file import RARE_SAMPLE, Fault, append_fault
+from byzflow.common.fault_file import EXCLUDED, RARE_SAMPLE, RETURNED, Fault, append_fault
 from byzflow.errors import ByzflowError, SpecError, format_error, sanitize_line
 from byzflow.verdicts.ranks import judge_faults, name_rank
 from byzflow.verdicts.rounds import MAX_LOW_SHARE, Round
@@ -140,9 +140,11 @@ class FaultLog:
         repeats = repeats + 1 if 0 < step - last_step <= QUIET_STEPS else 1
         self._episodes[rank, kind] = step, repeats
         self._counts[rank, kind] += 1
-        if kind != RARE_SAMPLE:
+        if kind == RETURNED:
+            self._suspects = {other: last for other, last in self._suspects.items() if other != rank}
+        elif kind != RARE_SAMPLE:
             self._suspects = {**self._suspects, rank: step}
-        if repeats.bit_count() != 1:
+        if repeats.bit_count() != 1 and kind not in (EXCLUDED, RETURNED):
             return
         host, device = self._places.get(rank, ("?", "?"))
         fault = Fault(
@@ -178,6 +180,12 @@ class FaultLog:
 def count_suspects(fault_log: FaultLog) -> int:
     """Return the number of ranks with a recent fault. Only the rank that writes knows them."""
     return len(fault_log._suspects)
+
+
+def keep_suspect(fault_log: FaultLog, rank: int) -> None:
+    """Note that a reported fault lasts in this step."""
+    if fault_log.is_writer:
+        fault_log._suspects = {**fault_log._suspects, rank: fault_log.step}
 
 
 def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:

@@ -16,10 +16,12 @@ from torch import Tensor, nn
 
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.participation import LogBackoff
+from byzflow.common.fault_file import RARE_SAMPLE
 from byzflow.errors import SpecError
 from byzflow.rows import Rows
 from byzflow_lightning.reducer.buffers import BufferAgreement
 from byzflow_lightning.reducer.collectives import gather_on_first_host, gather_on_host
+from byzflow_lightning.reducer.faults.exclusions import ExclusionLog, HistoryEvidence
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, gather_texts, list_global_ranks
 from byzflow_lightning.reducer.faults.rank_statistics import (
     Finding,
@@ -35,6 +37,7 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
 )
 from byzflow_lightning.reducer.fsdp import get_compute_device
 from byzflow_lightning.reducer.host.copies import HostCopy
+from byzflow_lightning.reducer.rank_history import keeps_rank_history
 from byzflow_lightning.reducer.step_audit import StepAudit, count_memory_steps
 
 log = getLogger("byzflow_lightning")
@@ -44,7 +47,7 @@ MIN_VARIANCE_SHARE = 0.25  # of a squared distance; the estimate of one step may
 NONFINITE = "NaN"
 NO_BATCH = ""
 CHECK_ERROR = "check this rank's batch and memory; the other ranks train on"
-RARE_SAMPLES_RULE = "momentum(beta=0.95) | nnm | caf"
+RARE_SAMPLES_RULE = "auto"
 MIN_LONG_RATIO = 4.0  # of a long gradient, to the median
 MAX_CUT_WEIGHT = 0.5  # of an equal share; a long gradient with less was cut
 MIN_CUT_COSINE = 0.15  # between the cut gradients of different ranks, if they point one way
@@ -129,6 +132,14 @@ def find_faults(statistics: RankStatistics, audit: StepAudit, table: Tensor) -> 
     return keep_first_findings(findings)
 
 
+def find_jumps(statistics: RankStatistics, audit: StepAudit, distances: FloatArray) -> list[Finding]:
+    """Return the findings on single huge gradients, which `monitored_mean` suppresses without an exclusion."""
+    is_usable = np.isfinite(distances)
+    sizes = _remove_error_of_mean(np.where(is_usable, distances, 0), np.array(audit.weights))
+    findings = statistics.add_sizes(np.where(is_usable, sizes, np.nan), "deviation")
+    return [finding for finding in findings if finding.kind in ("jump", RARE_SAMPLE)]
+
+
 def _remove_error_of_mean(distances: FloatArray, weights: FloatArray) -> FloatArray:
     """Return how far each gradient is from the true one, if the aggregate is a plain mean. Else return the distances.
 
@@ -185,7 +196,7 @@ class CutHistory:
         return (
             f"rare samples lose their weight: the longest gradient was over {MIN_LONG_RATIO:g} times the median and "
             f"was cut in at least {MIN_CUTS} of the last {span} steps, on {len(set(ranks))} different ranks. "
-            f'Next: use the aggregator "{RARE_SAMPLES_RULE}" (not with FSDP), or larger batches'
+            f'Next: start a run with the aggregator "{RARE_SAMPLES_RULE}" alone, or use larger batches'
         )
 
 
@@ -193,12 +204,15 @@ class ReductionMonitor:
     """Reports to a `FaultLog` after each reduction.
 
     The first rank judges. In each step the ranks exchange one small message, and one more to explain a rejection.
+    `monitored_mean` needs no such message: its own evidence replaces the tests for lasting faults.
 
     Attributes
     ----------
     excluded_rows : the places of `exclude_ranks` among the gradients that this rank aggregates.
     cause : why this rank's next gradient is not usable, if the caller knows it: NONFINITE, or an error's text.
     """
+
+    _histories: HistoryEvidence | None = None
 
     def __init__(self, fault_log: FaultLog, exclude_ranks: Iterable[int], audit: bool) -> None:
         ranks = list(exclude_ranks) if isinstance(exclude_ranks, Iterable) else [None]
@@ -231,30 +245,47 @@ class ReductionMonitor:
         self.excluded_rows = frozenset(row for row, rank in enumerate(ranks) if rank in self._excluded)
         self._fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
         self._device = get_compute_device(model)
-        self._statistics = {}
+        self.set_aggregator(aggregator)
+        self._rejected_steps = 0  # of this rank, in a row
         self._far_statistics = defaultdict[int, Streaks](Streaks)  # by the id of a model's buffers
-        self._memory_steps = count_memory_steps(aggregator)
-        self._cuts = dict[tuple[int, ...], CutHistory]()  # by the ranks of a group, until its warning
         width = choose_sketch_width(len(ranks) if hybrid_mesh is None else hybrid_mesh.size())
         if self._should_audit:
             self._evidence[len(ranks)] = AggregationEvidence(len(ranks), width, group.rank())
         if self._excluded and self._fault_log.is_writer:
             log.warning("exclude_ranks: the gradients of ranks %s do not count", sorted(self._excluded))
 
+    def set_aggregator(self, aggregator: Operator) -> None:
+        self._statistics = {}
+        self._memory_steps = count_memory_steps(aggregator)
+        self._cuts = dict[tuple[int, ...], CutHistory]()  # by the ranks of a group, until its warning
+        self._histories = HistoryEvidence() if keeps_rank_history(aggregator) else None
+        self._exclusions = ExclusionLog(self._fault_log)
+
+    def is_left_out(self) -> bool:
+        """Return whether this rank's next gradient is not expected to count."""
+        return dist.get_rank() in self._excluded | self._exclusions.ranks or self._rejected_steps > 1
+
     def start_sample(self, rows: Any) -> HostCopy | None:
         """Begin to copy some coordinates of the rows, for `note_aggregation`; None if their group has no audit."""
-        if not self._evidence:
+        if not self._evidence or self._histories is not None:
             return None
         rows = Rows.of(rows)
         evidence = self._evidence.get(rows.n)
         return None if evidence is None else evidence.start_sample(rows)
 
     def note_aggregation(self, sample: HostCopy | None, result: Aggregation) -> None:
-        if sample is not None:
+        if self._histories is not None:
+            self._histories.add_aggregation(result)
+        elif sample is not None:
             self._evidence[len(sample.source)].add_aggregation(sample, result)
 
-    def end_reduction(self, audit: StepAudit, group: Any, is_usable: bool, loss_scale: float = 1.0) -> None:
-        """Report the faults of a reduction over a group or a mesh. Every rank must call this."""
+    def end_reduction(
+        self, audit: StepAudit, group: Any, is_usable: bool, loss_scale: float = 1.0, source: object = None
+    ) -> None:
+        """Report the faults of a reduction over a group or a mesh. Every rank must call this.
+
+        `source` is the model or the buffer whose gradient was reduced.
+        """
         ranks = tuple(list_global_ranks(group))
         if ranks not in self._statistics:
             self._statistics[ranks] = RankStatistics(len(ranks), self._memory_steps)
@@ -273,12 +304,37 @@ class ReductionMonitor:
         elif audit.skipped and loss_scale <= 1:
             self._log_without_fault(audit.line())
         findings = self._explain_rejections(ranks, causes, loss_scale)
-        table = self._gather_table(group) if self._should_audit else None
-        if table is not None and not audit.skipped and self._fault_log.is_writer:
-            findings += find_faults(self._statistics[ranks], audit, table)
-            self._warn_of_cuts(ranks, table, audit)
+        is_rejected = ranks.index(dist.get_rank()) in causes
+        self._rejected_steps = self._rejected_steps + 1 if is_rejected else 0
+        if self._histories is not None:
+            findings += self._judge_histories(ranks, audit, group, source)
+        elif self._should_audit:
+            findings += self._judge_sketches(ranks, audit, group)
         for finding in findings:
             self._fault_log.report(ranks[finding.rank], *finding[1:])
+
+    def _judge_sketches(self, ranks: tuple[int, ...], audit: StepAudit, group: Any) -> list[Finding]:
+        table = self._gather_table(group)
+        if table is None or audit.skipped or not self._fault_log.is_writer:
+            return []
+        findings = find_faults(self._statistics[ranks], audit, table)
+        self._warn_of_cuts(ranks, table, audit)
+        return findings
+
+    def _judge_histories(self, ranks: tuple[int, ...], audit: StepAudit, group: Any, source: object) -> list[Finding]:
+        """Report exclusions, also without an audit. Return the jumps of the other ranks."""
+        assert self._histories is not None
+        if hasattr(group, "mesh"):
+            table = self._join_replicas(self._histories.pop_table(group.size(1)), group)
+        else:
+            table = self._histories.pop_table(len(ranks))
+        if audit.skipped:
+            return []
+        self._exclusions.report_changes(source, ranks, table)
+        if not (audit.weights and self._fault_log.is_writer):
+            return []
+        jumps = find_jumps(self._statistics[ranks], audit, table.numpy()[:, 0])
+        return [jump for jump in jumps if ranks[jump.rank] not in self._exclusions.ranks]
 
     def _warn_of_cuts(self, ranks: tuple[int, ...], table: Tensor, audit: StepAudit) -> None:
         """Warn once for each group if the aggregator keeps cutting the gradients of rare samples."""
@@ -311,8 +367,12 @@ class ReductionMonitor:
             parts = gather_on_first_host(part, group, self._device)
             return None if parts is None else join_evidence(distances, parts)
         table = join_evidence(distances, gather_on_host(part, shard_group, self._device))
-        tables = gather_on_host(table.flatten(), group.get_group(0), self._device)
-        gathered: Tensor = tables.view(-1, table.shape[1])[group.mesh.cpu().flatten().argsort()]
+        return self._join_replicas(table, group)
+
+    def _join_replicas(self, table: Tensor, mesh: Any) -> Tensor:
+        """Return the rows of all replicas, by ascending rank. Every rank must call this."""
+        tables = gather_on_host(table.flatten(), mesh.get_group(0), self._device)
+        gathered: Tensor = tables.view(-1, table.shape[1])[mesh.mesh.cpu().flatten().argsort()]
         return gathered
 
     def _explain_rejections(self, ranks: tuple[int, ...], causes: dict[int, str], loss_scale: float) -> list[Finding]:
