@@ -28,7 +28,7 @@ class Observer:
     """Shows simulated ranks to the statistics of `RobustReducer` and of `RankWatch`."""
 
     def __init__(self, n, rule):
-        aggregator = resolve_aggregator(rule, int(rule != "mean"))
+        aggregator = resolve_aggregator(rule, 1)
         self.reducer, self.record = RankStatistics(n, count_memory_steps(aggregator)), create_record(aggregator)
         self.watch, self.cuts = (RankStatistics(n), Comparison(n)), CutHistory()
         self.named_by_reducer, self.named_by_watch, self.warning = set(), set(), ""
@@ -104,6 +104,15 @@ def test_a_cnn_that_makes_few_mistakes_gives_no_warning():
         small_gpt.set_gradient(model, result.value)
         optimizer.step()
     assert long_steps > 40
+
+
+def test_a_rank_that_misses_moderately_rare_samples_has_no_steady_difference():
+    statistics, generator = RankStatistics(4), np.random.default_rng(0)
+    for step in range(40):
+        gradients = 1 + 0.3 * generator.normal(size=(4, 50))
+        gradients[1 + step % 3] *= -6
+        statistics.add_sizes(np.linalg.norm(gradients, axis=1))
+        assert statistics.add_sketches(gradients, np.ones(4, dtype=bool)) == []
 
 
 def test_the_default_warns_of_rare_samples():

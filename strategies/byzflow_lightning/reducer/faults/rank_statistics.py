@@ -256,14 +256,15 @@ class RankStatistics:
         A gradient that is far too large is skipped: it would still be named here after its rank was healed.
         """
         is_usable = is_usable & np.isfinite(sketches).all(1) & (self._gross_steps == 0) & ~self._is_nonfinite
-        if self._has_rare_samples:  # a few of them look like other data
+        has_heavy_tail = 2 * (self._peak_ratios > MAX_SIZE_RATIO).sum() >= self.n
+        if has_heavy_tail:  # a few rare samples look like other data
             is_usable &= ~self._large._flags[-1]
         if is_usable.sum() < 3:
             return []
         directions = _normalize_rows(np.where(is_usable[:, None], sketches, 0))
         deviations = (directions - directions.sum(0) / is_usable.sum()) * is_usable[:, None]
         deviations = _normalize_rows(deviations, MIN_DEVIATION)
-        if self._has_rare_samples:  # all ranks without one deviate in the same direction
+        if has_heavy_tail:  # all ranks without one deviate in the same direction
             deviations[is_usable] -= deviations[is_usable].mean(0)
         if isinstance(self._deviation_sums, np.ndarray):  # it is 0.0 before the first step
             self._cosines.append(np.einsum("ij,ij->i", deviations, _normalize_rows(self._deviation_sums)))
