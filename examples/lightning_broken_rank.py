@@ -34,7 +34,7 @@ if __name__ == "__main__":
         enable_checkpointing=False,
         enable_model_summary=False,
         enable_progress_bar=False,
-        callbacks=[RobustDDP("accidents", f=1)],  # without it, the model becomes NaN
+        callbacks=[RobustDDP("auto", f=1)],  # without it, the model becomes NaN
     )
     trainer.fit(module, DataLoader(numbers, batch_size=32))
     if trainer.is_global_zero:

@@ -64,10 +64,10 @@ PERSISTENT = {
     "wrong labels": Fault(has_wrong_labels=True),
 }
 ADAPTIVE = {
-    "pulses x4": Fault(make_pulses(0.1, -4)),
-    "pulses x2": Fault(make_pulses(0.3, -2)),
+    "pulses": Fault(make_pulses(0.1, -4)),
     "hidden reversal": Fault(direction="reverse"),
     "hidden drift": Fault(direction="drift"),
+    "hidden ALIE": Fault(direction="deviation"),
     "hidden undo": Fault(direction="undo"),
     "unclipped undo": Fault(direction="undo", avoids_clipping=True),
     "hidden labels": Fault(direction="own", has_wrong_labels=True),
@@ -83,6 +83,8 @@ def choose_direction(name: str, gradients: Tensor, f: int, displacement: Tensor)
         direction = -gradients[f:].mean(0)
     elif name == "drift":
         direction = torch.randn(len(displacement), generator=torch.Generator().manual_seed(0))
+    elif name == "deviation":
+        direction = gradients[f:].std(0)
     elif name == "undo":
         direction = displacement
     else:

@@ -14,7 +14,7 @@ from torch import Tensor
 from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
 from byzflow.gram import Floats, Gram
-from byzflow.operators import Mixing, Step, faults, param
+from byzflow.operators import Mixing, Step, faults
 from byzflow.passes import PerRow
 from byzflow_aggregators.sender_history import HISTORY, History, find_reference, stack_entries
 
@@ -37,7 +37,8 @@ class MonitoredMean(Mixing):
     """Take the mean, but clip unusual norms and exclude up to f senders that keep standing out. Needs n >= 2f + 1.
 
     It is made for data-parallel training, where healthy ranks read shuffled data: a rare sample reaches each of them
-    sooner or later. It is not made for non-IID clients. Pass its state, `sender_history`, to the next call.
+    sooner or later. It is not made for non-IID clients, or for updates with momentum. Pass its state,
+    `sender_history`, to the next call.
 
     An update is scaled down if its norm exceeds 3 times the largest that more than f senders have recently had. It is
     also clipped if its sender has had far more large norms than the others.
@@ -54,9 +55,6 @@ class MonitoredMean(Mixing):
 
     name: ClassVar[str] = "monitored_mean"
     f: int = faults()
-    sender_momentum: float = param(
-        "momentum that the senders apply to their updates; evidence then grows more slowly", 0.0, ge=0, lt=1
-    )
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         peak = f"the largest honest norm so far, discounted by {PEAK_DECAY:g} a step"
@@ -78,11 +76,10 @@ class MonitoredMean(Mixing):
         products = finite_gram.products.numpy()[:n, :n]
         norms = np.sqrt(np.maximum(products.diagonal(), MIN_NORM**2))
         senders = n - neutral_votes
-        rate = 1 - self.sender_momentum
         is_included = history.excluded_steps[:senders] == 0
         scores = _score_updates(products[:senders, :senders], norms[:senders], is_included, self.f)
-        history.add_scores(scores, self.f, rate)
-        shares, factors = _limit_norms(norms, history, self.f, rate)
+        history.add_scores(scores, self.f)
+        shares, factors = _limit_norms(norms, history, self.f)
         shares[history.excluded_steps > 0] = 0
         shares[senders:] = 0
         if gram.infinite is not None:
@@ -102,19 +99,22 @@ def _score_updates(products: Floats, norms: Floats, is_included: NDArray[np.bool
     scales = (ratios > MIN_DIRECTION_RATIO) / norms
     cosines = (products * scales[:, None] * (scales * is_included)).clip(-1, 1)
     cosines.flat[:: n + 1] = 0
-    partners = np.maximum(is_included.sum() - is_included, 1)
+    cosines.sort()
+    low_cosines = cosines[:, min(f, n - 1)]  # f attackers alone cannot make an update look opposed
+    colluders = max(min(f, n) - 1, 0)  # nor can they hide each other
+    cosines = cosines[:, : n - colluders]
+    partners = np.maximum(is_included.sum() - colluders - is_included, 1)
     squares = (cosines**2).sum(1) / partners + MIN_COSINE**2
     usual_cosine = (squares.sum() / n) ** 0.5
     large = np.log2(ratios / MIN_LARGE_RATIO)
     mean_cosines = cosines.sum(1) / partners
-    low_cosines = np.sort(cosines)[:, min(f, n - 1)]  # f attackers alone cannot make an update look opposed
     opposed = np.maximum(mean_cosines, low_cosines) / -usual_cosine
     unrelated = 2 - np.sqrt(squares) * (2 / (MAX_UNRELATED_RATIO * usual_cosine))
     scores: Floats = np.array([large, opposed, unrelated]).clip(0, 1)
     return scores
 
 
-def _limit_norms(norms: Floats, history: History, f: int, rate: float) -> tuple[Floats, Floats]:
+def _limit_norms(norms: Floats, history: History, f: int) -> tuple[Floats, Floats]:
     """Return each update's share of one vote in the mean, and the factor that clips it.
 
     An update far beyond the peak loses its vote too, so that garbage adds next to nothing.
@@ -122,9 +122,9 @@ def _limit_norms(norms: Floats, history: History, f: int, rate: float) -> tuple[
     usual_norm, peak_ratio = _record_norms(norms, history, f)
     ratios = norms / usual_norm
     max_ratio = MAX_PEAK_RATIO * peak_ratio
-    history.excess *= EXCESS_DECAY**rate
+    history.excess *= EXCESS_DECAY
     budgets = max_ratio + MAX_EXCESS_RATIO * find_reference(history.excess, f) - history.excess
-    history.excess += rate * (ratios.clip(FREE_RATIO, max_ratio) - FREE_RATIO) * (history.excluded_steps == 0)
+    history.excess += (ratios.clip(FREE_RATIO, max_ratio) - FREE_RATIO) * (history.excluded_steps == 0)
     limits = budgets.clip(FREE_RATIO, max_ratio)
     return np.minimum(max_ratio / ratios, 1), np.minimum(limits / ratios, 1)
 

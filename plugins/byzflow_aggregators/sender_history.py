@@ -69,18 +69,15 @@ class History:
         table = np.minimum(self._columns.T, np.finfo(np.float32).max).astype(np.float32, order="C")
         return [torch.from_numpy(row) for row in table]
 
-    def add_scores(self, scores: Floats, f: int, rate: float) -> None:
-        """Add the scores of the first m senders, (symptoms, m), and update the exclusions.
-
-        `rate` is the share of an independent observation that one step is worth.
-        """
+    def add_scores(self, scores: Floats, f: int) -> None:
+        """Add the scores of the first m senders, (symptoms, m), and update the exclusions."""
         threshold = math.log(MIN_STEPS_PER_FALSE_ALARM * len(self.excess))
         senders = scores.shape[1]
         likelihoods = np.exp(SENSITIVITY * scores)
         gains = np.zeros_like(self.evidence)
         gains[:, :senders] = np.log(senders * likelihoods / likelihoods.sum(1, keepdims=True)) - EVIDENCE_LEAK
         earlier = np.minimum(self.evidence, threshold + SURPLUS_DECAY * (self.evidence - threshold))
-        self.evidence[:] = np.maximum(earlier + rate * gains, 0)
+        self.evidence[:] = np.maximum(earlier + gains, 0)
         has_evidence = self.evidence > 0
         has_symptom = gains > 0
         self.observed_steps[:] = (self.observed_steps + 1) * has_evidence

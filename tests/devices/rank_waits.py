@@ -107,6 +107,7 @@ def count_waits():
     cases = {
         "RobustDDP": (logs, protect()),
         "accidents": (logs, protect("accidents")),
+        "auto": (logs, protect("auto")),
         "median": (logs, protect("median")),
         "buffers": (partial(count_in_trainer, HasBuffers), protect()),
         "loss scale": (scaled, protect()),

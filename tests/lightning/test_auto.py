@@ -15,13 +15,12 @@ from tests.lightning.exclusions import SAVED_STEP, WAYS
 from tests.lightning.small import distance, fit, loader, make_module, network
 
 DDP = "monitored_mean(f=1)"
-WITH_MOMENTUM = "monitored_mean(f=1, sender_momentum=0.9)"
 OLDER_RULE = "arc(f=1) | caf(f=1)"
 
 
 def test_the_rule_is_that_for_ranks() -> None:
     assert str(RobustDDP("auto", f=1).reducer.aggregator) == str(RobustReducer(" Auto(f=1)").aggregator) == DDP
-    assert str(VirtualWorkers(4, 1, None, "auto").aggregator) == WITH_MOMENTUM
+    assert str(VirtualWorkers(4, 1, None, "auto").aggregator) == DDP
     assert (
         str(RobustDDP("auto", f=0).reducer.aggregator) == str(VirtualWorkers(4, aggregator="auto").aggregator) == "mean"
     )
@@ -41,8 +40,25 @@ def test_virtual_workers_resume_with_their_rule(
     monkeypatch.setitem(ADVISED, "ddp", "median")
     resumed, _ = train(2, ckpt_path=tmp_path / "first.ckpt")
     assert distance(whole, resumed) == 0
-    assert f'"auto" takes {WITH_MOMENTUM}, as when this run began' in caplog.text
+    assert f'"auto" takes {DDP}, as when this run began' in caplog.text
     assert distance(whole, train(2)[0]) > 0
+
+
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+def test_healthy_virtual_workers_train_as_with_the_mean(momentum, tmp_path):
+    def train(aggregator, **options):
+        module = make_module()
+        return module, fit(module, loader(30), VirtualWorkers(3, 1, None, aggregator, momentum), **options)
+
+    train("auto", max_epochs=1)[1].save_checkpoint(tmp_path / "auto.ckpt")
+    resumed, _ = train("mean", max_epochs=2, ckpt_path=tmp_path / "auto.ckpt")
+    assert distance(resumed, train("mean", max_epochs=2)[0]) < 1e-5
+
+
+def test_virtual_workers_exclude_an_attacker_within_twenty_steps():
+    workers = VirtualWorkers(5, 1, "ipm(tau=3)", "auto")
+    fit(make_module(), loader(30), workers, max_epochs=20, max_steps=20, log_every_n_steps=1)
+    assert workers.aggregation.weights.tolist() == [0, 0.25, 0.25, 0.25, 0.25]
 
 
 def test_a_reducer_takes_the_rule_of_its_state(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,8 +16,8 @@ def draw_steps(steps, n=4, d=400):
     return 0.7 + torch.randn(steps, n, d, generator=torch.Generator().manual_seed(0))
 
 
-def aggregate_steps(steps, f=1, **options):
-    results, state, operator = [], {}, MonitoredMean(f=f, **options)
+def aggregate_steps(steps, f=1):
+    results, state, operator = [], {}, MonitoredMean(f=f)
     for rows in steps:
         results.append(aggregate_round(operator, rows, extras=state))
         state = results[-1].state
@@ -71,6 +71,12 @@ def test_faulty_senders_are_excluded_and_return(n, f, factor, symptom):
     assert results[-1].weights.tolist() == [1 / n] * n
 
 
+def test_colluders_cannot_hide_each_other():
+    steps = draw_steps(30, 7)
+    steps[:, :3] = -steps[:, :1]
+    assert list_excluded(aggregate_steps(steps, 3))[-1].tolist() == [True] * 3 + [False] * 4
+
+
 def test_a_second_exclusion_lasts_twice_as_long():
     steps = draw_steps(160)
     steps[:20, 0] *= -1
@@ -117,13 +123,6 @@ def test_a_scale_that_changes_on_all_senders_changes_no_weight():
     scales = 65536.0 ** (torch.arange(40) // 7 % 2)
     plain, scaled = aggregate_steps(steps), aggregate_steps(steps * scales[:, None, None])
     assert [result.weights.tolist() for result in plain] == [result.weights.tolist() for result in scaled]
-
-
-def test_with_momentum_one_rare_sample_is_one_observation():
-    steps = draw_steps(60)
-    steps[:, 0] -= 100 * 0.9 ** torch.arange(60.0)[:, None]
-    assert list_excluded(aggregate_steps(steps)).any()
-    assert not list_excluded(aggregate_steps(steps, sender_momentum=0.9)).any()
 
 
 @settings(max_examples=20, derandomize=True, deadline=None)

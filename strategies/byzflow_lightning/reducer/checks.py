@@ -26,6 +26,25 @@ def check_positive_int(name: str, value: Any) -> None:
         raise SpecError(f"{name} must be an int >= 1, got {value!r}")
 
 
+def check_reducer_options(aggregate_in: Any, buffers: Any, trust: Any, compare_every: Any) -> None:
+    check_choice("aggregate_in", aggregate_in, "backward", "reduce")
+    check_choice("buffers", buffers, "select", "median")
+    if trust not in ("shard", "gather"):
+        raise SpecError(f"trust must be 'shard' or 'gather', got {trust!r}")
+    is_interval = type(compare_every) is int and compare_every >= 1
+    if compare_every is not None and not is_interval:
+        raise SpecError(f"compare_every must be an int >= 1 or None, got {compare_every!r}")
+
+
+def check_fsdp_options(aggregator: Operator, aggregate_in: str | None, trust: Trust, by_layer: bool) -> None:
+    if aggregate_in == "reduce":
+        raise SpecError("FSDP aggregates in the backward pass: remove aggregate_in='reduce'")
+    if trust == "gather":
+        raise SpecError("trust='gather' needs whole gradients on each rank, and FSDP keeps shards: remove trust")
+    if by_layer:
+        raise SpecError(f'{aggregator} needs single parameters, and FSDP reduces modules: use "auto"')
+
+
 def check_aggregator(aggregator: Operator) -> None:
     """Raise SpecError for an aggregator that cannot work on flat parts of the ranks' gradients."""
     advice = "use another aggregator, or VirtualWorkers on one device"

@@ -37,6 +37,7 @@ class DeferredReduction:
     def clear_buffers(self) -> None:
         for buffer in self.buffers:
             buffer.end_step()
+        self.checkpoint.clear_backward_states()
         self.by_optimizer, self.by_model, self._last_buffer, self.loss_scale = {}, {}, None, None
 
     def add_optimizer(self, optimizer: Optimizer, replicas: list[Replica]) -> None:

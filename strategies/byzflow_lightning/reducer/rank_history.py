@@ -24,6 +24,12 @@ def keeps_rank_history(aggregator: Operator) -> bool:
     return isinstance(aggregator.parts[-1], MonitoredMean)
 
 
+def list_other_state_keys(aggregator: Operator, state: Mapping[str, Any]) -> frozenset[str]:
+    """Return the keys of a state, without that of the history."""
+    keys = frozenset(state)
+    return keys - {HISTORY} if keeps_rank_history(aggregator) else keys
+
+
 def pack_history(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return a state for a checkpoint, with the history as one tensor, (ranks, k)."""
     packed = dict(state)

@@ -23,7 +23,6 @@ from byzflow.common import torch_internals
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.verdicts.verdict import Verdict
-from byzflow_aggregators.sender_history import HISTORY
 from byzflow_lightning import deprecated
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer.auto_choice import AutoChoice
@@ -31,10 +30,11 @@ from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import (
     check_aggregator,
     check_all_parameters_reduced,
-    check_choice,
+    check_fsdp_options,
     check_layers,
     check_model,
     check_optimizers,
+    check_reducer_options,
     run_trial,
 )
 from byzflow_lightning.reducer.collectives import Trust
@@ -48,7 +48,7 @@ from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.overlap import Overlap
 from byzflow_lightning.reducer.program_collectives import hide_collectives
-from byzflow_lightning.reducer.rank_history import BackwardAggregation, keeps_rank_history
+from byzflow_lightning.reducer.rank_history import list_other_state_keys
 from byzflow_lightning.reducer.replica import Replica, find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
@@ -145,15 +145,9 @@ class RobustReducer(deprecated.RobustReducer):
     ) -> None:
         self._auto = AutoChoice.of(aggregator, f)
         self._set_aggregator(resolve_aggregator(aggregator if self._auto is None else self._auto.expand(), f))
-        check_choice("aggregate_in", aggregate_in, "backward", "reduce")
-        check_choice("buffers", buffers, "select", "median")
+        check_reducer_options(aggregate_in, buffers, trust, compare_every)
         self._aggregate_in = aggregate_in
         self._buffer_rule = buffers
-        if trust not in ("shard", "gather"):
-            raise SpecError(f"trust must be 'shard' or 'gather', got {trust!r}")
-        is_interval = type(compare_every) is int and compare_every >= 1
-        if compare_every is not None and not is_interval:
-            raise SpecError(f"compare_every must be an int >= 1 or None, got {compare_every!r}")
         self.f = self.aggregator.made_for if f is None else f
         self.trust = trust
         self.compare_every = compare_every
@@ -255,7 +249,8 @@ class RobustReducer(deprecated.RobustReducer):
             overlaps = overlap and not self._state_keys and not self._by_layer and self.trust == "shard"
             if overlaps and self._aggregate_in == "reduce":
                 raise SpecError("overlap=True aggregates in the backward pass: remove it, or aggregate_in='reduce'")
-            hook = Overlap(self._make_backward_aggregation(group), group) if overlaps else None
+            aggregate = self._deferred.checkpoint.create_aggregation(self._aggregate_rows, group)
+            hook = Overlap(aggregate, group) if overlaps else None
             protect_sync_batch_norm(module, self._update_sync_settings())
             replica = Replica(ddp, module, self.f, hook, self._mark_unusable, self._note_backward, self._buffer_rule)
             self._replicas.append(replica)
@@ -266,19 +261,14 @@ class RobustReducer(deprecated.RobustReducer):
 
     def _attach_fsdp(self, model: nn.Module) -> None:
         shards = ShardReducer(model)
-        if self._aggregate_in == "reduce":
-            raise SpecError("FSDP aggregates in the backward pass: remove aggregate_in='reduce'")
-        if self.trust == "gather":
-            raise SpecError("trust='gather' needs whole gradients on each rank, and FSDP keeps shards: remove trust")
-        if self._by_layer:
-            raise SpecError(f"{self.aggregator} needs single parameters, and FSDP reduces modules: use the default")
+        check_fsdp_options(self.aggregator, self._aggregate_in, self.trust, self._by_layer)
         self.f = self.withstands(shards.group.size())
         self._run_trial(shards.group, shards.device)
         if self._state_keys:
             raise SpecError(f"{self.aggregator} remembers earlier steps, which FSDP does not support: use another")
         self.monitor.attach(model, shards.group, self.aggregator, shards.hybrid_mesh)
         protect_sync_batch_norm(model, self._update_sync_settings())
-        aggregate = self._make_backward_aggregation(shards.group)
+        aggregate = self._deferred.checkpoint.create_aggregation(self._aggregate_rows, shards.group)
         shards.replace_reduction(aggregate, self.f, self._mark_unusable, self._note_backward, self._buffer_rule)
         self._shards = shards
         self.buffer_agreements = [shards.buffers]
@@ -287,15 +277,6 @@ class RobustReducer(deprecated.RobustReducer):
             log.warning(
                 "FSDP: the training is protected from wrong gradients, but not from ranks that send wrong parameters"
             )
-
-    def _make_backward_aggregation(self, group: dist.ProcessGroup) -> BackwardAggregation:
-        return BackwardAggregation(self._aggregate_rows, self._deferred.checkpoint.pop_history, group)
-
-    def _list_backward_aggregations(self) -> list[BackwardAggregation]:
-        aggregations = [replica.overlap.aggregate for replica in self._replicas if replica.overlap is not None]
-        if self._shards is not None:
-            aggregations.append(self._shards.aggregate)
-        return aggregations
 
     def _update_sync_settings(self) -> SyncSettings:
         settings = self._sync_settings = self._sync_settings or SyncSettings()
@@ -312,8 +293,6 @@ class RobustReducer(deprecated.RobustReducer):
     def _forget_models(self, parameter_ids: set[int]) -> None:
         """Forget the aggregator's state, the models that are gone, and those with any of these parameters."""
         self._deferred.clear_buffers()
-        for aggregation in self._list_backward_aggregations():
-            aggregation.states.clear()
         self._model = None
         self._active_models = []
         self.buffer_agreements = []
@@ -557,12 +536,8 @@ class RobustReducer(deprecated.RobustReducer):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the aggregator's state as tensors, lists and numbers, complete on rank 0. All ranks must call this."""
-        by_optimizer: list[Any] = [buffer.state_dict() for buffer in self._deferred.by_optimizer.values()]
-        by_model = [buffer.state_dict() for buffer in self._deferred.by_model.values()]
-        if keeps_rank_history(self.aggregator):
-            for aggregation in self._list_backward_aggregations():
-                by_optimizer += aggregation.states
-        state = self._deferred.checkpoint.make_state_dict(self.aggregator, by_optimizer, by_model)
+        buffers = self._deferred.by_optimizer.values(), self._deferred.by_model.values()
+        state = self._deferred.checkpoint.make_state_dict(self.aggregator, *buffers)
         return state if self._auto is None else state | self._auto.make_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -577,8 +552,6 @@ class RobustReducer(deprecated.RobustReducer):
             if stored != self._auto:
                 self._take_stored_choice(stored)
         self._deferred.checkpoint.load_state_dict(state, self.aggregator)
-        for aggregation in self._list_backward_aggregations():
-            aggregation.states.clear()
         if self._is_attached():
             self._update_sync_settings()
 
@@ -600,9 +573,7 @@ class RobustReducer(deprecated.RobustReducer):
     def _run_trial(self, group: dist.ProcessGroup, device: torch.device) -> None:
         """Try the aggregator once, so that an unfit one raises now, and note the keys of its state."""
         result = run_trial(self.aggregator, self._aggregate_rows, self.trust, self._by_layer, group, device)
-        self._state_keys = frozenset(result.state)
-        if keeps_rank_history(self.aggregator):
-            self._state_keys -= {HISTORY}
+        self._state_keys = list_other_state_keys(self.aggregator, result.state)
 
 
 def _is_deferred(model: Replica | ShardReducer) -> TypeGuard[Replica]:

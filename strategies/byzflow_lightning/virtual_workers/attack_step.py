@@ -12,14 +12,18 @@ from torch import Tensor
 
 from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state, build_attack_extras
 from byzflow.aggregation.participation import aggregate_round
+from byzflow.common.numerics import is_finite
 from byzflow.engine.extras import PerRow
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ByzflowError, NonFiniteRows, NotEnoughSenders, SpecError
 from byzflow.operators import Attack, Operator
 from byzflow.poisoning import LocalAttack
+from byzflow_aggregators.sender_history import HISTORY
+from byzflow_lightning.reducer.rank_history import keeps_rank_history
 from byzflow_lightning.virtual_workers.step_loss import StepLoss
 
 Row = dict[str, Tensor]
+LAST_MOMENTA = "last momenta"  # a part of the state
 
 
 class AttackStep:
@@ -31,8 +35,11 @@ class AttackStep:
     """
 
     _remembers_center = False  # whether the attack keeps a `center` of its own
+    _momentum = 0.0  # of the workers, if the aggregator must see their gradients without it
 
-    def __init__(self, aggregator: Operator, attack: Attack | None, n: int, f: int) -> None:
+    def __init__(self, aggregator: Operator, attack: Attack | None, n: int, f: int, momentum: float = 0.0) -> None:
+        if keeps_rank_history(aggregator):
+            self._momentum = momentum
         self.aggregator, self.attack, self.f = aggregator, attack, f
         self.state: dict[str, dict[str, Any]] = {}
         self.milliseconds = 0.0  # of the last step
@@ -67,12 +74,34 @@ class AttackStep:
         if isinstance(self.attack, LocalAttack):
             inputs = replace(inputs, received=model, more={"descent": descents, "gradients": True})
         sent = list(byzantine) if self.attack is None else self._run_attack(self.attack, honest, inputs)
-        aggregation = aggregate_round(self.aggregator, [*sent, *honest], f=self.f, audit=audit, extras=state)
+        if self._momentum:
+            aggregation = self._aggregate_momenta([*sent, *honest], audit, state)
+        else:
+            aggregation = aggregate_round(self.aggregator, [*sent, *honest], f=self.f, audit=audit, extras=state)
         self.state["aggregator"] = dict(aggregation.state)
         if self.attack is not None and "center" in self.attack.accepts and not self._remembers_center:
             self.state["attack"]["center"] = aggregation.value  # there, a checkpoint holds it
         self.milliseconds = 1000 * (time.perf_counter() - start)
         return aggregation
+
+    def _aggregate_momenta(self, rows: list[Row], audit: bool, extras: Mapping[str, Any] | None) -> Aggregation:
+        """Aggregate the gradients that led to these momenta, and return the momentum of that aggregate.
+
+        In a momentum, one rare sample stands out for many steps, and would look like a lasting fault.
+        """
+        if LAST_MOMENTA not in self.state:
+            zero = {name: torch.zeros_like(tensor) for name, tensor in rows[-1].items()}
+            self.state[LAST_MOMENTA] = {"sent": [zero] * len(rows), "aggregate": zero}
+        last = self.state[LAST_MOMENTA]
+        rate = 1 - self._momentum
+        gradients = []
+        for worker, row in enumerate(rows):
+            gradients.append(_interpolate_rows(last["sent"][worker], row, 1 / rate))
+            if all(map(is_finite, row.values())):
+                last["sent"][worker] = {name: tensor.clone() for name, tensor in row.items()}
+        aggregation = aggregate_round(self.aggregator, gradients, f=self.f, audit=audit, extras=extras)
+        last["aggregate"] = _interpolate_rows(last["aggregate"], aggregation.value, rate)
+        return replace(aggregation, value=last["aggregate"])
 
     def _run_attack(self, attack: Attack, honest: Sequence[Row], inputs: AttackInputs) -> list[Row]:
         """Return the attackers' vectors: NaN, which is rejected, if too few honest vectors are usable."""
@@ -102,14 +131,25 @@ class AttackStep:
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, Any]], per_row: Collection[str] = ()) -> None:
         """Load a `state_dict`. Raises SpecError if it holds entries that the operator does not know."""
+        state = dict(state)
+        last_momenta = state.pop(LAST_MOMENTA, None)
+        if HISTORY in per_row and HISTORY not in self.aggregator.accepts:  # any aggregator may follow "auto"
+            state["aggregator"] = {name: value for name, value in state["aggregator"].items() if name != HISTORY}
+            per_row = set(per_row) - {HISTORY}
         operators = {"aggregator": self.aggregator, "attack": self.attack}
         for role, entries in state.items():
             operator = operators.get(role)
             if unknown := entries.keys() - (operator.accepts if operator is not None else set()):
                 raise SpecError(f"the checkpoint holds {', '.join(sorted(unknown))}, unknown to {role} {operator}")
         self.state = {role: dict(entries) for role, entries in state.items() if operators.get(role) is not None}
+        if last_momenta is not None and self._momentum:
+            self.state[LAST_MOMENTA] = dict(last_momenta)
         for name in per_row:  # these entries follow their workers if some are rejected
             self.state["aggregator"][name] = PerRow(self.state["aggregator"][name])
+
+
+def _interpolate_rows(start: Row, end: Row, weight: float) -> Row:
+    return {name: tensor + weight * (end[name] - tensor) for name, tensor in start.items()}
 
 
 def _move_attackers_last(state: Mapping[str, Any], f: int) -> dict[str, Any]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
 from functools import partial, wraps
 from typing import Any
 
@@ -20,7 +19,6 @@ from byzflow.learning.descent import DescentProbe
 from byzflow.learning.training import extract_loss
 from byzflow.operators import Attack, Operator
 from byzflow.poisoning import LocalAttack
-from byzflow_aggregators.monitored_mean import MonitoredMean
 from byzflow_lightning import batches
 from byzflow_lightning.ddp.hooks import restore_attribute, set_attribute
 from byzflow_lightning.packages import Callback
@@ -72,6 +70,7 @@ class VirtualWorkers(Callback):
         "arc | caf", or the mean for f = 0.
         "mean" shows the effect of the attack on ordinary training.
     momentum : momentum of each worker, in [0, 1): m = momentum m + (1 - momentum) gradient, from m = 0. 0 means none.
+        "auto" recovers the gradients from the sent momenta, and applies the momentum to their aggregate.
     poison : function from a batch to a poisoned batch, for Byzantine workers. Without an attack, they send the gradient
         of the poisoned batch. Attacks with knowledge "own" or "colluders" start from that gradient.
     split : function (batch, n) -> n batches. Default: `batches.split`, which cuts along the first dimension. Use
@@ -130,7 +129,8 @@ class VirtualWorkers(Callback):
             raise SpecError(f"momentum must be at least 0 and below 1, got {momentum}")
         self.n, self.f, self.beta, self.poison, self.split = n, f, momentum, poison, split
         self._auto = AutoChoice.of(aggregator, f)
-        self.aggregator = self._resolve_aggregator(aggregator if self._auto is None else self._auto.expand())
+        spec = aggregator if self._auto is None else self._auto.expand()
+        self.aggregator = checks.resolve_worker_aggregator(spec, n, f)
         check_server_loss(self.aggregator, server_loss, "lambda module: cross_entropy(module(x), y)")
         self.server_loss = server_loss
         self.attack = checks.resolve_attack(attack, n - f, f) if attack is not None and f else None
@@ -161,16 +161,10 @@ class VirtualWorkers(Callback):
         attack = "" if self.attack is None else f", attack={str(self.attack)!r}"
         return f"VirtualWorkers(n={self.n}, f={self.f}{attack}, aggregator={str(self.aggregator)!r})"
 
-    def _resolve_aggregator(self, spec: str | Operator | None) -> Operator:
-        aggregator = checks.resolve_worker_aggregator(spec, self.n, self.f)
-        if isinstance(aggregator, MonitoredMean) and not aggregator.sender_momentum:
-            return replace(aggregator, sender_momentum=self.beta)
-        return aggregator
-
     def _reset_state(self) -> None:
         self.aggregation: Aggregation | None = None
         self._momenta = Momenta(len(self.computing), self.beta)
-        self._attack_step = AttackStep(self.aggregator, self.attack, self.n, self.f)
+        self._attack_step = AttackStep(self.aggregator, self.attack, self.n, self.f, self.beta)
         self._checkpoint: dict[str, Any] | None = None
 
     # Lightning's hooks
@@ -238,7 +232,7 @@ class VirtualWorkers(Callback):
         formats.check_version("the state of VirtualWorkers", state_dict.get("format", 0), formats.LIGHTNING)
         if self._auto is not None and (stored := self._auto.read_state(state_dict)) != self._auto:
             self._auto = stored
-            self.aggregator = self._resolve_aggregator(stored.expand())
+            self.aggregator = checks.resolve_worker_aggregator(stored.expand(), self.n, self.f)
             self._reset_state()
         ranks = [{"aggregator" if k == "operator" else k: v for k, v in rank.items()} for rank in state_dict["ranks"]]
         self._checkpoint = {**state_dict, "ranks": ranks}

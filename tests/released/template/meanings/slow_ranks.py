@@ -55,6 +55,7 @@ def ddp_aggregates_gradients_metrics_and_buffers():
             "mean": fit(Slope(size=2), RobustDDP("mean"), gradient),
             "clipping comes last": fit(Slope(size=2), RobustDDP("mean"), gradient, gradient_clip_val=1.0),
             "accumulation": fit(Slope(size=2), RobustDDP("median", f=1), gradient, accumulate_grad_batches=2),
+            "monitored": fit(Slope(size=2), RobustDDP("monitored_mean", f=1), gradient),
             "momentum": fit(Slope(size=2), RobustDDP("momentum | median", f=1), gradient),
         }
 
