@@ -35,13 +35,15 @@ def wrap_model(model, way, group):
         return DistributedDataParallel(model, process_group=group)
 
 
-def train(way, steps=range(STEPS), state=None, group=None, aggregator="auto"):
+def train(way, steps=range(STEPS), state=None, group=None, aggregator="auto", **options):
     """The learning rate is 0, so a run can resume without the model."""
     torch.manual_seed(0)
     norm = nn.SyncBatchNorm(8) if way == "SyncBatchNorm" else nn.Identity()
     module = nn.Sequential(nn.Linear(8, 8), norm, nn.Linear(8, 8))
     model = wrap_model(module, way, group)
-    reducer = RobustReducer(aggregator, 1, trust="gather" if way == "gather" else "shard", audit=way != "no audit")
+    reducer = RobustReducer(
+        aggregator, 1, trust="gather" if way == "gather" else "shard", audit=way != "no audit", **options
+    )
     reducer.attach(model, overlap=way != "two optimizers")
     if state is not None:
         reducer.load_state_dict(state)
@@ -88,7 +90,9 @@ def resume_in_other_ways():
     state = train("overlap", range(SAVED_STEP + 1))[2]
     old_state = {"format": 2, "aggregator": "arc(f=1) | caf(f=1)", "memories": [], "auto_rule": "arc | caf"}
     group = dist.new_group(range(3))
+    without_rank = train("overlap", range(2), state, exclude_ranks=[3])[0]
     return {
+        "suspects without it": None if rank() else byzflow.make_verdict(without_rank).suspects,
         "three ranks": rank() < 3 and train("overlap", range(1), state, group)[1][0],
         "median": train("gather", range(1), state, aggregator="median")[0].audit.aggregator,
         "older rule": [train(way, range(1), old_state)[0].audit.aggregator for way in ("overlap", "FSDP")],

@@ -122,5 +122,6 @@ def test_the_history_is_equal_on_all_ranks_and_resumes(on_ranks, way):
 def test_a_run_resumes_with_other_ranks_or_another_rule(on_ranks):
     runs = on_ranks(4, "exclusions")
     assert runs["three ranks"] == [1 / 3] * 3
+    assert runs["suspects without it"] == []
     assert runs["median"] == "median(f=1)"
     assert runs["older rule"] == [OLDER_RULE] * 2

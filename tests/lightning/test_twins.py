@@ -12,6 +12,23 @@ pytestmark = pytest.mark.slow
 
 TWINS = [(kind, name) for kind in ("ddp", "fsdp") for name in programs_of(kind)] + [("loop", name) for name in LOOPS]
 
+# With f > 0, these parts of an outcome differ from plain DDP's under any aggregator.
+TRIMMED_METRICS = {"metrics", "logged"}
+AGREED_BUFFERS = {"buffers", "checkpoint"}
+LOGGING_PROGRAMS = (
+    "validation within epochs", "logged means", "two validation loaders", "logged without sync", "all_gather",
+    "logged sums and extremes", "computed torchmetrics", "early stopping", "checkpoints by step", "resume",
+    "csv logger",
+)  # fmt: skip
+DIFFERENT_WITH_AUTO = {
+    **dict.fromkeys(LOGGING_PROGRAMS, TRIMMED_METRICS),
+    **dict.fromkeys(("buffers of inf and nan", "codebook", "weight averaging"), AGREED_BUFFERS),
+    "batch norm": TRIMMED_METRICS | AGREED_BUFFERS,
+    "plateau scheduler": TRIMMED_METRICS | {"checkpoint"},  # it stores the best metric
+    "best checkpoints": TRIMMED_METRICS | {"decisions", "files"},  # their names hold the metric
+    "16-mixed overflows": {"weights", "checkpoint"},  # an overflow on one rank alone skips no step
+}
+
 
 @pytest.fixture
 def loops(on_ranks):
@@ -28,6 +45,20 @@ def test_with_the_mean_all_is_as_without_byzflow(twin):
     assert twin["differences"] == []
     untrained, trained, _ = twin["losses"]
     assert trained < untrained - 0.2
+
+
+@pytest.mark.parametrize("name", programs_of("ddp"))
+def test_with_auto_healthy_ranks_train_as_without_byzflow(on_ranks, name):
+    lines = on_ranks(3, "twins.harness", "ddp")[name]["differences with auto"]
+    parts = {line.partition(":")[0].split("/")[1] for line in lines}
+    assert parts <= DIFFERENT_WITH_AUTO.get(name, set()), lines
+
+
+@pytest.mark.parametrize("name", [name for name in LOOPS if "GradScaler" not in name])
+def test_with_auto_a_loop_differs_only_in_buffers(loops, name):
+    """In the loops with a GradScaler, one rank overflows alone."""
+    lines = loops[name]["differences with auto"]
+    assert [line for line in lines if "running_" not in line and "/positive" not in line] == []
 
 
 def test_beside_a_bad_rank_all_agree_on_a_sound_result(twin):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import math
+from functools import cache
 from pathlib import Path
 
 import lightning.pytorch as pl
@@ -14,7 +15,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.fsdp  # before the ranks are forked
 from lightning.pytorch.loggers import Logger
-from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
+from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy, model_parallel
 from lightning.pytorch.utilities import move_data_to_device
 from lightning_utilities.core.apply_func import apply_to_collection
 from torch import Tensor
@@ -148,8 +149,10 @@ def compare(program, kind, folder, fault, bad_rank):
     """Return how a program's runs with byzflow differ from the one without."""
     plain = run(program, kind, folder / "plain")
     mean = run(program, kind, folder / "mean", lambda: [RobustDDP("mean")])
-    auto = run(program, kind, folder / "auto", lambda: [RobustDDP("auto", f=1)])
-    auto_differences = differences(plain, auto, tolerance=program.tolerance)
+    auto_differences = None
+    if kind == "ddp":  # a loop covers FSDP, whose runs take much longer
+        auto = run(program, kind, folder / "auto", lambda: [RobustDDP("auto", f=1)])
+        auto_differences = differences(plain, auto, tolerance=program.tolerance)
     if rank():  # DDP gives the other ranks the buffers of rank 0 no sooner than in their next forward pass
         del plain["buffers"], mean["buffers"]
     robust = RobustDDP(f=1)
@@ -176,6 +179,8 @@ def programs_of(kind):
 
 def main(arguments):
     silence()
+    # Each new mesh leaves threads of gloo that poll, and hundreds of them take most of the processor.
+    model_parallel._setup_device_mesh = cache(model_parallel._setup_device_mesh)
     file, kind, *names = arguments
     folder, reports = Path(shared_folder()), {}
     for k, name in enumerate(programs_of(kind), start=kind == "fsdp"):

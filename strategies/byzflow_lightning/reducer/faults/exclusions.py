@@ -45,7 +45,8 @@ class HistoryEvidence:
 class ExclusionLog:
     """The global ranks that are excluded from any gradient. Each model or optimizer has its own history."""
 
-    def __init__(self, fault_log: FaultLog) -> None:
+    def __init__(self, fault_log: FaultLog, excluded_by_user: set[int]) -> None:
+        self._excluded_by_user = excluded_by_user
         self._fault_log = fault_log
         self._by_source: dict[int, set[int]] = {}
         self.ranks: set[int] = set()
@@ -54,7 +55,7 @@ class ExclusionLog:
         """Compare a result of `HistoryEvidence.pop_table` with the source's last one."""
         history = History(table.numpy()[:, 1:])
         self._by_source[id(source)] = {ranks[row] for row in np.flatnonzero(history.excluded_steps)}
-        excluded = set().union(*self._by_source.values())
+        excluded = set().union(*self._by_source.values()) - self._excluded_by_user
         for rank in sorted(excluded - self.ranks):
             evidence = f"excluded, because {history.describe_evidence(ranks.index(rank))}"
             self._fault_log.report(rank, EXCLUDED, evidence, CHECK_EXCLUDED)

@@ -259,7 +259,7 @@ class ReductionMonitor:
         self._memory_steps = count_memory_steps(aggregator)
         self._cuts = dict[tuple[int, ...], CutHistory]()  # by the ranks of a group, until its warning
         self._histories = HistoryEvidence() if keeps_rank_history(aggregator) else None
-        self._exclusions = ExclusionLog(self._fault_log)
+        self._exclusions = ExclusionLog(self._fault_log, self._excluded)
 
     def is_left_out(self) -> bool:
         """Return whether this rank's next gradient is not expected to count."""
