@@ -84,7 +84,7 @@ class History:
         self.symptom_steps[:] = (self.symptom_steps + has_symptom) * has_evidence
         is_confirmed = has_symptom & (self.evidence > threshold)
         if is_confirmed.any() or self.excluded_steps.any():
-            self._update_exclusions(is_confirmed.any(0), f)
+            self._update_exclusions(np.logical_or.reduce(is_confirmed), f)
 
     def _update_exclusions(self, is_confirmed: NDArray[np.bool_], f: int) -> None:
         was_excluded = self.excluded_steps > 0

@@ -39,8 +39,8 @@ class RobustDDP(Callback):
     f : ranks that may be malicious or broken. The default aggregator needs 2f + 1 ranks.
     trust : "shard" (each rank aggregates its share of the coordinates and is trusted) or "gather" (each rank
         gets all gradients and trusts no other; n times the memory and the bytes).
-    audit : whether to compute each rank's weight. False saves the time. The log then names only rejected ranks and
-        replicas that differ, and cannot warn of rare samples.
+    audit : whether to compute each rank's weight. False saves the time. The log then reports only rejected or excluded
+        ranks and replicas that differ, and cannot warn of rare samples.
     max_errors : the run ends after so many steps in a row, >= 1, in which one rank raises. It also ends if all ranks
         have NaN or Inf in these steps.
     audit_file : a file that gets the faults of the log as JSON lines, for `byzflow audit`. Default: `faults.jsonl` in

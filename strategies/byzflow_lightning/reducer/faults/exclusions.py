@@ -54,7 +54,7 @@ class ExclusionLog:
     def report_changes(self, source: object, ranks: Sequence[int], table: Tensor) -> None:
         """Compare a result of `HistoryEvidence.pop_table` with the source's last one."""
         history = History(table.numpy()[:, 1:])
-        self._by_source[id(source)] = {ranks[row] for row in np.flatnonzero(history.excluded_steps)}
+        self._by_source[id(source)] = {ranks[row] for row in np.flatnonzero(history.excluded_steps).tolist()}
         excluded = set().union(*self._by_source.values()) - self._excluded_by_user
         for rank in sorted(excluded - self.ranks):
             evidence = f"excluded, because {history.describe_evidence(ranks.index(rank))}"
