@@ -27,7 +27,6 @@ from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
 from byzflow.aggregation.declared_sizes import check_sizes, make_size_extras, takes_sizes, weigh_by_size
-from byzflow.aggregation.suspects import is_mostly_noise
 from byzflow.engine.extras import PerRow, describe_undeclared_extra, expand_state, select_extras_with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.errors import NonFiniteRows, RowsError, SpecError
@@ -45,8 +44,7 @@ NOTHING_USABLE = "no vector of this round can be used"
 RISK = 0.01
 """The accepted probability, over all rounds, that some round draws more Byzantine participants than its f."""
 Neutral = Literal["zero", "own", "none"]
-MAX_DISAGREEMENT = 2.5
-"""The largest f (2 + D) / n that allows progress, with D the median of |update - result|^2 / |result|^2."""
+CHECKED_ROUNDS = 3  # at the start of a run; later, the model may have converged
 
 
 def resolve_aggregator(
@@ -86,6 +84,14 @@ def resolve_aggregator(
             f"{operator} needs the matrices of updates, and peers mix whole models: use a server, or {default!r}"
         )
     return operator.starting_from(0) if own else operator
+
+
+def describe_default_aggregator(default: object) -> str:
+    """Return the warning for a run with f > 0 that names no aggregator, and therefore uses `default`."""
+    return (
+        f"no aggregator is set, so this run uses {default}, for backward compatibility. Set the aggregator to "
+        '"auto", which protects better. To keep the current one without this warning, pass its name'
+    )
 
 
 def _fill_f(operator: Operator, f: int | None) -> Operator:
@@ -332,33 +338,22 @@ class LogBackoff:
 
 
 class DisagreementMonitor:
-    """Warns once if nobody changes the model, or if clients differ too much in each of the first three rounds.
+    """Warns once if nobody changes the model in one of the first rounds."""
 
-    One round of agreement is enough: after it, the model may be at its optimum, where honest updates cancel.
-    """
-
-    def __init__(self) -> None:
-        self._ratios: list[float] = []
+    _rounds = 0
 
     def warning(self, aggregation: Aggregation, f: int, result_norm: float, sample: NDArray[Any] | None = None) -> str:
         """Return the warning after this round, or "". `sample` has some coordinates of the updates, (n, k)."""
-        if not f or aggregation.distances is None or len(self._ratios) >= 3:
+        if not f or aggregation.distances is None or self._rounds >= CHECKED_ROUNDS:
+            return ""
+        self._rounds += 1
+        if sample is not None and sample.any():
             return ""
         distances = aggregation.distances[aggregation.distances.isfinite()]
-        if not result_norm and not bool(distances.any()):
-            self._ratios = [0.0] * 3
-            return (
-                "no participant changed the model: the step size is 0, or the steps are too small for the precision of "
-                "its numbers"
-            )
-        self._ratios.append(float(distances.square().median()) / result_norm**2 if result_norm else math.inf)
-        if len(self._ratios) < 3 or f * (2 + min(self._ratios)) / aggregation.n <= MAX_DISAGREEMENT:
+        if result_norm or bool(distances.any()):
             return ""
-        if sample is not None and is_mostly_noise(sample):
-            problem = "the updates are mostly noise, as with differential privacy, and attackers can hide in it"
-            return "" if aggregation.state else f'{problem}: take the aggregator "momentum | {DEFAULT}"'
+        self._rounds = CHECKED_ROUNDS
         return (
-            f"f={f} of {aggregation.n}, but these participants differ so much that no aggregator can promise progress: "
-            f"more local steps{', a smaller f,' * (f > 1)} or more alike participants help. "
-            "With differential privacy, add no steps: an aggregator with momentum helps"
+            "no participant changed the model: the learning rate is 0, or the steps are too small for the precision of "
+            "its numbers"
         )

@@ -27,7 +27,7 @@ from flwr.serverapp.strategy import Strategy
 
 import byzflow
 from byzflow.common.deprecation import accept_old_arguments, keep_old_names
-from byzflow.errors import ArgumentError, FederationError
+from byzflow.errors import ArgumentError, FederationError, ModelError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_flower import internals
 from byzflow_flower.arrays.npy import BadArray
@@ -38,12 +38,13 @@ from byzflow_flower.robust import strategy as robust
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.claims import compute_median_metrics, get_value_layout
 from byzflow_flower.robust.metric_functions import MetricFunction, call_with_fallbacks, patch_metric_functions
+from byzflow_flower.robust.replies import REPORTED
 from byzflow_flower.robust.waiting import Sampling
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
 Failures = list[tuple[ClientProxy, Any] | BaseException]
 Instructions = TypeVar("Instructions", FitIns, EvaluateIns)
-EXAMPLES, LOSS, REPORTED = "num-examples", "loss", "reported"
+EXAMPLES, LOSS = "num-examples", "loss"
 OK = common.Status(common.Code.OK, "")
 
 
@@ -72,6 +73,7 @@ class Robust(LegacyStrategy):
     Raises
     ------
     ArgumentError : the wrapped strategy is none of the older API, or one of FedXgb*, which send trees and not vectors.
+    ModelError : the parameters are not in NumPy's .npy format, as with FedAvgAndroid.
     """
 
     _has_warned_of_positions = False
@@ -346,7 +348,12 @@ class _NodeListGrid:
 
 
 def _to_record(parameters: Parameters) -> ArrayRecord:
-    """Return the server's own parameters as a record."""
+    """Return the server's own parameters as a record. Raises ModelError for tensors in another format."""
+    if not all(tensor.startswith(np.lib.format.MAGIC_PREFIX) for tensor in parameters.tensors):
+        raise ModelError(
+            "the strategy's parameters are raw bytes without dtype and shape, as those of FedAvgAndroid: legacy.Robust "
+            "needs the .npy format of ndarrays_to_parameters, at the server and at the clients, as FedAvg uses it"
+        )
     pairs = zip(common.parameters_to_ndarrays(parameters), parameters.tensors, strict=True)
     arrays = (Array(str(values.dtype), values.shape, parameters.tensor_type, data) for values, data in pairs)
     return ArrayRecord({str(index): array for index, array in enumerate(arrays)})

@@ -185,12 +185,13 @@ def test_a_lasting_condition_is_logged_at_growing_intervals() -> None:
     assert [i for i in range(1, 20) if repeats.should_log("node 3")] == [1, 2, 4, 8, 16]
 
 
-def test_a_warning_where_clients_differ_too_much_for_any_aggregator() -> None:
+def test_a_warning_only_where_nobody_changes_the_model() -> None:
     def warnings(rows: Tensor) -> list[str]:
         disagreement = DisagreementMonitor()
         results = [aggregate_round(resolve_aggregator(f=3), rows) for _ in range(4)]
         return [text for r in results if (text := disagreement.warning(r, 3, float(r.value.norm())))]
 
     assert not warnings(honest_vectors(10))
-    (text,) = warnings(torch.eye(10, dtype=torch.float64))
-    assert "f=3 of 10" in text
+    assert not warnings(torch.eye(10, dtype=torch.float64))
+    (text,) = warnings(torch.zeros(10, 4))
+    assert "no participant changed" in text

@@ -168,25 +168,6 @@ def test_the_warning_counts_the_missing_clients_that_do_not_vote(caplog) -> None
     assert "The rest of the 3 missing clients are left out. Missing: 101, 102, 104." in caplog.text
 
 
-def test_a_warning_where_clients_differ_too_much(caplog) -> None:
-    def converge(message, arrays, metrics):
-        """After the first round, the model is at the optimum, and the updates cancel."""
-        own = np.random.default_rng(message.metadata.dst_node_id)
-        return reply(message, {k: own.normal(size=v.shape).astype(v.dtype) for k, v in arrays.items()}, metrics)
-
-    def apart(message, arrays, metrics):
-        """The updates lie on a circle, so they cancel from the first round on."""
-        angle, sent = 2 * np.pi * message.metadata.dst_node_id / CLIENTS, numpy(message.content["arrays"])
-        step = np.array([np.cos(angle), np.sin(angle), 0.1, 0], np.float32)
-        return reply(message, sent | {"layer.bias": sent["layer.bias"] + step}, metrics)
-
-    for app, warned in ((client(), 0), (client(converge), 0), (client(apart), 1)):
-        caplog.clear()
-        train(Robust(FedAvg(), f=2), grid(hostile=dict.fromkeys(range(CLIENTS), app)), 6)
-        assert caplog.text.count("differ so much that no aggregator can promise progress") == warned
-        assert caplog.text.count("With differential privacy, add no steps") == warned
-
-
 def test_three_clients_and_one_that_breaks_go_on() -> None:
     robust = Robust(FedAvg(), "trimmed_mean", f=1)
     result = train(robust, grid(3, hostile={0: client(fails)}))

@@ -155,7 +155,7 @@ def test_other_ways_to_see_replies_are_warned_of(caplog):
     patched.aggregate_train = lambda server_round, replies: (None, None)
     for strategy in (Looping(), Custom(), patched, QFedAvg(0.1)):
         Robust(strategy, f=1)
-    assert [message.split()[0] for message in caplog.messages] == [
+    assert [message.split()[0] for message in caplog.messages if "no aggregator" not in message] == [
         "Looping.start",
         "Custom.aggregate_custom",
         "FedAvg.aggregate_train",

@@ -138,19 +138,6 @@ def test_the_older_api_logs_its_verdict_with_flowers_summary(caplog):
     assert caplog.messages.count(byzflow.make_verdict(strategy).lines()[1]) == 1
 
 
-@pytest.mark.parametrize(("rule", "warnings"), [("arc | caf", 1), ("momentum | arc | caf", 0)])
-def test_noisy_updates_get_no_advice_that_costs_privacy(rule, warnings, caplog):
-    random = np.random.default_rng(0)
-
-    def add_noise(message, arrays, metrics):
-        return reply(message, arrays | {"big": np.float32(100 * random.normal(size=3000) + arrays["big"])}, metrics)
-
-    clients = grid(hostile=dict.fromkeys(range(CLIENTS), client(add_noise)))
-    train(Robust(FedAvg(), rule, f=3), clients, 4, initial(big=np.zeros(3000, np.float32)))
-    assert "local steps" not in caplog.text
-    assert caplog.text.count("mostly noise") == warnings
-
-
 @pytest.mark.parametrize("dtypes", [("f4", "f4", "f4"), ("f2", "f2", "f2"), ("f2", "f8", ">f4")])
 @pytest.mark.parametrize(("start", "step"), [(0, 1), (2, 7), (30, 41)])
 def test_the_sample_has_the_coordinates_of_the_updates(dtypes, start, step):

@@ -47,7 +47,7 @@ def invoke(*words: str) -> str:
 
 
 def count_trained_rounds(run_config: Mapping[str, Any]) -> int:
-    strategy = Robust.from_run_config(FedAvg(), {"f": 1, **run_config})
+    strategy = Robust.from_run_config(FedAvg(), {"aggregator": "arc | caf", "f": 1, **run_config})
     train(strategy, grid(), rounds=2)
     return len(strategy.audit)
 

@@ -8,6 +8,7 @@ clients return.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -28,6 +29,9 @@ from byzflow_flower.arrays.npy import BadArray, encode_array, read_array
 Arrays = Mapping[str, NDArray[Any]]
 
 CHUNK_SIZE = 1 << 16  # numbers that are checked at a time
+INITIAL_MODEL_ADVICE = "The initial model must have the names and shapes that clients return: build it from their model"
+OTHER_MODEL = re.compile(r"other keys than sent|array .* has shape")
+"""The reasons for which `read_arrays` rejects all replies if the initial model is only a placeholder."""
 
 
 @dataclass(frozen=True)
@@ -78,7 +82,8 @@ class SentModel:
             if values.dtype.kind == "f" and not any(fnmatchcase(name, pattern) for pattern in buffer_names)
         )
         if not weights:
-            raise ModelError(f"none of the arrays sent ({', '.join(arrays) or 'no arrays'}) is a floating weight")
+            names = ", ".join(arrays) or "no arrays"
+            raise ModelError(f"none of the arrays sent ({names}) is a floating weight. {INITIAL_MODEL_ADVICE}")
         return cls(record, arrays, weights, tuple(name for name in arrays if name not in weights), frozenset(untrained))
 
     @property

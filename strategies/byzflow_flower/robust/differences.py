@@ -14,6 +14,7 @@ With the first sign alone, replies are read as weights unless that moves the res
 
 from __future__ import annotations
 
+import glob
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -46,10 +47,14 @@ SERVER_OPTIMIZERS = ("FedOpt", "FedAvgM")  # of Flower; they take small steps to
 class ReplyReader:
     """Decides for each round whether its replies hold weights or differences.
 
-    `patterns` is the option `differences` of `Robust`. With None, the signs of this module decide.
+    `patterns` is the option `differences` of `Robust`. With None, the signs of this module decide. `fixes_buffers`
+    is set for an explicit `buffers="median"`: the signs then decide only about the weights.
     """
 
-    def __init__(self, patterns: Sequence[str] | None, strategy: Any = None) -> None:
+    fixes_buffers = False
+
+    def __init__(self, patterns: Sequence[str] | None, strategy: Any = None, fixes_buffers: bool = False) -> None:
+        self.fixes_buffers = fixes_buffers
         self.patterns = patterns
         self._has_own_step = strategy is not None and bool(wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS))
         self._has_optimizer = strategy is not None and _has_server_optimizer(strategy)
@@ -99,7 +104,7 @@ class ReplyReader:
     def record_result(self, sent: SentModel, update: Arrays, reading: Reading) -> None:
         """Keep a sample of the aggregated reply, to compare it with the model of the next round."""
         if reading == "differences":
-            self._warn_once()
+            self._warn_once(sent)
         if not self._looks_for_signs:
             return
         reply = _sample_arrays(sent, update)
@@ -131,12 +136,13 @@ class ReplyReader:
         if _is_only_along(step, reply, reply - before):
             self._server_takes = "differences"
 
-    def _warn_once(self) -> None:
+    def _warn_once(self, sent: SentModel) -> None:
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "aggregate_train: the replies seem to be differences or gradients, so Robust does not subtract the "
-                'model from them. If that is right, pass differences="*". If they are weights, pass differences=()'
+                "model from them. If that is right, pass differences=%s. If they are weights, pass differences=()",
+                _format_weight_patterns(sent) if self.fixes_buffers else '"*"',
             )
 
     def get_state(self) -> dict[str, Any]:
@@ -150,6 +156,20 @@ class ReplyReader:
             self._has_seen_sign = True
             self._server_takes = saved[STATE_KEY]["server takes"]
             self._last_round = dict(saved[STATE_KEY]["last round"])
+
+
+def _format_weight_patterns(sent: SentModel) -> str:
+    """Return a value of `differences` that matches all weights, and no buffer."""
+    if not sent.buffers:
+        return '"*"'
+    patterns = []
+    for name in sent.weights:
+        ending = "." + name.rpartition(".")[2]
+        if name.endswith(ending) and not any(buffer.endswith(ending) for buffer in sent.buffers):
+            patterns.append("*" + glob.escape(ending))
+        else:
+            patterns.append(glob.escape(name))
+    return repr(list(dict.fromkeys(patterns)))
 
 
 def check_strategy_adds_replies(strategy: Any) -> None:

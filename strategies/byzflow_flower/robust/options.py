@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from logging import getLogger
 from numbers import Integral, Real
 from typing import Any
 
 from byzflow import Operator
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower.robust.step import SERVER
+
+logger = getLogger("flwr")  # Flower's own
 
 
 class _DefaultText(str):
@@ -22,6 +25,22 @@ DEFAULT_BUFFERS: Any = _DefaultText("median")
 def is_default(value: object) -> bool:
     """Return whether a text is a default, or a copy of one, and was not passed."""
     return isinstance(value, _DefaultText)
+
+
+def is_explicit_median(buffers: object) -> bool:
+    return buffers == "median" and not is_default(buffers)
+
+
+def list_noise_conflicts(per_layer: bool, examples_cap: Any, sizes: Any, differences: Any, buffers: Any) -> list[str]:
+    """Return the options that are set, and under which noise at the server gives no privacy guarantee."""
+    conflicts = {
+        "per_layer": per_layer,
+        "examples_cap": examples_cap is not None,
+        "sizes": sizes is not None,
+        "differences": bool(differences),
+        "buffers='median'": is_explicit_median(buffers),
+    }
+    return [name for name, is_set in conflicts.items() if is_set]
 
 
 def check_options(
@@ -73,11 +92,33 @@ def parse_node_ids(nodes: object) -> tuple[int, ...]:
     return tuple(sorted(set(map(int, ids))))
 
 
+def check_audit_options(audit: bool, audit_file: object, tensorboard_dir: object) -> None:
+    writes_audit = audit_file is not None or tensorboard_dir is not None
+    if writes_audit and not audit:
+        raise SpecError("audit_file and tensorboard_dir need the audit: remove them, or remove audit=False")
+
+
+def warn_of_hidden_names(strategy: object, reserved: Iterable[str]) -> None:
+    hidden = [name for name in reserved if hasattr(strategy, name)]
+    if hidden:
+        names = " and ".join(hidden)
+        logger.warning("Robust has its own %s: reach those of your strategy as .strategy.%s", names, hidden[0])
+
+
 def check_kept_checkpoints(keep_checkpoints: object, checkpoint: object) -> None:
     if not isinstance(keep_checkpoints, bool):
         raise ArgumentError(f"keep_checkpoints must be True or False, got {keep_checkpoints!r:.80}")
     if keep_checkpoints and checkpoint is None:
         raise SpecError('keep_checkpoints needs the folder of the run: pass checkpoint="run-1"')
+
+
+def parse_differences(differences: object, is_plain_mean: bool, has_noise: bool) -> tuple[str, ...] | None:
+    """Return the patterns of `differences`, or None if the replies are to decide."""
+    if differences is not None:
+        return parse_patterns("differences", differences)
+    if is_plain_mean or has_noise:  # the mean is the same for both readings; no reply may change what epsilon covers
+        return ()
+    return None
 
 
 def parse_patterns(name: str, patterns: object) -> tuple[str, ...]:

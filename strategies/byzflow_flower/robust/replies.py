@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 logger = getLogger("flwr")  # Flower's own
 Record = TypeVar("Record", ArrayRecord, MetricRecord)
 NO_REPLY = "no reply"
+REPORTED = "reported"  # the record with the metrics of a client of the older API
 MAX_TRACEBACK_CHARS = 100_000
 RAY_ERROR_PREFIX = "Exception ClientAppException occurred. Message: "
 

@@ -36,13 +36,13 @@ from byzflow.layout import Span
 from byzflow.rows import Rows, Shifted
 from byzflow_flower.arrays.arithmetic import compute_norm
 from byzflow_flower.arrays.npy import BadArray
-from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
+from byzflow_flower.arrays.sent_model import INITIAL_MODEL_ADVICE, OTHER_MODEL, Arrays, SentModel, describe_non_finite
 from byzflow_flower.audit.names import insert_names
 from byzflow_flower.audit.round_audit import Rejection, RoundAudit
 from byzflow_flower.robust.differences import Reading, ReplyReader
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise
-from byzflow_flower.robust.replies import NO_REPLY, Reply
+from byzflow_flower.robust.replies import NO_REPLY, REPORTED, Reply
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.update_loss import ServerLoss, choose_array_f, make_update_loss
 
@@ -223,7 +223,7 @@ class RoundAggregator:
         open_buffers = differences.intersection(sent.buffers)
         if reading == "differences":
             differences = frozenset(sent.weights)
-        if reading != "weights":  # the replies may hold differences or values of a buffer, and the strategy knows which
+        if reading != "weights" and not self.reader.fixes_buffers:  # only the strategy knows what a buffer's reply is
             senders = Counter(name for reply in replies for name in reply.arrays)
             open_buffers = frozenset(name for name in sent.buffers if senders[name] > 2 * settings.f)
         self.model.differences = differences
@@ -310,6 +310,8 @@ class RoundAggregator:
             raise FederationError(f"the initial model cannot be trained: {problem}. Give other initial_arrays")
         num_asked = len(self.participants.asked["train"])
         num_failed = sum(rejection.reason != NO_REPLY for rejection in rejected)
+        if OTHER_MODEL.match(fault):
+            fault += f". {INITIAL_MODEL_ADVICE}"
         raise FederationError(f"{num_failed} of {num_asked} clients failed alike in the first round: {fault}")
 
 
@@ -340,8 +342,9 @@ def _sample_changed_arrays(origin: SentModel, models: Sequence[Arrays], names: l
 
 def _read_loss(reply: Reply) -> float:
     """Return the loss that a client reports with its update, or NaN."""
+    older_metrics: Mapping[str, Any] = reply.message.content.get(REPORTED, {})
     for name in LOSS_METRICS:
-        loss = reply.metrics.get(name)
+        loss = reply.metrics.get(name, older_metrics.get(name))
         if isinstance(loss, float):
             return loss
     return math.nan

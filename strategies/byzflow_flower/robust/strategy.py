@@ -16,6 +16,7 @@ from flwr.serverapp.strategy import Result, Strategy
 import byzflow
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.kept_checkpoints import make_notes
+from byzflow.aggregation.participation import describe_default_aggregator
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
@@ -37,14 +38,20 @@ from byzflow_flower.robust.differences import STATE_KEY as READING_KEY
 from byzflow_flower.robust.differences import ReplyReader, check_strategy_adds_replies
 from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
 from byzflow_flower.robust.log_filter import install_log_filters, log_verdict_after, log_verdict_at_end
+from byzflow_flower.robust.node_check import NodeCheck
 from byzflow_flower.robust.options import (
     DEFAULT_BUFFERS,
+    check_audit_options,
     check_kept_checkpoints,
     check_metric_options,
     check_options,
     is_default,
+    is_explicit_median,
+    list_noise_conflicts,
+    parse_differences,
     parse_node_ids,
     parse_patterns,
+    warn_of_hidden_names,
 )
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.replies import ReplyValidator
@@ -53,7 +60,7 @@ from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.sizes import NodeSizes
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.step import RoundAggregator, check_state_shapes
-from byzflow_flower.robust.waiting import FLOWER_MINIMUM, Sampling, choose_patience, wait_for_last_node
+from byzflow_flower.robust.waiting import Sampling
 from byzflow_flower.robust.wrapping import list_nested_strategies, wrap_with_outer_steps
 
 log = getLogger("flwr").log  # Flower's own logger
@@ -86,146 +93,106 @@ def wait_for_training(
     grid: Grid | None = None,
     get_node_id: Callable[[Any], int] = int,
 ) -> None:
-    """Wait for the nodes of a round of training. Those that are set aside do not help the aggregator."""
-    nodes = strategy._round_nodes
-
-    def count_needed(sampled: int, connected: int) -> int:
-        """Return the smallest valid sample. If too few nodes are left without those set aside, add their number."""
-        needed = strategy.rule.count_needed(sampled, max(connected, nodes.max_connected), strategy._rounds)
-        if not strategy._trail.set_aside:
-            return needed
-        set_aside = sum(get_node_id(node) in strategy._trail.set_aside for node in list_nodes())
-        if connected - set_aside < needed:
-            return needed + set_aside
-        return needed
-
-    is_first_round = len(strategy.audit) == 0
-    connected_before = 0 if is_first_round else len(nodes.connected)
-    sampling.wait_for_nodes(list_nodes, grid, count_needed, connected_before)
-    if strategy.rule.f == "auto" and strategy.rule.fraction and sampling.fraction:
-        _guard_share_of_nodes(strategy, sampling, list_nodes, grid)
-
-
-def _guard_share_of_nodes(
-    strategy: Robust, sampling: Sampling, list_nodes: Callable[[], Collection[Any]], grid: Grid | None
-) -> None:
-    """Wait for nodes that are connecting, and warn if f="auto" takes its share of only some of all nodes.
-
-    The server cannot know how many nodes will come, and attackers can be the first.
-    """
-    nodes = strategy._round_nodes
-    count_malicious = strategy.rule.count_malicious
-    advice = f"give f as a number, or set {sampling.available_setting} to nearly all nodes"
-    if not nodes.max_connected:  # no round has begun yet; later rounds do not wait, and only warn of growth
-        may_grow = wait_for_last_node(list_nodes, grid)
-        if may_grow and sampling.minimum <= FLOWER_MINIMUM:
-            connected = len(list_nodes())
-            log(
-                WARNING,
-                '%s: f="auto" expects %d malicious nodes among the %d that are connected now. If more will connect, '
-                "attackers may be among the first: %s",
-                *(sampling.step, count_malicious(connected), connected, advice),
-            )
-        return
-    connected = len(list_nodes())
-    if count_malicious(connected) > count_malicious(nodes.max_connected) and not nodes.has_warned_of_growth:
-        nodes.has_warned_of_growth = True
-        log(
-            WARNING,
-            '%s: %d nodes are connected, and f="auto" took its share of only %d so far. More attackers than f may '
-            "have changed the model: next time, %s",
-            *(sampling.step, connected, nodes.max_connected, advice),
-        )
+    """Wait until a `Robust` has the nodes for a round of training, in either of Flower's APIs."""
+    strategy._make_node_check().wait_for_nodes(sampling, list_nodes, grid, get_node_id)
 
 
 class Robust(Strategy):
-    """Wraps a Flower strategy so that malicious, broken and silent clients cannot take over the training.
+    """Adds Byzantine-robust aggregation to a Flower strategy, to limit the damage from malicious or faulty clients.
 
         Robust(FedAdam(eta=0.01), "auto", f=3)
 
-    Each round the clients' updates are aggregated once, by `aggregator`. An update is a reply minus the model that was
-    sent. The wrapped strategy gets that one result and the median of each metric in every reply. Its server optimiser,
-    momentum and proximal term go on working, and the app's metric functions get each client's values. A warning
-    names a step that reads single replies. With the plain mean, it gets each client's own reply.
+    In each round, `aggregator` combines the clients' updates: their replies minus the model that was sent. The wrapped
+    strategy receives that result and the median of each metric in every reply, so its server optimizer, momentum and
+    proximal term keep working. The app's metric functions receive each client's values. With the plain mean, the
+    strategy receives each client's own reply.
 
     While at most f clients of a round are malicious:
 
-    * They never move the model further than the aggregator's own bound, whatever the other clients do. Clients that are
-      silent, crash or send something unusable vote for no change where too few are left for the aggregator.
-    * No reply ends the run. A reply is rejected for other keys, shapes or kinds of number, unreadable bytes, NaN or
-      Inf, or a bad number of examples. The log and `audit` name its node and the reason. Only where nearly all replies
-      of the first round are rejected for one reason, an error says so.
-    * How many examples a client claims to have plays no part in the model, unless `examples_cap` is set.
-    * Integer arrays and buffers stay out of every distance and of the server's optimiser and keep their dtype. Constant
-      arrays with Inf, such as an attention mask, stay as they are.
-    * Reported metrics are medians, unless the app has a function for them. There, f clients cannot take over a weighted
-      mean by their numbers of examples, and a warning names a client whose values alone change it much.
+    * They move the model no further than the aggregator's bound, whatever the other clients do. If too few replies are
+      left for the aggregator, missing clients count as zero updates. An attack within the bound can still do harm.
+    * No reply ends the run. A reply is rejected for wrong keys, shapes or dtypes, unreadable bytes, NaN or Inf, or an
+      invalid number of examples. The log and `audit` report its node and the reason.
+    * Self-reported numbers of examples do not affect the model, unless `examples_cap` is set.
+    * Integer arrays and buffers keep their dtype, and stay out of all distances and of the server optimizer. Constant
+      arrays with Inf, such as an attention mask, stay unchanged.
+    * Reported metrics are medians, unless the app has a metric function.
 
     Flower's differential privacy holds only with fixed clipping and an accountant inside `Robust`, and the aggregator
-    "clipping(c=clipping_norm) | mean", which "auto" then takes. Other combinations are refused or warned of. Secure
+    "clipping(c=clipping_norm) | mean", which "auto" then selects. Other combinations give an error or a warning. Secure
     aggregation cannot be used, because it hides the updates that must be compared.
+
+    Most apps need only the first three arguments. The others follow in groups:
+
+    * Aggregation: `fraction`, `per_layer`, `server_loss`, `server_update`.
+    * Client weights and exclusion: `sizes`, `examples_cap`, `exclude_nodes`, `exclude_after`.
+    * Model arrays: `trained`, `tied`, `differences`, `buffers`, `buffer_names`.
+    * Metrics: `function_metrics`, `strategy_metrics`.
+    * Monitoring: `audit`, `audit_file`, `tensorboard_dir`, `node_names`.
+    * Resume and rollback: `checkpoint`, `keep_checkpoints`.
 
     Parameters
     ----------
     strategy : the Flower strategy to wrap.
-    aggregator : "auto" takes the advised one, which the log names and a checkpoint keeps. Or a name such as "krum", a
-        chain such as "direction_filter | auto", or an operator. The default is "arc | caf", or the mean for f = 0.
-        Under it and "bounded_mean", one client can take over a large model that is trained with Adam.
-    f : malicious clients of a round to withstand. If you are unsure, take a fifth, rounded up. "auto" takes the
+    aggregator : pass "auto" for the recommended one, which the log reports and a checkpoint keeps. Or a name such as
+        "krum", a chain such as "direction_filter | auto", or an operator. For backward compatibility, the default is
+        "arc | caf", with a warning, or the mean for f = 0. With "arc | caf" or "bounded_mean", one malicious client can
+        control a large model trained with Adam.
+    f : the number of malicious clients to tolerate in a round. If unsure, use a fifth, rounded up. "auto" selects the
         smallest f that no round's sample exceeds, with a probability of 99 %. If the samples are too small for that, an
-        error names the smallest size that works.
+        error gives the smallest size that works.
     fraction : the malicious share of all connected nodes, 0 to below 0.5, by default 0.2; implies f="auto". Attackers
-        may connect first, so set the strategy's `min_available_nodes` to nearly all nodes.
-    per_layer : apply the aggregator to every array by itself, so that each layer has weights of its own.
-    exclude_after : a node is asked no more after so many (>= 1) of its replies were malformed; None for never. Only
-        faults that a reply shows by itself count, so that no client can exclude another. Errors, silence, a weight of
-        0, and rounds with more than f malformed replies do not count. A client with a new node id starts again at zero:
-        authenticate the SuperNodes to prevent that.
-    examples_cap : use the claimed numbers of examples as weights, each cut to this many (> 0), and further until f
-        clients weigh less than half. Only for aggregators that take `sample_weights`; "krum" does not.
-    sizes : the number of examples of each node id, as the server's owner knows it. Updates are weighted by them. You
-        trust a node with much of the weight, and the log says how much protection is left. Each node that is connected
-        at the start needs a size. A later node without one gets the smallest size.
-    buffers : "median" of the replies (for integers the lower one), or "server" to keep those of the server. If it is
-        not given, the plain mean averages floating ones, and noise at the server keeps the server's.
-    buffer_names : shell patterns of floating arrays that are buffers; by default BatchNorm's running statistics, in a
-        model that is a list of arrays too.
-    trained : shell patterns of the arrays that clients send back, such as ("*lora_*",); the others stay as they are.
-    tied : name -> other name of the same array that clients send back, or {} for none. By default, an array that no
-        client sends back follows an equal one, with a warning. Usual names of copies are left alone, such as
-        `original_module`, `teacher`, `ref_model` and `ema`.
-    audit : whether to find the weight and the distance of each client. False saves the time. Then the verdict names
-        only rejected and missing clients, and no warning tells that clients differ too much. `audit_file` and
-        `tensorboard_dir` need the audit.
-    audit_file : where to append each round's audit as a line of JSON, for `byzflow report`, `watch` and `audit`. If a
-        round cannot be written, a warning says so, and the training goes on.
-    tensorboard_dir : folder for TensorBoard's event files of the same numbers.
-    server_update : for aggregators such as "fltrust", which compare the clients with the server. It is a function that
-        trains the sent `ArrayRecord` on data of the server, and returns it. A client's part of the model is compared
-        with the same part of the server's update.
-    checkpoint : a folder of this run, in which each round is saved. If the server app is started again, the run goes on
-        after the last saved round. If a round cannot be saved, a warning says so, and the next round tries again. With
-        Flower's privacy accountant, a `CheckpointError` ends the run instead.
+        may connect first, so set the strategy's `min_available_nodes` to the expected number of honest nodes.
+    per_layer : aggregate each array separately, so that each layer has its own aggregation weights.
     server_loss : for "loss_selection", which needs no f: a function that returns the loss of a model, an `ArrayRecord`,
         on clean samples of the server. That model is the sent one plus a mean of updates, before a step such as
         FedAdam's. Arrays that a client does not return count as unchanged. The function is called up to three times for
         each client and round, and must always use the same samples. The global random generators are restored after
         each call, but not one of your own. A checkpoint does not hold the function.
-    function_metrics : the values for the app's metric functions. "raw": exactly as sent, without a warning. "median":
-        the medians for all clients. "capped": each client's own, but numbers of examples that change a mean much are
-        cut until f clients weigh less than half. Counts are cut in proportion, and a warning names the client.
+    server_update : for aggregators such as "fltrust", which compare the clients with the server. It is a function that
+        trains the sent `ArrayRecord` on the server's data, and returns it. A client's part of the model is compared
+        with the same part of the server's update.
+    sizes : the verified number of examples of each node id. Updates are weighted by them. You trust a node with much of
+        the weight, and the log reports how much protection is left. Each node that is connected at the start needs a
+        size. A later node without one gets the smallest size.
+    examples_cap : weight updates by the self-reported numbers of examples, each capped at this value (> 0), and further
+        until f clients weigh less than half. Only for aggregators that accept `sample_weights`; "krum" does not.
+    exclude_nodes : ids of nodes that get no messages. They stay connected and count as missing, and f stays the same.
+        To readmit one, resume the run without its id.
+    exclude_after : stop asking a node after this many (>= 1) malformed replies; None for never. Only faults that a
+        reply shows by itself count, so that no client can exclude another. Errors, silence, a weight of 0, and rounds
+        with more than f malformed replies do not count. A client with a new node id starts again at zero: authenticate
+        the SuperNodes to prevent that.
+    trained : shell patterns of the arrays that clients return, such as ("*lora_*",); the others stay unchanged.
+    tied : maps the name of a tied array to the name under which clients return it; {} for none. By default, an array
+        that no client returns follows an equal one, with a warning. Usual names of frozen copies are exempt, such as
+        `original_module`, `teacher`, `ref_model` and `ema`.
+    differences : shell patterns of the arrays for which clients send a difference or a gradient, as in SCAFFOLD: "*"
+        for all, () for none. Your strategy receives their robust average, and adds it to its model. By default, Robust
+        detects such replies in the first rounds, and warns.
+    buffers : "median" of the replies (for integers the lower one), or "server" to keep the server's values. If it is
+        not given, the plain mean averages floating-point buffers, server-side noise keeps the server's, and detected
+        differences leave them to your strategy.
+    buffer_names : shell patterns of floating-point arrays that are buffers; by default BatchNorm's running statistics,
+        also in a model that is a list of arrays.
+    function_metrics : the values for the app's metric functions. "raw": exactly as sent. "median": the medians for all
+        clients, which makes a maximum or a sum wrong. "capped": each client's own, but numbers of examples that change
+        a mean much are capped until f clients weigh less than half. Counts are scaled in proportion, with a warning.
     strategy_metrics : the values in the replies for the strategy's own steps. "own": exactly as sent, without
         protection. "median": the medians. "clipped": the medians in training, and numbers within the range of honest
         ones in an evaluation. "plausible": the same, but numbers from 0 to 10 times that range stay, and numbers of
         examples are capped. None chooses one by the kind of strategy, and logs it if a step is affected.
-    differences : shell patterns of the arrays for which clients send a difference or a gradient, as in SCAFFOLD: "*"
-        for all, () for none. Your strategy gets their robust average, and adds it to its model. By default, Robust
-        finds out in the first rounds whether all replies are such, and warns if they are.
-    exclude_nodes : ids of nodes to set aside. They stay connected, and get no messages. They count as missing, and f
-        stays the same. To take one back, resume the run without it here.
-    keep_checkpoints : keep earlier rounds in the folder `checkpoint`, so that `byzflow rewind` can go back to one. The
-        last 8 rounds stay, and 4 more for each doubling of the age.
-    node_names : a name for each node id, such as {4711: "Leeds"}, for the log, the verdict and the pages.
+    audit : whether to compute each client's aggregation weight and distance. False saves the time, but the verdict then
+        reports only rejected and missing clients. `audit_file` and `tensorboard_dir` need the audit.
+    audit_file : where to append each round's audit as a line of JSON, for `byzflow report`, `watch` and `audit`. If a
+        round cannot be written, training continues with a warning.
+    tensorboard_dir : a folder for TensorBoard event files with the same numbers.
+    node_names : a name for each node id, such as {4711: "Leeds"}, for the log, the verdict and the reports.
+    checkpoint : a folder for this run, in which each round is saved. A restarted server app resumes after the last
+        saved round. If a round cannot be saved, training continues with a warning. With Flower's privacy accountant, a
+        `CheckpointError` ends the run instead.
+    keep_checkpoints : keep earlier rounds in the folder `checkpoint`, so that `byzflow rewind` can roll back to one.
+        The last 8 rounds stay, and 4 more for each doubling of the age.
 
     Attributes
     ----------
@@ -298,21 +265,13 @@ class Robust(Strategy):
             raise SpecError("this strategy is in a Robust already: one is enough")
         aggregator = self._choose_private_aggregator(strategy, aggregator, has_f=bool(f or fraction))
         self._set_rule(round_settings.RoundSettings(aggregator, f, fraction, per_layer))
-        conflicts = {
-            "per_layer": per_layer,
-            "examples_cap": examples_cap is not None,
-            "sizes": sizes is not None,
-            "differences": bool(differences),
-            "buffers='median'": buffers == "median" and not is_default(buffers),
-        }
-        self._noise = self._find_server_noise(strategy, [name for name, is_set in conflicts.items() if is_set])
+        conflicts = list_noise_conflicts(per_layer, examples_cap, sizes, differences, buffers)
+        self._noise = self._find_server_noise(strategy, conflicts)
         check_options(self.operator, self.f, examples_cap, sizes, buffers, exclude_after, server_update)
         check_server_loss(self.operator, server_loss)
         is_plain_mean = [stage.name for stage in self.operator.parts] == ["mean"]
         check_metric_options(function_metrics, strategy_metrics, is_plain_mean)
-        writes_audit = audit_file is not None or tensorboard_dir is not None
-        if writes_audit and not audit:
-            raise SpecError("audit_file and tensorboard_dir need the audit: remove them, or remove audit=False")
+        check_audit_options(audit, audit_file, tensorboard_dir)
         check_kept_checkpoints(keep_checkpoints, checkpoint)
         set_aside = parse_node_ids(exclude_nodes)
         node_names = {} if node_names is None else check_names(node_names)
@@ -335,20 +294,15 @@ class Robust(Strategy):
         self._wrapped = InnerStrategy(strategy, model, nodes, self._noise, is_plain_mean, strategy_metrics, guard)
         self._reply_validator = ReplyValidator(model, nodes, self._noise is not None)
         check_votes = self._wrapped.check_missing_votes
-        patterns = None if differences is None else parse_patterns("differences", differences)
-        # The mean is the same for both readings, and replies must not change what epsilon covers.
-        reads_only_weights = is_plain_mean or self._noise is not None
-        if patterns is None and reads_only_weights:
-            patterns = ()
-        reader = ReplyReader(patterns, strategy)
+        patterns = parse_differences(differences, is_plain_mean, self._noise is not None)
+        reader = ReplyReader(patterns, strategy, is_explicit_median(buffers))
         self._round_aggregator = RoundAggregator(
             model, nodes, self._noise, server_update, audit, check_votes, server_loss, reader
         )
         self._wrapped.log_own_steps()
-        hidden = [name for name in RESERVED_NAMES if hasattr(strategy, name)]
-        if hidden:
-            names = " and ".join(hidden)
-            log(WARNING, "Robust has its own %s: reach those of your strategy as .strategy.%s", names, hidden[0])
+        warn_of_hidden_names(strategy, RESERVED_NAMES)
+        if aggregator is None and self.f:
+            log(WARNING, "%s", describe_default_aggregator(self.rule))
         self.strategy = strategy  # from here on, its attributes can be set through this object
 
     def _set_rule(self, rule: round_settings.RoundSettings) -> None:
@@ -423,7 +377,7 @@ class Robust(Strategy):
         if rounds is not None:
             grid = call.get_argument("grid")
             if grid is not None:
-                self._check_fixed_grid(grid)
+                self._make_node_check().check_fixed_grid(Sampling(self.strategy, "train", "nodes"), grid)
 
         def prepare_loop(loop_call: StartCall) -> None:
             """Change the call that reaches Flower's own loop: record the server's evaluations, and resume a run."""
@@ -448,17 +402,9 @@ class Robust(Strategy):
                 self._wrapped.warn_of_own_loop()
             return result
 
-    def _check_fixed_grid(self, grid: Grid) -> None:
-        """Raise TooFewClients if the first sample will be too small, on a `LocalGrid`, which gets no more nodes.
-
-        So the run fails before the server evaluates the initial model. Other grids are checked in `configure_train`.
-        """
-        sampling = Sampling(self.strategy, "train", "nodes")
+    def _make_node_check(self) -> NodeCheck:
         is_first_round = len(self.audit) == 0
-        if is_first_round and sampling.is_certain and sampling.fraction and choose_patience(grid) == 0:
-            connected = len(set(grid.get_node_ids()))
-            if connected >= sampling.minimum:
-                self.rule.check_enough_clients(sampling.predict_size(connected), connected, self._rounds)
+        return NodeCheck(self.rule, self._round_nodes, self._trail.set_aside, self._rounds, is_first_round)
 
     def __verdict__(self) -> Verdict | None:
         return self._trail.judge_run()
@@ -641,22 +587,5 @@ class Robust(Strategy):
         if is_first_round:
             if self.rule.auto_rule:
                 log(INFO, "configure_train: %s", describe_choice(self.operator, self.rule.auto_rule))
-            self.rule.check_enough_clients(num_sampled, num_connected, self._rounds)
-            self._check_set_aside(num_sampled)
+            self._make_node_check().check_first_sample()
             round_settings.warn_if_flower_may_hang(self._wrapped.innermost, self.f, num_connected)
-
-    def _check_set_aside(self, num_sampled: int) -> None:
-        """Raise if too few nodes remain without `exclude_nodes`, and warn of its ids that are not connected."""
-        connected = self._round_nodes.connected
-        set_aside = set(self._trail.set_aside)
-        present = set_aside & connected
-        absent = set_aside - connected
-        if present:
-            self.rule.check_remaining_nodes(num_sampled, len(connected), len(present), self._rounds)
-        if absent:
-            log(
-                WARNING,
-                "configure_train: exclude_nodes has %s, which is not connected: check the id. A SuperNode without a "
-                "registered key gets a new one at each start",
-                ", ".join(map(str, sorted(absent))),
-            )

@@ -1,0 +1,103 @@
+"""Whether enough nodes are connected for the aggregator: the wait before a round, and the checks of the first one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from logging import getLogger
+from typing import Any
+
+from flwr.serverapp import Grid
+
+from byzflow_flower.robust.participants import Participants
+from byzflow_flower.robust.round_settings import RoundSettings
+from byzflow_flower.robust.waiting import FLOWER_MINIMUM, Sampling, choose_patience, wait_for_last_node
+
+logger = getLogger("flwr")  # Flower's own
+ListNodes = Callable[[], Collection[Any]]
+
+
+@dataclass(frozen=True)
+class NodeCheck:
+    """The check of one round. `excluded` is the option `exclude_nodes`, and `rounds` the length of the run."""
+
+    rule: RoundSettings
+    nodes: Participants
+    excluded: Collection[int]
+    rounds: int
+    is_first_round: bool
+
+    def wait_for_nodes(
+        self, sampling: Sampling, list_nodes: ListNodes, grid: Grid | None, get_node_id: Callable[[Any], int]
+    ) -> None:
+        """Wait for the nodes of a round of training. Excluded ones do not help the aggregator."""
+
+        def count_needed(sampled: int, connected: int) -> int:
+            """Return the smallest valid sample. If the exclusions leave too few nodes, add their number."""
+            needed = self.rule.count_needed(sampled, max(connected, self.nodes.max_connected), self.rounds)
+            if not self.excluded:
+                return needed
+            num_excluded = sum(get_node_id(node) in self.excluded for node in list_nodes())
+            if connected - num_excluded < needed:
+                return needed + num_excluded
+            return needed
+
+        connected_before = 0 if self.is_first_round else len(self.nodes.connected)
+        sampling.wait_for_nodes(list_nodes, grid, count_needed, connected_before)
+        if self.rule.f == "auto" and self.rule.fraction and sampling.fraction:
+            self._guard_share_of_nodes(sampling, list_nodes, grid, self.rule.fraction)
+
+    def check_fixed_grid(self, sampling: Sampling, grid: Grid) -> None:
+        """Raise TooFewClients if the first sample will be too small, on a `LocalGrid`, which gets no more nodes.
+
+        So the run fails before the server evaluates the initial model. Other grids fail in `check_first_sample`.
+        """
+        if self.is_first_round and sampling.is_certain and sampling.fraction and choose_patience(grid) == 0:
+            connected = len(set(grid.get_node_ids()))
+            if connected >= sampling.minimum:
+                self.rule.check_enough_clients(sampling.predict_size(connected), connected, self.rounds)
+
+    def check_first_sample(self) -> None:
+        """Raise TooFewClients if the sample is too small, or the exclusions leave too few nodes."""
+        num_sampled = len(self.nodes.requests)
+        connected = self.nodes.connected
+        self.rule.check_enough_clients(num_sampled, len(connected), self.rounds)
+        present = connected.intersection(self.excluded)
+        if present:
+            self.rule.check_remaining_nodes(num_sampled, len(connected), len(present), self.rounds)
+        absent = set(self.excluded) - connected
+        if absent:
+            logger.warning("exclude_nodes has %s, which is not connected", ", ".join(map(str, sorted(absent))))
+
+    def _guard_share_of_nodes(
+        self, sampling: Sampling, list_nodes: ListNodes, grid: Grid | None, fraction: float
+    ) -> None:
+        """Wait for nodes that are connecting, and warn if f="auto" takes its share of only some of all nodes.
+
+        The server cannot know how many nodes will come, and attackers can be the first.
+        """
+        nodes = self.nodes
+        count_malicious = self.rule.count_malicious
+        # With a higher minimum than this, attackers could stall the run by leaving.
+        minimum = f"{1 - fraction:.0%} of all nodes, rounded down"
+        advice = f"give f as a number, or set {sampling.available_setting} to {minimum}"
+        if not nodes.max_connected:  # no round has begun yet; later rounds do not wait, and only warn of growth
+            may_grow = wait_for_last_node(list_nodes, grid)
+            if may_grow and sampling.minimum <= FLOWER_MINIMUM:
+                connected = len(list_nodes())
+                logger.warning(
+                    '%s: f="auto" expects %d malicious nodes among the %d that are connected now. If more will '
+                    "connect, attackers may be among the first: %s",
+                    *(sampling.step, count_malicious(connected), connected, advice),
+                )
+            return
+        connected = len(list_nodes())
+        if count_malicious(connected) > count_malicious(nodes.max_connected) and not nodes.has_warned_of_growth:
+            nodes.has_warned_of_growth = True
+            if sampling.minimum >= connected - count_malicious(connected):
+                advice = "give f as a number"
+            logger.warning(
+                '%s: %d nodes are connected, and f="auto" took its share of only %d so far. More attackers than f may '
+                "have changed the model: next time, %s",
+                *(sampling.step, connected, nodes.max_connected, advice),
+            )
