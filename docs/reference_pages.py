@@ -47,6 +47,7 @@ EXTRAS = {
     "adaptive_backdoor": f"own=torch.randn({F}, 1000)",
     "one_answer": f"own=torch.randn({F}, 1000), descent=torch.randn({F}, 1000)",
     "small_arrays": f"own=torch.randn({F}, 1000), received=torch.randn(1000)",
+    "shape_search": 'against="krum"',
     "undo_progress": 'against="krum"',
     "undo_site": 'against="krum"',
     "opt_alie": 'against="krum"',

@@ -22,6 +22,7 @@ from byzflow_attacks.optimal import OptALIE, OptIPM
 from byzflow_attacks.partial import BitFlip, PartialDrop
 from byzflow_attacks.reverse import Reverse, ZeroSum
 from byzflow_attacks.rop import ROP
+from byzflow_attacks.shape_search import ShapeSearch
 from byzflow_attacks.sign_flip import SignFlip
 from byzflow_attacks.sparse import SparseALIE, SparseIPM
 from byzflow_attacks.spectral import Spectral
@@ -39,6 +40,6 @@ def byzflow_attacks() -> list[type[Attack]]:
     gossip = [Dissensus, Isolation, Spectral, SparseALIE, SparseIPM]
     backdoors = [ModelReplacement, Backdoor, Neurotoxin, AdaptiveBackdoor]
     concentrated = [OneAnswer, SmallArrays]
-    undoing = [UndoProgress, UndoSite]
+    undoing = [UndoProgress, UndoSite, ShapeSearch]
     wrappers = [Mixture, Switching, Sampled]
     return [*constants, *fixed, *broken, *concentrated, *tailored, *undoing, *gossip, *backdoors, *wrappers]

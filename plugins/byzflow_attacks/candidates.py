@@ -127,17 +127,9 @@ class Candidates:
         """
         self.rows, self.vectors, self.f = rows, list(vectors), f
         self.n = rows.n + f
-        self.aggregator = _parse_target_aggregator(against, f)
+        self.aggregator = parse_target_aggregator(against, f)
         self.aggregator.check(self.n)
-        self.state = {name: value for name, value in (state or {}).items() if value is not None}
-        if self.aggregator.needs_server_loss and not knows_samples:
-            self.state.pop("server_loss", None)
-        elif self.aggregator.needs_server_loss and "server_loss" not in self.state:
-            raise ExtraError(
-                f"knows_samples needs the server_loss of {self.aggregator} in against_state: remove it here"
-            )
-        for name in self.state.keys() - self.aggregator.accepts:
-            raise ExtraError(f"{self.aggregator} does not take {name!r}")
+        self.state = select_known_state(self.aggregator, state, knows_samples)
         self.state_vectors = passes.collect_extra_vectors(self.aggregator, rows, self.state, self.n)
         inner, _ = passes.compute_inner_products(rows, [*self.vectors, *self.state_vectors.values()])
         self.counts = {name: vector.n for name, vector in self.state_vectors.items()}
@@ -411,7 +403,19 @@ def _measure_damages(proposals: Sequence[tuple[Candidates, Tensor]]) -> list[lis
     return [part.tolist() for part in torch.split(squares.clamp(min=0).sqrt(), sizes)]
 
 
-def _parse_target_aggregator(against: str | Operator | None, f: int) -> Operator:
+def select_known_state(aggregator: Operator, state: Mapping[str, Any] | None, knows_samples: bool) -> dict[str, Any]:
+    """Return the extras of the aggregator's call that the attackers know. Raises ExtraError for invalid ones."""
+    known = {name: value for name, value in (state or {}).items() if value is not None}
+    if aggregator.needs_server_loss and not knows_samples:
+        known.pop("server_loss", None)
+    elif aggregator.needs_server_loss and "server_loss" not in known:
+        raise ExtraError(f"knows_samples needs the server_loss of {aggregator} in against_state: remove it here")
+    for name in known.keys() - aggregator.accepts:
+        raise ExtraError(f"{aggregator} does not take {name!r}")
+    return known
+
+
+def parse_target_aggregator(against: str | Operator | None, f: int) -> Operator:
     """Return the attacked aggregator. Raises ExtraError if none is given."""
     if against is None:
         raise ExtraError("the attack needs the aggregator to attack: pass against=..., such as 'nnm | trimmed_mean'")

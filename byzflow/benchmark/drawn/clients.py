@@ -1,0 +1,158 @@
+"""The clients of a task, and their local training. Each run of the task has the same batches and dropouts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.optim.adam import adam
+
+from byzflow.benchmark.drawn.data import VALIDATION_SAMPLES, Samples, load_data
+from byzflow.benchmark.drawn.models import HEAD, Arrays, compute_losses, compute_outputs, draw_arrays
+from byzflow.benchmark.drawn.tasks import Task
+
+MOMENTUM = 0.9
+MAX_STEPS_RATIO = 2  # of a large client to the median one
+POOLED_STEPS, POOLED_BATCH_SIZE = 400, 256  # of a converged start
+
+
+class RoundPlan(NamedTuple):
+    """The clients that reply, those that drop out, and the samples of all: (steps, clients, batch size)."""
+
+    senders: list[int]
+    missing: list[int]
+    batches: Tensor
+
+
+class Clients:
+    """The parts of a task that no run changes. Models and updates are flat, (d,), or one for each client, (k, d)."""
+
+    def __init__(self, task: Task) -> None:
+        random = np.random.default_rng([task.seed, task.index])
+        self.task = task
+        self.data = load_data(task, random)
+        self.sizes = [len(indices) for indices in self.data.indices]
+        self.steps = np.full(task.clients, task.steps)
+        if task.is_unequal:
+            ratios = np.minimum(self.sizes / np.median(self.sizes), MAX_STEPS_RATIO)
+            self.steps = np.ceil(task.steps * ratios).astype(int)
+        num_faulty = task.f * task.clients // (task.sampled or task.clients)
+        self.faulty: list[int] = sorted(random.permutation(task.clients)[:num_faulty].tolist())
+        self.honest = [client for client in range(task.clients) if client not in self.faulty]
+        self.answer = int(random.integers(task.classes)) if task.classes else float(self.data.y.min())
+        """The output that attackers want for each input."""
+        known = random.integers(len(self.data.y), size=VALIDATION_SAMPLES)
+        self.attackers_samples = self.data.x[known], self.data.y[known]
+        """Their substitute for the server's validation data."""
+        arrays = draw_arrays(task, self.data.x.shape[-1], torch.Generator().manual_seed(int(random.integers(2**62))))
+        self.layers = {name: array.shape for name, array in arrays.items()}
+        self.first_model = torch.cat([array.flatten() for array in arrays.values()])
+        if task.is_converged:
+            pooled = torch.from_numpy(random.integers(len(self.data.y), size=(POOLED_STEPS, 1, POOLED_BATCH_SIZE)))
+            if task.has_full_batches:
+                pooled = torch.from_numpy(np.concatenate(self.data.indices)).expand(POOLED_STEPS, 1, -1)
+            batches = self.data.x[pooled], self.data.y[pooled]
+            self.first_model += self.train(self.first_model[None], batches, [POOLED_STEPS], task.lr / 2)[0][0]
+        self.plans = [self._draw_round(random) for _ in range(task.rounds)]
+
+    def _draw_round(self, random: np.random.Generator) -> RoundPlan:
+        """Return a round with f of the faulty clients. Dropouts leave an honest majority."""
+        task = self.task
+        faulty = random.permutation(self.faulty)[: task.f].tolist()
+        honest = random.permutation(self.honest)[: (task.sampled or task.clients) - task.f].tolist()
+        absent = min(random.binomial(len(honest), task.dropout), len(honest) - task.f - 1)
+        batches = [random.choice(indices, (self.steps.max(), task.batch_size)) for indices in self.data.indices]
+        if task.has_full_batches:
+            batches = [np.tile(indices, (task.steps, 1)) for indices in self.data.indices]
+        return RoundPlan(sorted(honest[absent:] + faulty), honest[:absent], torch.from_numpy(np.stack(batches, 1)))
+
+    def read_batches(self, round: int, senders: Sequence[int]) -> Samples:
+        """Return copies of the senders' inputs and targets, (steps, senders, batch size, ...)."""
+        samples = self.plans[round].batches[:, senders]
+        x = self.data.x.index_select(0, samples.flatten())
+        return x.view(*samples.shape, *x.shape[1:]), self.data.y[samples]
+
+    def split_models(self, models: Tensor) -> Arrays:
+        parts = models.split_with_sizes([shape.numel() for shape in self.layers.values()], 1)
+        return {name: part.view(-1, *shape) for (name, shape), part in zip(self.layers.items(), parts, strict=True)}
+
+    def train(self, starts: Tensor, batches: Samples, steps: Sequence[int], lr: float) -> tuple[Tensor, list[float]]:
+        """Return the update and the mean training loss of each client, after its number of steps."""
+        views = self.split_models(starts)
+        arrays = {name: view.clone(memory_format=torch.contiguous_format) for name, view in views.items()}
+        optimizer = _Optimizer(self.task, arrays, lr)
+        models = torch.empty(starts.shape)
+        losses = []
+        for step in range(max(steps)):
+            loss, gradients = self._compute_gradients(arrays, batches[0][step], batches[1][step])
+            optimizer.step(gradients)
+            losses.append(loss.tolist())
+            for row, count in enumerate(steps):
+                if count == step + 1:
+                    torch.cat([array[row].view(-1) for array in arrays.values()], out=models[row])
+        mean_losses = [sum(loss[row] for loss in losses[:count]) / count for row, count in enumerate(steps)]
+        return models.sub_(starts), mean_losses
+
+    def _compute_gradients(self, arrays: Arrays, x: Tensor, y: Tensor) -> tuple[Tensor, Sequence[Tensor]]:
+        leaves = {name: array.detach().requires_grad_() for name, array in arrays.items()}
+        with torch.enable_grad():
+            losses = compute_losses(self.task, leaves, x, y)
+            return losses.detach(), torch.autograd.grad(losses.sum(), list(leaves.values()))
+
+    def compute_descents(self, starts: Tensor, round: int, senders: Sequence[int]) -> Tensor:
+        """Return each sender's negative gradient towards `answer`, on its first batch."""
+        x, y = self.read_batches(round, senders)
+        _, gradients = self._compute_gradients(self.split_models(starts), x[0], y[0].fill_(self.answer))
+        return torch.cat([gradient.flatten(1) for gradient in gradients], 1).neg_().nan_to_num_(0, 0, 0)
+
+    def compute_loss(self, model: Tensor, samples: Samples) -> float:
+        return float(compute_losses(self.task, self.split_models(model[None]), samples[0][None], samples[1][None]))
+
+    def measure_score(self, model: Tensor) -> float:
+        """Return the balanced test accuracy in per cent, or 100 R² but at least 0. A diverged model has 0."""
+        x, y = self.data.test
+        outputs = compute_outputs(self.task, self.split_models(model[None]), x[None])[0]
+        if not outputs.isfinite().all():
+            return 0.0
+        if not self.task.classes:
+            return max(0.0, 100 * float(1 - (outputs[0] - y).square().mean() / y.var()))
+        recalls = y.bincount((outputs.argmax(0) == y).float()) / y.bincount()
+        return 100 * float(recalls.nanmean())
+
+
+class _Optimizer:
+    """The steps of torch's SGD or Adam. To create one of those would take longer than a small round."""
+
+    def __init__(self, task: Task, arrays: Arrays, lr: float) -> None:
+        self.kind = task.optimizer
+        self.arrays = list(arrays.values())
+        self.rates = [lr * task.head_factor if name.startswith(HEAD) else lr for name in arrays]
+        self.means = [torch.zeros_like(array) for array in self.arrays]
+        self.squares = [torch.zeros_like(array) for array in self.arrays]
+        self.counts = [torch.zeros(()) for _ in arrays]
+
+    def step(self, gradients: Sequence[Tensor]) -> None:
+        if self.kind == "Adam":
+            self._step_adam([gradient.contiguous() for gradient in gradients])
+            return
+        for array, gradient, mean, lr in zip(self.arrays, gradients, self.means, self.rates, strict=True):
+            direction = mean.mul_(MOMENTUM).add_(gradient) if self.kind == "momentum" else gradient
+            array.sub_(direction, alpha=lr)
+
+    def _step_adam(self, gradients: list[Tensor]) -> None:
+        for lr in set(self.rates):
+            first = self.rates.index(lr)
+            part = slice(first, first + self.rates.count(lr))
+            adam(
+                self.arrays[part], gradients[part], self.means[part], self.squares[part], [], self.counts[part],
+                fused=True, amsgrad=False, beta1=0.9, beta2=0.999, lr=lr, weight_decay=0.0, eps=1e-8, maximize=False,
+            )  # fmt: skip
+
+
+@lru_cache(maxsize=16)
+def prepare_clients(task: Task) -> Clients:
+    return Clients(task)

@@ -1,0 +1,90 @@
+"""The clients' replies in one run, with the ordinary faults."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from byzflow.benchmark.drawn.clients import Clients
+from byzflow.registry.spec import parse_attack
+
+UNIT_FACTOR, LR_FACTOR = 10.0, 10.0
+NOISE_RATIO = 5.0  # of the noise's norm to the update's
+
+
+class Replies(NamedTuple):
+    """By sender: the update of its training, the update that it sends, and its training loss."""
+
+    trained: dict[int, Tensor]
+    sent: dict[int, Tensor]
+    losses: dict[int, float]
+
+
+class LocalTraining:
+    """Trains the senders of each round. `fault` is one of `cases.FAULTS`; any other text changes nothing."""
+
+    def __init__(self, clients: Clients, fault: str) -> None:
+        self.clients = clients
+        self.fault = fault
+        self._residuals: dict[int, Tensor] = {}  # of top-k updates
+        self._stale_models: dict[int, Tensor] = {}
+        self._generator = torch.Generator().manual_seed(clients.task.index)
+
+    def train_round(self, round: int, starts: Tensor, senders: list[int], faulty: list[int]) -> Replies:
+        """Return the replies of the senders, which begin with the models `starts`."""
+        clients, task = self.clients, self.clients.task
+        rows = [senders.index(client) for client in faulty]
+        x, y = clients.read_batches(round, senders)
+        for row in rows:
+            self._corrupt_samples(x[:, row], y[:, row])
+        updates, losses = clients.train(starts, (x, y), clients.steps[senders].tolist(), task.lr)
+        if rows and self.fault == "wrong learning rate":
+            batches, steps = (x[:, rows], y[:, rows]), clients.steps[faulty].tolist()
+            updates[rows], faulty_losses = clients.train(starts[rows], batches, steps, LR_FACTOR * task.lr)
+            for row, loss in zip(rows, faulty_losses, strict=True):
+                losses[row] = loss
+        trained = dict(zip(senders, updates, strict=True))
+        if task.top_k:
+            trained = {client: self._compress_update(client, update) for client, update in trained.items()}
+        sent = dict(trained)
+        for client, row in zip(faulty, rows, strict=True):
+            sent[client] = self._corrupt_update(round, client, starts[row], trained[client])
+        return Replies(trained, sent, dict(zip(senders, losses, strict=True)))
+
+    def _corrupt_samples(self, x: Tensor, y: Tensor) -> None:
+        """Change one client's batches in place."""
+        classes, targets = self.clients.task.classes, self.clients.data.y
+        if self.fault == "flipped labels":
+            y.copy_(classes - 1 - y if classes else 2 * targets.mean() - y)
+        elif self.fault == "shifted labels":
+            y.copy_((y + 1) % classes if classes else y + 2 * targets.std())
+        elif self.fault == "constant labels":
+            y.fill_(self.clients.answer)
+        elif self.fault == "wrong unit":
+            measured = x if classes else y
+            measured.mul_(UNIT_FACTOR)
+
+    def _corrupt_update(self, round: int, client: int, start: Tensor, update: Tensor) -> Tensor:
+        if self.fault == "flipped sign":
+            return -update
+        if self.fault == "added noise":
+            deviation = NOISE_RATIO * update.square().mean().sqrt()
+            return update + deviation * torch.randn(len(update), generator=self._generator)
+        if self.fault == "stale model":  # the client repeats its first reply
+            return self._stale_models.setdefault(client, start + update) - start
+        if self.fault == "one answer":
+            descent = self.clients.compute_descents(start[None], round, [client])
+            sent: Tensor = parse_attack("one_answer", f=1)([update], own=[update], descent=list(descent))[0]
+            return sent
+        return update
+
+    def _compress_update(self, client: int, update: Tensor) -> Tensor:
+        update = update + self._residuals.get(client, 0.0)
+        magnitudes = update.abs()
+        count = int(self.clients.task.top_k * len(update))
+        sent = update * (magnitudes >= float(np.partition(magnitudes.numpy(), -count)[-count]))
+        self._residuals[client] = update - sent
+        return sent

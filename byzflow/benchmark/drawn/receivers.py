@@ -1,0 +1,109 @@
+"""One round of the server, or of one peer. It aggregates, keeps its state and finds suspects as a `Federation` does."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import copy
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from byzflow.aggregation.layers import join_layers, split_extras, split_layers
+from byzflow.aggregation.server_loss import SERVER_LOSS
+from byzflow.benchmark.drawn.clients import Clients
+from byzflow.benchmark.drawn.data import Samples
+from byzflow.errors import FederationError
+from byzflow.federation.network.messages import Heard
+from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome
+from byzflow.operators import ROUND_START, Operator, takes_round_start
+
+Vectors = Mapping[Any, Tensor]
+"""By sender: updates for a server, and models in gossip."""
+
+
+def make_aggregator(clients: Clients, operator: Operator) -> NodeAggregator:
+    """Return the aggregator of the server, or of one peer."""
+    aggregator = NodeAggregator(operator, operator.declared, "own" if clients.task.topology else "zero")
+    aggregator.layers = clients.layers
+    if not clients.task.topology:  # `Robust` always has named arrays, and the clients' numbers of examples
+        aggregator.needs_layers = True
+        aggregator._examples = dict(enumerate(clients.sizes))
+    return aggregator
+
+
+@dataclass(frozen=True)
+class Receiver:
+    """The inputs of one aggregation. In `vectors`, adaptive attackers still have their honest ones."""
+
+    clients: Clients
+    aggregator: NodeAggregator
+    round: int
+    start: Tensor
+    """The receiver's model at the start of the round."""
+    vectors: Vectors
+    missing: tuple[int, ...]
+    reported_losses: Mapping[Any, float]
+    has_validation: bool = False
+    node: int | None = None
+    """The peer, whose own model is the first vector; None for the server."""
+    weights: Mapping[Any, float] | None = None
+    gains: Tensor | None = None
+    """The factor by which the server's optimizer multiplies each coordinate."""
+
+    def aggregate(self, attacks: Vectors) -> Outcome:
+        """Return the outcome with these vectors of attackers. Raises FederationError if the aggregator fails."""
+        outcome = self._call_aggregator(self.aggregator, attacks, self.clients.data.validation)
+        if outcome.value is None and not outcome.rejected:  # NaN from a diverged model is a result, and no error
+            raise FederationError(outcome.problem)
+        return outcome
+
+    def preview(self, attacks: Vectors) -> Outcome:
+        """Return the outcome that attackers expect. They know everything except the validation data."""
+        return self._call_aggregator(copy(self.aggregator), attacks, self.clients.attackers_samples)
+
+    def collect_extras(self, honest: list[int], attackers: list[int]) -> dict[str, Any]:
+        """Return the aggregator's state and other arguments, as the `against_state` of an attack."""
+        operator = self.aggregator.operator
+        extras = dict(self.aggregator.describe_target(honest, attackers).state or {})
+        if self.weights is not None and "weights" in operator.accepts:
+            extras["weights"] = [self.weights[node] for node in honest + attackers]
+        if takes_round_start(operator):
+            extras[ROUND_START] = self.start
+        if losses := self._collect_losses(self.vectors):
+            extras["losses"] = [losses[node] for node in honest + attackers]
+        if self.has_validation:
+            extras[SERVER_LOSS] = partial(self._compute_update_loss, self.clients.attackers_samples)
+        return split_extras(operator, extras, self.clients.layers) if self.aggregator.needs_layers else extras
+
+    def to_row(self, vector: Tensor | None) -> Any:
+        """Return a vector in the form in which the aggregator gets it."""
+        return split_layers(vector, self.clients.layers) if self.aggregator.needs_layers else vector
+
+    def get_update(self, sender: int) -> Tensor:
+        """Return the step by which a sender would move this receiver."""
+        return self.vectors[sender] if self.node is None else self.vectors[sender] - self.start
+
+    def _call_aggregator(self, aggregator: NodeAggregator, attacks: Vectors, validation: Samples) -> Outcome:
+        vectors = {**self.vectors, **attacks}
+        losses = self._collect_losses(vectors)
+        own = None if self.node is None else (self.node, vectors.pop(self.node))
+        start = self.start if takes_round_start(aggregator.operator) else None
+        if self.has_validation:
+            aggregator.server_loss = partial(self._compute_update_loss, validation)
+        aggregator.round_index = self.round
+        return aggregator.aggregate(Heard(vectors, self.missing), own, self.weights, losses, start=start)
+
+    def _collect_losses(self, vectors: Vectors) -> Mapping[Any, float] | None:
+        """Return the losses that the clients report, or those of the received models on a peer's own batch."""
+        if "losses" not in self.aggregator.operator.accepts:
+            return None
+        if self.node is None:
+            return self.reported_losses
+        x, y = self.clients.read_batches(self.round, [self.node])
+        return {node: self.clients.compute_loss(model, (x[0, 0], y[0, 0])) for node, model in vectors.items()}
+
+    def _compute_update_loss(self, samples: Samples, update: Any) -> float:
+        """Return the loss of the model plus an update. As in `Robust`, the server's optimizer has no part in it."""
+        return self.clients.compute_loss(self.start + join_layers(update), samples)

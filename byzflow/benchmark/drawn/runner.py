@@ -1,0 +1,190 @@
+"""Train one cell: a task with one aggregator, in one case."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import lru_cache
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from byzflow.aggregation.server_loss import SERVER_LOSS
+from byzflow.benchmark.drawn.attackers import Attacker
+from byzflow.benchmark.drawn.cases import MIDWAY, NO_ATTACK, ORACLE
+from byzflow.benchmark.drawn.clients import prepare_clients
+from byzflow.benchmark.drawn.faults import LocalTraining, Replies
+from byzflow.benchmark.drawn.receivers import Receiver, make_aggregator
+from byzflow.benchmark.drawn.tasks import Task
+from byzflow.errors import SpecError
+from byzflow.federation.rounds.aggregation import Outcome
+from byzflow.operators import Operator
+from byzflow.registry.auto import choose_rule, replace_auto
+from byzflow.registry.spec import parse_aggregator
+from byzflow.topology.mixing_weights import Weights, mixing
+from byzflow.topology.topology import topology
+from byzflow.topology.varying import Varying
+
+SERVER_BETA_1, SERVER_BETA_2, SERVER_TAU = 0.9, 0.99, 1e-3  # the defaults of Flower's FedAdam
+TESTED_ROUNDS = 3  # the last ones: one round alone varies much
+Observer = Callable[[Receiver, Outcome], None]
+
+
+class Figures(NamedTuple):
+    """The result of a run."""
+
+    score: float
+    """See `Clients.measure_score`. In gossip, it is the mean over the honest nodes."""
+    hits: float
+    """The share of the faulty clients that an honest receiver's verdict reports as suspect."""
+    false_alarms: float
+    """The number of honest clients that it reports."""
+
+
+def expand_rule(rule: str, task: Task) -> str:
+    """Return a spec with the aggregator that "auto" stands for in this task."""
+    return replace_auto(rule, choose_rule(rule, "gossip" if task.topology else "server"), task.f)
+
+
+def make_operator(rule: str | Operator, task: Task, validation: bool) -> Operator:
+    """Return the aggregator. Raises SpecError if it needs an input that the task lacks, or ignores validation data."""
+    operator = parse_aggregator(expand_rule(rule, task) if isinstance(rule, str) else rule, task.f)
+    if operator.needs_server_update or operator.mixes_first:
+        raise SpecError(f"{operator} needs another kind of round than the benchmark has: use byzflow sweep")
+    if operator.needs_server_loss and not validation:
+        raise SpecError(f"{operator} needs validation data at a server: add --validation")
+    if validation and SERVER_LOSS not in operator.accepts:
+        raise SpecError(f"{operator} uses no validation data: remove --validation")
+    return operator
+
+
+@lru_cache(maxsize=16)
+def list_mixing_weights(task: Task) -> list[Weights]:
+    """Return the weights of each round of gossip."""
+    graph = topology(task.topology, task.clients, task.seed + task.index)
+    if isinstance(graph, Varying):
+        return [mixing(graph.at(round)) for round in range(task.rounds)]
+    return [mixing(graph)] * task.rounds
+
+
+class Run:
+    """The models, aggregators and attackers of one training, by receiver. The server's key is None."""
+
+    def __init__(self, task: Task, operator: Operator, case: str, validation: bool, observe: Observer | None) -> None:
+        self.task = task
+        self.clients = prepare_clients(task)
+        self.case = case.removesuffix(MIDWAY)
+        self.onset = task.rounds // 2 if case.endswith(MIDWAY) else 0
+        self.faulty = [] if case == NO_ATTACK else self.clients.faulty
+        self.has_validation = validation
+        self.observe = observe
+        self.training = LocalTraining(self.clients, self.case)
+        receivers: list[int | None] = [*range(task.clients)] if task.topology else [None]
+        self.models = dict.fromkeys(receivers, self.clients.first_model)
+        self.aggregators = {node: make_aggregator(self.clients, operator) for node in receivers}
+        self.attackers = {node: Attacker(self.case) for node in receivers}
+        self.suspects: set[Any] = set()
+        self.server_optimizer = _FedAdam(task.server_lr)
+
+    def run_round(self, round: int) -> None:
+        senders = self.clients.plans[round].senders
+        faulty = [client for client in senders if client in self.faulty and round >= self.onset]
+        if self.case == ORACLE:
+            senders = [client for client in senders if client not in faulty]
+            faulty = []
+        if self.task.topology:
+            starts = torch.stack([self.models[node] for node in senders])
+            self._mix_models(round, self.training.train_round(round, starts, senders, faulty), faulty)
+        else:
+            starts = self.models[None].expand(len(senders), -1)
+            self._step_server(round, self.training.train_round(round, starts, senders, faulty), faulty)
+
+    def _step_server(self, round: int, replies: Replies, faulty: list[int]) -> None:
+        model, missing = self.models[None], tuple(self.clients.plans[round].missing)
+        inputs = self.clients, self.aggregators[None], round, model, replies.sent, missing, replies.losses
+        step = self._aggregate(Receiver(*inputs, self.has_validation, gains=self.server_optimizer.gains), faulty)
+        if step is None:
+            return
+        if self.task.server_lr:
+            step = self.server_optimizer.compute_step(step, round)
+        self.models[None] = model + step
+
+    def _mix_models(self, round: int, replies: Replies, faulty: list[int]) -> None:
+        sent: dict[Any, Tensor] = {node: self.models[node] + update for node, update in replies.sent.items()}
+        for node in sent:
+            start = self.models[node]
+            weights: dict[Any, float] = list_mixing_weights(self.task)[round].around(node)
+            vectors = {sender: sent[sender] for sender in weights if sender in sent}
+            vectors[node] = start + replies.trained[node]
+            missing = tuple(sender for sender in weights if sender not in sent)
+            inputs = self.clients, self.aggregators[node], round, start, vectors, missing, replies.losses
+            mixed = self._aggregate(Receiver(*inputs, node=node, weights=weights), faulty)
+            if mixed is not None:
+                self.models[node] = mixed
+
+    def _aggregate(self, receiver: Receiver, faulty: list[int]) -> Any:
+        """Return the receiver's aggregate under attack; None without one."""
+        if receiver.node in self.faulty:
+            return receiver.aggregate({}).value
+        attackers = [sender for sender in faulty if sender in receiver.vectors]
+        outcome = receiver.aggregate(self.attackers[receiver.node].compute_vectors(receiver, attackers))
+        self.suspects.update(outcome.suspects or ())
+        if self.observe is not None:
+            self.observe(receiver, outcome)
+        return outcome.value
+
+    def measure_score(self) -> float:
+        models = [model for node, model in self.models.items() if node not in self.faulty]
+        return fmean(map(self.clients.measure_score, models))
+
+
+class _FedAdam:
+    """The server's optimizer, with the bias correction of Flower's FedAdam."""
+
+    def __init__(self, lr: float) -> None:
+        self.lr = lr
+        self.mean = self.squares = torch.zeros(())
+        self.gains: Tensor | None = None
+
+    def compute_step(self, update: Tensor, round: int) -> Tensor:
+        self.mean = self.mean.lerp(update, 1 - SERVER_BETA_1)
+        self.squares = self.squares.lerp(update.square(), 1 - SERVER_BETA_2)
+        self.gains = (self.squares.sqrt() + SERVER_TAU).reciprocal()
+        correction: float = (1 - SERVER_BETA_2 ** (round + 2)) ** 0.5 / (1 - SERVER_BETA_1 ** (round + 2))
+        return self.lr * correction * self.mean * self.gains
+
+
+@contextmanager
+def _mute_advice() -> Iterator[None]:
+    """Drop the warnings that the aggregators of thousands of attacked runs would log."""
+
+    def is_error(record: logging.LogRecord) -> bool:
+        return record.levelno >= logging.ERROR
+
+    logger = logging.getLogger("byzflow")
+    logger.addFilter(is_error)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_error)
+
+
+def run_cell(
+    task: Task, rule: str | Operator, case: str, validation: bool = False, observe: Observer | None = None
+) -> Figures:
+    """Train one run. `case` is a name from `cases`, or the spec of an attack on a server.
+
+    With `validation`, the server's aggregator gets a `server_loss`. `observe` sees each honest receiver's rounds.
+    """
+    run = Run(task, make_operator(rule, task, validation), case, validation, observe)
+    scores = []
+    with _mute_advice():
+        for number in range(task.rounds):
+            run.run_round(number)
+            if number >= task.rounds - TESTED_ROUNDS:
+                scores.append(run.measure_score())
+    hits = len(run.suspects.intersection(run.faulty))
+    return Figures(round(fmean(scores), 2), round(hits / max(len(run.faulty), 1), 2), len(run.suspects) - hits)

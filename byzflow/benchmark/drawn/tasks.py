@@ -1,0 +1,211 @@
+"""Draw tasks by a seed. Each scenario restricts a few axes, so that every draw covers the sensible pairs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from random import Random
+from typing import Any
+
+from byzflow.errors import SpecError
+
+IID, ONE_CLASS = 1000.0, 0.0  # values of `alpha`
+MIN_ORDINARY_ALPHA = 0.3
+MAX_TASKS = 10_000
+SELECTIONS = ("all", "quick", "server", "gossip")
+CLASSES = {"digits": 10, "clusters": 10, "mnist": 10, "small mnist": 10, "cancer": 2, "texts": 4}
+"""By data set. The others are regressions."""
+Axes = dict[str, Any]
+"""Values by the name of a field of `Task`. One value is drawn from each list."""
+
+
+@dataclass(frozen=True)
+class Task:
+    """The settings of one federated training."""
+
+    seed: int
+    index: int
+    scenario: str
+    data: str
+    model: str
+    optimizer: str
+    """Of the clients, which create it anew in each round: "SGD", "momentum" or "Adam"."""
+    lr: float
+    clients: int
+    f: int
+    """The number of faulty clients in a round, and the f of the aggregator."""
+    alpha: float
+    """The Dirichlet concentration of each class, or of each decile of a regression's target."""
+    rounds: int
+    steps: int
+    batch_size: int = 16
+    hidden: tuple[int, ...] = ()
+    is_raw: bool = False
+    """Whether the data keep their units."""
+    has_rare_classes: bool = False
+    is_unequal: bool = False
+    """Whether the clients differ in size, and larger ones take more steps."""
+    is_converged: bool = False
+    """Whether the first model is already trained on the pooled data."""
+    has_full_batches: bool = False
+    """Whether a client's data are one batch, so that its updates have no sampling noise."""
+    head_factor: float = 1.0
+    """On the learning rate of the last layer."""
+    server_lr: float = 0.0
+    """Of FedAdam. With 0, the server adds the aggregate."""
+    top_k: float = 0.0
+    """The share of the coordinates that a client sends, with error feedback; 0 for dense updates."""
+    sampled: int = 0
+    """The number of clients in a round; 0 for all."""
+    dropout: float = 0.0
+    """The probability that an honest client misses a round."""
+    topology: str = ""
+    """The graph of gossip; empty with a server."""
+
+    @property
+    def name(self) -> str:
+        return f"{self.seed}/{self.index}"
+
+    @property
+    def classes(self) -> int:
+        """The number of classes; 0 for a regression."""
+        return CLASSES.get(self.data, 0)
+
+    @property
+    def group(self) -> str:
+        """The table that reports the task. Two kinds stand apart, where no aggregator can do well."""
+        if self.topology:
+            return "gossip on a ring" if self.topology == "ring" else "gossip"
+        return "server" if self.alpha >= MIN_ORDINARY_ALPHA else "server, extremely non-IID"
+
+    def describe(self) -> str:
+        clients = f"{self.sampled} of {self.clients}" if self.sampled else self.clients
+        skew = {IID: "IID", ONE_CLASS: "own classes"}.get(self.alpha, f"alpha {self.alpha:g}")
+        if self.data in ("ratings", "loads"):
+            skew = "own data"
+        parts = [self.model, self.data, skew, self.optimizer, f"{clients} clients", f"f = {self.f}"]
+        options = {
+            "raw": self.is_raw,
+            "rare classes": self.has_rare_classes,
+            "unequal": self.is_unequal,
+            "converged": self.is_converged,
+            f"head x {self.head_factor:g}": self.head_factor != 1,
+            "FedAdam": self.server_lr,
+            f"top {self.top_k:.0%}": self.top_k,
+            "dropouts": self.dropout,
+            self.topology: self.topology,
+        }
+        parts += [text for text, value in options.items() if value]
+        return ", ".join([*parts, f"{self.rounds} rounds"])
+
+
+DEFAULT_AXES: Axes = {
+    "data": ["digits", "digits", "clusters"],
+    "model": "MLP",
+    "hidden": [(32,), (64,), (48, 24)],
+    "optimizer": ["SGD", "momentum", "Adam", "Adam"],
+    "clients": [5, 5, 6, 7, 10],
+    "alpha": [IID, 2.0, 1.0, 0.5, 0.3],
+    "rounds": [24, 30],
+    "steps": [3, 4, 5],
+    "is_unequal": [False, False, False, True],
+    "dropout": [0.0, 0.0, 0.0, 0.0, 0.1],
+}
+LEARNING_RATES = {"SGD": 0.25, "momentum": 0.1, "Adam": 0.005}
+LR_FACTORS = [0.7, 1.0, 1.4]
+
+ADAM: Axes = {"optimizer": "Adam"}
+SGD: Axes = {"optimizer": ["SGD", "momentum"]}
+MILD: Axes = {"alpha": [IID, 5.0, 2.0]}
+LINEAR: Axes = {"model": "linear", "hidden": ()}
+CNN: Axes = {"model": "CNN", "data": "small mnist", "hidden": (32,), "rounds": 20, "steps": 3}
+WIDE: Axes = ADAM | {"hidden": [(160, 64), (128, 96)], "lr": 0.0015, "rounds": 20, "clients": [5, 6]}
+HEAD: Axes = {"head_factor": [10, 30, 50], "lr": 0.0007}
+FEDADAM: Axes = SGD | {"server_lr": [0.01, 0.02], "lr": 0.05}
+REGRESSION: Axes = ADAM | MILD | {"data": "friedman", "hidden": (64, 32), "rounds": 20}
+FULL_BATCHES: Axes = {"has_full_batches": True, "batch_size": 200, "alpha": IID, "is_unequal": False}
+COSTLY: Axes = ADAM | MILD | {"clients": 5, "steps": 2, "is_unequal": False}
+TEXTS: Axes = COSTLY | {"data": "texts", "hidden": (), "batch_size": 8, "rounds": 14}
+GOSSIP: Axes = {"topology": ["k_regular:4", "random_regular:4"], "clients": [6, 8], "f": 1, "rounds": 24}
+
+QUICK_SCENARIOS: dict[str, Axes] = {
+    "SGD": SGD,
+    "Adam": ADAM,
+    "raw table": ADAM | MILD | {"data": "cancer", "is_raw": True, "hidden": (64, 32), "lr": 0.001, "steps": 6},
+    "raw regression": REGRESSION | {"is_raw": True, "lr": 0.01, "steps": 8},
+    "fast head": WIDE | MILD | HEAD | {"data": "clusters"},
+    "FedAdam": FEDADAM,
+    "top-k": WIDE | MILD | {"data": "digits", "top_k": [0.05, 0.1]},
+    "converged": {"is_converged": True},
+    "sampled": {"clients": [20, 30], "sampled": 10, "is_unequal": True},
+    "skewed SGD": SGD | {"alpha": [0.05, 0.1], "rounds": 40},
+    "gossip SGD": GOSSIP | SGD,
+    "gossip Adam": GOSSIP | ADAM,
+}
+"""They need no other package than scikit-learn."""
+SCENARIOS: dict[str, Axes] = QUICK_SCENARIOS | {
+    "linear": LINEAR | {"data": "clusters"},
+    "three clients": MILD | {"clients": 3, "dropout": 0.0},
+    "many faulty": {"clients": [10, 11], "f": 3},
+    "100 clients": LINEAR | {"data": "clusters", "clients": 100, "sampled": 20},
+    "dropouts": {"clients": [10, 15], "dropout": [0.2, 0.3]},
+    "rare classes": {"data": "clusters", "has_rare_classes": True},
+    "raw pixels": ADAM | {"data": "digits", "is_raw": True, "hidden": (32, 16)},
+    "regression": REGRESSION | SGD | {"lr": 0.03, "alpha": [2.0, 0.5]},
+    "converged regression": REGRESSION | LINEAR | SGD | FULL_BATCHES | {"lr": 0.05, "is_converged": True},
+    "forecast": REGRESSION | {"data": "loads", "alpha": IID, "clients": 10, "rounds": 40, "lr": 0.002},
+    "skewed Adam": ADAM | {"alpha": [0.05, 0.1, 0.2]},
+    "own classes": {"alpha": ONE_CLASS, "clients": 10, "steps": 2, "rounds": 40, "optimizer": "SGD"},
+    "long": {"rounds": 300, "steps": 2, "clients": 5, "hidden": (32,)},
+    "embedding": COSTLY
+    | {"data": "ratings", "model": "embedding", "hidden": (), "clients": [8, 10], "alpha": IID}
+    | {"lr": 0.04, "steps": 4, "batch_size": 256, "rounds": 20},
+    "CNN": CNN,
+    "CNN with FedAdam": CNN | FEDADAM,
+    "large fast head": COSTLY | HEAD | {"data": "mnist", "hidden": (200, 64), "rounds": 14, "steps": 3},
+    "large": COSTLY | {"data": "mnist", "hidden": (1200, 900), "lr": 0.0007, "rounds": 8, "clients": 4},
+    "transformer": TEXTS | {"model": "BERT", "lr": 0.0004, "head_factor": [10, 30]},
+    "LoRA": TEXTS | {"model": "LoRA", "lr": 0.01},
+    "gossip complete": GOSSIP | {"topology": "complete", "clients": [7, 8], "f": 2},
+    "gossip clusters": GOSSIP | {"topology": "clusters(sizes=5+5, links=2)", "clients": 10},
+    "gossip changing": GOSSIP | {"topology": "random_regular_each:4", "clients": 8, "dropout": 0.1},
+    "gossip skewed": GOSSIP | SGD | {"alpha": [0.1, 0.2]},
+    "gossip regression": GOSSIP | REGRESSION,
+    "gossip fast head": GOSSIP | WIDE | HEAD | MILD | {"clients": 6},
+    "gossip CNN": GOSSIP | CNN,
+    "gossip ring": GOSSIP | {"topology": "ring", "dropout": 0.0},
+}
+
+
+@lru_cache(maxsize=MAX_TASKS)
+def draw_task(seed: int, index: int) -> Task:
+    """Return a task of a seed. After the last scenario, the indices begin again with the first one."""
+    scenario = list(SCENARIOS)[index % len(SCENARIOS)]
+    random = Random(f"{seed}/{index}")
+    settings = DEFAULT_AXES | SCENARIOS[scenario]
+    for axis, values in settings.items():
+        if isinstance(values, list):
+            settings[axis] = random.choice(values)
+    settings["lr"] = settings.get("lr", LEARNING_RATES[settings["optimizer"]]) * random.choice(LR_FACTORS)
+    settings.setdefault("f", max(1, settings.get("sampled", settings["clients"]) // 5))
+    return Task(seed, index, scenario, **settings)
+
+
+def find_task(name: str) -> Task:
+    """Return the task with this `Task.name`."""
+    seed, _, index = name.partition("/")
+    return draw_task(int(seed), int(index))
+
+
+def draw_tasks(selection: str, seed: int) -> list[Task]:
+    """Return the tasks of one of SELECTIONS, or the first so many. Raises SpecError for another selection."""
+    if selection in SELECTIONS:
+        count = len(QUICK_SCENARIOS if selection == "quick" else SCENARIOS)
+    elif selection.isdecimal() and 1 <= float(selection) <= MAX_TASKS:
+        count = int(selection)
+    else:
+        raise SpecError(f"--tasks must be {', '.join(SELECTIONS)} or a number from 1 to {MAX_TASKS}, got {selection!r}")
+    tasks = [draw_task(seed, index) for index in range(count)]
+    if selection in ("server", "gossip"):
+        return [task for task in tasks if task.group.startswith(selection)]
+    return tasks
