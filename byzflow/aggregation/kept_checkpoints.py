@@ -6,6 +6,7 @@ They lie in a folder beside the newest checkpoint. Each is a second name of the 
 from __future__ import annotations
 
 import filecmp
+import json
 import os
 import re
 import shutil
@@ -21,10 +22,13 @@ from byzflow.aggregation.state import as_checkpoint_error, link_or_copy, load_st
 from byzflow.common.output_files import replace_file
 from byzflow.common.system import sync_folder
 from byzflow.errors import CheckpointError, NotWritten
+from byzflow.verdicts.suspect_history import SuspectHistory
 
 KEPT_PER_DOUBLING = 4  # of the age; so going back loses at most a quarter more rounds than it must
 NOTES, ABANDONED, ACCOUNTANT = "notes", "abandoned", "accountant"
 """Keys of a checkpoint: `make_notes`, the first and last round that a new folder has left behind, and spent privacy."""
+DISCARDED = "discarded_rounds"  # by all rollbacks that led to a checkpoint; they have spent privacy too
+SUSPECT_HISTORY = "suspect_history"  # in the notes
 
 
 def get_kept_folder(checkpoint: Path) -> Path:
@@ -37,11 +41,22 @@ def list_kept_rounds(checkpoint: Path) -> dict[int, Path]:
     return dict(sorted((int(file.stem), file) for file in files if re.fullmatch("[0-9]+", file.stem)))
 
 
-def make_notes(suspects: Iterable[str], rounds_file: str | Path | None) -> dict[str, Any]:
-    """Return the entry of a checkpoint for the list of `byzflow rewind`. `rounds_file` gives the run's verdict."""
+def make_notes(
+    suspects: Iterable[str], rounds_file: str | Path | None, history: SuspectHistory | None = None
+) -> dict[str, Any]:
+    """Return the entry of a checkpoint for `byzflow rewind`. `rounds_file` gives the run's verdict."""
     time = datetime.now(UTC).isoformat(timespec="seconds")
     file = "" if rounds_file is None else str(Path(rounds_file).absolute())
-    return {NOTES: {"time": time, "suspects": ", ".join(suspects), "rounds_file": file}}
+    notes = {"time": time, "suspects": ", ".join(suspects), "rounds_file": file}
+    if history is not None:
+        notes[SUSPECT_HISTORY] = history.to_json()
+    return {NOTES: notes}
+
+
+def read_suspect_history(saved: Mapping[str, Any]) -> SuspectHistory | None:
+    """Return the history in the notes of a checkpoint; None if it has none, as in version 0.4."""
+    text = saved.get(NOTES, {}).get(SUSPECT_HISTORY)
+    return None if text is None else SuspectHistory.from_json(text)
 
 
 def select_outdated_rounds(rounds: Collection[int], newest: int) -> list[int]:
@@ -96,9 +111,10 @@ def has_privacy(saved: Mapping[str, Any]) -> bool:
     return bool(saved.get(ACCOUNTANT) or _find_own_accountants(saved))
 
 
-def rewind_run(checkpoint: Path, rounds: int, folder: Path) -> None:
+def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHistory | None = None) -> None:
     """Make a folder that resumes after a kept round, with the privacy that the whole run has spent.
 
+    `suspects` is the history of the whole run. The new folder keeps what still holds of it.
     No existing file changes, and the folder appears as a whole or not at all. Raises CheckpointError.
     """
     if os.path.lexists(folder) and (not folder.is_dir() or any(folder.iterdir())):
@@ -112,6 +128,13 @@ def rewind_run(checkpoint: Path, rounds: int, folder: Path) -> None:
             for (layer, name), accountant in _find_own_accountants(newest).items():
                 saved["strategy"][layer][name] = accountant
         saved[ABANDONED] = {"first": rounds + 1, "last": max([int(newest["rounds"]), *read_abandoned(newest)])}
+        if DISCARDED in newest:
+            saved[DISCARDED] = _count_trained_rounds(newest) - rounds
+        if suspects is not None:
+            earlier = read_suspect_history(saved) or SuspectHistory()
+            earlier.suspects |= suspects.select_involved(rounds)
+            earlier.excluded = suspects.list_exclusions()
+            saved.setdefault(NOTES, {})[SUSPECT_HISTORY] = earlier.to_json()
         history_bytes = int(saved[EARLIER]["bytes"]) if EARLIER in saved else 0
     unfinished = folder.with_name(f".{folder.name}.rewinding")  # a fixed name: it replaces that of a killed process
     file = unfinished / checkpoint.name
@@ -152,13 +175,32 @@ def _check_newest_budget(checkpoint: Path, target: Path) -> None:
         for other in parent.glob(f"*/{checkpoint.name}"):
             twin = get_kept_folder(other) / first.name
             with suppress(OSError):  # another run, or the folder of another user
-                is_later = other.stat().st_mtime_ns > checkpoint.stat().st_mtime_ns
-                if is_later and filecmp.cmp(first, twin, shallow=False) and _has_gone_on(other, newest):
+                if filecmp.cmp(first, twin, shallow=False) and _has_trained_more(load_state(other), newest):
                     raise CheckpointError(
                         f"{other.parent} continues this run, and has spent more privacy: go back from that folder"
                     )
 
 
-def _has_gone_on(other: Path, newest: Mapping[str, Any]) -> bool:
-    saved = read_state_file(other)
-    return ABANDONED not in saved or saved.get(ACCOUNTANT) != newest.get(ACCOUNTANT)
+def _count_trained_rounds(saved: Mapping[str, Any]) -> int:
+    return int(saved["rounds"]) + int(saved[DISCARDED])
+
+
+def _has_trained_more(other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:
+    """Compare two checkpoints of one run by their content. A copy of a folder has other file times."""
+    if DISCARDED in other and DISCARDED in own:
+        return _count_trained_rounds(other) > _count_trained_rounds(own)
+    # Version 0.4 counted no discarded rounds.
+    other_releases = _count_releases(other)
+    if other_releases:
+        return other_releases > _count_releases(own)
+    if NOTES not in other or NOTES not in own:  # only a later start can have turned keep_checkpoints off
+        return NOTES in own
+    if ABANDONED in own:  # it has not trained since the rollback, and has the time of its kept round
+        return False
+    return bool(other[NOTES]["time"] > own[NOTES]["time"])
+
+
+def _count_releases(saved: Mapping[str, Any]) -> int:
+    """Return the number of noisy models that Flower's own accountant has counted; 0 with another one."""
+    compositions = json.loads(saved.get(ACCOUNTANT) or "{}").get("compositions", ())
+    return sum(int(composition["count"]) for composition in compositions)

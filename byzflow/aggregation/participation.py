@@ -74,14 +74,14 @@ def resolve_aggregator(
     aggregator = replace_auto(aggregator, choose_rule(aggregator, "gossip" if own else "server"), f)
     operator = _fill_f(parse_aggregator(aggregator, f, preset=preset), f)
     if f and operator.made_for is None and operator.bounds(2 * f + 1, f, None).breakdown == 0:
-        raise SpecError(f"{operator} withstands no Byzantine participant, so f={f} has no effect: take {default!r}")
+        raise SpecError(f"{operator} withstands no Byzantine participant, so f={f} has no effect: use 'auto'")
     if f is not None and operator.made_for not in (None, f):
         raise SpecError(f"the aggregator {str(operator)!r} has f={operator.made_for}, and f={f} is given: drop one")
     if operator.starts_from_own and not own:
-        raise SpecError(f"{operator} starts from a participant's own vector, and a server has none: take {default!r}")
+        raise SpecError(f"{operator} starts from a participant's own vector, and a server has none: use 'auto'")
     if own and any(stage.needs_matrices and not stage.shift_invariant for stage in operator.parts):
         raise SpecError(
-            f"{operator} needs the matrices of updates, and peers mix whole models: use a server, or {default!r}"
+            f"{operator} needs the matrices of updates, and peers mix whole models: use a server, or 'auto'"
         )
     return operator.starting_from(0) if own else operator
 

@@ -170,6 +170,11 @@ def command(
         click.echo(f"byzflow: the runs are from byzflow {' and '.join(sorted(versions))}", err=True)
 
 
+def _escape_markup(text: str) -> str:
+    """Return Markdown in which names and clients' errors give no HTML, link or image. Commands stay fit to copy."""
+    return text.replace("<", "&lt;").replace("](", "]\\(")
+
+
 def _report_run(file: Path, kind: str | None) -> None:
     from byzflow.experiments.run_page import render_run_page
     from byzflow.verdicts.files import make_verdict
@@ -181,8 +186,12 @@ def _report_run(file: Path, kind: str | None) -> None:
         return
     verdict = make_verdict(file)
     assert verdict is not None
-    click.echo(json_text(verdict.as_dict()) if kind == "json" else verdict)
-    if kind is None:
+    if kind == "json":
+        click.echo(json_text(verdict.as_dict()))
+    elif kind == "md":
+        click.echo(_escape_markup(str(verdict)))
+    else:
+        click.echo(verdict)
         check_kind(page := file.with_suffix(".html"), "a page of byzflow")
         try:
             replace_file(page, render_run_page(file))

@@ -4,27 +4,30 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from byzflow.common.terminal import quote_argument
 from byzflow.errors import ByzflowError, CheckpointError, sanitize_line
 
 if TYPE_CHECKING:
     from byzflow.verdicts.files import RunFile
+    from byzflow.verdicts.suspect_history import SuspectHistory
 
 FLOWER_FILE, NODE_FILE = "flower.safetensors", "federation.safetensors"
 
 
-@click.command(name="rewind", short_help="Go back to an earlier round of a server's run.")
+@click.command(name="rewind", short_help="Roll a server's run back to an earlier round.")
 @click.argument("folder", type=click.Path(path_type=Path))
-@click.option("--round", "number", metavar="N", type=click.IntRange(0), help="Take the last kept round up to this one.")
+@click.option("--round", "number", metavar="N", type=click.IntRange(0), help="Use the last kept round up to this one.")
 @click.option("--to", "target", type=click.Path(path_type=Path), help="The new folder. Default: FOLDER-from-N.")
 def command(folder: Path, number: int | None, target: Path | None) -> None:
-    """List the kept rounds of a run beside its verdict. With --round, make a new folder that resumes from there.
+    """List the kept rounds and the suspects of a run. With --round, create a new folder that resumes from there.
 
     FOLDER is the checkpoint of Robust in Flower, or of the server of `byzflow node`. The run needs keep_checkpoints.
     Stop the server first. No old file changes, and spent privacy stays spent.
@@ -32,7 +35,7 @@ def command(folder: Path, number: int | None, target: Path | None) -> None:
     from byzflow.aggregation.kept_checkpoints import list_kept_rounds
 
     if target is not None and number is None:
-        raise ByzflowError(f"--to {target} needs the round to go back to: add --round N")
+        raise ByzflowError(f"--to {target} needs the round to roll back to: add --round N")
     folder = Path(os.path.abspath(folder))
     checkpoints = [folder / name for name in (FLOWER_FILE, NODE_FILE) if list_kept_rounds(folder / name)]
     if not folder.is_dir():
@@ -46,7 +49,7 @@ def command(folder: Path, number: int | None, target: Path | None) -> None:
     if number is None:
         _print_rounds(checkpoints[0])
     else:
-        _go_back(checkpoints[0], number, target)
+        _roll_back(checkpoints[0], number, target)
 
 
 def _read_notes(file: Path) -> Mapping[str, str]:
@@ -58,8 +61,8 @@ def _read_notes(file: Path) -> Mapping[str, str]:
         return {name: str(notes.get(name, "")) for name in ("time", "suspects", "rounds_file")}
 
 
-def _read_run(notes: Mapping[str, str]) -> RunFile | None:
-    """Return the rounds that the run has written; None without a readable file."""
+def _read_run(notes: Mapping[str, str], checkpoint: Path) -> RunFile | None:
+    """Return the rounds that this run has written; None without a readable file, or if a later run wrote to it."""
     from byzflow.verdicts.files import RunFile
 
     if not notes.get("rounds_file", "") or not Path(notes["rounds_file"]).is_file():
@@ -69,16 +72,46 @@ def _read_run(notes: Mapping[str, str]) -> RunFile | None:
         run.read_all()
     except ByzflowError:
         return None
-    return run
+    is_own = os.path.realpath(run.rounds[-1].kept_folder) == os.path.realpath(checkpoint.parent)
+    return run if is_own else None
 
 
-def _belongs_to(run: RunFile, checkpoint: Path) -> bool:
-    """Return whether the last run of the file is that of this checkpoint. A later one may have written to it."""
-    return os.path.realpath(run.rounds[-1].kept_folder) == os.path.realpath(checkpoint.parent)
+def _read_history(checkpoint: Path) -> SuspectHistory:
+    """Return the suspects and exclusions in the newest readable checkpoint with notes."""
+    from byzflow.aggregation.kept_checkpoints import NOTES, list_kept_rounds, read_suspect_history
+    from byzflow.aggregation.state import as_checkpoint_error, read_state_file
+    from byzflow.verdicts.suspect_history import SuspectHistory
+
+    for file in (checkpoint, *reversed(list_kept_rounds(checkpoint).values())):
+        with suppress(CheckpointError), as_checkpoint_error(file):
+            saved = read_state_file(file)
+            if NOTES in saved:
+                return read_suspect_history(saved) or _rebuild_old_history(saved, checkpoint)
+    return SuspectHistory()
+
+
+def _rebuild_old_history(saved: Mapping[str, Any], checkpoint: Path) -> SuspectHistory:
+    """Return the history of a checkpoint of version 0.4: from the run's rounds, or else from its last evidence."""
+    from byzflow.aggregation.kept_checkpoints import NOTES
+    from byzflow.verdicts.rounds import name_node
+    from byzflow.verdicts.suspect_history import Suspect, SuspectHistory
+
+    run = _read_run(saved[NOTES], checkpoint)
+    if run is not None:
+        return SuspectHistory.from_rounds(run.rounds)
+    click.echo("A checkpoint of byzflow 0.4 does not record exclude_nodes: keep the ids that your run has there.")
+    history = SuspectHistory()
+    for node, evidence in saved.get("kept", saved)["memory"].get("node evidence", {}).items():
+        if evidence.get("is_suspect"):
+            history.suspects[str(node)] = Suspect(name_node(node), int(saved["rounds"]), clean_round=None)
+    return history
 
 
 def _print_rounds(checkpoint: Path) -> None:
     from byzflow.aggregation.kept_checkpoints import list_kept_rounds
+    from byzflow.verdicts.recovery import describe_rollback
+    from byzflow.verdicts.rounds import FLOWER, NODE
+    from byzflow.verdicts.suspect_history import find_common_clean_round
 
     click.echo(f"{'round':>7}  {'saved at':25}  suspects")
     notes: Mapping[str, str] = {}
@@ -89,23 +122,36 @@ def _print_rounds(checkpoint: Path) -> None:
             click.echo(f"{number:7}  damaged: {sanitize_line(str(error))}")
         else:
             click.echo(f"{number:7}  {sanitize_line(notes['time']):25}  {sanitize_line(notes['suspects']) or '-'}")
-    if (run := _read_run(notes)) is not None and _belongs_to(run, checkpoint):
-        click.echo(f"\n{run.judge()}")
+    click.echo()
+    history = _read_history(checkpoint)
+    for suspect in history.suspects.values():
+        state = "cleared" if suspect.is_cleared else "suspect"
+        clean_round = "unknown" if suspect.clean_round is None else suspect.clean_round
+        click.echo(f"Last clean round of {sanitize_line(suspect.name)} ({state}): {clean_round}")
+    run = _read_run(notes, checkpoint)
+    verdict = None if run is None else run.judge()
+    if verdict is not None:
+        states = {state: text for state, text in verdict.training.items() if state != "recovery"}
+        click.echo(replace(verdict, training=states))
+    if find_common_clean_round(history.select_current().values()) is None:
+        click.echo("A fault begins some rounds before its sender is suspect. Next: choose a round, with --round N.")
     else:
-        click.echo("\nAn attack begins some rounds before its sender is suspect. Next: choose a round, with --round N.")
+        server = FLOWER if checkpoint.name == FLOWER_FILE else NODE
+        click.echo(describe_rollback(history, str(checkpoint.parent), server))
 
 
-def _go_back(checkpoint: Path, number: int, target: Path | None) -> None:
+def _roll_back(checkpoint: Path, number: int, target: Path | None) -> None:
     from byzflow.aggregation.kept_checkpoints import has_privacy, list_kept_rounds, read_abandoned, rewind_run
     from byzflow.aggregation.state import load_state
-    from byzflow.verdicts.recovery import format_exclusion
 
-    kept, source = list_kept_rounds(checkpoint), checkpoint.parent
+    kept = list_kept_rounds(checkpoint)
+    source = checkpoint.parent
     if not min(kept) <= number < max(kept):
         raise ByzflowError(f"--round must be at least {min(kept)} and below {max(kept)}, the last one, got {number}")
     chosen = max(rounds for rounds in kept if rounds <= number)
     folder = Path(os.path.abspath(target or f"{source}-from-{chosen}"))
-    rewind_run(checkpoint, chosen, folder)
+    history = _read_history(checkpoint)
+    rewind_run(checkpoint, chosen, folder, history)
     saved = load_state(folder / checkpoint.name)
     first, last = read_abandoned(saved)
     if chosen != number:
@@ -113,10 +159,39 @@ def _go_back(checkpoint: Path, number: int, target: Path | None) -> None:
     click.echo(f"{folder} resumes after round {chosen}, and abandons rounds {first} to {last}.")
     if has_privacy(saved):
         click.echo(f"Their privacy stays spent. Do not resume {source} again: it would not count the new rounds.")
-    run = _read_run(_read_notes(kept[chosen]))
-    exclusion = format_exclusion(run.rounds) if run is not None and _belongs_to(run, checkpoint) else ""
-    if checkpoint.name == FLOWER_FILE:
-        settings = ", ".join(filter(None, [f"checkpoint={json.dumps(str(folder), ensure_ascii=False)}", exclusion]))
-    else:
-        settings = f"--resume --set {shlex.quote(f'federation.checkpoint={folder}')} {exclusion}".strip()
-    click.echo(f"Next: start the server again with {settings}")
+    _print_warnings(history, chosen)
+    _print_next_start(folder / checkpoint.name, history.list_exclusions())
+
+
+def _print_warnings(history: SuspectHistory, chosen: int) -> None:
+    """Tell if the chosen round is not clean, or if the run cannot start with its exclusions."""
+    for suspect in history.select_involved(chosen).values():
+        verb = "already contains" if suspect.first_round <= chosen else "may contain"
+        line = f"Warning: round {chosen} {verb} suspect updates of {sanitize_line(suspect.name)}."
+        if suspect.clean_round is not None:
+            line += f" To undo them, use --round {suspect.clean_round}."
+        click.echo(line)
+    if history.max_excluded is not None:
+        lacking = len(history.list_exclusions()) - history.max_excluded
+        if lacking > 0:
+            click.echo(f"Warning: too few nodes are left for the aggregator. Connect {lacking} more, or lower f.")
+
+
+def _print_next_start(checkpoint: Path, excluded: list[str]) -> None:
+    from byzflow.verdicts.recovery import format_exclusion
+    from byzflow.verdicts.rounds import FLOWER, NODE
+
+    if checkpoint.name == NODE_FILE:
+        flags = "--resume --set " + quote_argument(f"federation.checkpoint={checkpoint.parent}")
+        if excluded:
+            flags += f" {format_exclusion(excluded, NODE)}"
+        click.echo(f"Next: start the server again with {flags}")
+        return
+    folder = json.dumps(str(checkpoint.parent), ensure_ascii=False)
+    arguments = f"checkpoint={folder}"
+    keys = f"robust-checkpoint={folder}"
+    if excluded:
+        arguments += f", {format_exclusion(excluded, FLOWER)}"
+        keys += f' robust-exclude-nodes="{",".join(excluded)}"'
+    click.echo(f"Next: start the server again with {arguments}")
+    click.echo(f"Or, for Robust.from_run_config: {keys}")

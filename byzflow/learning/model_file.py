@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Mapping
 from importlib.util import find_spec
 from pathlib import Path
@@ -13,6 +12,7 @@ from torch import Tensor, nn
 
 from byzflow.aggregation.state import write_tensors
 from byzflow.common import formats
+from byzflow.common.terminal import quote_argument
 from byzflow.errors import FederationError, ModelError, NotWritten
 
 SUFFIX = ".safetensors"
@@ -78,5 +78,5 @@ def check_model_format(path: Path, metadata: Mapping[str, str]) -> None:
 def format_load_hint(path: str | Path, node: str | int | None = None, described: bool = False) -> str:
     """Return a line with the model's path and how to use it. Pass `node` if the nodes' models differ."""
     subject = "the model" if node is None else f"the model of node {node}"
-    hint = f"; to apply it to new data: byzflow predict {shlex.quote(str(path))} DATA" if described else ""
+    hint = f"; to apply it to new data: byzflow predict {quote_argument(str(path))} DATA" if described else ""
     return f"{subject} is in {path}: module.load_state_dict(safetensors.torch.load_file({str(path)!r})){hint}"

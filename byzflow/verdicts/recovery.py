@@ -1,14 +1,16 @@
-"""The lines of a verdict on the way to a clean model: set a suspect aside, and go back before its first harm."""
+"""The lines of a verdict on the way to a clean model: exclude the suspects, and roll back before their first harm."""
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from byzflow.common.name_lists import join_names
-from byzflow.verdicts.rounds import FLOWER, MIN_COMPARED_ROUNDS, Round
+from byzflow.common.terminal import quote_argument
+from byzflow.verdicts.rounds import FLOWER, Round
+from byzflow.verdicts.suspect_history import SuspectHistory, find_common_clean_round
 
 MAX_NAMES = 5
+MAX_INLINE_IDS = 15  # a line of a verdict would cut off a longer list
 
 
 def describe_recovery(rounds: Sequence[Round]) -> dict[str, str]:
@@ -20,67 +22,76 @@ def describe_recovery(rounds: Sequence[Round]) -> dict[str, str]:
 def _describe_done_steps(rounds: Sequence[Round]) -> str:
     sentences = []
     if spans := [f"{round.abandoned[0]} to {round.abandoned[-1]}" for round in rounds if round.abandoned]:
-        sentences.append(f"The run went back, and abandoned the earlier rounds {join_names(spans, MAX_NAMES)}.")
+        sentences.append(f"The run was rolled back, and abandoned the earlier rounds {join_names(spans, MAX_NAMES)}.")
     numbers: dict[str, list[int]] = {}
     for round in rounds:
         for name in round.set_aside:
-            numbers.setdefault(name, []).append(round.number)
+            if name not in round.unmatched_exclusions:
+                numbers.setdefault(name, []).append(round.number)
     if spans := [f"{name} in rounds {own[0]} to {own[-1]}" for name, own in numbers.items()]:
-        sentences.append(f"Set aside: {join_names(spans, MAX_NAMES)}.")
+        sentences.append(f"Excluded: {join_names(spans, MAX_NAMES)}.")
+    if rounds[-1].unmatched_exclusions:
+        joined = dict.fromkeys(name for round in rounds if round.set_aside for name in round.joined)
+        sentences.append(describe_unmatched_exclusions(rounds[-1].unmatched_exclusions, list(joined)))
     return " ".join(sentences)
 
 
-def _describe_next_step(rounds: Sequence[Round]) -> str:
-    last, suspects = rounds[-1], _find_suspects(rounds)
-    if not suspects or not (last.kept_folder or last.set_aside):  # other runs keep the lines of their release
-        return ""
-    if not last.kept_folder:
-        is_done = suspects.keys() <= set(last.set_aside)
-        return "" if is_done else f"Next, to set suspects aside: start the server again with {format_exclusion(rounds)}"
-    command = f"byzflow rewind {shlex.quote(last.kept_folder)}"
-    if (clean := find_clean_round(rounds)) is not None:
-        command += f" --round {clean}"
-    return (
-        f"Next, to undo the harm of suspects: stop the server, and run `{command}`. "
-        f"Then resume from the new folder with {format_exclusion(rounds)}"
+def describe_unmatched_exclusions(absent: Sequence[str], joined: Sequence[str]) -> str:
+    """Return the warning that excluded ids are not connected, with the new nodes that may be the same sites."""
+    text = (
+        f"exclude_nodes has no effect on {join_names(absent, MAX_NAMES)}: not connected. A SuperNode without a "
+        "registered key gets a new id at each start, and then trains again."
     )
+    if joined:
+        text += f" New: {join_names(joined, MAX_NAMES)}."
+    return text
 
 
-def _find_suspects(rounds: Sequence[Round]) -> dict[str, str]:
-    """Return the id of each participant that was suspect at some time, by its name."""
-    return {name: _get_node_id(name, round.node_ids) for round in rounds for name in round.suspects or ()}
-
-
-def _get_node_id(name: str, node_ids: Mapping[str, str]) -> str:
-    return node_ids.get(name, name.removeprefix("node "))
-
-
-def format_exclusion(rounds: Sequence[Round]) -> str:
-    """Return the setting that sets the suspects aside, with those that are aside already; "" without any."""
+def _describe_next_step(rounds: Sequence[Round]) -> str:
     last = rounds[-1]
-    aside = [_get_node_id(name, last.node_ids) for name in last.set_aside]
-    ids = list(dict.fromkeys([*aside, *_find_suspects(rounds).values()]))
-    if not ids:
+    if not (last.kept_folder or last.set_aside):  # other runs keep the lines of their release
         return ""
-    if last.server == FLOWER:
+    history = SuspectHistory.from_rounds(rounds)
+    if last.kept_folder:
+        return describe_rollback(history, last.kept_folder, last.server)
+    if history.list_exclusions() == history.excluded:
+        return ""
+    return f"Next, to exclude the suspects: start the server again with {_summarize_exclusion(history, last.server)}"
+
+
+def describe_rollback(history: SuspectHistory, folder: str, server: str) -> str:
+    """Return the command that undoes the current suspects' updates; "" if nobody was ever suspect."""
+    current = list(history.select_current().values())
+    cleared = [suspect for suspect in history.suspects.values() if suspect.is_cleared]
+    command = f"byzflow rewind {quote_argument(folder)}"
+    if not current:
+        if not cleared:
+            return ""
+        return f"All suspects were cleared. Their updates stay in the model: `{command}` lists the rounds before them."
+    clean_round = find_common_clean_round(current)
+    text = "Next, to undo the harm of suspects: stop the server, and run "
+    if clean_round is None:
+        text += f"`{command}` to choose a round."
+    else:
+        text += f"`{command} --round {clean_round}`."
+    text += f" Then resume from the new folder with {_summarize_exclusion(history, server)}"
+    if len({suspect.clean_round for suspect in current}) > 1 and clean_round is not None:
+        own_rounds = [f"{suspect.clean_round} for {suspect.name}" for suspect in current]
+        text += f" (last clean round: {join_names(own_rounds, MAX_NAMES)})"
+    if cleared:
+        text += f" (cleared: {join_names([suspect.name for suspect in cleared], MAX_NAMES)})"
+    return text
+
+
+def _summarize_exclusion(history: SuspectHistory, server: str) -> str:
+    ids = history.list_exclusions()
+    if len(ids) > MAX_INLINE_IDS:
+        return f"the {len(ids)} suspect or excluded nodes in exclude_nodes"
+    return format_exclusion(ids, server)
+
+
+def format_exclusion(ids: Sequence[str], server: str) -> str:
+    """Return the setting that excludes these nodes."""
+    if server == FLOWER:
         return f"exclude_nodes=[{', '.join(ids)}]"
-    return f'--set "federation.exclude_nodes=[{",".join(ids)}]"'
-
-
-def find_clean_round(rounds: Sequence[Round]) -> int | None:
-    """Return the last round before any suspect began to stand out; None if that was before these rounds.
-
-    Evidence needs some rounds to grow. So the rounds in which a suspect was unusual count too, and one more.
-    """
-    starts = []
-    for name in _find_suspects(rounds):
-        first = next(index for index, round in enumerate(rounds) if name in (round.suspects or ()))
-        own = [round for round in rounds[:first] if name in round.participants]
-        start = len(own)
-        while start and name in own[start - 1].unusual:
-            start -= 1
-        start = min(start - 1, len(own) - MIN_COMPARED_ROUNDS)
-        if start < 0 and rounds[0].number > 1:
-            return None
-        starts.append(own[start].number if start >= 0 else 1)
-    return min(starts) - 1 if starts else None
+    return "--set " + quote_argument(f"federation.exclude_nodes=[{','.join(ids)}]")

@@ -63,6 +63,10 @@ class Round:
     losses: Mapping[str, float] = field(default_factory=dict)
     examples: Mapping[str, float] = field(default_factory=dict)
     """These two are claims of Flower's clients, for the page."""
+    unmatched_exclusions: Sequence[str] = ()
+    """Those of `set_aside` that are not connected."""
+    joined: Sequence[str] = ()
+    """The participants that have connected since the round before."""
 
     def compute_shares(self) -> dict[str, float]:
         """Return each weight divided by its part in the mean, so 1 is the usual share; {} if weights are no shares.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from byzflow.common.name_lists import join_names
@@ -18,6 +18,7 @@ MAX_LINE_CHARS = 600
 MAX_NAMES = 5  # in one line
 KINDS = ("suspect", "rejected", "failed", "missing", "low share", "served badly", "unusual")
 SUSPECT, REJECTED, FAILED, MISSING, LOW_SHARE, SERVED_BADLY, UNUSUAL = KINDS
+WEAK_KINDS = (LOW_SHARE, UNUSUAL)
 OTHER_DATA = "byzflow cannot tell an attacker from an honest participant with other data"
 ADVICE = {
     SUSPECT: f"{OTHER_DATA}. Next: check the data and the code of each suspect, and remove it if they are wrong.",
@@ -152,6 +153,18 @@ def _format_findings(findings: Sequence[Finding], max_lines: int) -> list[str]:
 def needs_attention(verdict: Verdict) -> bool:
     """Return whether a verdict is shown as a warning. An unusual participant alone is no reason."""
     return any(finding.kind != UNUSUAL for finding in verdict.findings)
+
+
+def split_weak_findings(verdict: Verdict) -> tuple[Verdict, list[str]]:
+    """Return the verdict without the findings that honest participants often cause, and lines for those."""
+    strong = tuple(finding for finding in verdict.findings if finding.kind not in WEAK_KINDS)
+    weak = [finding for finding in verdict.findings if finding.kind in WEAK_KINDS]
+    if not weak:
+        return verdict, []
+    kinds = {finding.kind for finding in strong}
+    advice = next((ADVICE[kind] for kind in (SERVED_BADLY, SUSPECT) if kind in kinds), "")
+    lines = [line for group in _group_by_kind(weak) for line in _format_findings(group, MAX_NAMES)]
+    return replace(verdict, findings=strong, advice=advice), [sanitize_line(line, MAX_LINE_CHARS) for line in lines]
 
 
 def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_round: int | None = None) -> Verdict:

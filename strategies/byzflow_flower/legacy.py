@@ -100,10 +100,12 @@ class Robust(LegacyStrategy):
             options["exclude_nodes"] = [self._assign_node_id(str(cid)) for cid in cids]
         self.robust = robust.Robust(self._inner, aggregator, **options)
         self._inner.guard = robust.get_claim_guard(self.robust)
+        robust.share_client_ids(self.robust, self.clients)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         self._inner.guard = robust.get_claim_guard(self.robust)  # earlier releases had none
+        robust.share_client_ids(self.robust, self.clients)
 
     @property
     def audit(self) -> list[RoundAudit]:
@@ -252,9 +254,6 @@ class _LegacyAdapter(Strategy):
         self.proxies: dict[int, ClientProxy] = {}
         self.loss: float | None = None
         self.reported: dict[str, Scalar] = {}
-        self.min_train_nodes = int(getattr(strategy, "min_fit_clients", 0))
-        self.min_evaluate_nodes = int(getattr(strategy, "min_evaluate_clients", 0))
-        self.min_available_nodes = int(getattr(strategy, "min_available_clients", 0))
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         if "legacy" in state:  # of version 0.1

@@ -44,9 +44,8 @@ def test_the_example_runs_in_flowers_simulation(home: dict[str, str], copy: Path
     assert last_run(home, copy)["status"] == "finished:completed", log
 
     assert "configure_train: Sampled 10 nodes (out of 10)" in log
-    for server_round in (1, 2, 3):
-        assert f"aggregate_train: round {server_round}: nnm(f=3) | trimmed_mean(f=3) over 10 replies" in log
-    assert len(re.findall(r"node \d+ weighs 0\.\d+", log)) == 3 * 3  # the lowest of each round
+    assert "Robust aggregation: nnm(f=3) | trimmed_mean(f=3)" in log
+    assert "Verdict of rounds 1 to 3" in log
     assert "rejected:" not in log
 
     # The same model, data, clients and strategy as in one process, so the same figures; nodes answer in another

@@ -54,7 +54,7 @@ def test_going_back_without_a_worker_equals_a_run_that_lost_it(tmp_path, monkeyp
     assert (tmp_path / "model.safetensors").read_bytes() != old_model
     assert [report.abandoned for report in server.history] == [(2, 6), (), (), (), ()]
     assert {(report.missing, report.set_aside, *report.weights) for report in server.history} == {((), (2,), 0, 1, 3)}
-    assert "2 to 6. Set aside: node 2 in rounds 2 to 6" in byzflow.make_verdict(server.history).training["recovered"]
+    assert "2 to 6. Excluded: node 2 in rounds 2 to 6" in byzflow.make_verdict(server.history).training["recovered"]
 
     lost = {"federation.checkpoint": str(tmp_path / "lost"), "federation.resume": True}
     train(lost | {"federation.rounds": 1, "federation.quorum": 4})
@@ -104,6 +104,7 @@ def test_the_verdict_has_the_commands_and_a_new_start_keeps_the_earlier_rounds(t
     advice = byzflow.make_verdict(server.history).training["recovery"]
     assert f"`byzflow rewind {tmp_path} --round 0`" in advice
     assert advice.endswith('--set "federation.exclude_nodes=[4]"')
+    assert advice in rewind(tmp_path)  # from the checkpoint alone
     train(keys | {"federation.rounds": 1})
     assert list(list_kept_rounds(tmp_path / "federation.safetensors")) == [0, 1]
     assert len([*(tmp_path / "federation.safetensors.after-6-rounds.kept").iterdir()]) == 7

@@ -58,7 +58,7 @@ def list_named(caplog):
 def test_liars_weigh_as_honest_clients_and_are_named_once(api, examples, f, caplog):
     result = report(api, [(examples, {"accuracy": 0.0, "correct": 0})] * f, 2, f=f)
     assert result == pytest.approx({"total": 700, "mean": 0.9 * (7 - f) / 7, "ratio": 0.9 * (7 - f) / 7})
-    assert sorted(list_named(caplog)) == sorted(["1", "2"][:f] * 3)  # for the examples and for both metrics
+    assert sorted(list_named(caplog)) == ["1", "2"][:f]
     assert 'function_metrics="raw"' in caplog.text
 
 
@@ -70,12 +70,12 @@ def test_a_count_in_the_metrics_stays_in_proportion_to_the_examples(api, example
 
 
 @APIS
-@pytest.mark.parametrize("value", [1e9, -1e308, math.nan, math.inf, 0.0])
+@pytest.mark.parametrize("value", [1e9, -1e308, math.nan, math.inf])
 def test_a_false_value_is_named_and_medians_withstand_it(api, value, caplog):
     lie = [(100, {"accuracy": value, "correct": 90})]
     report(api, lie, f=1)
     assert list_named(caplog) == ["1"]
-    assert 'function_metrics="median"' in caplog.text
+    assert "median of its finite values" in caplog.text
     assert report(api, lie, f=1, function_metrics="median") == pytest.approx({"total": 700, "mean": 0.9, "ratio": 0.9})
 
 

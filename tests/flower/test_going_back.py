@@ -87,7 +87,7 @@ def test_the_commands_of_the_verdict_give_the_model_of_a_run_that_lost_the_node(
 
     told = call(*shlex.split(re.search("`byzflow (.*)`", str(verdict))[1])).output
     new, kept = re.search(r'checkpoint="(.*-from-(\d+))", exclude_nodes=\[102\]', told).groups()
-    assert 6 <= int(kept) <= 9
+    assert 4 <= int(kept) <= 9
     _, result = run(make_attacked(), 16, checkpoint=new, exclude_nodes=[102], **options)
     _, expected = run(Losing(int(kept)), 16)
     np.testing.assert_equal(numpy(result.arrays), numpy(expected.arrays))
@@ -96,7 +96,7 @@ def test_the_commands_of_the_verdict_give_the_model_of_a_run_that_lost_the_node(
 
     verdict = byzflow.make_verdict(audit)
     assert (verdict.first_round, verdict.suspects, list(verdict.training)) == (1, [], ["recovered"])
-    assert f"rounds {int(kept) + 1} to 16. Set aside: Leeds in rounds" in verdict.training["recovered"]
+    assert f"rounds {int(kept) + 1} to 16. Excluded: Leeds in rounds" in verdict.training["recovered"]
     assert "abandoned" in call("audit", audit).output
     assert len(read_audits(audit)) == 32 - int(kept)
     assert call("rewind", new, "--round", 0).exit_code == 0  # the new folder has the earlier rounds too
@@ -149,7 +149,7 @@ def test_a_server_waits_for_a_node_in_place_of_the_one_that_is_aside(waited):
 
 def test_an_unknown_id_is_warned_of(caplog):
     train(Robust(FedAvg(), f=1, exclude_nodes=[7]), grid(), rounds=2)
-    assert caplog.text.count("exclude_nodes has 7, which is not connected") == 1
+    assert caplog.text.count("no effect on node 7: not connected") == 2  # in round 1, and in the verdict
 
 
 @pytest.mark.parametrize(

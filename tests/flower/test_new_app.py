@@ -113,5 +113,5 @@ def test_flwr_run_runs_it(tmp_path: Path) -> None:
             app=app,
         )
         assert last_run(home, app)["status"] == "finished:completed", log
-    assert log.count("rejected: other keys than sent") == 4
-    assert "clamped_mean(f=2) over 3 replies" in log
+    assert log.count("rejected: other keys than sent") == 2  # once for each attacker
+    assert "Verdict of rounds 1 to 2: 2 of 5 participants" in log

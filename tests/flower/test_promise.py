@@ -233,7 +233,7 @@ def test_neither_f_nor_an_aggregator_is_an_error_with_the_rule_of_thumb() -> Non
 
 @pytest.mark.parametrize("aggregator", ["mean", "monna", "cs_plus"])
 def test_an_aggregator_that_protects_nobody_is_an_error_at_once(aggregator: str) -> None:
-    with pytest.raises(SpecError, match=r"take 'arc \| caf'"):
+    with pytest.raises(SpecError, match="use 'auto'"):
         Robust(FedAvg(), aggregator, f=3)
 
 

@@ -20,7 +20,6 @@ from flwr.serverapp.strategy import (
 import byzflow
 from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow_flower import Rejection, Robust, RoundAudit
-from byzflow_flower.audit.round_audit import summarize_audit
 from tests.flower.federation import BATCH_NORM, CLIENTS, client, distance, grid, initial, numpy, record, reply, train
 
 
@@ -293,10 +292,6 @@ def test_the_audit_has_the_weight_of_each_client() -> None:
 
 def test_log_lines_are_short_for_many_nodes() -> None:
     audit = RoundAudit(4, "median", {node: node / 4950 for node in range(100)}, (Rejection(7, "late"),))
-    lines = summarize_audit(audit)
-    assert lines[0] == "round 4: median over 100 replies"
-    assert lines[1] == "lowest of 100: node 0 weighs 0.0000, node 1 weighs 0.0002, node 2 weighs 0.0004"
-    assert lines[2:] == ["node 7 rejected: late"]
     assert sum(line.count("weighs") for line in audit.lines()) == 24
 
 

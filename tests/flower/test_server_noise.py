@@ -78,7 +78,7 @@ def test_on_the_hard_input_one_client_moves_the_model_by_its_share(side, caplog)
     noise = one_round(Robust(private(side), PROVEN), [ZERO] * N, ZERO)
     assert whole["w"] == pytest.approx(0.9 * 8 / N + noise["w"], abs=1e-6)
     assert "The noise covers the model alone" in caplog.text
-    assert "The default aggregator protects better" in caplog.text
+    assert "Each malicious client moves a step by up to" in caplog.text
     assert FALSE not in caplog.text
 
 

@@ -97,7 +97,8 @@ def test_a_high_reported_loss_is_unusual_and_no_warning(tmp_path, caplog):
     verdict = byzflow.make_verdict(robust)
     assert [(finding.participant, finding.kind) for finding in verdict.findings] == [("node 103", "unusual")]
     assert verdict == byzflow.make_verdict(tmp_path / "audit.jsonl")
-    assert {record.levelname for record in caplog.records if "unusual" in record.getMessage()} == {"INFO"}
+    assert {record.levelname for record in caplog.records if "unusual" in record.getMessage()} == {"DEBUG"}
+    assert "FLWR_LOG_LEVEL=DEBUG" in caplog.text
 
 
 def test_a_frozen_array_hides_no_attacker():

@@ -98,7 +98,7 @@ def test_keys_near_the_bare_key_belong_to_the_app(folder, caplog) -> None:
         ("per_layer", "per-layer"),
         ("Audit", "audit"),
         ("robust_checkpoint", "robust-checkpoint"),
-        ("robust-buffers", "buffers"),
+        ("robust-bufers", "robust-buffers"),
     ],
 )
 def test_a_key_in_another_spelling_warns(key, meant, folder, caplog) -> None:

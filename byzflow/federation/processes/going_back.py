@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
+from threading import Lock
 from typing import Any
 
 from byzflow.aggregation import kept_checkpoints, suspects
@@ -15,7 +17,8 @@ from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.round_report import RoundReport, node_sort_key
 from byzflow.federation.runtime.checkpoint import OUTDATED_MODEL
 from byzflow.federation.runtime.model_writer import ModelWriter
-from byzflow.verdicts.rounds import name_node
+from byzflow.verdicts.rounds import convert_report, name_node
+from byzflow.verdicts.suspect_history import SuspectHistory
 
 
 class GoingBack:
@@ -26,11 +29,14 @@ class GoingBack:
         self._done = 0  # before this process
         self._abandoned: tuple[int, ...] = ()
         self._abandoned_model: Path | None = None
+        self._history = SuspectHistory()
+        self._history_lock = Lock()  # a thread saves the checkpoint
 
     def resume(self, saved: Mapping[str, Any], writer: ModelWriter | None) -> None:
         """Go on from a checkpoint. The model's file keeps its best round, unless that round is abandoned."""
         self._done = int(saved["rounds"])
         self._abandoned = kept_checkpoints.read_abandoned(saved)
+        self._history = kept_checkpoints.read_suspect_history(saved) or SuspectHistory()
         if writer is None:
             return
         if self._abandoned and writer.find_written_round() > self._done:
@@ -72,7 +78,13 @@ class GoingBack:
         names = {node: name for name, node in self._deployment.map_key_names_to_ids().items()}
         nodes = suspects.list_suspects(content["memory"].get(suspects.STATE_KEY, {}), run.contributors - run.set_aside)
         named = [name_node(node, names.get(node)) for node in nodes or ()]
-        memory.save_state(file, {**content, **kept_checkpoints.make_notes(named, self._deployment.rounds_file)})
+        with self._history_lock:
+            history = deepcopy(self._history)
+        if history.last_round < content["rounds"]:  # the report of this round is not complete yet
+            report = {"round": content["rounds"] - 1, "connected": run.contributors, "names": names}
+            history.add_round(convert_report(report | {"suspects": nodes, "set_aside": run.set_aside}))
+        notes = kept_checkpoints.make_notes(named, self._deployment.rounds_file, history)
+        memory.save_state(file, {**content, **notes})
         kept_checkpoints.keep_checkpoint(file, content["rounds"])
 
     def complete_report(self, report: RoundReport) -> RoundReport:
@@ -85,7 +97,7 @@ class GoingBack:
         kept_folder = ""
         if file is not None and self._deployment.keep_checkpoints:
             kept_folder = str(file.absolute().parent)
-        return replace(
+        report = replace(
             report,
             missing=missing,
             absent=absent,
@@ -94,3 +106,7 @@ class GoingBack:
             abandoned=self._abandoned if report.round == self._done else (),
             kept_folder=kept_folder,
         )
+        if kept_folder:
+            with self._history_lock:
+                self._history.add_round(convert_report(vars(report)))
+        return report

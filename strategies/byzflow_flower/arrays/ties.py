@@ -64,14 +64,14 @@ class Ties:
                 logger.warning(
                     "%r equals %r, but a name marks a copy, so it keeps its values. If that is right, pass tied={} or "
                     "your other ties. If it is the same array, as byzflow 0.1 assumed, pass tied=%r",
-                    *(name, original, {name: original}),
+                    *(name, original, self.leaders | copies),
                 )
         if new := [(name, leader) for name, leader in self.leaders.items() if name not in before]:
             more = f" ({len(new) - 1} more arrays are alike)" if len(new) > 1 else ""
             logger.warning(
                 "no client sends back %r, and it equals %r, so it is taken for the same array and gets its values%s. "
                 "If that is right, pass tied=%r. If it is a frozen copy, pass tied={}",
-                *(*new[0], more, dict(new[:3])),
+                *(*new[0], more, self.leaders),  # all of them, because the option ends the guessing
             )
 
     def copy_to_tied_names(self, model: ArrayRecord) -> ArrayRecord:

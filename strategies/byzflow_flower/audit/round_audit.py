@@ -8,13 +8,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self
 
-from byzflow.common.name_lists import join_names
 from byzflow.common.old_pickles import make_setstate
 from byzflow.verdicts.rounds import FLOWER, Round, name_node
 from byzflow_flower import deprecated
 from byzflow_flower.audit.names import insert_names
 
-SHOWN_WEIGHTS, SHOWN_REJECTIONS = 3, 10  # in the log; the record holds them all
+NO_REPLY = "no reply"
 SHOWN_NODES, NODES_A_LINE = 24, 4  # in `RoundAudit.lines`
 MIN_SUSPICION = 0.5  # of a suspect in the audits of version 0.2, which compared no updates
 OLD_EVIDENCE = "suspicion"  # the first word against such a suspect
@@ -72,9 +71,11 @@ class RoundAudit(deprecated.RoundAudit):
     suspects : the evidence against each suspect node. It is None until updates were compared in three rounds.
     unusual : a fact with its likely cause for each node that stands out, but is not suspect.
     sizes : the weights that a mean would give, if they are not equal.
-    departed : the nodes that have disconnected since the round before.
+    departed, joined : the nodes that have disconnected, and connected, since the round before.
     set_aside : the nodes of `exclude_nodes`.
+    unmatched_exclusions : those of them that are not connected, so that their exclusion has no effect.
     names : the names of the round's nodes.
+    client_ids : their ids in the older API, where those are no numbers.
     abandoned : the first and the last round that the run has left behind, if it went back before this one.
     kept_folder : the folder for `byzflow rewind`.
     time : the end of the round.
@@ -109,6 +110,9 @@ class RoundAudit(deprecated.RoundAudit):
     losses: Mapping[int, float] = field(default_factory=dict)
     examples: Mapping[int, float] = field(default_factory=dict)
     model_metrics: Mapping[str, float] = field(default_factory=dict)
+    unmatched_exclusions: tuple[int, ...] = ()
+    joined: tuple[int, ...] = ()
+    client_ids: Mapping[int, str] = field(default_factory=dict)
 
     __setstate__ = make_setstate()
 
@@ -140,7 +144,7 @@ class RoundAudit(deprecated.RoundAudit):
             lines.append(f"the {half} lowest and the {half} highest weights of {len(weights)}:")
             weights = weights[:half] + weights[-half:]
         lines += [", ".join(weights[start : start + NODES_A_LINE]) for start in range(0, len(weights), NODES_A_LINE)]
-        return _format_round(self, lines, len(self.rejected))
+        return _format_round(self, lines)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the audit as plain data for JSON.
@@ -155,9 +159,12 @@ class RoundAudit(deprecated.RoundAudit):
                 nodes.setdefault(str(node), {})[name] = value if math.isfinite(value) else None
         optional = {
             "set_aside": [str(node) for node in self.set_aside],
+            "unmatched_exclusions": [str(node) for node in self.unmatched_exclusions],
+            "joined": [str(node) for node in self.joined],
             "abandoned": list(self.abandoned),
             "kept_folder": self.kept_folder,
             "names": {str(node): name for node, name in self.names.items()},
+            "client_ids": {str(node): cid for node, cid in self.client_ids.items()},
             "time": self.time,
             "model_metrics": dict(self.model_metrics),
         }
@@ -210,9 +217,12 @@ class RoundAudit(deprecated.RoundAudit):
             departed=tuple(int(node) for node in data.get("departed", ())),
             unusual={int(node): str(fact) for node, fact in data.get("unusual", {}).items()},
             set_aside=tuple(int(node) for node in data.get("set_aside", ())),
+            unmatched_exclusions=tuple(int(node) for node in data.get("unmatched_exclusions", ())),
+            joined=tuple(int(node) for node in data.get("joined", ())),
             abandoned=tuple(int(number) for number in data.get("abandoned", ())),
             kept_folder=str(data.get("kept_folder", "")),
             names={int(node): str(name) for node, name in data.get("names", {}).items()},
+            client_ids={int(node): str(cid) for node, cid in data.get("client_ids", {}).items()},
             time=str(data.get("time", "")),
             losses=read_column("loss"),
             examples=read_column("examples"),
@@ -220,28 +230,19 @@ class RoundAudit(deprecated.RoundAudit):
         )
 
 
-def summarize_audit(audit: RoundAudit) -> list[str]:
-    """Return a few lines for Flower's log, however many nodes there are."""
-    weights = _format_weights(audit)
-    lines = [f"lowest of {len(weights)}: {', '.join(weights[:SHOWN_WEIGHTS])}"] if weights else []
-    return _format_round(audit, lines, SHOWN_REJECTIONS)
-
-
 def _format_weights(audit: RoundAudit) -> list[str]:
     weights = sorted(audit.weights.items(), key=lambda item: item[1])
     return [f"node {node} weighs {weight:.4f}" for node, weight in weights]
 
 
-def _format_round(audit: RoundAudit, weight_lines: list[str], max_reasons: int) -> list[str]:
+def _format_round(audit: RoundAudit, weight_lines: list[str]) -> list[str]:
     counted = audit.weights or audit.distances
     used = audit.operator + (f" over {len(counted)} replies" if counted else "")
     outcome = f"model kept, {audit.kept_model}" if audit.kept_model else used
     lines = [f"round {audit.server_round}: {outcome}", *weight_lines]
-    lines += [f"node {entry.node_id} rejected: {entry.reason}" for entry in audit.rejected[:max_reasons]]
-    if others := [entry.node_id for entry in audit.rejected[max_reasons:]]:
-        lines.append(f"also rejected: {join_names([audit.names.get(node, node) for node in others], max_reasons)}")
+    lines += [f"node {entry.node_id} rejected: {entry.reason}" for entry in audit.rejected]
     lines += [f"node {node} is excluded" for node in audit.excluded]
-    lines += [f"node {node} is set aside" for node in audit.set_aside]
+    lines += [f"node {node} is set aside" for node in audit.set_aside if node not in audit.unmatched_exclusions]
     return [insert_names(line, audit.names) for line in lines]
 
 
@@ -257,6 +258,8 @@ def convert_audit(audit: RoundAudit) -> Round:
     rejected = {entry.node_id: entry.reason for entry in audit.rejected if entry.malformed}
     absent = {entry.node_id: entry.reason for entry in audit.rejected if not entry.malformed}
     failed = {node: reason for node, reason in absent.items() if CLIENT_ERROR.match(reason)}
+    node_ids = {node: str(node) for node in audit.names}  # as `exclude_nodes` takes them
+    node_ids |= {node: repr(cid) for node, cid in audit.client_ids.items()}
     return Round(
         number=audit.server_round,
         participants=[get_name(node) for node in {**audit.weights, **audit.distances, **rejected, **absent}],
@@ -271,9 +274,11 @@ def convert_audit(audit: RoundAudit) -> Round:
         problem=audit.kept_model,
         server=FLOWER,
         set_aside=[get_name(node) for node in audit.set_aside],
+        unmatched_exclusions=[get_name(node) for node in audit.unmatched_exclusions],
+        joined=[get_name(node) for node in audit.joined],
         abandoned=audit.abandoned,
         kept_folder=audit.kept_folder,
-        node_ids={get_name(node): str(node) for node in audit.names},
+        node_ids=rename(node_ids),
         time=audit.time,
         losses=rename(audit.losses),
         examples=rename(audit.examples),

@@ -7,23 +7,21 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import islice
-from logging import INFO, WARNING, getLogger
+from logging import DEBUG, INFO, WARNING, getLogger
 from pathlib import Path
 from typing import Any
 
-from byzflow.aggregation.participation import LogBackoff
 from byzflow.aggregation.suspects import list_suspects, list_unusual
-from byzflow.common.name_lists import join_names
 from byzflow.errors import ByzflowError
-from byzflow.verdicts.rounds import describe_changes
-from byzflow.verdicts.verdict import Verdict, judge_rounds, needs_attention
+from byzflow.verdicts.suspect_history import SuspectHistory
+from byzflow.verdicts.verdict import Verdict, judge_rounds, split_weak_findings
 from byzflow_flower.audit import file as audit_file
+from byzflow_flower.audit.change_log import ChangeLog
 from byzflow_flower.audit.names import insert_names
 from byzflow_flower.audit.reputation import Reputation
-from byzflow_flower.audit.round_audit import RoundAudit, convert_audit, summarize_audit
+from byzflow_flower.audit.round_audit import RoundAudit, convert_audit
 
 log = getLogger("flwr").log  # Flower's own logger
-MAX_SHOWN_NODES = 5
 MAX_METRICS, MAX_METRIC_CHARS = 12, 60  # in a line; clients may have chosen their names
 UNCHANGED = (
     "The clients' updates never changed the model. "
@@ -46,7 +44,10 @@ class AuditTrail:
     abandoned: tuple[int, ...] = ()
     kept_folder = ""
     names: Mapping[int, str] = {}
-    """These four go into the next `RoundAudit`."""
+    client_ids: Mapping[int, str] = {}
+    """These five go into the next `RoundAudit`."""
+    suspect_history: SuspectHistory | None = None
+    """For the checkpoint, if earlier ones are kept."""
     _server_metrics: Mapping[str, float] = {}
     _written_suspicion: Mapping[int, float] = {}
     unchanged_rounds = 0
@@ -56,7 +57,7 @@ class AuditTrail:
         self.training: list[RoundAudit] = []
         self.evaluation: list[RoundAudit] = []
         self.reputation = Reputation()
-        self._repeats = LogBackoff()
+        self._changes = ChangeLog()
         self._exclude_after = exclude_after
         self._file = None if file is None else audit_file.prepare_audit_file(file)
         if self._file is not None:  # with a local SuperLink, relative paths begin where it was first started
@@ -68,7 +69,7 @@ class AuditTrail:
         return vars(self) | {"_board": None, "board folder": folder, "_written_suspicion": {}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
+        vars(self).update({"_changes": ChangeLog()} | state)  # earlier releases had none
         if (folder := vars(self).pop("board folder", None)) is not None:
             self._board = _open_tensorboard(folder)
 
@@ -96,11 +97,21 @@ class AuditTrail:
         return verdict
 
     def log_verdict(self) -> None:
-        if (verdict := self.judge_run()) is not None:
-            for line in verdict.lines():
-                log(WARNING if needs_attention(verdict) else INFO, "%s", line)
+        """Log the verdict. Its weak evidence has the level DEBUG, which FLWR_LOG_LEVEL turns on."""
+        verdict = self.judge_run()
+        if verdict is None:
+            return
+        strong, weak = split_weak_findings(verdict)
+        lines = strong.lines()
+        if weak:
+            lines[0] += " Weak evidence is omitted: set FLWR_LOG_LEVEL=DEBUG to log it."
+        level = WARNING if strong.findings or self.training[-1].unmatched_exclusions else INFO
+        for line in lines:
+            log(level, "%s", line)
+        for line in weak:
+            log(DEBUG, "%s", line)
 
-    def record_training(self, audit: RoundAudit, f: int, warning: str) -> None:
+    def record_training(self, audit: RoundAudit, f: int, warning: str, asked: Collection[int] = ()) -> None:
         """Record a round of training with at most f malicious nodes, add suspicions and exclusions, and log it."""
         self.reputation = self.reputation.add_round(audit.weights, audit.distances, audit.rejected, f)
         certain = dict.fromkeys(self.excluded, 1.0)
@@ -111,29 +122,20 @@ class AuditTrail:
         audit = self._add_names_and_time(replace(audit, model_metrics=self._server_metrics))
         self.abandoned = ()
         self._server_metrics = {}
-        earlier = convert_audit(self.training[-1]).suspects if self.training and self.training[-1].suspects else None
+        before = self.training[-1] if self.training else None
         self.training.append(audit)
-        first, *others = summarize_audit(audit)
-        log(WARNING if audit.kept_model and self._repeats.should_log("kept") else INFO, "aggregate_train: %s", first)
-        for line in others:
-            log(INFO, "\t> %s", line)
-        for line in describe_changes(earlier, convert_audit(audit).suspects if audit.suspects else None):
-            log(WARNING, "aggregate_train: %s", line)
-        malformed = sum(rejection.malformed for rejection in audit.rejected)
-        if malformed > f and self._repeats.should_log("malformed"):
-            log(WARNING, "aggregate_train: %d malformed replies, more than the declared f=%d", malformed, f)
-        if audit.votes and self._repeats.should_log("votes"):
-            log(WARNING, "aggregate_train: %s", _describe_missing_clients(audit))
+        if self.suspect_history is not None:
+            self.suspect_history.add_round(convert_audit(audit))
+        self._changes.log_replies(audit, asked, self.names)
+        self._changes.log_training(before, audit, f, self.names)
         self._write_outputs(audit)
         if warning:
             log(WARNING, "aggregate_train: %s", insert_names(warning, self.names))
 
-    def record_evaluation(self, audit: RoundAudit) -> None:
+    def record_evaluation(self, audit: RoundAudit, asked: Collection[int] = ()) -> None:
         audit = self._add_names_and_time(audit)
         self.evaluation.append(audit)
-        for rejection in audit.rejected:
-            node = insert_names(f"node {rejection.node_id}", self.names)
-            log(INFO, "aggregate_evaluate: %s rejected: %s", node, rejection.reason)
+        self._changes.log_replies(audit, asked, self.names)
 
     def finish_evaluation(self, metrics: object) -> None:
         """Give the latest evaluation its result, and write it."""
@@ -153,8 +155,10 @@ class AuditTrail:
     def _add_names_and_time(self, audit: RoundAudit) -> RoundAudit:
         nodes = [*audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected)]
         nodes += [*(audit.suspects or ()), *audit.unusual, *audit.excluded, *audit.set_aside, *audit.departed]
+        nodes += audit.joined
         names = {node: self.names[node] for node in nodes if node in self.names}
-        return replace(audit, names=names, time=datetime.now(UTC).isoformat(timespec="seconds"))
+        cids = {node: self.client_ids[node] for node in nodes if not self.client_ids.get(node, "0").isdecimal()}
+        return replace(audit, names=names, client_ids=cids, time=datetime.now(UTC).isoformat(timespec="seconds"))
 
     def _write_outputs(self, audit: RoundAudit) -> None:
         if self._file is None and self._board is None:
@@ -180,21 +184,6 @@ def _select_numbers(metrics: object) -> dict[str, float]:
     numbers = ((name, value) for name, value in items if isinstance(value, int | float))
     finite = ((name, value) for name, value in numbers if abs(value) <= sys.float_info.max)
     return {str(name)[:MAX_METRIC_CHARS]: float(value) for name, value in islice(finite, MAX_METRICS)}
-
-
-def _describe_missing_clients(audit: RoundAudit) -> str:
-    """Return a warning that names the missing clients, the effect on the step, and ways to avoid it."""
-    missing = [*(rejection.node_id for rejection in audit.rejected), *audit.excluded, *audit.set_aside]
-    node_ids = join_names([audit.names.get(node, node) for node in missing], MAX_SHOWN_NODES)
-    others = f" The rest of the {len(missing)} missing clients are left out." if len(missing) > audit.votes else ""
-    usable = f"only {len(audit.distances)}" if audit.distances else "too few"
-    is_late = any(not rejection.malformed for rejection in audit.rejected) or not missing
-    advice = "A longer timeout or more clients a round help" if is_late else "Correct these clients, or sample more"
-    return (
-        f"round {audit.server_round}: {usable} replies can be used, so {audit.votes} missing "
-        f"clients count as 'no change' and the step may be smaller.{others} Missing: {node_ids or 'nodes that left'}. "
-        f"{advice}"
-    )
 
 
 def _open_tensorboard(folder: str | Path) -> Any:

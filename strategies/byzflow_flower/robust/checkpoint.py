@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from logging import getLogger
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
@@ -14,6 +14,9 @@ from flwr.serverapp.strategy import Strategy
 from byzflow.aggregation import kept_checkpoints
 from byzflow.aggregation import state as memory
 from byzflow.errors import CheckpointError, FederationError, NewerFormat
+from byzflow.verdicts.recovery import format_exclusion
+from byzflow.verdicts.rounds import FLOWER
+from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.start_call import StartCall
@@ -78,6 +81,8 @@ class ResumableRun(Strategy):
         self.rounds: int | None = None  # of the whole run; a strategy's own loop may not tell them
         self.finished = 0
         self.abandoned: tuple[int, ...] = ()
+        self.suspect_history = SuspectHistory()
+        self._discarded_rounds: int | None = 0  # None in a run that began without this count
         self._get_notes = get_notes
         self._has_checkpoint = memory.has_checkpoint(file)
         self._keep_failed = False
@@ -100,6 +105,8 @@ class ResumableRun(Strategy):
         with memory.as_checkpoint_error(file):
             self.finished = int(saved["rounds"])
             self.abandoned = kept_checkpoints.read_abandoned(saved)
+            self.suspect_history = kept_checkpoints.read_suspect_history(saved) or SuspectHistory()
+            self._discarded_rounds = saved.get(kept_checkpoints.DISCARDED)
             self.model = ArrayRecord({name: encode_array(values) for name, values in saved["model"].items()})
             self._metrics.load(saved)
             self._attributes = saved["strategy"]
@@ -108,6 +115,17 @@ class ResumableRun(Strategy):
             set_state(saved["kept"])
             if noise is not None:
                 noise.restore_accountant(saved.get("accountant"), file)
+
+    def warn_of_readmitted_nodes(self, excluded: Collection[int]) -> None:
+        """Warn if `exclude_nodes` lacks a node that the saved run excluded, or that its rollback was to exclude."""
+        ids = list(map(str, excluded))
+        readmitted = [node for node in self.suspect_history.excluded if node not in ids]
+        if readmitted:
+            logger.warning(
+                "the checkpoint records an exclusion of node %s, which now trains again. If that is not intended, stop "
+                "the run and pass %s",
+                *(", ".join(readmitted), format_exclusion([*ids, *readmitted], FLOWER)),
+            )
 
     def prepare_call(self, call: StartCall) -> None:
         """Take the number of rounds from a call of `start`, and let its evaluation skip the finished ones."""
@@ -195,7 +213,7 @@ class ResumableRun(Strategy):
         if self.finished < self.rounds:
             logger.info("%s", resumed)
         else:
-            logger.warning("%s, so no client trains; to train again, use another folder", resumed)
+            logger.warning("%s, so no client trains; to train on, raise num_rounds", resumed)
 
     def _save_round(self, server_round: int) -> None:
         """Write the checkpoint. A failure is a warning; with an accountant, it ends the run."""
@@ -206,6 +224,8 @@ class ResumableRun(Strategy):
             "kept": self.get_state(),
             "accountant": None if self._noise is None else self._noise.dump_accountant(),
         }
+        if self._discarded_rounds is not None:
+            state[kept_checkpoints.DISCARDED] = self._discarded_rounds
         if self._attacking_grid is not None and (attack_state := self._attacking_grid._get_attack_state()):
             state["attack"] = attack_state
         if self._get_notes is not None:

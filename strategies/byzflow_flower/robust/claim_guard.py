@@ -16,7 +16,14 @@ from numpy.typing import NDArray
 
 from byzflow.aggregation.participation import cap_weights
 from byzflow_flower.audit.names import insert_names
-from byzflow_flower.robust.claims import Claims, as_float, compute_finite_mean, list_numeric_claims, protect_claims
+from byzflow_flower.robust.claims import (
+    MAX_OWN_FACTOR,
+    Claims,
+    as_float,
+    compute_finite_mean,
+    list_numeric_claims,
+    protect_claims,
+)
 
 logger = getLogger("flwr")  # Flower's own
 Floats = NDArray[np.float64]
@@ -93,8 +100,8 @@ class ClaimGuard:
                 warn(
                     (nodes[client], metric.key),
                     f"node {nodes[client]} alone changes the mean of {metric.key[-1]!r:.40} much: it reports "
-                    f"{_format_numbers(claims[client][metric.key])}. A mean in your code is not protected: take a "
-                    'median, or pass function_metrics="median", or strategy_metrics="clipped" for aggregate_evaluate',
+                    f"{_format_numbers(claims[client][metric.key])}. If your code averages this metric, use the "
+                    "median of its finite values instead",
                 )
         return capped
 
@@ -205,12 +212,17 @@ def _compute_relative_spread(numbers: Floats) -> float:
 
 
 def _find_extreme_rows(values: Floats, weights: Floats, f: int) -> set[int]:
-    """Return those of the f most unusual rows that each move the mean of the other rows much, or make it NaN."""
+    """Return those of the f most unusual rows that each move the mean of the other rows much, or make it NaN.
+
+    A row of the usual magnitude is not extreme: honest clients differ in settings, such as their privacy budget.
+    """
     usual, unusual = np.split(_sort_by_deviation(values), [len(values) - f])
     shares = weights[unusual] / (weights[unusual] + weights[usual].sum())
     changes = shares[:, None] * np.abs(values[unusual] - compute_finite_mean(values[usual], weights[usual]))
     spreads = NAMING_SPREADS * max(1, 4 / (len(usual) - 1))  # the range of fewer than five values is often too small
     is_small = changes <= _compute_tolerance(values[usual], spreads)
+    magnitude = np.fmax.reduce(np.abs(values[usual]), axis=None, initial=0) or 1.0
+    is_small |= np.abs(values[unusual]) / MAX_OWN_FACTOR <= magnitude
     return set(unusual[(~is_small & np.isfinite(values[usual]).all(0)).any(1)].tolist())
 
 

@@ -129,10 +129,17 @@ class InnerStrategy:
         """Return the notice that a custom step of training gets equal replies, or "" if none is due."""
         if not self._own_train or self._gets_own_replies or self._metrics is not None:
             return ""
-        return (
+        text = (
             f"{self._own_train} gets the same robust model and the median of each metric in all replies, so what it "
-            'does for single clients, such as weighing or choosing them, has no effect. Pass strategy_metrics="median" '
-            'to accept that, or "own" for the metrics of each client, without protection'
+            "does for single clients, such as weighing or choosing them, has no effect."
+        )
+        if self.is_plain_mean:
+            return f'{text} Pass strategy_metrics="own" to accept that'
+        protection = self._choose_evaluation_protection(f=1)  # the option sets it too, and must not change it
+        choice = "median" if protection == "agreed" else protection
+        return (
+            f'{text} Pass strategy_metrics="{choice}" to accept that, or "own" for the metrics of each client, without '
+            "protection"
         )
 
     def _describe_own_evaluate(self) -> str:
@@ -165,7 +172,7 @@ class InnerStrategy:
         """
         sent = self._model.sent
         if self._model.differences:
-            raise RowsError('too few replies, and the clients seem to send differences: pass differences="*"')
+            raise RowsError("too few replies, and the clients seem to send differences: name them with differences=")
         if not self._own_train:
             return
         for reply in replies:

@@ -12,9 +12,14 @@ from flwr.serverapp import Grid
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.waiting import FLOWER_MINIMUM, Sampling, choose_patience, wait_for_last_node
+from byzflow_flower.robust.wrapping import list_nested_strategies
 
 logger = getLogger("flwr")  # Flower's own
 ListNodes = Callable[[], Collection[Any]]
+MINIMUMS = (
+    *("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"),
+    *("min_fit_clients", "min_evaluate_clients", "min_available_clients"),  # of the older API
+)
 
 
 @dataclass(frozen=True)
@@ -65,9 +70,32 @@ class NodeCheck:
         present = connected.intersection(self.excluded)
         if present:
             self.rule.check_remaining_nodes(num_sampled, len(connected), len(present), self.rounds)
-        absent = set(self.excluded) - connected
-        if absent:
-            logger.warning("exclude_nodes has %s, which is not connected", ", ".join(map(str, sorted(absent))))
+
+    def count_spare_nodes(self) -> int:
+        """Return how many ids `exclude_nodes` can have before too few nodes are left."""
+        connected = self.nodes.connected
+        needed = self.rule.count_needed(len(self.nodes.requests), len(connected), self.rounds)
+        return len(connected.union(self.excluded)) - needed
+
+    def warn_if_flower_may_hang(self, strategy: Any, f: int) -> None:
+        """Log a warning if Flower would wait without limit for its minimum of nodes once f nodes leave."""
+        connected = len(self.nodes.connected)
+        staying = max(0, connected - f)
+        for layer in list_nested_strategies(strategy):
+            settings = [f"{name}={getattr(layer, name)}" for name in MINIMUMS if getattr(layer, name, 0) > staying]
+            if not settings:
+                continue
+            advice = f"set at most {staying}"
+            for name in ("fraction_train", "fraction_fit"):
+                is_sized_by_minimum = int(getattr(layer, name, 1) * connected) < len(self.nodes.requests)
+                if is_sized_by_minimum and len(self.nodes.requests) > staying:
+                    advice += f", and {name}=1.0 so that the sample does not shrink"
+            logger.warning(
+                "configure_train: %s, but with f=%d only %d of the %d nodes are sure to stay, and Flower waits without "
+                "limit for one that leaves; %s",
+                *(" and ".join(settings), f, staying, connected, advice),
+            )
+            return
 
     def _guard_share_of_nodes(
         self, sampling: Sampling, list_nodes: ListNodes, grid: Grid | None, fraction: float

@@ -1,9 +1,12 @@
 """The nodes that take part in a round: connected, sampled and asked."""
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
 
 from flwr.app import Message
 
+from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.robust.sizes import NodeSizes
 
 
@@ -12,6 +15,10 @@ class Participants:
 
     departed: tuple[int, ...] = ()
     """The nodes that were connected in the round before, and no longer are."""
+    joined: tuple[int, ...] = ()
+    """The nodes that were not connected in the round before."""
+    saved: frozenset[int] = frozenset()
+    """The nodes that were connected in the last round before a resume."""
     has_warned_of_growth = False
     names: Mapping[int, str] = {}
 
@@ -32,9 +39,27 @@ class Participants:
         return requests
 
     def record_connected(self, nodes: frozenset[int]) -> None:
-        self.departed, self.connected = tuple(sorted(self.connected - nodes)), nodes
+        before = self.connected or self.saved
+        self.joined = tuple(sorted(nodes - before)) if before else ()
+        self.departed = tuple(sorted(self.connected - nodes))
+        self.connected = nodes
         self.max_connected = max(self.max_connected, len(nodes), len(self.requests))
         self.max_sampled = max(self.max_sampled, len(self.requests))
+
+    def complete_audit(self, audit: RoundAudit, excluded: Collection[int]) -> RoundAudit:
+        """Return the audit with the changes of the connections. `excluded` is the option `exclude_nodes`."""
+        unmatched = tuple(node for node in excluded if node not in self.connected)
+        joined = tuple(node for node in self.joined if node not in excluded)
+        return replace(audit, departed=self.departed, joined=joined, unmatched_exclusions=unmatched)
+
+    def get_state(self) -> dict[str, Any]:
+        ids = " ".join(map(str, sorted(self.connected)))
+        return {"connected": self.max_connected, "expected": self.max_sampled, "ids": ids}
+
+    def set_state(self, state: Mapping[str, Any]) -> None:
+        self.max_connected = int(state["connected"])
+        self.max_sampled = int(state["expected"])
+        self.saved = frozenset(map(int, state.get("ids", "").split()))  # version 0.4 stored none
 
     def list_declared_sizes(self, replied: Sequence[int]) -> list[float] | None:
         """Return the size of each node that replied, and then of each missing one; None if no sizes are declared."""

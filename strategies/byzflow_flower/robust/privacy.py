@@ -146,7 +146,7 @@ def find_server_noise(strategy: object, operator: byzflow.Operator, options: Seq
             noise.check_aggregator(operator, options)
             logger.info("The noise covers the model alone: metrics, the log and the audit tell about single clients")
             logger.info(
-                "Each malicious client moves a step by up to %g / %d. The default aggregator protects better",
+                "Each malicious client moves a step by up to %g / %d",
                 *(wrapper.clipping_norm, noise.clients),
             )
         elif wrapper.noise_multiplier:

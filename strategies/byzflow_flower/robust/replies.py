@@ -19,6 +19,7 @@ import byzflow
 from byzflow.aggregation.participation import find_common_rejection
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
+from byzflow_flower.audit.round_audit import NO_REPLY as NO_REPLY
 from byzflow_flower.audit.round_audit import Rejection
 from byzflow_flower.robust.claims import as_float
 from byzflow_flower.robust.participants import Participants
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
 logger = getLogger("flwr")  # Flower's own
 Record = TypeVar("Record", ArrayRecord, MetricRecord)
-NO_REPLY = "no reply"
 REPORTED = "reported"  # the record with the metrics of a client of the older API
 MAX_TRACEBACK_CHARS = 100_000
 RAY_ERROR_PREFIX = "Exception ClientAppException occurred. Message: "

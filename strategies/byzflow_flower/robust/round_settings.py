@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from logging import WARNING, getLogger
 from typing import Literal
-
-from flwr.serverapp.strategy import Strategy
 
 import byzflow
 from byzflow.aggregation.participation import (
@@ -20,7 +17,6 @@ from byzflow.aggregation.participation import (
 from byzflow.errors import SpecError, TooFewClients
 from byzflow.registry.auto import choose_rule, replace_auto
 
-log = getLogger("flwr").log  # Flower's own logger
 DEFAULT_FRACTION = 0.2  # of all nodes may be malicious, if f="auto" and no fraction is given
 DEFAULT_NUM_ROUNDS = 100  # assumed if the number of rounds is unknown
 
@@ -125,7 +121,7 @@ class RoundSettings:
             operator = self.build_operator(self.choose_f(sampled, connected, rounds))
             message = (
                 f"exclude_nodes leaves {remaining} of {connected} connected nodes, {operator} needs {needed}: "
-                "start more nodes, set fewer aside, or lower f"
+                "start more nodes, exclude fewer, or lower f"
             )
             raise TooFewClients(str(operator), needed, remaining, message)
 
@@ -134,17 +130,3 @@ class RoundSettings:
             return str(self.build_operator(self.f))
         aggregator = replace_auto(self.aggregator, self.auto_rule, self.count_malicious(1))
         return f"{aggregator or DEFAULT}, f for {self.fraction:.0%} malicious nodes"
-
-
-def warn_if_flower_may_hang(strategy: Strategy, f: int, connected: int) -> None:
-    """Log a warning if Flower would wait without limit for its minimum of nodes once f nodes leave."""
-    staying = max(0, connected - f)
-    names = ("min_train_nodes", "min_evaluate_nodes", "min_available_nodes")
-    settings = [f"{name}={getattr(strategy, name)}" for name in names if getattr(strategy, name, 0) > staying]
-    if settings:
-        log(
-            WARNING,
-            "configure_train: %s, but with f=%d only %d of the %d nodes are sure to stay, and Flower waits without "
-            "limit for one that leaves; set at most %d",
-            *(" and ".join(settings), f, staying, connected, staying),
-        )

@@ -1,12 +1,14 @@
 """Options of `Robust` in an app's run-config, whose values are bool, int, float and str.
 
-The app's own keys are in the same table. So each new key gets the prefix "robust-".
+The app's own keys are in the same table. So each key has the prefix "robust-". The oldest ones also work
+without it.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from difflib import get_close_matches
 from logging import getLogger
 from pathlib import Path
@@ -19,68 +21,12 @@ logger = getLogger("flwr")
 Scalar = bool | float | int | str
 
 PREFIX = "robust-"
-# Key -> the allowed types, and the argument of `Robust`. For UNSET_IF_EMPTY, "" and 0 mean "not set".
-KEYS: Mapping[str, tuple[tuple[type, ...], str]] = {
-    "aggregator": ((str,), "aggregator"),
-    "f": ((int, str), "f"),
-    "fraction": ((int, float), "fraction"),
-    "per-layer": ((bool,), "per_layer"),
-    "examples-cap": ((int, float), "examples_cap"),
-    "buffers": ((str,), "buffers"),
-    "exclude-after": ((int,), "exclude_after"),
-    "audit": ((bool,), "audit"),
-    "audit-file": ((str,), "audit_file"),
-    "tensorboard-dir": ((str,), "tensorboard_dir"),
-    "robust-checkpoint": ((str,), "checkpoint"),
-    "robust-sizes": ((str,), "sizes"),
-    "robust-function-metrics": ((str,), "function_metrics"),
-    "robust-strategy-metrics": ((str,), "strategy_metrics"),
-    "robust-exclude-nodes": ((str, int), "exclude_nodes"),
-    "robust-keep-checkpoints": ((bool,), "keep_checkpoints"),
-    "robust-node-names": ((str,), "node_names"),
-}
-UNSET_IF_EMPTY = (
-    "aggregator", "examples-cap", "exclude-after", "audit-file", "tensorboard-dir", "robust-checkpoint", "robust-sizes",
-    "robust-function-metrics", "robust-strategy-metrics", "robust-exclude-nodes", "robust-node-names",
-)  # fmt: skip
+MIN_SIMILARITY = 0.9  # of a misspelt key
 WORDS = {str: "a string", int: "an integer", float: "a number", bool: "true or false"}
 MODEL_SUFFIXES = (
     ".bin", ".ckpt", ".gguf", ".h5", ".hdf5", ".joblib", ".json", ".keras", ".msgpack", ".npy", ".npz", ".onnx",
     ".pickle", ".pkl", ".pt", ".pth", ".safetensors", ".tar", ".zip",
 )  # fmt: skip
-
-
-def read_options(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
-    """Return the arguments of `Robust`, without the strategy. Other keys belong to the app and are ignored.
-
-    Raises SpecError, with the key, for a value of the wrong type, and for a misspelt key.
-    """
-    run_config = translate_run_config(run_config)
-    _check_spelling(run_config)
-    options: dict[str, Any] = {}
-    for key, (kinds, name) in KEYS.items():
-        if key not in run_config:
-            continue
-        value = run_config[key]
-        if not isinstance(value, kinds) or (isinstance(value, bool) and bool not in kinds):
-            words = " or ".join(WORDS[kind] for kind in kinds if not (kind is int and float in kinds))
-            raise SpecError(f"run-config: {key} must be {words}, got {value!r}")
-        if not (key in UNSET_IF_EMPTY and not value):
-            options[name] = value
-    if "sizes" in options:
-        options["sizes"] = _parse_sizes(options["sizes"])
-    if "exclude_nodes" in options:
-        options["exclude_nodes"] = _parse_node_ids(str(options["exclude_nodes"]))
-    if "node_names" in options:
-        options["node_names"] = _parse_names(options["node_names"])
-    if folder := _read_bare_checkpoint(run_config):
-        options["checkpoint"] = folder
-    if options.get("f", "auto") != "auto":
-        options.pop("fraction", None)  # an app has a default fraction, and a run may override it by f
-    return options
-
-
-options_in = read_options  # the released name
 
 
 def _parse_sizes(text: str) -> dict[int, float]:
@@ -115,18 +61,138 @@ def _parse_names(text: str) -> dict[int, str]:
     return names
 
 
-def _check_spelling(run_config: Mapping[str, Scalar]) -> None:
+@dataclass(frozen=True)
+class Option:
+    """An argument of `Robust` in a run-config. Without `kinds`, the types of its value, only Python can pass it.
+
+    `has_bare_key` is set if the key also works without the prefix. With `empty_is_unset`, "" and 0 leave the default.
+    """
+
+    argument: str
+    kinds: tuple[type, ...] = ()
+    description: str = ""
+    has_bare_key: bool = False
+    empty_is_unset: bool = True
+    parse: Callable[[str], Any] | None = None
+
+    @property
+    def bare_key(self) -> str:
+        return self.argument.replace("_", "-")
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        """The keys that set it. The first one wins: a released app may have the second for a purpose of its own."""
+        if not self.kinds:
+            return ()
+        if self.has_bare_key:
+            return self.bare_key, PREFIX + self.bare_key
+        return (PREFIX + self.bare_key,)
+
+
+OPTIONS = (
+    Option("aggregator", (str,), '`"auto"`, another aggregator, or a chain', has_bare_key=True),
+    Option("f", (int, str), 'malicious clients to tolerate, or `"auto"`', has_bare_key=True, empty_is_unset=False),
+    Option("fraction", (int, float), "malicious share of all clients", has_bare_key=True, empty_is_unset=False),
+    Option("per_layer", (bool,), "`true` aggregates each array separately", has_bare_key=True, empty_is_unset=False),
+    Option("server_loss"),
+    Option("server_update"),
+    Option("sizes", (str,), 'verified numbers of examples, as `"4711:20000, 815:600"`', parse=_parse_sizes),
+    Option("examples_cap", (int, float), "weights clients by their reported sizes, up to this", has_bare_key=True),
+    Option("exclude_nodes", (str, int), 'node ids that get no messages, as `"4711, 815"`', parse=_parse_node_ids),
+    Option("exclude_after", (int,), "malformed replies after which a client is excluded", has_bare_key=True),
+    Option("trained"),
+    Option("tied"),
+    Option("differences"),
+    Option("buffers", (str,), '`"median"` or `"server"`', has_bare_key=True, empty_is_unset=False),
+    Option("buffer_names"),
+    Option("function_metrics", (str,), '`"capped"`, `"raw"` or `"median"`'),
+    Option("strategy_metrics", (str,), '`"own"`, `"plausible"`, `"clipped"` or `"median"`'),
+    Option("audit", (bool,), "`false` turns the audit off", has_bare_key=True, empty_is_unset=False),
+    Option("audit_file", (str,), "the file for the audit", has_bare_key=True),
+    Option("tensorboard_dir", (str,), "the folder for TensorBoard", has_bare_key=True),
+    Option("node_names", (str,), 'names of node ids, as `"4711:Leeds, 815:York"`', parse=_parse_names),
+    Option("checkpoint", (str,), "the folder from which the run resumes"),
+    Option("keep_checkpoints", (bool,), "`true` keeps earlier rounds for a rollback", empty_is_unset=False),
+)
+KEYS: Mapping[str, Option] = {key: option for option in OPTIONS for key in option.keys}
+
+
+def read_options(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
+    """Return the arguments of `Robust`, without the strategy. Other keys belong to the app and are ignored.
+
+    Raises SpecError, with the key, for a value of the wrong type, and for a misspelt key.
+    """
+    run_config = translate_run_config(run_config)
+    _check_other_keys(run_config)
+    options: dict[str, Any] = {}
+    for option in OPTIONS:
+        keys = [key for key in option.keys if key in run_config]
+        if not keys:
+            continue
+        value = run_config[keys[0]]
+        if len(keys) > 1 and run_config[keys[1]] != value:
+            logger.warning("run-config: Robust uses %s = %r, and ignores %r: keep only one", keys[0], value, keys[1])
+        _check_type(keys[0], value, option.kinds)
+        if option.empty_is_unset and not value:
+            continue
+        options[option.argument] = value if option.parse is None else option.parse(str(value))
+    if folder := _read_bare_checkpoint(run_config):
+        options["checkpoint"] = folder
+    if options.get("f", "auto") != "auto":
+        options.pop("fraction", None)  # an app has a default fraction, and a run may override it by f
+    return options
+
+
+options_in = read_options  # the released name
+
+
+def describe_keys() -> list[str]:
+    """Return the paragraphs of the manual that list the keys."""
+    lines = []
+    for option in OPTIONS:
+        if option.keys:
+            line = f"* `{'`, `'.join(reversed(option.keys))}`: {option.description}"
+            if option.empty_is_unset:
+                empty = '""' if str in option.kinds else "0"
+                line += f"; `{empty}` leaves it unset"
+            lines.append(f"{line}.")
+    others = ", ".join(f"`{option.argument}`" for option in OPTIONS if not option.keys)
+    return ["\n".join(lines), f"Pass the other arguments to `from_run_config` in Python: {others}."]
+
+
+def _check_type(key: str, value: Scalar, kinds: tuple[type, ...]) -> None:
+    if not isinstance(value, kinds) or (isinstance(value, bool) and bool not in kinds):
+        words = " or ".join(WORDS[kind] for kind in kinds if not (kind is int and float in kinds))
+        raise SpecError(f"run-config: {key} must be {words}, got {value!r}")
+
+
+def _check_other_keys(run_config: Mapping[str, Scalar]) -> None:
     """Raise SpecError for a key that is nearly one of KEYS. Only warn where a release left that key to the app."""
-    unused = KEYS.keys() - run_config.keys()
-    bare = {key for key in unused if not key.startswith(PREFIX)}
+    unset = {option.bare_key: option for option in OPTIONS if run_config.keys().isdisjoint(option.keys)}
+    bare = [key for key, option in unset.items() if option.has_bare_key]
+    candidates = [*unset, *(PREFIX + key for key in unset)]
     for key in sorted(run_config.keys() - KEYS.keys()):
-        if matches := get_close_matches(key, bare, n=1, cutoff=0.9):
+        if matches := get_close_matches(key, bare, n=1, cutoff=MIN_SIMILARITY):
             raise SpecError(f"run-config: {key!r} is not known; did you mean {matches[0]!r}?")
         spelling = key.lower().replace("_", "-")
-        if matches := get_close_matches(spelling, unused, n=1, cutoff=0.9) or list(
-            bare & {spelling.removeprefix(PREFIX)}
-        ):
-            logger.warning("run-config: Robust ignores the key %r; did you mean %r?", key, matches[0])
+        matches = get_close_matches(spelling, candidates, n=1, cutoff=MIN_SIMILARITY)
+        if matches:
+            _warn_of_ignored_key(key, unset[matches[0].removeprefix(PREFIX)], matches[0].startswith(PREFIX))
+
+
+def _warn_of_ignored_key(key: str, meant: Option, has_prefix: bool) -> None:
+    start = f"run-config: Robust ignores the key {key!r}"
+    is_common_word = "-" not in meant.bare_key and (key != meant.bare_key or not meant.keys)
+    if not meant.keys:
+        if has_prefix or not is_common_word:
+            logger.warning("%s: pass %s= to from_run_config instead", start, meant.argument)
+    elif has_prefix:
+        logger.warning("%s; did you mean %r?", start, meant.keys[-1])
+    elif meant.has_bare_key:
+        logger.warning("%s; did you mean %r?", start, meant.bare_key)
+    elif key != "checkpoint" and not is_common_word:  # `_read_bare_checkpoint` has a warning of its own
+        advice = f'add {meant.keys[0]} = ""' if meant.empty_is_unset else f"set {meant.keys[0]} too"
+        logger.warning("%s; did you mean %r? If the key belongs to your app, %s", start, meant.keys[0], advice)
 
 
 def _read_bare_checkpoint(run_config: Mapping[str, Scalar]) -> str:

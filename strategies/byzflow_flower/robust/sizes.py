@@ -7,16 +7,38 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from logging import getLogger
+from logging import INFO, WARNING, getLogger
 from numbers import Integral
+
+import numpy as np
 
 import byzflow
 from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
 from byzflow.common.name_lists import join_names
-from byzflow.errors import ArgumentError, FederationError
+from byzflow.errors import ArgumentError, FederationError, SpecError
 
 logger = getLogger("flwr")  # Flower's own
 MAX_SHOWN_NODES = 5
+MIN_SHIFTED_WEIGHT = 0.3  # the share of the weight that equal weights move from large clients to small ones
+
+
+def mention_unequal_sizes(examples: Sequence[float], operator: byzflow.Operator, f: int) -> None:
+    """Log the option `sizes` if the self-reported sizes differ much, and the aggregator can use it."""
+    if not examples:
+        return
+    shares = np.array(examples) / max(examples)  # the sum of the claims themselves may overflow
+    shifted = np.abs(shares / shares.sum() - 1 / len(shares)).sum() / 2
+    if shifted < MIN_SHIFTED_WEIGHT:
+        return
+    try:
+        check_sizes(dict(enumerate(examples)), operator, f)
+    except SpecError:
+        return
+    logger.info(
+        "aggregate_train: clients report from %g to %g examples, but all have the same weight, which can lower the "
+        "accuracy. If you can verify their sizes, pass sizes={NODE_ID: SIZE, ...}",
+        *(min(examples), max(examples)),
+    )
 
 
 class NodeSizes:
@@ -48,7 +70,9 @@ class NodeSizes:
             if unknown and (not is_resumed or 2 * len(unknown) > len(connected)):
                 raise FederationError(f"sizes lacks the connected nodes {node_ids}: declare a size for each node id")
             sample = sampled if sampled < len(self._sizes) else None  # declared nodes may connect later
-            logger.warning("%s", describe_protection(self._key_by_name(), f, sample))
+            protection = describe_protection(self._key_by_name(), f, sample)
+            needs_trust = f > 0 and "you trust" in protection
+            logger.log(WARNING if needs_trust else INFO, "%s", protection)
         if unknown:
             logger.warning("sizes lacks the new nodes %s, so each gets the smallest size, %g", node_ids, self._smallest)
         self._started = True

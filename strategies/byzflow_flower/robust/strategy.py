@@ -57,7 +57,7 @@ from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.replies import ReplyValidator
 from byzflow_flower.robust.run_config import Scalar, read_options
 from byzflow_flower.robust.server_model import ServerModel
-from byzflow_flower.robust.sizes import NodeSizes
+from byzflow_flower.robust.sizes import NodeSizes, mention_unequal_sizes
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.step import RoundAggregator, check_state_shapes
 from byzflow_flower.robust.waiting import Sampling
@@ -84,6 +84,11 @@ def get_server_loss(strategy: Strategy) -> Callable[[ArrayRecord], Any] | None:
 def get_claim_guard(strategy: Robust) -> ClaimGuard:
     """Return the guard of a `Robust`. As an attribute, it could hide one of the wrapped strategy."""
     return strategy._wrapped.guard
+
+
+def share_client_ids(strategy: Robust, clients: Mapping[int, str]) -> None:
+    """Let the audits of a `Robust` read the older API's client id of each node from this growing mapping."""
+    strategy._trail.client_ids = clients
 
 
 def wait_for_training(
@@ -416,6 +421,9 @@ class Robust(Strategy):
         get_notes = self._make_checkpoint_notes if self._trail.kept_folder else None
         self._run = ResumableRun(self, file, self._get_run_state, self._set_run_state, self._noise, get_notes)
         self._trail.abandoned = self._run.abandoned
+        self._run.warn_of_readmitted_nodes(self._trail.set_aside)
+        if self._trail.kept_folder:
+            self._trail.suspect_history = self._run.suspect_history
         self._run.prepare_call(call)
         try:
             return wrap_with_outer_steps(self.strategy, self._run, prepare_loop).start(*call.args, **call.kwargs)
@@ -423,16 +431,18 @@ class Robust(Strategy):
             self._run.close()
 
     def _make_checkpoint_notes(self) -> dict[str, Any]:
-        """Return the notes of a kept checkpoint: the suspects of the latest round, and the audit's file."""
+        """Return the notes of a kept checkpoint: the suspects with their history, and the audit's file."""
         names = []
         if self.audit and self.audit[-1].suspects:
             names = [name_node(node, self._trail.names.get(node)) for node in self.audit[-1].suspects]
-        return make_notes(names, self._trail.file)
+        history = self._trail.suspect_history
+        if history is not None and self.audit:
+            history.max_excluded = self._make_node_check().count_spare_nodes()
+        return make_notes(names, self._trail.file, history)
 
     def _get_run_state(self) -> dict[str, Any]:
         """Return the state that a resumed run needs besides the model."""
-        counts = {"connected": self._round_nodes.max_connected, "expected": self._round_nodes.max_sampled}
-        return {"nodes": counts, "memory": self._collect_saved_state()}
+        return {"nodes": self._round_nodes.get_state(), "memory": self._collect_saved_state()}
 
     def _collect_saved_state(self) -> dict[str, Any]:
         """Return the states of the aggregator and the reader, the reputations, the evidence and the rule of "auto"."""
@@ -442,8 +452,7 @@ class Robust(Strategy):
         return state | self._round_aggregator.reader.get_state()
 
     def _set_run_state(self, state: Mapping[str, Any]) -> None:
-        self._round_nodes.max_connected = int(state["nodes"]["connected"])
-        self._round_nodes.max_sampled = int(state["nodes"]["expected"])
+        self._round_nodes.set_state(state["nodes"])
         self._set_saved_state(state["memory"], self._checkpoint)
 
     def summary(self) -> None:
@@ -452,6 +461,8 @@ class Robust(Strategy):
         buffers = "kept as sent" if self.buffers == "server" else f"{self._buffer_rule} of replies"
         log(INFO, "\t├──> Robust aggregation: %s", self.rule)
         log(INFO, "\t│\t├── Numbers of examples claimed: %s", examples)
+        if self._trail.set_aside:
+            log(INFO, "\t│\t├── exclude_nodes: %s", ", ".join(map(str, self._trail.set_aside)))
         log(INFO, "\t│\t└── Buffers: %s", buffers)
         self.strategy.summary()
 
@@ -482,7 +493,7 @@ class Robust(Strategy):
             if self._noise is not None:  # not from replies: the model would reveal which names a client has sent
                 self._model.ties.guess_from_equal_arrays(self._model.record, self._model.sent.arrays)
             nodes.record_connected(frozenset(grid.get_node_ids()))
-            self._choose_round_aggregator(len(nodes.requests), len(nodes.connected))
+            self._choose_round_aggregator(len(nodes.requests))
             if nodes.sizes is not None:
                 nodes.sizes.check_nodes(nodes.connected, len(nodes.requests), self.f, is_resumed=server_round > 1)
         return messages
@@ -501,7 +512,11 @@ class Robust(Strategy):
         self._trail.evidence = result.evidence or evidence
         self._trail.members = self._round_nodes.connected.difference(self._trail.set_aside) or None
         log_verdict_at_end(self._trail)
-        self._trail.record_training(replace(result.audit, departed=self._round_nodes.departed), self.f, result.warning)
+        audit = self._round_nodes.complete_audit(result.audit, self._trail.set_aside)
+        self._trail.record_training(audit, self.f, result.warning, self._round_nodes.asked["train"])
+        weighs_equally = self._round_nodes.sizes is None and self.examples_cap is None
+        if is_first and weighs_equally and self._noise is None:  # the noise needs equal weights
+            mention_unequal_sizes([reply.examples for reply in valid], self.operator, self.f)
         has_update = False
         if result.has_changes:
             has_update = any(values.any() for values in reversed(result.update.values()))
@@ -556,7 +571,8 @@ class Robust(Strategy):
             return self.strategy.aggregate_evaluate(server_round, [])
         valid, rejected = self._reply_validator.validate_evaluation(replies, self.weighted_by_key, self.f)
         operator = "mean of metrics" if self._wrapped.is_plain_mean else "median of metrics"
-        self._trail.record_evaluation(RoundAudit(server_round, operator, {}, tuple(rejected), step="evaluate"))
+        audit = RoundAudit(server_round, operator, {}, tuple(rejected), step="evaluate")
+        self._trail.record_evaluation(audit, self._round_nodes.asked["evaluate"])
         metrics = None
         try:
             if valid:
@@ -578,7 +594,7 @@ class Robust(Strategy):
             return "mean"
         return self.buffers
 
-    def _choose_round_aggregator(self, num_sampled: int, num_connected: int) -> None:
+    def _choose_round_aggregator(self, num_sampled: int) -> None:
         """Set `operator` and `f` for this round. In the first round, also raise if the clients are too few for them."""
         f = self.rule.choose_f(num_sampled, self._round_nodes.max_connected, self._rounds)
         self.operator = self.rule.build_operator(f)
@@ -587,5 +603,8 @@ class Robust(Strategy):
         if is_first_round:
             if self.rule.auto_rule:
                 log(INFO, "configure_train: %s", describe_choice(self.operator, self.rule.auto_rule))
-            self._make_node_check().check_first_sample()
-            round_settings.warn_if_flower_may_hang(self._wrapped.innermost, self.f, num_connected)
+            elif self.rule.f == "auto":
+                log(INFO, "configure_train: the aggregator is %s", self.operator)
+            node_check = self._make_node_check()
+            node_check.check_first_sample()
+            node_check.warn_if_flower_may_hang(self._wrapped.innermost, self.f)

@@ -1,0 +1,135 @@
+"""The suspects of a run, each with the last round before it began to stand out.
+
+A verdict computes this from its rounds. A server updates it in each round and stores it in its checkpoint, so that
+`byzflow rewind` gives the same advice without any other file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from byzflow.verdicts.rounds import Round
+
+# Evidence lags behind a fault, and the more so the slower it grows. So the clean round lies before the rounds in which
+# a suspect was only unusual, by as many rounds again, within these limits. Only its own rounds count.
+MIN_MARGIN_ROUNDS = 3
+MAX_MARGIN_ROUNDS = 12
+MAX_PAUSE_ROUNDS = 2  # without evidence, between unusual rounds that have one cause
+
+
+class Suspect(msgspec.Struct):
+    """A node that was suspect at some time. `clean_round` is None if it lies before the known rounds."""
+
+    name: str
+    first_round: int
+    clean_round: int | None
+    is_cleared: bool = False
+
+
+class _Trace(msgspec.Struct, omit_defaults=True):
+    """The latest rounds of a node that was never suspect: calm ones, a number of unusual ones, and a pause since."""
+
+    first_round: int
+    calm: list[int] = []
+    num_unusual: int = 0
+    pause: list[int] = []
+
+    def add_round(self, number: int, is_unusual: bool) -> None:
+        if is_unusual:
+            self.num_unusual += 1 + len(self.pause)
+            self.pause = []
+            return
+        self.pause.append(number)
+        if not self.num_unusual or len(self.pause) > MAX_PAUSE_ROUNDS:
+            self.calm = [*self.calm, *self.pause][-MAX_MARGIN_ROUNDS:]
+            self.num_unusual = 0
+            self.pause = []
+
+    def estimate_clean_round(self, is_complete: bool) -> int | None:
+        margin = min(max(MIN_MARGIN_ROUNDS, self.num_unusual), MAX_MARGIN_ROUNDS)
+        if len(self.calm) >= margin:
+            return self.calm[-margin] - 1
+        return self.first_round - 1 if is_complete else None
+
+
+class SuspectHistory(msgspec.Struct):
+    """All keys are node ids. `excluded` is the option `exclude_nodes` of the last round.
+
+    `max_excluded` is the number of nodes that the aggregator can do without, if it is known.
+    """
+
+    suspects: dict[str, Suspect] = {}
+    excluded: list[str] = []
+    max_excluded: int | None = None
+    first_round: int = 0
+    last_round: int = 0
+    traces: dict[str, _Trace] = {}
+
+    @classmethod
+    def from_rounds(cls, rounds: Iterable[Round]) -> SuspectHistory:
+        history = cls()
+        for round in rounds:
+            history.add_round(round)
+        return history
+
+    @classmethod
+    def from_json(cls, text: str) -> SuspectHistory:
+        """Return the history that `to_json` wrote. Raises ValueError for another text."""
+        try:
+            return msgspec.json.decode(text, type=cls)
+        except msgspec.DecodeError as error:
+            raise ValueError(f"invalid history of suspects: {error}") from None
+
+    def to_json(self) -> str:
+        return msgspec.json.encode(self).decode()
+
+    def add_round(self, round: Round) -> None:
+        """Update the history. Only a node that takes part can be cleared: leaving or being excluded clears nobody."""
+        self.first_round = self.first_round or round.number
+        self.last_round = round.number
+        self.excluded = [_get_node_id(name, round) for name in round.set_aside]
+        suspects = round.suspects or {}
+        absent = {*round.missing, *round.failed, *round.rejected}
+        senders = [name for name in round.participants if name not in absent]
+        for name in dict.fromkeys([*senders, *suspects]):
+            node = _get_node_id(name, round)
+            if node in self.suspects:
+                if round.suspects is not None:
+                    self.suspects[node].is_cleared = name not in suspects
+                continue
+            trace = self.traces.setdefault(node, _Trace(round.number))
+            if name in suspects:
+                clean_round = trace.estimate_clean_round(is_complete=self.first_round == 1)
+                self.suspects[node] = Suspect(name, round.number, clean_round)
+                del self.traces[node]
+            else:
+                trace.add_round(round.number, name in round.unusual)
+
+    def select_current(self) -> dict[str, Suspect]:
+        """Return the suspects that were not cleared."""
+        return {node: suspect for node, suspect in self.suspects.items() if not suspect.is_cleared}
+
+    def select_involved(self, number: int) -> dict[str, Suspect]:
+        """Return the current suspects whose faulty updates may be in the model after this round."""
+        current = self.select_current()
+        return {node: suspect for node, suspect in current.items() if (suspect.clean_round or 0) < number}
+
+    def list_exclusions(self) -> list[str]:
+        """Return the ids for `exclude_nodes`: those that it has already, and the current suspects."""
+        return list(dict.fromkeys([*self.excluded, *self.select_current()]))
+
+
+def find_common_clean_round(suspects: Iterable[Suspect]) -> int | None:
+    """Return the last round before any of these suspects began to stand out; None if that is not known."""
+    numbers = []
+    for suspect in suspects:
+        if suspect.clean_round is None:
+            return None
+        numbers.append(suspect.clean_round)
+    return min(numbers, default=None)
+
+
+def _get_node_id(name: str, round: Round) -> str:
+    return round.node_ids.get(name, name.removeprefix("node "))

@@ -1,0 +1,101 @@
+"""The lines of a run in Flower's log: only what has changed since the round before. The audit has everything."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from logging import getLogger
+
+from byzflow.aggregation.participation import LogBackoff
+from byzflow.common.name_lists import join_names
+from byzflow.verdicts.recovery import describe_unmatched_exclusions
+from byzflow.verdicts.rounds import name_node
+from byzflow_flower.audit.names import insert_names
+from byzflow_flower.audit.round_audit import NO_REPLY, RoundAudit
+
+logger = getLogger("flwr")  # Flower's own
+MAX_SHOWN_NODES = 5
+MAX_REPLY_LINES = 10  # of one step
+
+
+class ChangeLog:
+    """Logs the changes between audits. `names` is the option `node_names`."""
+
+    def __init__(self) -> None:
+        self._repeats = LogBackoff()
+        self._reasons: dict[tuple[str, int], str] = {}  # by step and node, if its last reply was rejected
+
+    def log_replies(self, audit: RoundAudit, asked: Collection[int], names: Mapping[int, str]) -> None:
+        """Log each node that is rejected for a new reason, and each that is accepted again."""
+        reasons = {rejection.node_id: rejection.reason for rejection in audit.rejected}
+        lines = []
+        for node, reason in reasons.items():
+            kind = re.sub(r"\d+", "#", reason)
+            if self._reasons.get((audit.step, node)) != kind:
+                self._reasons[audit.step, node] = kind
+                lines.append(f"{name_node(node, names.get(node))} rejected: {reason}")
+        for node in asked:
+            if node not in reasons and self._reasons.pop((audit.step, node), None) is not None:
+                lines.append(f"{name_node(node, names.get(node))} is accepted again")
+        if len(lines) > MAX_REPLY_LINES:
+            lines[MAX_REPLY_LINES:] = [f"the audit has {len(lines) - MAX_REPLY_LINES} more changes"]
+        for line in lines:
+            logger.info("aggregate_%s: round %d: %s", audit.step, audit.server_round, line)
+
+    def log_training(self, before: RoundAudit | None, audit: RoundAudit, f: int, names: Mapping[int, str]) -> None:
+        """Log the changes of a round of training besides its replies. `before` is None for the first one."""
+        if before is None:
+            before = RoundAudit(0, audit.operator, {})
+        start = f"aggregate_train: round {audit.server_round}:"
+        if audit.operator != before.operator:
+            logger.info("%s the aggregator is now %s", start, audit.operator)
+        for line in [*_list_node_changes(before, audit), *self._list_lasting_problems(audit, f)]:
+            logger.warning("%s %s", start, insert_names(line, names))
+
+    def _list_lasting_problems(self, audit: RoundAudit, f: int) -> list[str]:
+        lines = []
+        if audit.kept_model and self._repeats.should_log("kept"):
+            lines.append(f"model kept, {audit.kept_model}")
+        malformed = sum(rejection.malformed for rejection in audit.rejected)
+        if malformed > f and self._repeats.should_log("malformed"):
+            lines.append(f"{malformed} malformed replies, more than the declared f={f}")
+        if audit.votes and self._repeats.should_log("votes"):
+            lines.append(_describe_missing_clients(audit))
+        return lines
+
+
+def _list_node_changes(before: RoundAudit, audit: RoundAudit) -> list[str]:
+    earlier = before.suspects or {}
+    suspects = audit.suspects or {}
+    lines = [f"node {node} is suspect: {evidence}" for node, evidence in suspects.items() if node not in earlier]
+    for node in earlier:
+        if node in audit.departed:
+            lines.append(f"the suspect node {node} has disconnected")
+        elif node not in suspects:
+            lines.append(f"node {node} is no longer suspect")
+    for node in audit.excluded:
+        if node not in before.excluded:
+            lines.append(f"node {node} is excluded after malformed replies")
+    is_newly_unmatched = not set(audit.unmatched_exclusions) <= set(before.unmatched_exclusions)
+    if is_newly_unmatched:
+        absent = [name_node(node) for node in audit.unmatched_exclusions]
+        lines.append(describe_unmatched_exclusions(absent, [name_node(node) for node in audit.joined]))
+    return lines
+
+
+def _describe_missing_clients(audit: RoundAudit) -> str:
+    """Return a warning that names the missing clients, the effect on the step, and the remedy for their cause."""
+    missing = [rejection.node_id for rejection in audit.rejected]
+    usable = f"only {len(audit.distances)}" if audit.distances else "too few"
+    text = (
+        f"{usable} replies can be used, so {audit.votes} missing clients count as 'no change' and the step may be "
+        "smaller."
+    )
+    if len(missing) > audit.votes:
+        text += f" The rest of the {len(missing)} missing clients are left out."
+    if not missing:
+        return f"{text} They are excluded, or have left: connect and sample more clients"
+    text += f" Missing: {join_names([audit.names.get(node, node) for node in missing], MAX_SHOWN_NODES)}."
+    if any(rejection.reason == NO_REPLY for rejection in audit.rejected):
+        return f"{text} A longer timeout or more clients a round help"
+    return f"{text} Fix these clients, or sample more"

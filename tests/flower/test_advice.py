@@ -1,0 +1,347 @@
+"""Each test reads a piece of advice from the output, follows it literally, and checks that the result is better."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import logging
+import os
+import re
+import shlex
+import shutil
+import tomllib
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from flwr.app import MetricRecord
+from flwr.common import Parameters, ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.server import strategy as older
+from flwr.serverapp.strategy import FedAvg
+
+import byzflow
+from byzflow.aggregation.kept_checkpoints import DISCARDED
+from byzflow.aggregation.state import load_state, save_state
+from byzflow.errors import ByzflowError, ModelError
+from byzflow_flower import LocalGrid, Robust, legacy
+from byzflow_flower.robust.run_config import OPTIONS, describe_keys, read_options
+from tests.flower import test_differences as differences
+from tests.flower import test_legacy
+from tests.flower.federation import client, distance, grid, initial, numpy, record, reply, target, train
+from tests.flower.test_going_back import call, make_attacked
+from tests.flower.test_late_clients import deployment
+from tests.flower.test_server_noise import PROVEN, needs_accountant, private
+from tests.flower.test_warnings import Reading, list_warnings, make_site
+from tests.released.releases import FOLDER
+
+RULE = "clamped_mean"
+
+
+def parse_arguments(text):
+    return {entry.arg: ast.literal_eval(entry.value) for entry in ast.parse(f"f({text})", mode="eval").body.keywords}
+
+
+def take_advice(caplog, pattern):
+    """Return the first group of the pattern in the warnings, and empty the log for the next run."""
+    advice = re.search(pattern, "\n".join(list_warnings(caplog)))[1]
+    caplog.clear()
+    return advice
+
+
+def list_own_lines(caplog):
+    own = [entry for entry in caplog.records if "flwr" not in Path(entry.pathname).parts]
+    return [entry.getMessage() for entry in own if entry.levelno >= logging.INFO]
+
+
+def run(nodes, rounds, **options):
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), RULE, f=1, keep_checkpoints=True, **options)
+    return strategy, train(strategy, nodes, rounds)
+
+
+def read_next_start(output):
+    return parse_arguments(re.search("start the server again with (.*)", output)[1])
+
+
+# Rollback
+
+
+@pytest.fixture(scope="module")
+def attacked(tmp_path_factory):
+    """A run of two starts, without an audit file. Node 102 attacks from round 10, and node 100 is excluded."""
+    folder = tmp_path_factory.mktemp("attacked") / "run"
+    for rounds in (11, 16):
+        run(make_attacked(), rounds, checkpoint=folder, exclude_nodes=[100])
+    return folder
+
+
+@pytest.fixture
+def moved(attacked, tmp_path):
+    return shutil.copytree(attacked, tmp_path / "other name")
+
+
+def test_the_checkpoint_alone_gives_the_round_and_the_exclusions(moved, caplog):
+    output = call(*shlex.split(re.search("`byzflow (.*)`", call("rewind", moved).output)[1])).output
+    options = read_next_start(output)
+    assert (options["exclude_nodes"], "Warning" in output) == ([100, 102], False)
+    keys = re.search("from_run_config: (.*)", output)[1].replace('" ', '"\n')
+    assert read_options(tomllib.loads(keys)) == options
+    caplog.clear()
+    strategy, result = run(make_attacked(), 10, **options)
+    assert 4 < strategy.audit[0].server_round <= 10
+    assert distance(result.arrays) < 0.2
+    assert list_warnings(caplog) == []
+    for folder in (moved, options["checkpoint"]):
+        assert read_next_start(call("rewind", folder, "--round", 0).output)["exclude_nodes"] == [100, 102]
+
+
+def test_a_poisoned_round_gets_a_warning_with_a_clean_one(moved):
+    output = call("rewind", moved, "--round", 15).output
+    clean = re.search(r"already contains suspect updates of node 102\. .* --round (\d+)", output)[1]
+    assert int(clean) < 10
+    poisoned = read_next_start(output)["checkpoint"]
+    assert "may contain" in call("rewind", poisoned, "--round", 10).output
+    assert "Warning" not in call("rewind", poisoned, "--round", clean).output
+
+
+def test_a_resume_that_drops_an_exclusion_is_told_the_whole_list(moved, caplog):
+    first, second = (moved.with_name(name) for name in "ab")
+    for folder in (first, second):
+        call("rewind", moved, "--round", 0, "--to", folder)
+    run(make_attacked(), 1, checkpoint=first, exclude_nodes=[100])
+    strategy, _ = run(make_attacked(), 1, checkpoint=second, **parse_arguments(take_advice(caplog, "and pass (.*)")))
+    assert (list(strategy.audit[0].weights), list_warnings(caplog)) == ([101, 103, 104], [])
+
+
+def test_a_rollback_that_leaves_too_few_nodes_says_how_many_to_add(tmp_path):
+    far = client(lambda message, arrays, metrics: reply(message, {k: v + 100 for k, v in arrays.items()}, metrics))
+    run(grid(3, {2: far}), 6, checkpoint=tmp_path / "run")
+    output = call("rewind", tmp_path / "run", "--round", 0).output
+    more = int(re.search(r"Connect (\d+) more", output)[1])
+    strategy, _ = run(grid(3 + more, {2: far}), 1, **read_next_start(output))
+    assert list(strategy.audit[0].weights) == [100, 101, 103]
+
+
+def test_a_checkpoint_of_version_0_4_still_names_its_suspect(tmp_path):
+    folder = shutil.copytree(FOLDER / "0.4.0/meanings/stored_kept_rounds/run", tmp_path / "run")
+    output = call("rewind", folder, "--round", 56).output
+    assert read_next_start(output)["exclude_nodes"] == [5]
+    assert "may contain" in output
+    assert "does not record exclude_nodes" in output
+
+
+def test_an_excluded_site_with_a_new_id_is_not_reported_as_excluded(moved, tmp_path):
+    nodes = LocalGrid(dict.fromkeys([100, 101, 815, 103, 104], client()))
+    strategy, _ = run(nodes, 17, checkpoint=moved, exclude_nodes=[100, 102], audit_file=tmp_path / "audit.jsonl")
+    verdict = byzflow.make_verdict(strategy)
+    expected = r"Excluded: node 100 in rounds 17 to 17\. exclude_nodes has no effect on node 102: .* New: node 815\."
+    assert re.fullmatch(expected, verdict.training["recovered"])
+    assert verdict == byzflow.make_verdict(tmp_path / "audit.jsonl")
+
+
+@needs_accountant
+@pytest.mark.parametrize("has_count", [True, False])
+def test_file_times_do_not_decide_which_folder_has_spent_more_privacy(has_count, tmp_path):
+    def train_privately(name):
+        train(Robust(private(n=5), PROVEN, checkpoint=tmp_path / name, keep_checkpoints=True), grid(5), 2)
+
+    train_privately("run")
+    if not has_count:  # as in version 0.4
+        file = tmp_path / "run/flower.safetensors"
+        save_state(file, {key: value for key, value in load_state(file).items() if key != DISCARDED})
+    call("rewind", tmp_path / "run", "--round", 1)
+    train_privately("run-from-1")
+    os.utime(tmp_path / "run-from-1/flower.safetensors", (0, 0))
+    later = re.search(r"(\S+) continues this run", call("rewind", tmp_path / "run", "--round", 0).output)[1]
+    assert call("rewind", later, "--round", 0).exit_code == 0
+
+
+def test_the_older_api_is_told_client_ids_to_exclude(tmp_path):
+    def enlarge(result):
+        first, *others = parameters_to_ndarrays(result.parameters)
+        return replace(result, parameters=ndarrays_to_parameters([first + 100, *others]))
+
+    def judge(**options):
+        strategy = legacy.Robust(test_legacy.fedavg(), RULE, f=1, audit_file=tmp_path / "audit.jsonl", **options)
+        test_legacy.train(strategy, 6, {2: enlarge}, cids=list("abcdefg"))
+        return byzflow.make_verdict(tmp_path / "audit.jsonl")
+
+    options = read_next_start(str(judge(exclude_nodes=["g"])))
+    assert options == {"exclude_nodes": ["g", "c"]}
+    assert judge(**options).suspects == []
+
+
+# The run-config
+
+
+def test_the_table_has_each_argument_and_each_key_takes_the_prefix():
+    assert {option.argument for option in OPTIONS} == set(inspect.signature(Robust).parameters) - {"strategy"}
+    bare = {option.bare_key: option.kinds[0](1) for option in OPTIONS if option.has_bare_key}
+    assert len(bare) == 10
+    for key, value in bare.items():
+        assert read_options({f"robust-{key}": value}) == read_options({key: value}) == {key.replace("-", "_"): value}
+        assert f"* `robust-{key}`, `{key}`: " in describe_keys()[0]
+
+
+@pytest.mark.parametrize(
+    ("key", "value"), [("exclude-nodes", "7"), ("exclude_nodes", 7), ("keep-checkpoints", True), ("sizes", "7:3")]
+)
+def test_a_key_without_its_prefix_stays_with_the_app_and_gets_a_warning(key, value, caplog):
+    assert read_options({key: value}) == {}
+    meant = take_advice(caplog, "did you mean '(.*)'")
+    assert list(read_options({meant: value})) == [key.replace("-", "_")]
+    assert not any(read_options({key: value, meant: type(value)()}).values())
+    assert list_warnings(caplog) == []
+
+
+def test_other_keys_of_the_app_get_no_warning_and_no_key_of_robust_is_silently_ignored(caplog):
+    assert read_options({"trained": True, "size": 3, "checkpoints": 2, "robust-loss": "huber", "lr": 0.1}) == {}
+    assert list_warnings(caplog) == []
+    assert read_options({"f": 1, "robust-f": 2, "robust-trained": "head.*"}) == {"f": 1}
+    assert "ignores 'robust-f'" in caplog.text
+    assert "pass trained=" in caplog.text
+
+
+# Warnings
+
+
+@pytest.mark.parametrize(("wrapper", "inner"), [(Robust, FedAvg), (legacy.Robust, older.FedAvg)])
+def test_the_default_aggregator_recommends_auto_once(wrapper, inner, caplog):
+    wrapper(inner(), f=1)
+    assert len(list_warnings(caplog)) == 1
+    for aggregator, f in ((take_advice(caplog, 'aggregator to "(.*)"'), 1), ("arc | caf", 1), (None, 0)):
+        wrapper(inner(), aggregator, f=f)
+    assert list_warnings(caplog) == []
+
+
+def test_honest_settings_that_differ_get_no_warning(caplog):
+    def find_largest(contents, key):
+        return MetricRecord({"epsilon": max(content["metrics"]["epsilon"] for content in contents)})
+
+    sites = {place: make_site({"num-examples": 10, "epsilon": 3.0 + 3 * (place % 2)}) for place in range(5)}
+    result = train(Robust(FedAvg(train_metrics_aggr_fn=find_largest), RULE, f=2), grid(5, sites), 1)
+    assert (result.train_metrics_clientapp[1]["epsilon"], list_warnings(caplog)) == (6, [])
+
+
+def test_accepting_the_notice_on_a_step_of_training_does_not_change_the_evaluation(caplog):
+    before, after = Reading(), Reading()
+    train(Robust(before, RULE, f=2), grid(), 1)
+    train(Robust(after, RULE, f=2, **parse_arguments(take_advice(caplog, r"Pass (\S+) to accept"))), grid(), 1)
+    assert (after.losses, after.accuracies, list_warnings(caplog)) == (before.losses, before.accuracies, [])
+
+
+def test_an_explicit_median_of_buffers_wins_over_the_guess_and_survives_its_advice(caplog):
+    change = differences.make_change(differences.FIRST, factor=1)
+    model = {"a.weight": differences.FIRST, "norm.running_var": np.ones(3, np.float32)}
+
+    def fit(node, sent):
+        return {"a.weight": change(node, sent["a.weight"]), "norm.running_var": np.full(3, node, np.float32)}
+
+    def train_with(**options):
+        return differences.run(Robust(differences.Adding(), RULE, f=2, buffers="median", **options), fit, model, 4)
+
+    guessed = train_with()
+    named = train_with(**parse_arguments(take_advice(caplog, r"right, pass (.*)\. If")))
+    assert guessed["norm.running_var"].tolist() == named["norm.running_var"].tolist() == [3, 3, 3]
+    assert differences.measure_rest(named["a.weight"]) < 0.3
+    assert list_warnings(caplog) == []
+
+
+def test_the_advised_ties_keep_the_model_also_if_they_are_many(caplog):
+    copies = {f"copy{number}": np.arange(4, dtype=np.float32) for number in range(5)}
+    model = initial(**copies, **{"layer.bias": copies["copy0"]})
+    site = client(lambda message, arrays, metrics: reply(message, {name: arrays[name] for name in target()}, metrics))
+    nodes = grid(3, dict.fromkeys(range(3), site))
+    guessed = train(Robust(FedAvg(), RULE, f=1), nodes, 1, model)
+    options = parse_arguments(take_advice(caplog, r"right, pass (.*)\. If"))
+    named = train(Robust(FedAvg(), RULE, f=1, **options), nodes, 1, model)
+    np.testing.assert_equal(numpy(named.arrays), numpy(guessed.arrays))
+    assert list_warnings(caplog) == []
+
+
+def test_a_lower_minimum_keeps_the_sample_large_enough(caplog):
+    train(Robust(FedAvg(fraction_train=0.1, min_train_nodes=5), RULE, f=2), grid(5), 1)
+    advice = take_advice(caplog, r"set at most (\d+, and \S+)").replace("and ", "")
+    train(Robust(FedAvg(**parse_arguments(f"min_train_nodes={advice}")), RULE, f=2), grid(5), 1)
+    assert list_warnings(caplog) == []
+
+
+def test_the_older_api_is_told_its_own_names_of_minimums(caplog):
+    inner = test_legacy.fedavg()
+    inner.min_fit_clients = 7
+    test_legacy.train(legacy.Robust(inner, RULE, f=2), 1)
+    assert "min_fit_clients=7" in caplog.text
+
+
+def test_the_minimum_for_a_fraction_draws_no_warning_of_its_own(caplog):
+    train(Robust(FedAvg(), RULE, f="auto"), deployment(lambda: 7), 1)
+    percent = int(take_advice(caplog, r"min_available_nodes to (\d+)%"))
+    train(Robust(FedAvg(min_available_nodes=7 * percent // 100), RULE, f="auto"), deployment(lambda: 7), 1)
+    assert list_warnings(caplog) == []
+
+
+def test_an_excluded_client_is_not_to_be_fixed_and_a_larger_sample_helps(caplog):
+    train(Robust(FedAvg(fraction_train=0.75), RULE, f=1, exclude_nodes=[100]), grid(4), 4)
+    assert take_advice(caplog, "smaller. (.*)") == "They are excluded, or have left: connect and sample more clients"
+    train(Robust(FedAvg(), RULE, f=1, exclude_nodes=[100]), grid(4), 4)
+    assert list_warnings(caplog) == []
+
+
+def test_unequal_sizes_are_mentioned_once_and_declaring_them_comes_nearer_to_fedavg(caplog):
+    sizes = dict(enumerate([1000, 1000, 1000, 10, 10, 10, 10], 100))
+    nodes = grid(hostile={node - 100: make_site({"num-examples": size}) for node, size in sizes.items()})
+    options = [(RULE, None), (RULE, sizes), ("momentum | median", None)]  # the last one cannot use sizes
+    strategies = [FedAvg(), *(Robust(FedAvg(), rule, f=1, sizes=declared) for rule, declared in options)]
+    plain, equal, sized, _ = (numpy(train(strategy, nodes, 2).arrays)["layer.weight"] for strategy in strategies)
+    assert (caplog.text.count("pass sizes="), list_warnings(caplog)) == (1, [])
+    assert np.linalg.norm(sized - plain) < np.linalg.norm(equal - plain) / 2
+
+
+# The log
+
+
+def test_a_healthy_run_logs_its_settings_and_its_verdict_and_nothing_between(tmp_path, caplog):
+    train(Robust(FedAvg(), "auto", f=1, checkpoint=tmp_path, audit_file=tmp_path / "audit.jsonl"), grid(5), 12)
+    assert len(list_own_lines(caplog)) <= 10
+    assert not [line for line in list_own_lines(caplog) if line.startswith("aggregate_")]
+
+
+def test_a_lasting_fault_is_logged_when_it_begins_and_when_it_ends(caplog):
+    def break_for_a_while(message, arrays, metrics):
+        is_broken = 2 <= message.content["config"]["server-round"] <= 4
+        return reply(message, arrays, {"num-examples": -1} if is_broken else metrics)
+
+    train(Robust(FedAvg(), RULE, f=1), grid(5, {0: client(break_for_a_while)}), 6)
+    first, second = (line for line in list_own_lines(caplog) if line.startswith("aggregate_"))
+    assert "round 2: node 100 rejected" in first
+    assert "round 5: node 100 is accepted again" in second
+
+
+def test_names_give_no_markup_in_markdown(tmp_path):
+    names, audit = {100: "<img src=x> ![a](b)"}, tmp_path / "audit.jsonl"
+    train(Robust(FedAvg(), RULE, f=1, node_names=names, audit_file=audit), grid(5, {0: make_site({})}), 1)
+    assert r"&lt;img src=x> ![a]\(b)" in call("report", audit, "--format", "md").output
+
+
+# Errors, and the older API
+
+
+@pytest.mark.parametrize("first", [{}, {"other": np.zeros(2)}, {"w": np.zeros(80)}])
+def test_a_placeholder_as_initial_model_gets_the_remedy(first):
+    nodes = differences.make_grid(lambda node, sent: {"w": np.ones(3)})
+    with pytest.raises(ByzflowError, match="initial model must have the names and shapes that clients return"):
+        Robust(FedAvg(fraction_evaluate=0.0), RULE, f=1).start(nodes, record(first), 1)
+    result = Robust(FedAvg(fraction_evaluate=0.0), RULE, f=1).start(nodes, record({"w": np.zeros(3)}), 1)
+    np.testing.assert_allclose(numpy(result.arrays)["w"], 1)
+
+
+def test_raw_bytes_in_the_older_api_are_refused():
+    inner = older.FedAvgAndroid(initial_parameters=Parameters([np.ones(8, "f").tobytes()], "ND"))
+    with pytest.raises(ModelError, match="FedAvgAndroid"):
+        test_legacy.train(legacy.Robust(inner, RULE, f=1), 1)
+
+
+def test_the_older_api_passes_reported_losses_on():
+    strategy = legacy.Robust(test_legacy.fedavg(), RULE, f=1)
+    test_legacy.train(strategy, 1, {0: lambda result: replace(result, metrics={"train_loss": np.float32(9)})})
+    assert strategy.audit[0].losses[100] == 9
