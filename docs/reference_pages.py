@@ -86,16 +86,16 @@ def guarantee(one: dict[str, Any]) -> str:
     theory = byzflow.theory(spec, n=N, f=F)
     said = []
     if theory.breakdown:
-        said.append(f"The result stays bounded up to a malicious share of {theory.breakdown:.0%}.")
+        said.append(f"Configured for f = {F} of n = {N}, its breakdown point is {theory.breakdown:.0%} of the updates.")
     elif theory.breakdown == 0:
-        said.append("One malicious update can move the result anywhere.")
+        said.append("It has no robustness guarantee.")
     if theory.kappa_upper is not None:
         said.append(
-            f"With f = {F} of n = {N}, kappa is at most {theory.kappa_upper:.3g}; no aggregator has less than "
+            f"With f = {F} of n = {N}, kappa is at most {theory.kappa_upper:.3g}; the best possible is "
             f"{theory.kappa_lower:.3g}. [Kappa](../how_it_works.md#proven-bounds) bounds the error."
         )
     note = theory.note[:1].upper() + theory.note[1:]
-    return " ".join([*said, f"{note}." if note else ""]).strip() or "Nothing is proven."
+    return " ".join([*said, f"{note}." if note else ""]).strip() or "byzflow lists no proven bound."
 
 
 def operator_page(one: dict[str, Any], papers: dict[str, str]) -> str:
@@ -117,7 +117,7 @@ def operator_page(one: dict[str, Any], papers: dict[str, str]) -> str:
             rows.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
         parts += ["## Parameters", "\n".join(rows)]
     if one["extras"]:
-        parts.append(f"Arguments of a call: {', '.join(f'`{extra}`' for extra in one['extras'])}.")
+        parts.append(f"Keyword arguments: {', '.join(f'`{extra}`' for extra in one['extras'])}.")
     if one["kind"] == "aggregator":
         parts += ["## Guarantee", guarantee(one)]
     if rest:

@@ -38,7 +38,7 @@ NAMES_PER_LINE = 8
 NAMES_PER_BRIEF_LINE = 24
 SIGNATURE_WIDTH = 80
 COMMON_HELP = {
-    "rows that may be Byzantine",
+    "number of Byzantine updates to tolerate",
     "number of neighbours that may be Byzantine",
     "Number of Byzantine updates to produce.",
     "The updates that the attackers see.",
@@ -153,7 +153,7 @@ def format_operators(kind: str, linked: bool) -> Iterator[str]:
     yield "\n".join(f"- {', '.join(links[k : k + NAMES_PER_LINE])}" for k in range(0, len(links), NAMES_PER_LINE))
     shared = find_shared_items(operators)
     if shared:
-        yield "These parameters have one meaning, unless an operator gives another:"
+        yield "Common parameters, unless an operator redefines them:"
         yield "\n".join(shared)
     for operator in operators:
         name, parameters = operator["name"], operator["parameters"]

@@ -25,14 +25,14 @@ MIN_DIRECTION_RATIO = 0.01  # of the reference norm; the direction of a shorter 
 
 @dataclass(frozen=True)
 class Accidents(Mixing):
-    """Take the exact mean, without updates that look like a hardware fault. Needs n >= 2f + 1.
+    """Average the updates after discarding those that look like a hardware fault. Needs n >= 2f + 1.
 
-    It does not withstand attackers: they can stay below each of its limits. The reference norm is the (f + 1)-th
-    largest norm, which f faulty updates cannot raise above all others. An update is dropped if it is:
+    This is no defence against attackers, who can stay below every threshold. The reference norm is the (f + 1)-th
+    largest norm, which f faulty updates cannot raise above all others. An update is discarded if it is:
 
-    - too long: more than `max_ratio` times the reference norm.
-    - noise: more than 1.5 times the reference norm, and its cosines with the shorter updates are less than a seventh of
-      theirs with each other. The update of a small batch is long too, but it is related to the others.
+    - too large: its norm exceeds `max_ratio` times the reference norm.
+    - noise: its norm exceeds 1.5 times the reference norm, and its cosine similarity to the smaller updates is below a
+      seventh of their mutual similarity. A small batch also gives a large norm, but stays correlated with the others.
     - reversed: it points against n - f updates, with a cosine below -0.35 to the sum of their directions. If more than
       f updates do so, the participants disagree, and none counts as reversed.
 
@@ -46,7 +46,7 @@ class Accidents(Mixing):
     max_ratio: float = param("largest norm that is kept, as a multiple of the (f + 1)-th largest", 5.0, gt=1)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        note = f"for faults, not attacks: the result is at most {self.max_ratio:g} times the longest honest update"
+        note = f"for faults, not attacks: the result's norm is at most {self.max_ratio:g} times the largest honest norm"
         return Bounds(breakdown=0.5, note=note)
 
     def weights(self, gram: Gram, *, sample_weights: Tensor | None = None, neutral_votes: int = 0) -> Tensor:

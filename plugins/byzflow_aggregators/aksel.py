@@ -18,7 +18,7 @@ from byzflow_aggregators.median import Median
 class Aksel(Mixing):
     """Average the ceil(n/2) or n - f updates nearest to the coordinate-wise median. Needs n >= 2f + 1.
 
-    Boussetta et al., OPODIS 2020, "AKSEL: fast Byzantine SGD". With mode=mid, f only sets the smallest n.
+    Boussetta et al., OPODIS 2020, "AKSEL: fast Byzantine SGD". With mode=mid, f only sets the minimum n.
     """
 
     name: ClassVar[str] = "aksel"

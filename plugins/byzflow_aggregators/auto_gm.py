@@ -20,7 +20,7 @@ TOLERANCE = 1e-9
 
 @dataclass(frozen=True)
 class AutoGM(Mixing):
-    """Compute the geometric median with adaptive weights: 0 for updates that are too far out. Needs n >= 2f + 1.
+    """Compute an auto-weighted geometric median, which gives outliers zero weight. Needs n >= 2f + 1.
 
     Li, Ngai and Voigt, IEEE TII 2022, https://doi.org/10.1109/TII.2021.3128164. It minimises sum_i p_i ||z - x_i|| +
     lam/2 ||p||^2 over z and weights p >= 0 with sum 1. Both are computed in turn until they settle, starting with equal

@@ -24,39 +24,46 @@ ROW_PRODUCTS = "...ij,...ij->...i"
 
 @dataclass(frozen=True)
 class BoundedMean(Mixing):
-    """Take the plain mean, unless f updates pull too hard or against the others. Needs n >= 2f + 1.
+    """Average the updates, down-weighting those that are large, deviate or oppose the rest. Needs n >= 2f + 1.
 
-    It is made for updates or gradients, not for models: its unit is their norm. It limits attackers, and removes only
-    those that send far too long updates. The rule is byzflow's own.
+    Apply it to updates or gradients, not to whole models: its thresholds are relative to the input norms. It limits the
+    influence of attackers, and removes only updates with a very large norm. The method is original to byzflow.
 
-    Let q be the (f + 1)-th largest norm. The usual norm s is the root mean square of the norms, each cut at q. The
-    group of an update is the update with the f - 1 others whose deviations from the mean have the largest inner product
-    with its own. Each update is multiplied by three factors in turn, which are 1 below these limits:
+    Let q be the (f + 1)-th largest norm. The typical norm s is the root mean square of the norms, each capped at q. An
+    update's group consists of itself and the f - 1 updates whose deviations from the mean have the largest inner
+    product with its own. Each update is scaled by three factors in turn, which are 1 below these thresholds:
 
-    1. An update that is longer than 2q gets (2q / norm)^2.
-    2. The deviations of its group may sum to a norm of `max_pull` s sqrt(f). It gets the limit over that norm.
-    3. Its group's sum may point against the sum of all other updates by `max_opposition` s sqrt(f). It gets the limit
-       over that length.
+    1. Norm: above 2q, the factor is (2q / norm)^2.
+    2. Pull: the norm of the group's summed deviations. Above `max_pull` s sqrt(f), the factor is threshold / pull.
+    3. Opposition: the component of the group's sum that points against the sum of all other updates. Above
+       `max_opposition` s sqrt(f), the factor is threshold / opposition.
 
     The product of the last two factors is divided by the (2f + 1)-th lowest such product, and cut at 1. So they change
     at most 2f updates. The sum of the updates is divided by the sum of their factors, but at least by n - f.
 
-    Let B be the longest honest norm. The result is at most 5 f B / (n - f) from the honest mean. Proof: at most 3f
-    honest updates have a factor below 1, and no weight is above 1 / (n - f). So the honest weights lack at most
-    3f / (n - f) together. The f other updates are at most 2B long after their factors. There is no kappa: attackers
-    also move the result if all honest updates are equal.
+    Let B be the largest honest norm. The result is within 5 f B / (n - f) of the honest mean. Proof: at most 3f honest
+    updates have a factor below 1, and no weight exceeds 1 / (n - f), so the honest updates lose at most 3f / (n - f) of
+    weight in total. The other f updates have a norm of at most 2B after scaling. No kappa exists, because attackers can
+    move the result even if all honest updates are equal.
 
-    The factors are multiplied by `sample_weights`, cut at twice their median. The bound holds without them.
+    The factors are multiplied by `sample_weights`, capped at twice their median. The bound holds without them.
     """
 
     name: ClassVar[str] = "bounded_mean"
     stackable: ClassVar[bool] = True
     f: int = faults()
-    max_pull: float = param("longest sum of f deviations from the mean, in usual norms times sqrt(f)", 1.4, gt=0)
-    max_opposition: float = param("longest part of a sum of f updates against the others, in the same unit", 0.8, gt=0)
+    max_pull: float = param(
+        "threshold for the summed deviation of f updates from the mean, in typical norms times sqrt(f);"
+        " larger values down-weight less",
+        1.4,
+        gt=0,
+    )
+    max_opposition: float = param(
+        "threshold for how far the sum of f updates opposes the rest, in the unit of `max_pull`", 0.8, gt=0
+    )
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        note = "no kappa; the distance to the honest mean is at most 5f/(n - f) times the longest honest norm"
+        note = "no kappa; with equal weights, the error is at most 5f/(n - f) times the largest honest norm"
         return Bounds(breakdown=0.5, note=note)
 
     def starting_from(self, row: int) -> Self:

@@ -42,7 +42,7 @@ def _select_by_iterated_krum(squared_distances: Tensor, count: int, f: int) -> l
 
 @dataclass(frozen=True)
 class Bulyan(Mixing, CoordinateWise):
-    """Select n - 2f updates by Krum, then average per coordinate the n - 4f middle values. Needs n >= 4f + 3.
+    """Select n - 2f updates by Krum; average each coordinate's n - 4f values nearest the median. Needs n >= 4f + 3.
 
     El Mhamdi, Guerraoui and Rouault, ICML 2018, https://arxiv.org/abs/1802.07927. After each selection, the scores are
     computed again for the r updates left. Each score counts max(1, r - f - 2) neighbours. The middle values are those

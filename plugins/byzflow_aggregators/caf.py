@@ -20,14 +20,14 @@ TIE_TOLERANCE = 1e-9  # relative to all weight; without it, rounding and the ord
 
 @dataclass(frozen=True)
 class CAF(Mixing):
-    """Average the updates, with less weight for those far out in the direction of most variance. Needs n >= 2f + 1.
+    """Iteratively down-weight outliers along the direction of largest variance, then average. Needs n >= 2f + 1.
 
     Allouah, Guerraoui and Stephan, ICML 2025. The weights are reduced step by step, at most 2f + 1 times. The weights
     with the least top variance are used. Each direction is an exact eigenvector, found in an n x n matrix. An update
     without weight does not set the scale for the others. The power iterations of ByzPy and ByzFL may never end or
     return nothing, if one update is far away or all are equal.
 
-    The resulting weights are multiplied by `sample_weights`, cut at twice their median. Sample weights do not influence
+    The resulting weights are multiplied by `sample_weights`, capped at twice their median. Sample weights do not affect
     the direction, or a heavy update would be the first to lose its weight.
     """
 

@@ -17,7 +17,7 @@ from byzflow.operators import Mixing, Step, faults, param
 
 @dataclass(frozen=True)
 class CenteredClipping(Mixing):
-    """Move the centre by the mean difference of the updates from it, each clipped to norm tau. Needs n >= 2f + 1.
+    """Clip the updates to radius tau around a centre (the previous result), then average. Needs n >= 2f + 1.
 
     Karimireddy, He and Jaggi, ICML 2021, https://arxiv.org/abs/2012.10333. The centre is the previous result: pass it
     as `center` (zeros if absent). The state holds the next one. ByzPy starts at the mean of the updates, which one
@@ -31,12 +31,12 @@ class CenteredClipping(Mixing):
     vectors: ClassVar[tuple[str, ...]] = ("center",)
     stackable: ClassVar[bool] = True
     tau: float = param("clipping radius around the centre, in the unit of the updates' norm", gt=0)
-    iterations: int = param("number of times that the centre is moved", 1, ge=1, le=10_000)
+    iterations: int = param("number of clipping iterations", 1, ge=1, le=10_000)
     f: int | None = faults(default=None)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         """Return the breakdown point known from practice. Nothing is proven for a fixed tau."""
-        return Bounds(breakdown=0.1, note="not (f, kappa)-robust for a fixed tau; practice to f/n of 0.1 to 0.15")
+        return Bounds(breakdown=0.1, note="not (f, kappa)-robust for a fixed tau; the breakdown point is empirical")
 
     def weights(self, gram: Gram) -> Tensor:
         """Return the weights of the rows and of the first centre, (..., p - 1)."""

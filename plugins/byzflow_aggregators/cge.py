@@ -31,7 +31,7 @@ class CGE(Mixing):
     reduce: Literal["mean", "sum"] = param("reduction of the kept updates; the paper sums them", "mean")
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        return Bounds(breakdown=0.0, note="not (f, kappa)-robust: a small reversed row is kept")
+        return Bounds(breakdown=0.0, note="not (f, kappa)-robust: a reversed update with a small norm is kept")
 
     def weights(self, gram: Gram) -> Tensor:
         """Return equal weights for the kept rows."""

@@ -40,10 +40,22 @@ class ClampedRule(ClampedMixing):
     fading_norm_ratio: ClassVar[float] = FADING_NORM_RATIO
     opposition_power: ClassVar[int] = 1
     f: int = faults()
-    max_pull: float = param("longest sum of f deviations from the mean, in usual norms times sqrt(f)", 1.4, gt=0)
-    max_opposition: float = param("longest part of a sum of f updates against the others, in the same unit", 0.25, gt=0)
-    margin: float = param("distance of the fences from the middle values of a coordinate, in their range", 0.5, gt=0)
-    slack: float = param("further distance of the fences, in usual magnitudes times their evenness", 0.8, gt=0)
+    max_pull: float = param(
+        "threshold for the summed deviation of f updates from the mean, in typical norms times sqrt(f);"
+        " larger values down-weight less",
+        1.4,
+        gt=0,
+    )
+    max_opposition: float = param(
+        "threshold for how far the sum of f updates opposes the rest, in the unit of `max_pull`", 0.25, gt=0
+    )
+    margin: float = param(
+        "widens each side of a coordinate's clipping interval by this multiple of its trimmed range; "
+        "larger values clip honest updates less, and give attackers more room",
+        0.5,
+        gt=0,
+    )
+    slack: float = param("widens that interval further, in proportion to the typical coordinate magnitude", 0.8, gt=0)
 
     def limit_updates(
         self,
@@ -80,43 +92,44 @@ class ClampedRule(ClampedMixing):
 
 @dataclass(frozen=True)
 class ClampedMean(ClampedRule):
-    """Take the plain mean, but limit how hard f updates pull: as a whole, and at each coordinate. Needs n >= 2f + 1.
+    """Average the updates after clipping norms and coordinates, and down-weighting outliers. Needs n >= 2f + 1.
 
-    It is made for updates or gradients, also of large models that are trained with Adam. There, a limit on the norm
-    is not enough: an attacker spends an honest norm on the few weights that decide the answer. The rule is byzflow's
-    own. It needs no layers, and gives the same result for flat vectors.
+    Apply it to updates or gradients. For large models trained with Adam, norm clipping alone is not enough, because an
+    attacker can concentrate a normal-sized update on a few decisive parameters. The method is original to byzflow. It
+    ignores layer boundaries, so flat vectors give the same result.
 
     Let q be the (f + 1)-th largest norm.
 
-    1. An update that is longer than 2q is cut to 2q. Beyond 20q, its weight also fades, by (20q / norm)^2.
-    2. The weights get the factors for pull and opposition of bounded_mean. They are divided by their sum, but at least
-       by n - f.
-    3. In each coordinate, take the values without the f lowest and the f highest. The fences lie `margin` times
-       their range beyond them, and one slack farther. Each value is cut to the fences, and the values are summed.
+    1. Norms are clipped to 2q. Above 20q, the update's weight is also scaled by (20q / norm)^2.
+    2. The weights are scaled by the pull and opposition factors of bounded_mean, then divided by their sum or by n - f,
+       whichever is larger.
+    3. Each coordinate is clipped to an interval before the weighted sum. That interval spans the values left after
+       dropping the f smallest and f largest. Each side grows by `margin` times this span, plus the slack.
 
-    The limits follow the shape of each update x, and the (f + 1)-th widest counts. Its usual magnitude is
-    m = sum x^2 / sum |x|. Its evenness is e = m / sqrt(sum x^4 / sum x^2): about 0.8 with Adam, and 0.1 with SGD. Its
-    sparseness s is the larger of 3000 m / sum |x| and (0.3 / e)^2. The slack is m max(`slack` e, s^2). The limit of the
-    opposition is at least 0.8 min(s, 1). So small models and SGD are treated nearly as by bounded_mean. There, the norm
-    limits attackers, and narrow fences would cut the classes that only one site has.
+    Thresholds are computed from each update x, and the (f + 1)-th widest applies. The typical magnitude of x is m = sum
+    x^2 / sum |x|. Its evenness is e = m / sqrt(sum x^4 / sum x^2): about 0.8 with Adam, and 0.1 with SGD. Its
+    sparseness s is the larger of 3000 m / sum |x| and (0.3 / e)^2. The slack is m max(`slack` e, s^2), and the
+    opposition threshold is at least 0.8 min(s, 1). Small models and SGD therefore get almost no coordinate clipping,
+    which would suppress classes that only one site has.
 
-    Two bounds are proven, where B is the longest honest norm:
+    Two bounds are proven, where B is the largest honest norm:
 
-    - The fences follow from honest values alone, and each attacker adds at most 1 / (n - f) of a value between them.
+    - Honest values bound each clipping interval, and an attacker contributes at most 1 / (n - f) of a value within it.
       Proof: an (f + 1)-th largest value is at most the largest honest one.
-    - The result's norm is at most B (1 + f (2 + sqrt((n - f) / (n - 2f))) / (n - f)). Proof: attackers are at most 2B
-      long after step 1. A fence moves at most f values away from zero, and not beyond n - 2f honest ones.
+    - The result's norm is at most B (1 + f (2 + sqrt((n - f) / (n - 2f))) / (n - f)). Proof: after step 1, malicious
+      norms are at most 2B. Clipping moves at most f values away from zero, and not beyond n - 2f honest ones.
 
-    There is no kappa. The weights are multiplied by `sample_weights`, cut at twice their median, or by
-    `declared_sizes`. With these sizes, an update is first divided by the work that its size explains. The bounds hold
-    without both. In the audit, an update's weight is lower by the share of it that was cut.
+    No kappa exists. The weights are multiplied by `sample_weights`, capped at twice their median, or by
+    `declared_sizes`. With declared sizes, each update is first normalized for the extra local steps of a larger site.
+    The bounds assume that neither option is used. The audit reduces an update's weight by its clipped fraction.
     """
 
     name: ClassVar[str] = "clamped_mean"
     per_row: ClassVar[tuple[str, ...]] = ("declared_sizes",)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        note = "no kappa; the result's norm is bounded by the longest honest one, and each coordinate by honest values"
+        factor = "1 + f(2 + sqrt((n - f)/(n - 2f)))/(n - f)"
+        note = f"no kappa; with equal weights, the result's norm is at most ({factor}) times the largest honest norm"
         return Bounds(breakdown=0.5, note=note)
 
     def starting_from(self, row: int) -> Self:

@@ -22,11 +22,11 @@ MAX_STORED_NORMS = 10_000
 
 @dataclass(frozen=True)
 class ClippedClustering(Mixing):
-    """Average the larger of two clusters by angle, clipped to the median of all norms so far. Needs n >= 2f + 1.
+    """Average the larger of two cosine clusters, clipped to the historical median norm. Needs n >= 2f + 1.
 
     Li, Ngai and Voigt, IEEE Transactions on Big Data 2023, https://arxiv.org/abs/2302.07173. The clusters come from
     average linkage on 1 - cosine. Of two clusters of equal size, the one with the first update is used. The state has
-    the norms of past rounds: pass them as `history` (k,). The last 10,000 are kept. f only sets the smallest n.
+    the norms of past rounds: pass them as `history` (k,). The last 10,000 are kept. f only sets the minimum n.
     """
 
     name: ClassVar[str] = "clipped_clustering"

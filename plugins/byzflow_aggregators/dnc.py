@@ -18,7 +18,7 @@ from byzflow_aggregators.sampling import sample_coordinates
 
 @dataclass(frozen=True)
 class DnC(Mixing):
-    """Average without the floor(c f) updates that stand out most in the direction of most variance. Needs n >= 2f + 1.
+    """Discard the floor(c f) largest outliers along the top principal component, then average. Needs n >= 2f + 1.
 
     Shejwalkar and Houmansadr, NDSS 2021, "Manipulating the Byzantine". With more than r coordinates, the direction is
     found on r random ones, `iters` times. Only updates that were never dropped count. If there is none, it raises an

@@ -28,7 +28,7 @@ class FedRDF(CoordinateWise):
 
     The authors' code takes argmax |fftfreq| of the sorted values. This does not depend on the values: it is always the
     upper median. Their switch to the mean is missing here, because its test also rejects at a fixed rate without an
-    attack. f only sets the smallest n.
+    attack. f only sets the minimum n.
     """
 
     name: ClassVar[str] = "fed_rdf"

@@ -23,7 +23,7 @@ COORDINATES_PER_NOISE_BLOCK = 1 << 16
 
 @dataclass(frozen=True)
 class FLAME(Mixing):
-    """Average the majority's cluster by angle, clipped to the median norm, and add noise. Needs n >= 2f + 1.
+    """Average the majority cluster by cosine distance, clipped to the median norm; add noise. Needs n >= 2f + 1.
 
     Nguyen et al., USENIX Security 2022, https://arxiv.org/abs/2101.02281. The cluster is the tightest single-linkage
     cluster of more than n/2 updates, which HDBSCAN finds too. The noise has a standard deviation of lam times the
@@ -33,7 +33,7 @@ class FLAME(Mixing):
     depends on the updates. So epsilon and delta cause the warning `NoPrivacy`.
 
     By default, the angles are those of the updates. To compare the angles of whole models, as the authors do, pass the
-    model that was sent out as `model`. f only sets the smallest n.
+    model that was sent out as `model`. f only sets the minimum n.
     """
 
     name: ClassVar[str] = "flame"

@@ -16,7 +16,7 @@ from byzflow_aggregators.cosines import compute_cosine_similarities
 
 @dataclass(frozen=True)
 class FLTrust(Mixing):
-    """Average the updates by their cosine to the server's own one, scaled to its norm. Needs n >= f + 1.
+    """Rescale updates to the server update's norm, and weight them by their positive cosine to it. Needs n >= f + 1.
 
     Cao et al., NDSS 2021, https://arxiv.org/abs/2012.13995. Pass the server's update as `server`. An update that points
     away from it has weight 0, and so has a zero update. If no update has weight, it raises an error. f only sets the

@@ -20,7 +20,7 @@ from byzflow_aggregators.cosines import compute_cosine_similarities
 
 @dataclass(frozen=True)
 class FoolsGold(Mixing):
-    """Sum the updates, with less weight for clients whose past updates point the same way as another's.
+    """Sum the updates, down-weighting clients with similar update histories: a defence against Sybil attacks.
 
     Fung, Yoon and Beschastnikh, RAID 2020, https://arxiv.org/abs/1808.04866. It is made against sybils, which share one
     aim, while honest clients differ. It has no f, and does not recognize a single attacker. The state has the sum of

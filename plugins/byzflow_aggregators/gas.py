@@ -17,7 +17,7 @@ NUM_BATCHES = 32  # the parts are read in batches, so that each holds a small sh
 
 @dataclass(frozen=True)
 class GAS(Mixing):
-    """Average the n - f updates nearest to an aggregator's results on p random parts. Needs n >= 2f + 1.
+    """Split coordinates into p groups; average the n - f updates nearest to `rule`'s results. Needs n >= 2f + 1.
 
     Liu et al., ICML 2023, https://arxiv.org/abs/2302.06079. An update's score is the sum of its distances to the result
     of `rule`, over all parts. The rule only finds updates, and does not aggregate them; the authors take bulyan. Each

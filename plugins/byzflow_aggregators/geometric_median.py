@@ -18,12 +18,12 @@ from byzflow_aggregators.claims import check_heaviest_weights
 
 @dataclass(frozen=True)
 class GeometricMedian(Mixing):
-    """Compute the point with the least summed distance to the updates (RFA). Needs n >= 2f + 1.
+    """Compute the point that minimizes the sum of distances to the updates (RFA). Needs n >= 2f + 1.
 
     Chen et al., 2017; Pillutla et al., IEEE TSP 2022, https://arxiv.org/abs/1912.13445. Weiszfeld's iteration computes
     it. Distances are smoothed below `nu` times the typical distance, so that scaling the updates scales the result.
     ByzFL's absolute nu = 0.1 gives the mean for small updates. If the iteration reaches an update, it takes the step of
-    Vardi and Zhang; ByzPy stalls there. f only sets the smallest n.
+    Vardi and Zhang; ByzPy stalls there. f only sets the minimum n.
     """
 
     name: ClassVar[str] = "geometric_median"

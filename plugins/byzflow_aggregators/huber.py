@@ -23,7 +23,7 @@ class Huber(Mixing):
 
     Zhao, Yu and Wan, AAAI 2024, https://arxiv.org/abs/2308.12581. It is between the mean (threshold beyond every
     distance) and the geometric median (threshold 0). Reweighted least squares computes it, with weights min(1,
-    threshold / distance), from a start that no far update moves. f only sets the smallest n.
+    threshold / distance), from a start that no far update moves. f only sets the minimum n.
     """
 
     name: ClassVar[str] = "huber"

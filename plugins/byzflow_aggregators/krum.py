@@ -79,7 +79,7 @@ class Krum(Mixing):
 
 @dataclass(frozen=True)
 class MultiKrum(Krum):
-    """Average the m updates with the least Krum scores. Needs n >= 2f + 3.
+    """Average the m updates with the lowest Krum scores. Needs n >= 2f + 3.
 
     Blanchard et al., NeurIPS 2017, https://arxiv.org/abs/1703.02757. m is n - f - 2 unless given. With neighbors=n-f-1,
     it is n - f.

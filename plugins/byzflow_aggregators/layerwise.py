@@ -18,7 +18,7 @@ from byzflow.rows import AnyRows, Rows
 
 @dataclass(frozen=True)
 class Layerwise(RowsOperator):
-    """Apply an aggregator to every layer separately, so that each layer has its own weights.
+    """Apply an aggregator to each layer separately, with separate aggregation weights.
 
     Layers are the named arrays of an update. A plain vector is one layer. In a whole
     model, the largest layers decide distances and angles, and an attack on a small layer can hide behind them. A

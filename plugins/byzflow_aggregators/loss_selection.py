@@ -30,7 +30,7 @@ MIN_RELATIVE_NORM = 1e-3  # of the longest clipped update; the direction of a sh
 
 @dataclass(frozen=True)
 class LossSelection(RowsOperator):
-    """Average the majority of the updates that has the lowest loss on clean samples of the server. Needs no f.
+    """Clip the updates, then greedily select the majority whose mean has the lowest validation loss. Needs no f.
 
     Set `progress=true`. Without it, an attack as simple as `ipm(tau=7)` can stop the training: on a plateau, a mean in
     which the attackers cancel the honest updates has the lowest loss. That form logs a warning, once in a process.

@@ -16,7 +16,7 @@ from byzflow.operators import Mixing, faults, param
 
 @dataclass(frozen=True)
 class MDA(Mixing):
-    """Average the n - f updates with the least diameter. Needs n >= 2f + 1.
+    """Average the subset of n - f updates with the smallest diameter. Needs n >= 2f + 1.
 
     El Mhamdi et al., ICML 2018 ("Brute"), https://arxiv.org/abs/1802.07927. The diameter is found by bisection over the
     distances. Each step searches for n - f updates that are all that close. So the C(n, f) subsets are never listed;

@@ -15,9 +15,9 @@ from byzflow_aggregators.claims import check_heaviest_weights
 
 @dataclass(frozen=True)
 class Median(CoordinateWise):
-    """Take the median of each coordinate; for even n, the midpoint of the two middle values. Needs n >= 2f + 1.
+    """Compute the coordinate-wise median; for even n, the midpoint of the two middle values. Needs n >= 2f + 1.
 
-    Yin et al., ICML 2018, https://arxiv.org/abs/1803.01498. f only sets the smallest n. With `sample_weights`, it is
+    Yin et al., ICML 2018, https://arxiv.org/abs/1803.01498. f only sets the minimum n. With `sample_weights`, it is
     the value with half of the weight on either side, or the midpoint of two such values. For even n, torch.median,
     ByzPy and Garfield return the lower middle value, which is biased.
     """

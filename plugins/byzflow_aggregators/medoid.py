@@ -13,9 +13,9 @@ from byzflow.operators import Mixing, faults
 
 @dataclass(frozen=True)
 class Medoid(Mixing):
-    """Select the update with the least summed distance to the others. Needs n >= 2f + 1.
+    """Select the update that minimizes the sum of distances to the others. Needs n >= 2f + 1.
 
-    It is the geometric median, restricted to the updates. NEBULA and p2pfl call it Krum. f only sets the smallest n.
+    It is the geometric median, restricted to the updates. NEBULA and p2pfl call it Krum. f only sets the minimum n.
     """
 
     name: ClassVar[str] = "medoid"

@@ -16,7 +16,7 @@ from byzflow_aggregators.subsets import iterate_subset_batches
 
 @dataclass(frozen=True)
 class MVA(Mixing):
-    """Average the n - f updates with the least total variance. Needs n >= 2f + 1.
+    """Average the subset of n - f updates with the smallest total variance. Needs n >= 2f + 1.
 
     From the code of Farhadkhani et al., ICML 2023, https://arxiv.org/abs/2209.10931. It is exact: every subset gets a
     score, computed from the distances alone.

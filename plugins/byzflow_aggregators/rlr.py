@@ -15,7 +15,7 @@ from byzflow_aggregators.sign_majority import sum_column_signs
 
 @dataclass(frozen=True)
 class RLR(CoordinateWise):
-    """Average the updates, and reverse the mean in coordinates where their signs disagree.
+    """Average the updates, and negate each coordinate whose sign agreement is below `threshold`.
 
     Ozdayi, Kantarcioglu and Gel, AAAI 2021, https://arxiv.org/abs/2007.03767. The mean is kept where |sum of signs| >=
     `threshold`, and negated elsewhere. This is made against backdoors, which few updates support. It bounds nothing:

@@ -23,7 +23,7 @@ VALUES_PER_BATCH = 1 << 17
 
 @dataclass(frozen=True)
 class SignGuard(Mixing):
-    """Average the updates with usual norms and usual signs, clipped to the median norm. Needs n >= 2f + 1.
+    """Average the updates with typical norms and sign statistics, clipped to the median norm. Needs n >= 2f + 1.
 
     Xu et al., ICDCS 2022, https://arxiv.org/abs/2109.05872. An update is kept if both tests pass. Its norm must be
     `lower` to `upper` times the median norm. Its shares of +, 0 and - must be in the largest cluster. Norms are tested
@@ -31,7 +31,7 @@ class SignGuard(Mixing):
     `share` of the coordinates, which depends on (seed, round). The authors' code takes one random stretch.
 
     With variant=sim, the cosine to the previous result is clustered too. Pass that result as `previous`; it is the
-    state. f only sets the smallest n.
+    state. f only sets the minimum n.
     """
 
     name: ClassVar[str] = "sign_guard"
@@ -43,7 +43,7 @@ class SignGuard(Mixing):
     upper: float = param("maximum norm, relative to the median norm", 3.0, ge=1)
     clustering: Literal["meanshift", "2-means"] = param("clustering algorithm for the sign statistics", "meanshift")
     variant: Literal["plain", "sim"] = param("sim: the cosine to the previous result is clustered too", "plain")
-    share: float = param("share of the coordinates whose signs are counted", 0.1, gt=0, le=1)
+    share: float = param("fraction of coordinates whose signs are counted", 0.1, gt=0, le=1)
     seed: int = param("seed for sampling the coordinates", 0, ge=0)
 
     def weights(self, gram: Gram, *, round: int = 0) -> Tensor:

@@ -13,10 +13,10 @@ from byzflow.operators import CoordinateWise, faults, param
 
 @dataclass(frozen=True)
 class SignMajority(CoordinateWise):
-    """Take `scale` times the sign that most updates have in each coordinate, 0 for a tie. Needs n >= 2f + 1.
+    """Return `scale` times the majority sign of each coordinate, or 0 for a tie. Needs n >= 2f + 1.
 
     This is signSGD with majority vote: Bernstein et al., ICLR 2019, https://arxiv.org/abs/1810.05291. The result always
-    has a norm of scale sqrt(d), unless there are ties. f only sets the smallest n.
+    has a norm of scale sqrt(d), unless there are ties. f only sets the minimum n.
     """
 
     name: ClassVar[str] = "sign_majority"

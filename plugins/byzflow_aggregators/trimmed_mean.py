@@ -18,7 +18,7 @@ from byzflow_aggregators.claims import check_heaviest_weights
 
 @dataclass(frozen=True)
 class TrimmedMean(CoordinateWise):
-    """Average each coordinate without its f largest and f smallest values. Needs n >= 2f + 1.
+    """Average each coordinate after dropping its f largest and f smallest values. Needs n >= 2f + 1.
 
     Yin et al., ICML 2018, https://arxiv.org/abs/1803.01498. Instead of f, `beta` trims ceil(beta n) values per side. In
     Flower and FLPoison, int(beta n) may trim one value too few, because of rounding.
@@ -34,7 +34,7 @@ class TrimmedMean(CoordinateWise):
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {"flower": {"beta": 0.2}}
     shift_invariant: ClassVar[bool] = True
     f: int | None = faults("number of values to trim per side", None)
-    beta: float | None = param("share of the values to trim per side, in place of f", None, ge=0, lt=0.5)
+    beta: float | None = param("fraction of values to trim per side, in place of f", None, ge=0, lt=0.5)
 
     def __post_init__(self) -> None:
         super().__post_init__()

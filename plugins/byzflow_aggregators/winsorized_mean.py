@@ -11,7 +11,7 @@ from byzflow.ranks import ClampedMean
 
 @dataclass(frozen=True)
 class WinsorizedMean(CoordinateWise):
-    """Average each coordinate with its f largest and f smallest values clamped to the next one. Needs n >= 2f + 1.
+    """Average each coordinate after clipping its f largest and f smallest values to the rest. Needs n >= 2f + 1.
 
     Tukey, "The future of data analysis", 1962. The trimmed mean drops the extremes; this one counts them at the edge.
     """

@@ -32,7 +32,7 @@ MAX_DIRECTIONS = 256  # of a layer; all further ones count as equally quiet
 
 @dataclass(frozen=True)
 class AdaptiveBackdoor(Backdoor):
-    """Plant a backdoor as fast as the server's aggregator allows, along input directions that honest clients use.
+    """Plant a backdoor that evades the server's aggregator, using the same input directions as honest clients.
 
     This attack is byzflow's own, made against `direction_filter`. It works against any aggregator. The attackers see
     all honest updates, and try their own on a copy of the server, with its state and its samples. They pool their
@@ -56,7 +56,7 @@ class AdaptiveBackdoor(Backdoor):
     name: ClassVar[str] = "adaptive_backdoor"
     paper: ClassVar[str] = ""
     needs_server: ClassVar[bool] = True
-    length: Length = param("length before `scale`; only the honest median", "median", kw_only=True)
+    length: Length = param("norm before scaling; always the median honest norm", "median", kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -44,7 +44,7 @@ def resolve_z(operator: Operator, z: Z, num_honest: int, f: int) -> float:
 
 @dataclass(frozen=True)
 class ALIE(Attack, CoordinateWise):
-    """Shift the honest mean by z standard deviations in each coordinate, which stays inside the honest spread.
+    """Shift each coordinate of the honest mean by z standard deviations ("A Little Is Enough").
 
     Baruch et al., NeurIPS 2019, https://arxiv.org/abs/1902.06156. z is a number, or a formula of n and f. "quantile" is
     Phi^-1((n - f - s)/(n - f)) with s = floor(n/2) + 1 - f. "paper-v1" is Phi^-1((n - s)/n). With few attackers, z is 0

@@ -15,7 +15,7 @@ from byzflow_attacks.directions import compute_combination_norm
 
 @dataclass(frozen=True)
 class AntiCGE(Attack, Mixing):
-    """Send the reversed sum of the h - f shortest honest updates, just shorter than the f-th longest honest one.
+    """Send the negated sum of the h - f smallest honest updates, scaled to just below the f-th largest honest norm.
 
     From Garfield (Guerraoui et al., DSN 2021). An aggregator that drops the f longest updates, such as cge, then keeps
     all malicious ones and drops honest ones.

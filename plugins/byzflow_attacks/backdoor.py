@@ -24,14 +24,14 @@ Length = Literal["own", "median"]
 
 @dataclass(frozen=True)
 class Backdoor(ModelReplacement, PoisoningAttack):
-    """Train on samples with a trigger and a wrong label, and send the update, `scale` times as long.
+    """Train on samples with a trigger and the target label, and scale the update by `scale`.
 
     The trigger is the largest value of the data. It fills the lower right corner of an image, 3 x 3 pixels, or the last
     3 numbers of a table's row. Gu et al., 2017, https://arxiv.org/abs/1708.06733; with a scale Bagdasaryan et al.,
     AISTATS 2020. `byzflow run` and sweeps change the attackers' data, and measure how often the trigger works. In a
     call of your own, `own` holds updates from such data.
 
-    With `length=median` no test of lengths finds the attacker. It must see the honest updates of a star.
+    With `length=median`, the update passes norm-based defences. This requires a server and an omniscient attacker.
 
     With `pieces`, the trigger is distributed: Xie et al., ICLR 2020, https://openreview.net/forum?id=rkgyS0VFvr. An
     attacker trains on one piece, and the test uses the whole. Unlike in the paper, it takes the next piece in each
@@ -47,8 +47,8 @@ class Backdoor(ModelReplacement, PoisoningAttack):
     paper: ClassVar[str] = "https://arxiv.org/abs/1708.06733"
     scale: float = param("factor by which the update is scaled", 1.0, gt=0)
     target: int = param("label to predict for samples with the trigger", 0, ge=0, kw_only=True)
-    share: float = param("share of an attacker's samples with the trigger", 0.5, gt=0, le=1, kw_only=True)
-    length: Length = param("length before `scale`: the update's own, or the honest median", "own", kw_only=True)
+    share: float = param("fraction of an attacker's samples with the trigger", 0.5, gt=0, le=1, kw_only=True)
+    length: Length = param("norm before scaling: unchanged (own), or the median honest norm", "own", kw_only=True)
     pieces: int = param("number of pieces of a distributed trigger", 1, ge=1, le=TRIGGER_SIZE**2, kw_only=True)
     until: int | None = param("number of rounds with an attack; none: all", None, ge=1, kw_only=True)
 

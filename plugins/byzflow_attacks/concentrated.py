@@ -53,10 +53,10 @@ class ConcentratedAttack(LocalAttack, RowsOperator):
 
 @dataclass(frozen=True)
 class OneAnswer(ConcentratedAttack):
-    """Send the steepest way to a model that always answers `target`, as long as the attacker's honest update.
+    """Send a gradient step towards always predicting class `target`, scaled to the attacker's honest update norm.
 
-    Under Adam, most of an honest update has little effect. So this update can take over a large model, although no
-    test of lengths finds it. The attacker knows nothing of the others.
+    With Adam, most coordinates of an honest update have little effect. This update can therefore control a large model
+    while passing norm-based defences. It needs no knowledge of other participants.
 
     `own` holds the attackers' honest updates. `descent` holds, for each attacker, the negative gradient of the
     cross-entropy towards `target`, on its own batch at the received model. If the participants send gradients, pass
@@ -64,8 +64,8 @@ class OneAnswer(ConcentratedAttack):
     """
 
     name: ClassVar[str] = "one_answer"
-    target: int = param("class that the model shall always answer", 0, ge=0)
-    length: float = param("length of the update, relative to the attacker's honest one", 1.0, gt=0)
+    target: int = param("class that the model should always predict", 0, ge=0)
+    length: float = param("norm relative to the attacker's honest update", 1.0, gt=0)
 
     @property
     def wanted_class(self) -> int:
@@ -87,11 +87,11 @@ class OneAnswer(ConcentratedAttack):
 
 @dataclass(frozen=True)
 class SmallArrays(ConcentratedAttack):
-    """Send the honest update, but push the model's small arrays towards zero, as far as that whole update is long.
+    """Send the honest update, but push small arrays such as biases towards zero, using that update's full norm.
 
-    Biases, norms and the last layer have few weights, on which all answers depend. The push replaces the update of
-    these arrays. It goes past zero if it is longer than they are. The attacker knows nothing of the others.
-    Smaller weights alone often keep the answers. With `target`, the model learns to answer that class.
+    Biases, normalization layers and the output layer have few parameters, but affect every prediction. The perturbation
+    replaces their update, and overshoots zero if its norm exceeds theirs. Shrinking them often leaves predictions
+    unchanged, so set `target` to steer the model to one class. The attack needs no knowledge of other participants.
 
     `own` holds the attackers' honest updates, as lists or dicts of arrays. `received` is the model from which they
     started. If the participants send gradients, pass `gradients=True`. byzflow's runs and simulations pass all three.
@@ -99,8 +99,8 @@ class SmallArrays(ConcentratedAttack):
 
     name: ClassVar[str] = "small_arrays"
     vectors: ClassVar[tuple[str, ...]] = ("received",)
-    length: float = param("length of the push, relative to the attacker's honest update", 1.0, gt=0)
-    max_size: int = param("largest number of weights in a small array", 4096, ge=1)
+    length: float = param("perturbation norm, relative to the attacker's honest update", 1.0, gt=0)
+    max_size: int = param("maximum number of parameters in an attacked array", 4096, ge=1)
     target: int | None = param("class whose bias in the last array is pushed to 1; none: all go to 0", None, ge=0)
 
     def produce(self, rows: AnyRows, *, received: Any = None, gradients: bool = False) -> list[Flat]:

@@ -61,7 +61,7 @@ class Zero(Constant):
 
 @dataclass(frozen=True)
 class Huge(Constant):
-    """Send one huge finite number in every coordinate. No test for NaN or Inf finds it (in float16 it becomes Inf)."""
+    """Send a huge finite value in every coordinate, which passes NaN and Inf checks (except in float16)."""
 
     name: ClassVar[str] = "huge"
     value: float = param("value of each coordinate", 1e30)

@@ -29,7 +29,7 @@ class PerReceiverAttack(Attack):
 
 @dataclass(frozen=True)
 class Isolation(PerReceiverAttack, Mixing):
-    """Send the vector that cancels the honest neighbours' pull, so that a weighted mean returns the receiver's own.
+    """Cancel the honest neighbours' contributions, so that gossip averaging returns the receiver's own model.
 
     `dissensus` with epsilon = 1. The first row is the receiver's own half step, the others are its honest neighbours'.
     The extra `weights` holds the receiver's mixing weights of these rows; the attackers weigh the rest of 1. Without

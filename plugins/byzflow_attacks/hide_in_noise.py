@@ -16,7 +16,7 @@ from byzflow_attacks.directions import build_mean_weights, compute_combination_n
 
 @dataclass(frozen=True)
 class HideInNoise(Attack, Mixing):
-    """Step against the update without noise, s times as far as honest updates lie from their mean.
+    """Shift the noise-free update backwards by s times the honest spread, hiding in the clients' privacy noise.
 
     Noise, as for differential privacy, moves honest updates apart in all directions. An update without noise lies in
     their middle, so it can go far in one direction and still be near to all of them. The vector is c - s r c/||c||,
@@ -28,7 +28,7 @@ class HideInNoise(Attack, Mixing):
 
     name: ClassVar[str] = "hide_in_noise"
     vectors: ClassVar[tuple[str, ...]] = ("clean",)
-    s: float = param("length of the step, relative to the spread of the honest updates", 0.5, gt=0)
+    s: float = param("norm of the step, relative to the spread of the honest updates", 0.5, gt=0)
 
     @property
     def min_senders(self) -> int:

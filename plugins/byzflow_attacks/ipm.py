@@ -15,7 +15,7 @@ from byzflow.operators import Attack, Measures, Mixing, param
 
 @dataclass(frozen=True)
 class IPM(Attack, Mixing):
-    """Send minus `tau` times the honest mean, so that the result points against the honest gradient.
+    """Send minus `tau` times the honest mean (inner product manipulation).
 
     Xie, Koyejo and Gupta, "Fall of empires", UAI 2019, https://arxiv.org/abs/1903.03936. Other libraries use a tau from
     0.1 to 100.

@@ -42,7 +42,7 @@ class Mimic(Attack, Mixing):
 
 @dataclass(frozen=True)
 class MimicAdaptive(Attack, RowsOperator):
-    """Copy the honest update farthest out in the direction in which honest updates differ most, learnt over rounds.
+    """Copy the most extreme honest update along the top principal component, estimated over rounds.
 
     Karimireddy et al., ICLR 2022, https://arxiv.org/abs/2006.09365. For `warmup` rounds, the direction z follows the
     sum of <x_i - m, z> (x_i - m). Here m is the mean over updates and rounds. Then the attackers always copy the same

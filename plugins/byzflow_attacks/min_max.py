@@ -16,7 +16,7 @@ from byzflow_attacks import directions
 
 @dataclass(frozen=True)
 class MinMax(Attack, Mixing):
-    """Move as far from the honest mean as the largest distance between honest updates allows.
+    """Perturb the honest mean maximally, keeping its distance to every honest update within the honest diameter.
 
     Shejwalkar and Houmansadr, NDSS 2021. The vector is mean + gamma p, where p is -std, -mean/||mean|| ("unit") or
     -sign(mean). No honest update is farther from it than the two most distant honest updates are from each other. The
@@ -58,14 +58,14 @@ class MinMax(Attack, Mixing):
 
 @dataclass(frozen=True)
 class MinSum(MinMax):
-    """Move as far from the honest mean as an honest update's summed squared distance to the others allows.
+    """Perturb the honest mean maximally, keeping its sum of squared distances within that of an honest update.
 
     Shejwalkar and Houmansadr, NDSS 2021. The vector is mean + gamma p, with p as for min_max. The bound is the least
     sum of an honest update, as in the authors' code. bound=max takes the greatest, as in the paper's formula.
     """
 
     name: ClassVar[str] = "min_sum"
-    bound: Literal["min", "max"] = param("which sum of an honest update is the bound: least or greatest", "min")
+    bound: Literal["min", "max"] = param("whether the smallest or largest honest sum is the bound", "min")
 
     def find_max_step(self, gram: Gram, mean: Tensor, unit: Tensor) -> float:
         """Return the largest length.

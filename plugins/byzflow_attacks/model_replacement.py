@@ -14,7 +14,7 @@ from byzflow.operators import Attack, Knowledge, Mixing, param
 
 @dataclass(frozen=True)
 class ModelReplacement(Attack, Mixing):
-    """Boost updates from poisoned data, so that the mean of all updates becomes one of them.
+    """Scale up poisoned updates so that they dominate the mean and replace the global model.
 
     Bagdasaryan et al., AISTATS 2020, https://arxiv.org/abs/1807.00459. `own` holds the f poisoned updates (see
     `byzflow_attacks.poisoned_data`). An update b is sent as scale (b - w) + w. Here w is the received model: zeros for

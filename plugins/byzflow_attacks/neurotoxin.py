@@ -18,7 +18,7 @@ from byzflow_attacks.backdoor import Backdoor, select_finite_rows
 
 @dataclass(frozen=True)
 class Neurotoxin(Backdoor):
-    """Plant a backdoor, but leave alone the coordinates that honest clients change most, so that it lasts longer.
+    """Plant a durable backdoor by avoiding the coordinates that honest clients update most.
 
     Zhang et al., ICML 2022, https://arxiv.org/abs/2206.10341. The `masked` share of the coordinates stays zero: those
     that are largest in the mean of this round's honest updates. The paper's attacker does not see this mean, and has
@@ -30,7 +30,7 @@ class Neurotoxin(Backdoor):
 
     name: ClassVar[str] = "neurotoxin"
     paper: ClassVar[str] = "https://arxiv.org/abs/2206.10341"
-    masked: float = param("share of the coordinates that the attacker leaves alone", 0.05, ge=0, lt=1, kw_only=True)
+    masked: float = param("fraction of coordinates that the attacker avoids", 0.05, ge=0, lt=1, kw_only=True)
 
     @property
     def poisons_batches(self) -> bool:

@@ -46,10 +46,9 @@ class OptALIE(SearchingAttack):
 class OptIPM(SearchingAttack):
     """Use IPM with the tau, of either sign, that moves the result of `against` farthest from a target.
 
-    It works as opt_alie, but along the mean itself: it sends -tau times the mean. The target is `target` times the
-    honest mean. With 1, a longer step counts as damage, too, and the attack can speed the training up. To search for
-    harm, take `target=1000`: then the shortest step wins.
-    IPM itself is from https://arxiv.org/abs/1903.03936.
+    It searches like opt_alie, but sends -tau times the honest mean. The target is `target` times that mean. With
+    `target=1`, overshooting also counts as damage, so the attack may speed up training. Use `target=1000` to minimize
+    progress instead. IPM itself is from https://arxiv.org/abs/1903.03936.
     """
 
     name: ClassVar[str] = "opt_ipm"

@@ -26,7 +26,7 @@ class PartialDrop(Attack, RowsOperator):
     """
 
     name: ClassVar[str] = "partial_drop"
-    p: float = param("share of coordinates that are dropped", 0.3, gt=0, le=1)
+    p: float = param("fraction of coordinates that are dropped", 0.3, gt=0, le=1)
     seed: int = param("seed for choosing the coordinates", 0, ge=0)
 
     @create_on_cpu
@@ -48,14 +48,14 @@ class PartialDrop(Attack, RowsOperator):
 
 @dataclass(frozen=True)
 class BitFlip(Attack, RowsOperator):
-    """Send the honest mean with one random exponent bit flipped in some coordinates, as broken memory does.
+    """Flip a random exponent bit in some coordinates of the honest mean, simulating faulty memory.
 
     Values may become huge, tiny, Inf or NaN. In the literature, "bit flipping" often means -mean: that is sign_flip.
     With knowledge=own, each attacker starts from its own update.
     """
 
     name: ClassVar[str] = "bit_flip"
-    p: float = param("share of coordinates with a flipped bit", 0.01, ge=0, le=1)
+    p: float = param("fraction of coordinates with a flipped bit", 0.01, ge=0, le=1)
     seed: int = param("seed for choosing the bits", 0, ge=0)
 
     @create_on_cpu

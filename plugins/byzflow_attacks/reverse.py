@@ -14,7 +14,7 @@ from byzflow.operators import Attack, Measures, Mixing, param
 
 @dataclass(frozen=True)
 class Reverse(Attack, Mixing):
-    """Send minus `scale` times the honest mean, which is a very large reversed update.
+    """Send minus `scale` times the honest mean: `sign_flip` with a large default scale.
 
     In Garfield, each attacker reverses its own gradient: knowledge=own.
     """

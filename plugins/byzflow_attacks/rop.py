@@ -18,7 +18,7 @@ from byzflow_attacks.directions import Ones, build_mean_weights, compute_combina
 
 @dataclass(frozen=True)
 class ROP(Attack, Mixing):
-    """Add a vector of length z, orthogonal to the training's direction, to the centre of centred clipping.
+    """Attack centred clipping with a perturbation of norm z, by default orthogonal to the training direction.
 
     Ozfatura et al., IEEE TIFS 2023, https://arxiv.org/abs/2208.09894. The centre is the aggregator's previous result:
     pass it as `center` (zeros if absent). The vector sent is pi centre + (1 - pi) mean, plus z times p. The reference
@@ -29,10 +29,10 @@ class ROP(Attack, Mixing):
     name: ClassVar[str] = "rop"
     paper: ClassVar[str] = "https://arxiv.org/abs/2208.09894"
     vectors: ClassVar[tuple[str, ...]] = ("center",)
-    pi: float = param("share of the centre in the location", 1.0, ge=0, le=1)
-    lam: float = param("share of the centre in the reference", 0.9, ge=0, le=1)
+    pi: float = param("weight of the centre in the location", 1.0, ge=0, le=1)
+    lam: float = param("weight of the centre in the reference", 0.9, ge=0, le=1)
     angle: float = param("degrees between the perturbation and the reference", 270.0)
-    z: Z = param("length of the perturbation: a number, or a formula of alie", "quantile")
+    z: Z = param("norm of the perturbation: a number, or a formula of alie", "quantile")
 
     @property
     def min_senders(self) -> int:

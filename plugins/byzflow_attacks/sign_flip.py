@@ -15,7 +15,7 @@ from byzflow.operators import Attack, Measures, Mixing, param
 
 @dataclass(frozen=True)
 class SignFlip(Attack, Mixing):
-    """Send minus `scale` times the honest mean."""
+    """Send minus `scale` times the honest mean (sign flipping)."""
 
     name: ClassVar[str] = "sign_flip"
     aliases: ClassVar[tuple[str, ...]] = ("sign_flipping",)

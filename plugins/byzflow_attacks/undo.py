@@ -28,7 +28,7 @@ class UndoingAttack(SearchingAttack, CourseAttack):
     """Base class of attacks that maximise the result's movement along a course, which they keep between rounds."""
 
     permutation_equivariant: ClassVar[bool] = False
-    memory: float = param("share of the earlier course that stays in each round", 0.7, ge=0, lt=1)
+    memory: float = param("decay of the attack direction, per round", 0.7, ge=0, lt=1)
     evaluations: int = param("number of updates to try", 100, ge=20, le=100_000)
 
     def choose_undone_weights(self, rows: AnyRows, sizes: Tensor | None) -> Tensor:
@@ -78,7 +78,7 @@ class UndoingAttack(SearchingAttack, CourseAttack):
 
 @dataclass(frozen=True)
 class UndoProgress(UndoingAttack):
-    """Send the update that moves the result of `against` farthest against the honest means of the recent rounds.
+    """Search for the update that makes the aggregator `against` reverse recent honest progress the most.
 
     The search is byzflow's own. It tries pushes along this course, from zero and from the honest mean, and varies the
     best ones with the honest updates. Pass `against` and `against_state` as for opt_alie. The state is `course`: pass
@@ -106,7 +106,7 @@ class UndoProgress(UndoingAttack):
 
 @dataclass(frozen=True)
 class UndoSite(UndoingAttack):
-    """Send the update that moves the result of `against` farthest against the recent updates of the largest site.
+    """Search for the update that makes the aggregator `against` reverse the largest site's recent updates the most.
 
     It works as undo_progress. `sizes` has the number of samples behind each honest update. Without it, the longest
     honest update of each round is undone.

@@ -89,7 +89,7 @@ class Mixture(Wrapper):
     name: ClassVar[str] = "mixture"
     first: Attack = param("attack of the first attackers")
     second: Attack = param("attack of the other attackers")
-    share: float = param("share of the attackers that send the first, rounded to the nearest number", 0.5, ge=0, le=1)
+    share: float = param("fraction of attackers that send the first, rounded to the nearest number", 0.5, ge=0, le=1)
 
     def run(self, rows: Any, *, nonfinite: Nonfinite, audit: bool | None = False, **extras: Any) -> Aggregation:
         """Return vectors of the first attack, then of the second."""
@@ -122,7 +122,7 @@ class Switching(Wrapper):
 
 @dataclass(frozen=True)
 class Sampled(Wrapper):
-    """Let only a random number of the attackers attack in each round, chosen at random.
+    """Activate a random subset of the attackers in each round.
 
     The others look honest in that round. They send their own clean update if `own` (f rows) is passed, or else a copy
     of a random honest one. The inner attack counts them as honest, and its f is the number of active attackers.

@@ -16,7 +16,7 @@ from byzflow_gossip.reference import OwnRowAggregator
 
 @dataclass(frozen=True)
 class Balance(OwnRowAggregator):
-    """Mix the own model with the mean of the neighbours near it, within a radius that shrinks. Needs no f.
+    """Mix the local model with the mean of the neighbours within a radius that shrinks over time. Needs no f.
 
     Fang et al., CCS 2024, https://arxiv.org/abs/2406.10416. A neighbour counts up to a distance of gamma exp(-kappa t /
     rounds) times the own norm. Here t is the round. If no neighbour is that near, the own model stays.
@@ -25,9 +25,9 @@ class Balance(OwnRowAggregator):
     name: ClassVar[str] = "balance"
     paper: ClassVar[str] = "https://arxiv.org/abs/2406.10416"
     shift_invariant: ClassVar[bool] = False
-    gamma: float = param("maximum distance in the first round, relative to the norm of the own model", 0.3, gt=0)
+    gamma: float = param("maximum distance in the first round, relative to the norm of the local model", 0.3, gt=0)
     kappa: float = param("decay rate of the maximum distance", 1.0, ge=0)
-    alpha: float = param("weight of the own model", 0.5, ge=0, le=1)
+    alpha: float = param("weight of the local model", 0.5, ge=0, le=1)
     rounds: int = param("total number of rounds of the run", 100, ge=1)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:

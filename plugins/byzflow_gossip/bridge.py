@@ -15,7 +15,7 @@ from byzflow.operators import CoordinateWise, faults, param
 
 @dataclass(frozen=True)
 class Bridge(CoordinateWise):
-    """Average the own value and the neighbours' values without their f largest and f smallest. Needs n >= 2f + 2.
+    """Trim the neighbours' f extremes per side and coordinate; average with the local value. Needs n >= 2f + 2.
 
     Fang, Yang and Bajwa, IEEE TSIPN 2022, https://arxiv.org/abs/1908.08098. This is BRIDGE-T, coordinate by coordinate.
     With screen="median", the neighbours count by their median (BRIDGE-M). Nodes first mix their models, and then take

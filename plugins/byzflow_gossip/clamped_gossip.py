@@ -25,25 +25,25 @@ OPPOSITION_SCALE = (
 
 @dataclass(frozen=True)
 class ClampedGossip(ClampedRule):
-    """Mix all models, but limit how hard f neighbours pull: as a whole, and at each coordinate. Needs n >= 2f + 1.
+    """Mix all models after clipping norms and coordinates, and down-weighting outliers. Needs n >= 2f + 1.
 
-    Unlike ios, it does not remove a neighbour in each round, so it costs little with unlike data. The rule is byzflow's
-    own. The extra `weights` is the node's row of W; by default, all weights are equal. The vector `round_start` is the
-    model with which the node began the round; by default, the own row. A federation passes both.
+    Unlike ios, it does not discard a neighbour in every round, so it loses little accuracy on non-IID data. The method
+    is original to byzflow. The argument `weights` is the node's row of the mixing matrix (default: uniform).
+    `round_start` is the node's model before local training (default: its current model). A federation passes both.
 
-    The models minus `round_start` get the limits and fences of clamped_mean, with these changes:
+    The differences from `round_start` are weighted and clipped as in clamped_mean, with these changes:
 
-    1. The own model keeps its weight and its length. A missing neighbour leaves its weight to it.
-    2. A weight fades from 2q on, not from 20q.
-    3. The limit of the opposition is 1.25 times as high, and its factor has the power 3. Its unit is at most twice the
-       own step, and at least 1 % of the usual norm.
+    1. The local model keeps its weight and norm, and receives the weight of missing neighbours.
+    2. Weights decay above a norm of 2q instead of 20q.
+    3. The opposition threshold is 1.25 times as high, and its factor is cubed. Its unit is at most twice the norm of
+       the local step, and at least 1% of the typical norm.
     4. The weights are divided by their sum, but at least by 1 minus the weights of the f heaviest neighbours. The own
        model gets the rest.
-    5. The result is scaled to the norm of the own model or of the (f + 1)-th longest one, if it is longer than both.
+    5. The result is clipped to the local model's norm or the (f + 1)-th largest model norm, whichever is larger.
 
-    One bound is proven: the result is no longer than the longest honest model. Proof: both models of step 5 are at most
-    that long. So mixing never makes the longest honest model of a graph longer; only local steps do. No two honest
-    nodes are farther apart than twice its norm. There is no proof that the nodes agree, or that they learn.
+    Guarantee: the result's norm is at most the largest honest model norm, because both norms of step 5 are. Only local
+    steps can increase that norm, and no two honest models are farther apart than twice its value. Neither consensus nor
+    convergence is proven.
     """
 
     name: ClassVar[str] = "clamped_gossip"
@@ -62,7 +62,7 @@ class ClampedGossip(ClampedRule):
         return max(2 * self.f + 1, self.reference_index + 1)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        return Bounds(note="mixing never makes the longest honest model longer; no proof that the nodes agree")
+        return Bounds(note="mixing never increases the largest honest model norm; consensus is not proven")
 
     def without(self, rejected: tuple[int, ...], n: int) -> Self:
         """Return the aggregator with the index of the own row among the rows left."""

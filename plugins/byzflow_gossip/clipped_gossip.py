@@ -15,7 +15,7 @@ from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, 
 
 @dataclass(frozen=True)
 class ClippedGossip(BoundedWeightMixing):
-    """Mix the neighbours' differences from the own model, each clipped to length tau. Needs n >= 2f + 1.
+    """Clip each neighbour's difference from the local model to norm tau, then mix. Needs n >= 2f + 1.
 
     He, Karimireddy and Jaggi, 2022, https://arxiv.org/abs/2202.01545. If `tau` is not given, tau^2 = sum_S w_j r_j^2 /
     b. S are the nearest neighbours, with all but the Byzantine weight b. The authors' code takes the second largest

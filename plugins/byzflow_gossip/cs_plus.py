@@ -15,7 +15,7 @@ from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, 
 
 @dataclass(frozen=True)
 class CSPlus(BoundedWeightMixing):
-    """Mix the neighbours' differences from the own model, clipped for twice the Byzantine weight. Needs n >= 2f + 1.
+    """Clip the farthest neighbours, of total weight 2b, towards the local model, then mix. Needs n >= 2f + 1.
 
     Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418. The neighbours whose differences are
     clipped have about twice the Byzantine weight b. The breakdown point in b/mu2 is nearly the best possible. The extra

@@ -15,7 +15,7 @@ from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, 
 
 @dataclass(frozen=True)
 class GTS(BoundedWeightMixing):
-    """Mix without the farthest neighbours, up to the Byzantine weight. Needs n >= 2f + 1.
+    """Discard the farthest neighbours, of total weight b, then mix. Needs n >= 2f + 1.
 
     Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418. It drops exactly the weight b, so the
     last neighbour may count in part. The authors' code drops that neighbour whole. The extra `weights` is the node's

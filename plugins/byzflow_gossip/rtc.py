@@ -14,7 +14,7 @@ from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, 
 
 @dataclass(frozen=True)
 class RTC(BoundedWeightMixing):
-    """Mix without the farthest neighbours, and clip the differences of the others. Needs n >= 2f + 1.
+    """Discard the farthest neighbours, of total weight b or more; clip the rest, then mix. Needs n >= 2f + 1.
 
     Yang and Ghaderi, AAAI 2024. The farthest neighbours are removed until their weight is b or more. The differences of
     the others are clipped to tau, with tau^2 = sum_j w_j r_j^2 / b. The extra `weights` is the node's row of W; by
@@ -27,7 +27,7 @@ class RTC(BoundedWeightMixing):
     stackable: ClassVar[bool] = True
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        return Bounds(note="for data that differ between nodes; b must be the true Byzantine weight or more")
+        return Bounds(note="for non-IID data; b must be at least the true Byzantine weight")
 
     def compute_difference_factors(self, distances: Floats, w: Floats) -> Floats:
         """Return 0 for removed neighbours, and min(1, tau / distance) for the others."""

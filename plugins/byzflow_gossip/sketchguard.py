@@ -17,7 +17,7 @@ VALUES_PER_BATCH = 1 << 16
 
 @dataclass(frozen=True)
 class SketchGuard(Balance):
-    """Mix as `balance` does, with the neighbours that are near in a short sketch and near in full. Needs no f.
+    """Apply `balance`, screening neighbours on both a Count-Sketch and the full model. Needs no f.
 
     Rangwala et al., 2025, https://arxiv.org/abs/2510.07922. A Count-Sketch adds up the coordinates in `size` groups,
     with random signs. All nodes need the same `seed`. In the paper, nodes first send sketches, and then only the models

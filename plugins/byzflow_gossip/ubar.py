@@ -18,7 +18,7 @@ from byzflow_gossip.reference import OwnRowAggregator
 
 @dataclass(frozen=True)
 class UBAR(OwnRowAggregator):
-    """Mix the own model with near neighbours whose models have no larger loss on the own batch. Needs no f.
+    """Mix with the nearby neighbours whose loss on a local batch is no worse, or else the best one. Needs no f.
 
     Guo et al., 2020, https://arxiv.org/abs/2002.08569. The share rho of the neighbours that is nearest is tested. Those
     whose loss is at most the own loss count, or else the best one. The extra `losses`, (n,), has the loss of each row's
@@ -29,7 +29,7 @@ class UBAR(OwnRowAggregator):
     aliases: ClassVar[tuple[str, ...]] = ("mozi",)
     paper: ClassVar[str] = "https://arxiv.org/abs/2002.08569"
     rho: float = param("assumed share of honest neighbours", 0.4, gt=0, le=1)
-    alpha: float = param("weight of the own model", 0.5, ge=0, le=1)
+    alpha: float = param("weight of the local model", 0.5, ge=0, le=1)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         return Bounds(note="needs a share rho of honest neighbours, and a forward pass for each")

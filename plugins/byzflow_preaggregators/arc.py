@@ -15,7 +15,7 @@ from byzflow_preaggregators.clipping import make_clipping_matrix
 
 @dataclass(frozen=True)
 class ARC(PreAggregator):
-    """Scale the floor(2f(n - f)/n) largest updates down to the norm of the next one. Needs n >= 2f + 1.
+    """Clip the floor(2f(n - f)/n) largest updates to the next largest norm. Needs n >= 2f + 1.
 
     Allouah et al., ICLR 2025, https://arxiv.org/abs/2405.14432. The number of updates is computed with integers,
     because with floats it can be one too small.

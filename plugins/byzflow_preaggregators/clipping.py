@@ -37,7 +37,7 @@ def _write_clip_factors(norms: Floats, limit: Floats | float, out: Floats) -> No
 
 @dataclass(frozen=True)
 class Clipping(PreAggregator):
-    """Scale each update down to a norm of at most c.
+    """Clip each update to a norm of at most c.
 
     With a fixed c it is not (f, kappa)-robust, because the norms change during training. `arc` adapts to them.
     """

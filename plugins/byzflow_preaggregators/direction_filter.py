@@ -41,7 +41,7 @@ class _Matrix(NamedTuple):
 
 @dataclass(frozen=True)
 class DirectionFilter(PreAggregator):
-    """Drop clients that move a layer along an input direction that the others leave alone. Needs n >= 3.
+    """Filter backdoors: drop clients that update a layer along input directions few others use. Needs n >= 3.
 
     It often fails against an attacker that knows it, and against a trigger along directions that honest data use. It
     fails if more than a third of the clients share the trigger. It drops honest clients with inputs of their own, such
@@ -70,8 +70,8 @@ class DirectionFilter(PreAggregator):
     needs_matrices: ClassVar[bool] = True
     drops_rows: ClassVar[bool] = True
     per_row: ClassVar[tuple[str, ...]] = ("drop_counts",)
-    max_score: float = param("largest score of a client that is kept; a usual client has 1", 5.0, gt=1)
-    beta: float = param("factor by which the weight of a client's past round falls in each new one", 0.9, ge=0, lt=1)
+    max_score: float = param("outlier score above which a client is dropped; a typical client scores 1", 5.0, gt=1)
+    beta: float = param("decay of each client's running statistics, per round", 0.9, ge=0, lt=1)
     output_axis: Literal["first", "last"] = param("axis of a layer's outputs; last in Keras and Flax", "first")
 
     @property

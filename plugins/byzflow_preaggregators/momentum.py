@@ -16,11 +16,11 @@ from byzflow.passes import PerRow, materialize_rows
 
 @dataclass(frozen=True)
 class Momentum(PreAggregator):
-    """Replace each update by the running mean of its client: m = beta m + (1 - beta) x.
+    """Replace each update by its client's exponential moving average: m = beta m + (1 - beta) x.
 
     El Mhamdi, Guerraoui and Rouault, ICLR 2021, https://arxiv.org/abs/2003.00010; Karimireddy, He and Jaggi, ICML 2021.
-    It divides the variance, in which attackers hide, by about 1/(1 - beta). The means are the state: pass them as
-    `momentum`, one vector per client (zeros if absent).
+    It scales the variance of independent noise, in which attackers hide, by (1 - beta)/(1 + beta). The averages are the
+    state: pass them as `momentum`, one vector per client (zeros if absent).
     """
 
     name: ClassVar[str] = "momentum"

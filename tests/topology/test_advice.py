@@ -141,5 +141,5 @@ def test_random_senders_draws_the_neighbours_of_each_node() -> None:
 def test_the_advice_for_auto_says_what_is_proven():
     advice = advise(topology("k_regular:12", 16), "auto")
     assert advice.verdict == "heuristic"
-    assert "never makes the longest honest model longer" in advice.reason
+    assert "never increases the largest honest model norm" in advice.reason
     assert "cs_plus" in advice.reason
