@@ -1,9 +1,9 @@
-"""byzflow: training that stays right when some participants are malicious, broken or slow.
+"""Byzantine-robust aggregation for federated learning and data-parallel training in PyTorch.
 
 ARCHITECTURE.md in the source has the map of the modules.
 
-Rows may be one (n, d) tensor or array, or a list of n tensors, arrays or mappings from names to arrays. Any float dtype
-and any device will do. Results keep kind, dtype and device, and rows are never modified.
+Pass updates as one (n, d) tensor or array, or as a list of n tensors, arrays or state dicts, in any floating-point
+dtype and on any device. Results keep the structure, dtype and device, and inputs are never modified.
 """
 
 from __future__ import annotations

@@ -32,29 +32,29 @@ def aggregate(
     buffer_names: Sequence[str | int] | None = None,
     **extras: Any,
 ) -> Any:
-    """Aggregate n updates into one, of the same kind, dtype and device.
+    """Aggregate n updates into one with the same structure, dtype and device.
 
     Parameters
     ----------
-    aggregator : a name or a chain, such as "median" or "arc | caf". "auto" is the advised one for updates or gradients,
-        not for whole models. A chain that ends in a pre-aggregator returns several updates.
+    aggregator : a name or chain, such as "nnm | median". "auto" is recommended for updates and gradients, but not for
+        whole models. A chain that ends in a pre-aggregator returns several updates.
     updates : a tensor or an array of shape (n, d), or a list of n tensors, arrays, state dicts, lists of arrays, or
         Flower records.
-    f : the number of malicious participants to withstand; it fills each f that `aggregator` does not set.
+    f : the number of Byzantine participants to tolerate. It applies to every stage that does not set its own f.
     preset : a library whose default parameters to use: "byzfl", "byzpy", "flower", "garfield" or "paper".
     nonfinite : for updates with NaN or Inf, "reject" removes them, "raise" is an error, "keep" uses them. If too few
         are left for f, "reject" lowers f and warns. "vote" keeps f, and adds as many zero updates as f needs. It also
         takes None for a missing update. Use it for updates and gradients, not for whole models.
-    buffer_names : shell patterns, or positions in a list, of floating-point arrays that are not weights. Each of their
-        elements is a median, and part of no distance. Default: the statistics of BatchNorm, found by name or by their
-        order in a list of Keras or PyTorch. Keras's order needs positive variances, which differences of models lack:
-        then write `[4, 5]`, for example. `()` makes all arrays weights.
+    buffer_names : glob patterns or list positions of floating-point arrays that are not trainable parameters. They are
+        aggregated by the median and excluded from distances. Default: BatchNorm statistics, detected by name or by
+        position in a Keras or PyTorch list. Detection in Keras lists needs positive variances, so for model differences
+        pass positions such as `[4, 5]`. `()` treats all arrays as parameters.
     extras : arrays that some aggregators take, such as `center`. "loss_selection" takes `server_loss`, a function from
         a possible result of this call to its loss on clean samples.
 
     Returns
     -------
-    result : one update, of the form of each of `updates`.
+    result : the aggregate, structured like one update.
 
     >>> import byzflow
     >>> import torch
@@ -163,7 +163,7 @@ def _apply_operator(
 
 @accept_old_arguments(spec="name")
 def attack(name: str | Operator, honest: Any, f: int | None = None, *, preset: str | None = None, **extras: Any) -> Any:
-    """Return the f updates that malicious participants send, of the same kind as the h updates in `honest`.
+    """Generate f malicious updates from the h updates in `honest`, in the same format.
 
     Parameters
     ----------

@@ -19,7 +19,7 @@ MAX_MESSAGE_CHARS = 4000  # characters of an error's message that are sent to an
 
 
 class ByzflowError(Exception):
-    """Base of every error that byzflow raises on purpose.
+    """Base class for byzflow's exceptions.
 
     >>> import byzflow
     >>> try:
@@ -52,7 +52,7 @@ class ArgumentError(ByzflowError, TypeError):
 
 
 class RowsError(ByzflowError, ValueError):
-    """Raised for rows that cannot be aggregated together: kind, shape, dtype, device, or no rows at all."""
+    """Raised if there are no updates, or their structure, shape, dtype or device differ."""
 
 
 class NonFiniteRows(RowsError):
@@ -64,7 +64,7 @@ class NonFiniteRows(RowsError):
 
 
 class NotEnoughSenders(ByzflowError, ValueError):
-    """Raised for fewer rows than the operator needs for its f."""
+    """Raised if the operator receives too few updates for its f."""
 
     def __init__(self, operator: str, needed: int, given: int, why: str = "") -> None:
         self.operator, self.needed, self.given, self.why = operator, needed, given, why
@@ -160,7 +160,7 @@ class NotANeighbour(FederationError, ValueError):
 
 
 class CutShort(FederationError):
-    """Raised when a run ends early, and goes on when its process is started again."""
+    """Raised when a run is interrupted, but can be resumed by restarting its process."""
 
 
 class QuorumLost(CutShort):
@@ -168,7 +168,7 @@ class QuorumLost(CutShort):
 
 
 class InvalidRun(FederationError):
-    """Raised after a round in which an attack or an honest node failed, or no step was taken: it proves nothing."""
+    """Raised if an attack or honest node failed, or a round made no update, so that results are unreliable."""
 
 
 class CheckpointError(FederationError):
@@ -176,7 +176,7 @@ class CheckpointError(FederationError):
 
 
 class NewerFormat(CheckpointError):
-    """Raised for a file of any kind in a format that only later versions of byzflow read."""
+    """Raised for a file whose format requires a newer byzflow."""
 
 
 class NotWritten(CheckpointError):
@@ -192,11 +192,11 @@ class WeakAttack(UserWarning):
 
 
 class LoweredF(UserWarning):
-    """A warning that a plain call withstands fewer malicious rows than asked, because rows held NaN or Inf."""
+    """Warns that f was lowered, because updates with NaN or Inf were rejected."""
 
 
 class KernelFallback(UserWarning):
-    """A warning that a kernel for GPUs does not work here, so that slower operations of torch take its place."""
+    """Warns that a GPU kernel failed, and slower torch operations are used instead."""
 
 
 class NoPrivacy(UserWarning):

@@ -55,7 +55,7 @@ Knowledge = Literal["omniscient", "colluders", "own"]
 
 @dataclass(frozen=True)
 class Mixing(Operator):
-    """An operator whose result is `weights @ rows`. The weights follow from the Gram of the rows.
+    """Base class for operators that return a weighted sum of the updates, computed from their Gram matrix.
 
     A subclass defines `weights`.
 
@@ -96,7 +96,7 @@ class Mixing(Operator):
 
 @dataclass(frozen=True)
 class PreAggregator(Mixing):
-    """An operator that makes m rows of n rows, for the next stage of a chain. `weights` returns (m, n).
+    """Base class for operators that turn n updates into m for the next stage. `weights` returns an (m, n) matrix.
 
     >>> import byzflow
     >>> import torch
@@ -128,7 +128,7 @@ class PreAggregator(Mixing):
 
 @dataclass(frozen=True)
 class CoordinateWise(Operator):
-    """An operator that computes each coordinate from the values that the rows have there.
+    """Base class for operators that process each coordinate independently, such as the median.
 
     A subclass defines `columns`.
 
@@ -158,7 +158,7 @@ class CoordinateWise(Operator):
 
 @dataclass(frozen=True)
 class RowsOperator(Operator):
-    """An operator that needs the rows themselves, because it is neither a mixing nor coordinate-wise.
+    """Base class for operators that need direct access to the full updates.
 
     A subclass defines `produce`.
 
@@ -230,19 +230,19 @@ class ClampedMixing(RowsOperator):
 
 @dataclass(frozen=True)
 class Attack(Operator):
-    """Base class of attacks, which make f Byzantine rows. Use it together with one of the other kinds.
+    """Base class for attacks, which produce f Byzantine updates. Combine it with a class such as `Mixing`.
 
-    `knowledge` decides from which rows:
+    `knowledge` sets what the attackers can see:
 
-    - "omniscient": from the rows of all honest participants.
-    - "colluders": from the attackers' own honest rows, which the call passes as `own`.
-    - "own": each attacker from its own row only. `own` then has f rows.
+    - "omniscient": the updates of all honest participants.
+    - "colluders": the updates that the attackers would honestly have sent, passed as `own`.
+    - "own": only their own update. `own` then holds f updates.
 
-    An attack with the extra `honest` gets the number of honest rows.
+    An attack that accepts the keyword argument `honest` receives the number of honest updates.
 
     Parameters
     ----------
-    f : the number of rows to make.
+    f : the number of malicious updates to produce.
     knowledge : "omniscient", "colluders" or "own".
 
     >>> import byzflow
@@ -343,7 +343,7 @@ def _join_stage_attribute(attribute: str, join: Callable[[Iterable[Any]], Any]) 
 
 @dataclass(frozen=True)
 class Chain(Operator):
-    """Pre-aggregators, then one aggregator. Each stage works on the result of the stage before it.
+    """A pipeline of pre-aggregators followed by one aggregator.
 
     Parameters
     ----------

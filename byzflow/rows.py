@@ -292,7 +292,7 @@ def combine_tile(weights: Tensor, tile: Tensor) -> Tensor:
 
 
 class Streamed(_Arranged):
-    """n rows that are read a tile at a time, because they are larger than memory or on other machines.
+    """Updates that are read in chunks, because they exceed memory or are stored remotely.
 
     The result of an aggregator is then one tensor of d coordinates.
 
@@ -300,8 +300,8 @@ class Streamed(_Arranged):
     ----------
     read : `read(start, stop)` returns coordinates start to stop of all rows, an (n, stop - start) array or tensor. A
         pass calls it over all d coordinates, in order.
-    n, d : the number of rows, and of the coordinates of each.
-    dtype : of the result.
+    n, d : the number of updates, and of coordinates per update.
+    dtype : the dtype of the result.
 
     >>> import byzflow
     >>> import torch

@@ -17,7 +17,7 @@ MAX_HONEST_SETS = 20_000
 
 @dataclass(frozen=True, eq=False)
 class KappaSearchResult:
-    """The largest ratio that the search found, with its rows."""
+    """The largest kappa found, and the updates that attain it."""
 
     kappa: float
     rows: Tensor
@@ -31,19 +31,20 @@ class KappaSearchResult:
 def kappa_search(
     spec: str | Operator, n: int, f: int, seed: int = 0, *, d: int = 2, evaluations: int = 2000, restarts: int = 8
 ) -> KappaSearchResult:
-    """Return the largest kappa found over rows (n, d) and honest sets S.
+    """Search for worst-case inputs, giving an empirical lower bound on an aggregator's kappa.
 
-    kappa is `||F - x_S||^2` divided by the mean `||x_i - x_S||^2`. The found value is reached by the returned rows; a
-    larger one may exist. Raises SpecError if there are too many honest sets.
+    kappa is the squared distance from the aggregate to the honest mean, divided by the variance of the honest updates.
+    The returned updates attain the reported value, but a larger one may exist. Raises SpecError if there are too many
+    honest subsets to enumerate.
 
     Parameters
     ----------
     spec : the aggregator: a name, a chain or an operator.
-    n, f : the number of rows, and how many of them are malicious.
-    seed : of the random starts and steps.
-    d : the number of coordinates of a row.
-    evaluations : calls of the aggregator in all.
-    restarts : searches from a new start, among which the calls are divided.
+    n, f : the number of updates, and how many are malicious.
+    seed : the random seed.
+    d : the number of coordinates per update.
+    evaluations : the total budget of aggregator calls.
+    restarts : the number of random restarts that share this budget.
 
     Returns
     -------

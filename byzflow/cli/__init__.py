@@ -145,7 +145,7 @@ class Commands(click.Group):
 @click.group(name="byzflow", cls=Commands, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="byzflow")
 def group() -> None:
-    """Train safely when some participants are malicious, broken or slow."""
+    """Byzantine-robust aggregation for federated learning and data-parallel training."""
 
 
 def main() -> None:

@@ -17,8 +17,8 @@ FREE_PORT = "tcp://127.0.0.1:0, which takes a free port"
 
 
 @click.command(name="actor-server", short_help="Run workers on this machine for trusted clients.")
-@click.option("--listen", default="tcp://127.0.0.1:7000", show_default=True, help="Address; port 0 takes a free one.")
-@click.option("--keys", type=click.Path(path_type=Path), help="Folder of keys; needed beyond this host.")
+@click.option("--listen", default="tcp://127.0.0.1:7000", show_default=True, help="Listen address; port 0 picks one.")
+@click.option("--keys", type=click.Path(path_type=Path), help="TLS key folder; required for remote connections.")
 @click.option("--plain", is_flag=True, help="Disable encryption and authentication, with a warning.")
 @click.option("--connections", type=click.IntRange(1), default=128, show_default=True, help="Maximum open connections.")
 @click.option("--keep", type=click.FloatRange(0), default=0.0, help="Seconds that a worker waits for a reconnection.")
@@ -30,7 +30,7 @@ FREE_PORT = "tcp://127.0.0.1:0, which takes a free port"
     type=click.FloatRange(0, min_open=True),
     default=3600.0,
     show_default=True,
-    help="Time for one call; then the process of its caller is killed.",
+    help="Timeout per call, after which the caller's process is killed.",
 )
 @click.option("--ucx", is_flag=True, help="Also serve ucx:// on the network of UCX_NET_DEVICES.")
 @click.option("--trusted-fabric", is_flag=True, help="Needed for --ucx: confirm that all hosts there are trusted.")
@@ -53,7 +53,7 @@ def command(
     trusted_fabric: bool,
     data_folders: tuple[str, ...] = (),
 ) -> None:
-    """Serve workers until interrupted. Each connection gets one worker, which ends with it, or --keep seconds later.
+    """Host remote workers until interrupted. Each lives until --keep seconds after its connection closes.
 
     All workers of one caller share a separate process.
     """

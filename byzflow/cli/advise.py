@@ -10,18 +10,18 @@ from byzflow.common.json_text import json_text
 from byzflow.errors import SpecError
 
 
-@click.command(name="advise", short_help="Tell how many malicious nodes a graph withstands.")
+@click.command(name="advise", short_help="Check the Byzantine tolerance of a gossip topology.")
 @click.argument("graph")
-@click.option("--nodes", "n", type=click.IntRange(2), help="Number of nodes, for a graph with a name.")
+@click.option("--nodes", "n", type=click.IntRange(2), help="Number of nodes, for a named graph.")
 @click.option("--aggregator", "--rule", help="Aggregator of each node. [default: that of gossip]")
-@click.option("--byzantine", type=click.IntRange(1), default=1, show_default=True, help="Byzantine nodes among all.")
-@click.option("--rounds", type=click.IntRange(1), default=100, show_default=True, help="Rounds that draw senders.")
+@click.option("--byzantine", type=click.IntRange(1), default=1, show_default=True, help="Total Byzantine nodes.")
+@click.option("--rounds", type=click.IntRange(1), default=100, show_default=True, help="Rounds, for resampled graphs.")
 @click.option("--seed", type=int, default=0, show_default=True, help="Seed of a random graph.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(
     graph: str, n: int | None, aggregator: str | None, byzantine: int, rounds: int, seed: int, as_json: bool
 ) -> None:
-    """Tell whether nodes over GRAPH withstand Byzantine ones: certified, heuristic or broken.
+    """Check whether a gossip topology tolerates Byzantine nodes: certified, heuristic or broken.
 
     GRAPH is a name such as k_regular:6, or a file of edges.
     """

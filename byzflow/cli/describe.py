@@ -9,13 +9,13 @@ import click
 from byzflow.common.output_files import replace_file
 
 
-@click.command(name="describe", short_help="Write the description of the data, as a file to edit.")
+@click.command(name="describe", short_help="Infer an editable schema from your data.")
 @click.argument("file", type=click.Path())
 @click.argument("data", nargs=-1, type=click.Path(exists=True))
-@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a key of the file.")
+@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a config key.")
 @click.option("-o", "--output", type=click.Path(dir_okay=False, path_type=Path), help="Write this new .toml file.")
-@click.option("--update", is_flag=True, help="Rewrite the output: keep its kinds and missing values, redo the rest.")
-@click.option("--claim", is_flag=True, help="Print the claim that a site sends, without a connection.")
+@click.option("--update", is_flag=True, help="Refresh the output, keeping column types and missing-value markers.")
+@click.option("--claim", is_flag=True, help="Preview the column summary that this site would send.")
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object.")
 def command(
     file: str,
@@ -26,10 +26,10 @@ def command(
     as_json: bool,
     claim: bool,
 ) -> None:
-    """Describe the data of the configuration FILE: columns, their kinds, words, centres and scales, and the classes.
+    """Infer the data schema for the config FILE: column types, categories, scaling and class labels.
 
-    DATA are tables or folders to describe instead of data.name, such as one of each site. Name the result in
-    data.description: all nodes then encode their data by it, and send each other no description of their own.
+    DATA lists tables or folders to read instead of data.name, such as one per site. Set data.description to the output
+    file: all nodes then use that schema, and exchange no column summaries.
     """
     if Path(file).suffix.lower() not in (".toml", ".yaml", ".yml", ".json"):
         raise click.UsageError(f"FILE is the configuration, and the data follow it: byzflow describe run.toml {file}")

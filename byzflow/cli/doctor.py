@@ -36,19 +36,19 @@ PIP_NAMES = {"ucxx": "ucxx-cu13"}  # packages whose name differs from that of th
 @click.command(name="doctor", short_help="Check this installation, a GPU, or a connection.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @click.option("--connect", metavar="URL", help="Check the connection to an actor server, such as tcp://host:7000.")
-@click.option("--keys", type=click.Path(), help="Folder of keys for --connect.")
+@click.option("--keys", type=click.Path(), help="TLS key folder for --connect.")
 @click.option(
     "--device",
     metavar="NAME",
-    help="Check a GPU, such as auto or cuda:1, in at most two minutes: its values against the CPU, and its times "
-    "against a copy. The report names no user and no path.",
+    help="Compare a GPU (auto, cuda:1, ...) with the CPU and time it, within two minutes. The report "
+    "contains no user names or paths.",
 )
 @click.option(
     "--ranks",
     type=int,
     metavar="N",
-    help="Check DDP on --device instead, with 3 to 16 processes, in at most five minutes: against plain DDP, with a "
-    "broken rank, and the time of a step. The device may be cpu.",
+    help="Test DDP on --device (may be cpu) with 3 to 16 processes, within five minutes: parity with "
+    "plain DDP, a faulty rank, and step time.",
 )
 def command(as_json: bool, connect: str | None, keys: str | None, device: str | None, ranks: int | None = None) -> None:
     """Check this installation, a GPU, or the connection to an actor server.

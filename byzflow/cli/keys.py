@@ -11,21 +11,21 @@ import click
 from byzflow.errors import ActorError
 
 FOLDER_OPTION = click.option(
-    "--dir", "folder", type=click.Path(path_type=Path), default=Path("keys"), show_default=True, help="Folder of keys."
+    "--dir", "folder", type=click.Path(path_type=Path), default=Path("keys"), show_default=True, help="TLS key folder."
 )
 CERTIFICATE_SUFFIXES = (".crt", ".pem", ".cer")
 
 
 @click.group(name="keys")
 def command() -> None:
-    """Make keys, and trust those of other machines."""
+    """Manage TLS keys and trusted certificates."""
 
 
-@command.command("new", short_help="Make a key and its certificate.")
+@command.command("new", short_help="Generate a private key and certificate.")
 @click.argument("name")
 @FOLDER_OPTION
 def make_keys(name: str, folder: Path) -> None:
-    """Make a key and its certificate. NAME helps people to recognise it."""
+    """Generate a private key and a certificate labelled NAME."""
     from byzflow.transport.keys import Keys
 
     keys = Keys.new(name, folder)
@@ -67,7 +67,7 @@ def _name_certificates_by_file(certificates: Iterable[Path]) -> dict[str, Path]:
 @FOLDER_OPTION
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def list_trusted(folder: Path, as_json: bool) -> None:
-    """List the names that this folder trusts."""
+    """List the trusted certificates."""
     from byzflow.transport.keys import Keys
 
     if not folder.is_dir():

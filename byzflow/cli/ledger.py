@@ -12,15 +12,15 @@ from byzflow.errors import ByzflowError, sanitize_line
 
 @click.group(name="ledger")
 def command() -> None:
-    """Check the rounds that nodes have recorded."""
+    """Verify recorded aggregations."""
 
 
-@command.command("check", short_help="Compute recorded outputs again, and compare bits.")
+@command.command("check", short_help="Recompute and verify recorded aggregations.")
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
 @click.option("--inputs", type=click.Path(path_type=Path), help="Folder of the stored arrays. [default: DIR/inputs]")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def check_ledgers(folder: Path, inputs: Path | None, as_json: bool) -> None:
-    """Compute every output in DIR/*.jsonl again, and compare the bits. The exit code is 1 if something differs."""
+    """Recompute every aggregation in DIR/*.jsonl and compare it bit for bit. The exit code is 1 on a mismatch."""
     from byzflow import ledger
 
     files = sorted(folder.glob("*.jsonl"))

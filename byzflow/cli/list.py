@@ -9,14 +9,14 @@ import click
 
 from byzflow.errors import UnknownOperator
 
-AUTO_NOTE = "The name auto takes the advised aggregator: see `byzflow show auto`."
+AUTO_NOTE = "The name auto selects the recommended aggregator: see `byzflow show auto`."
 OTHER_ATTACKS = """In a file, attack.name can also be:
   label_flip   The attackers train on wrong labels.
   none         The attackers train honestly, on their share of the data.
   "no attack"  Only in a sweep: the run has no attackers."""
 
 
-@click.command(name="list", short_help="List the operators, or the keys of a file.")
+@click.command(name="list", short_help="List aggregators, attacks or config keys.")
 @click.argument("kind", required=False)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(kind: str | None, as_json: bool) -> None:

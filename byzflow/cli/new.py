@@ -27,7 +27,7 @@ TEMPLATE_SUFFIXES = (".py", ".toml", ".md")
 
 @click.group(name="new", cls=Commands, entry_points="byzflow.templates")
 def command() -> None:
-    """Write a new Flower app, plugin or sweep to start from."""
+    """Create a Flower app, plugin or sweep from a template."""
 
 
 def derive_module_name(name: str, project_kind: str) -> str:

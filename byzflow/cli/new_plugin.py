@@ -11,10 +11,10 @@ from byzflow.cli.new import copy_template, derive_module_name
 from byzflow.errors import ByzflowError, UnknownOperator
 
 
-@click.command(name="plugin", short_help="A package with an aggregator of your own.")
+@click.command(name="plugin", short_help="A package with a custom aggregator.")
 @click.argument("name")
 def command(name: str) -> None:
-    """Write a plugin into the new folder NAME: an aggregator, its tests, a comparison, and its metadata."""
+    """Create a plugin package in the folder NAME, with an aggregator, tests and a comparison sweep."""
     module = derive_module_name(name, "a plugin")
     written = write_plugin(name, Path())
     click.echo(

@@ -34,9 +34,9 @@ NEXT_STEPS = """
 
 @click.command(name="sweep", short_help="A file for byzflow sweep.")
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option("--preset", default="byzfl-digits", show_default=True, help="The published experiment to start from.")
+@click.option("--preset", default="byzfl-digits", show_default=True, help="Preset to copy.")
 def command(file: Path, preset: str) -> None:
-    """Write the text of a preset to FILE, such as mine.toml, to be changed."""
+    """Copy a sweep preset to FILE, such as mine.toml, for editing."""
     from byzflow.experiments import plan
 
     text = _name_dependent_keys(plan.read_preset(preset), plan.read_plan(preset))

@@ -47,15 +47,15 @@ class NodeCommand(click.Command):
 @click.command(cls=NodeCommand, name="node", short_help="Run one node of a federation over TCP.")
 @click.argument("file", type=click.Path())
 @click.option("--id", "id", required=True, metavar="ID", help="The node to run: 0, 1, ..., or server.")
-@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a key of the file.")
-@click.option("--resume", is_flag=True, help="Continue from the checkpoint, if there is one: federation.resume=true.")
-@click.option("--keys", type=click.Path(path_type=Path), help="This node's folder of keys; needed beyond this machine.")
+@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a config key.")
+@click.option("--resume", is_flag=True, help="Resume from the checkpoint, if one exists.")
+@click.option("--keys", type=click.Path(path_type=Path), help="TLS key folder; required for remote connections.")
 @click.option("--plain", is_flag=True, help="Disable encryption and authentication, with a warning.")
 @click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each round, and one at the end.")
 def command(
     file: str, id: str, overrides: tuple[str, ...], resume: bool, keys: Path | None, plain: bool, as_json: bool
 ) -> None:
-    """Run one node of the federation that FILE describes. `byzflow run` runs the same file in one process."""
+    """Run one node of a deployed federation. `byzflow run` simulates the same config FILE in one process."""
     with open_node_log(id, err=as_json) as log:
         run_node(file, id, (*overrides, *(["federation.resume=true"] if resume else [])), keys, plain, as_json, log)
 

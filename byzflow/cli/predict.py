@@ -31,7 +31,7 @@ OUTPUT_PATH = click.Path(dir_okay=False, path_type=Path)
 @click.option(
     "--keep", metavar="COLUMN", multiple=True, help="Copy this column, such as ids, to the output. Repeatable."
 )
-@click.option("--model", "maker", metavar="MODULE:FUNCTION", help="Makes the model, if it has code of its own.")
+@click.option("--model", "maker", metavar="MODULE:FUNCTION", help="Factory for a custom model class.")
 @click.option("--header/--no-header", default=None, help="Whether the table's first row has names. Default: guessed.")
 @click.option("--decimal", type=click.Choice([".", ","]), help="The table's decimal mark. Default: as in training.")
 @click.option("--device", metavar="NAME", help="Compute on cpu, a GPU such as cuda, or auto. Default: cpu.")
@@ -47,10 +47,10 @@ def command(
     device: str | None = None,
     keep: tuple[str, ...] = (),
 ) -> None:
-    """Write a line of CSV for each sample in DATA: the class that MODEL predicts, and the probability of each class.
+    """Apply a trained MODEL to DATA, and write predictions and class probabilities as CSV.
 
-    MODEL is the model.file of a run. DATA is a table, an image, or a folder of images. If it has labels, the metrics
-    follow on the standard error.
+    MODEL is the model.file of a run. DATA is a table, an image or an image folder. If DATA has labels, metrics are
+    printed to stderr.
     """
     if output is not None and output.exists() and any(output.samefile(path) for path in (data, model_file)):
         raise click.UsageError(f"--output would overwrite {output}: take another name")

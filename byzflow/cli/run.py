@@ -25,15 +25,15 @@ if TYPE_CHECKING:
 
 @click.command(name="run")
 @click.argument("file", type=click.Path())
-@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a key of the file.")
+@click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a config key.")
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object.")
-@click.option("--rounds", "each_round", is_flag=True, help="Print each round too, instead of the live view.")
-@click.option("--resume", is_flag=True, help="Continue from the checkpoint, if there is one: federation.resume=true.")
-@click.option("--check", is_flag=True, help="Check the file; run nothing.")
+@click.option("--rounds", "each_round", is_flag=True, help="Print every round instead of the live view.")
+@click.option("--resume", is_flag=True, help="Resume from the checkpoint, if one exists.")
+@click.option("--check", is_flag=True, help="Validate the config without training.")
 def command(file: str, overrides: tuple[str, ...], as_json: bool, each_round: bool, resume: bool, check: bool) -> None:
-    """Run the federation of a TOML, YAML or JSON file.
+    """Simulate a federation from a TOML, YAML or JSON file.
 
-    The exit code is 1 if an attack or a node failed, or if a round took no step: such a run proves nothing.
+    The exit code is 1 if an attack or node failed, or a round made no update, because the results are then unreliable.
     """
     from byzflow.config import config, schemas
     from byzflow.config.typed_file import prefix_errors

@@ -37,7 +37,7 @@ BYTE_UNITS = {"": 1, "B": 1} | {
 MIN_MEMORY_BYTES = 10**6  # no run needs less, so the user meant another unit
 
 WORKER_OPTIONS = (
-    click.option("--jobs", type=click.IntRange(1), help="Runs at the same time. [default: one per available core]"),
+    click.option("--jobs", type=click.IntRange(1), help="Parallel runs. [default: one per available core]"),
     click.option("--on", default="process:", show_default=True, help="Workers: process:, ray: or tcp://host:port."),
     click.option(
         "--need",
@@ -46,7 +46,7 @@ WORKER_OPTIONS = (
         metavar="NAME=AMOUNT",
         help="Ray resources per run, such as CPU=2, memory=4GB.",
     ),
-    click.option("--keys", type=click.Path(path_type=Path), help="Folder of keys, for workers at tcp://host:port."),
+    click.option("--keys", type=click.Path(path_type=Path), help="TLS key folder for tcp:// workers."),
     click.option("--plain", is_flag=True, help="Disable encryption and authentication, with a warning."),
 )
 
@@ -75,19 +75,19 @@ def parse_worker_options(on: str, needs: Sequence[str], keys: Path | None, plain
     return options
 
 
-@click.command(name="sweep", short_help="Train all runs of a file, for a table or a figure.")
+@click.command(name="sweep", short_help="Run a grid of experiments.")
 @click.argument("file")
 @click.option(
     "--set",
     "overrides",
     multiple=True,
     metavar="KEY=VALUE",
-    help="Override a key. A list is swept only if FILE sweeps the key: add others to its table [sweep.each].",
+    help="Override a config key. Lists are swept only for keys that FILE already sweeps.",
 )
 @add_worker_options
-@click.option("--part", metavar="K/N", help="Train part K of N, from 0, into a file of its own.")
-@click.option("--check", is_flag=True, help="Check the file and count its runs; train nothing.")
-@click.option("--again", is_flag=True, help="Also train the runs that are done.")
+@click.option("--part", metavar="K/N", help="Run shard K of N (zero-based), with its own database.")
+@click.option("--check", is_flag=True, help="Validate the file and count its runs.")
+@click.option("--again", is_flag=True, help="Repeat finished runs too.")
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each run as it ends.")
 def command(
     file: str,
@@ -102,10 +102,10 @@ def command(
     again: bool,
     as_json: bool,
 ) -> None:
-    """Train the runs that FILE describes and that are not done yet.
+    """Run the grid of experiments in FILE, skipping finished runs.
 
-    FILE has a table [sweep], or is the name of a preset. Results go to a database beside it, or here for a preset.
-    Start the same command again after a break: it trains the runs that are left. The exit code is 1 if a run failed.
+    FILE is a config file with a [sweep] table, or a preset name. Results are stored in a database next to FILE (for
+    presets, in the current folder). Repeat the command to resume. The exit code is 1 if any run failed.
     """
 
     from byzflow.experiments.corrections import describe_corrected_runs

@@ -17,9 +17,9 @@ with nnm: kappa behind nnm; lambda: the distance, in honest diameters"""
 @click.argument("aggregators", nargs=-1)
 @click.option("--n", type=click.IntRange(1), required=True, help="Number of participants.")
 @click.option("--f", type=click.IntRange(0), help="Byzantine participants in a round.")
-@click.option("--byzantine", type=click.IntRange(0), help="Byzantine ones among all n, where rounds draw a sample.")
-@click.option("--sample", type=click.IntRange(1), help="Participants that each round draws.")
-@click.option("--rounds", type=click.IntRange(1), default=100, show_default=True, help="Rounds that draw a sample.")
+@click.option("--byzantine", type=click.IntRange(0), help="Total Byzantine participants, with --sample.")
+@click.option("--sample", type=click.IntRange(1), help="Participants sampled per round.")
+@click.option("--rounds", type=click.IntRange(1), default=100, show_default=True, help="Rounds, with --sample.")
 @click.option("--d", type=click.IntRange(1), help="Number of coordinates. [default: bounds for any number]")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(
@@ -32,9 +32,9 @@ def command(
     d: int | None,
     as_json: bool,
 ) -> None:
-    """Show how far f Byzantine participants of n can move each of AGGREGATORS (default: all that are installed).
+    """Show the proven robustness bounds of AGGREGATORS (default: all) for f Byzantine participants out of n.
 
-    With --byzantine and --sample instead of --f, show the f that a round needs, and which of AGGREGATORS withstand it.
+    For client sampling, pass --byzantine and --sample instead of --f to compute the f that each round needs.
     """
     if f is None:
         if byzantine is None or sample is None:

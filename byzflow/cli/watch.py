@@ -24,14 +24,14 @@ POLL_INTERVAL_S = 0.5
 PACE_LINES = 2  # below the verdict
 
 
-@click.command(name="watch", short_help="Follow a run by the file that it writes.")
+@click.command(name="watch", short_help="Monitor a running job.")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.option("--json", "as_json", is_flag=True, help="Print the verdict as a line of JSON whenever the file grows.")
 def command(file: Path, as_json: bool) -> None:
-    """Show the participants and the verdict of a run while FILE grows. Ctrl-C ends it.
+    """Monitor the participants and verdict of a running job, until Ctrl-C.
 
-    FILE is the audit_file of Flower, the metrics.file of a federation (.jsonl), or the faults.jsonl of Lightning. It
-    need not exist yet. If no round ends for five times as long as usual, a line says so.
+    FILE is Flower's audit_file, a federation's metrics.file (.jsonl), or Lightning's faults.jsonl. It need not exist
+    yet. A stall is reported when a round takes five times longer than usual.
     """
     from byzflow.common.console import Console
     from byzflow.verdicts.files import RunFile

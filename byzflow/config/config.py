@@ -28,7 +28,7 @@ DEFAULT_LR, REGRESSION_LR = 0.1, 0.01  # the squared error has unbounded gradien
 ADAM_LR = 0.001
 MAX_LINEAR_ROUNDS = 500  # the model "linear" ends when it has converged
 ROBUST_LINEAR_ROUNDS = 60  # its short steps with f > 0, which were all its rounds in version 0.3
-_LINEAR_ROUNDS = f"If unset, the model linear runs until it has settled, for {MAX_LINEAR_ROUNDS} at most."
+_LINEAR_ROUNDS = f"If unset, the linear model runs to convergence, up to {MAX_LINEAR_ROUNDS} rounds."
 
 
 class Section(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -50,54 +50,56 @@ def _unset_default(section: Section, key: str, default: object) -> None:
 class FederationSection(Section, frozen=True):
     """The topology and the rounds."""
 
-    name: Annotated[str, Meta(description="Name of the run. Processes with another name are refused.")] = "byzflow"
-    schema: Annotated[str, Meta(description="One of star, ring, mesh, k_regular, cluster, custom, or your own.")] = ""
+    name: Annotated[str, Meta(description="Run name. All processes must use the same one.")] = "byzflow"
+    schema: Annotated[
+        str, Meta(description="Federation type: star, ring, mesh, k_regular, cluster, custom, or a plugin's.")
+    ] = ""
     topology: Annotated[
         str,
         Meta(
-            description="One of star, cluster, a name such as k_regular:4, or a file of edges. "
-            "Default: that of the schema, or star."
+            description="Communication graph: star, cluster, a name such as k_regular:4, or an edge file. Default: the "
+            "schema's, or star."
         ),
     ] = ""
     rounds: Annotated[int, Meta(ge=1, le=1_000_000, description=f"Number of rounds. {_LINEAR_ROUNDS}")] = 50
-    seed: Annotated[int, Meta(ge=0, le=2**63 - 1, description="Seed of data, models, batches and sampling.")] = 0
-    fraction: Annotated[float, Meta(gt=0, le=1, description="Share of the nodes that a round samples.")] = 1.0
-    quorum: Annotated[int, Meta(ge=1, description="Vectors that a round needs. Default: all but f.")] | None = None
+    seed: Annotated[int, Meta(ge=0, le=2**63 - 1, description="Random seed for data, models and sampling.")] = 0
+    fraction: Annotated[float, Meta(gt=0, le=1, description="Fraction of nodes sampled per round.")] = 1.0
+    quorum: Annotated[int, Meta(ge=1, description="Updates required per round. Default: all but f.")] | None = None
     deadline: (
         Annotated[
-            float, Meta(gt=0, description="Seconds to wait for late nodes. Default: no limit, or 10 in `byzflow node`.")
+            float, Meta(gt=0, description="Seconds to wait for stragglers. Default: no limit; 10 in `byzflow node`.")
         ]
         | None
     ) = None
-    patience: Annotated[float, Meta(gt=0, description="Seconds without a quorum after which the run ends.")] = 60.0
-    lockstep: Annotated[bool, Meta(description="Whether equal steps of gossiping nodes run as one operation.")] = False
+    patience: Annotated[float, Meta(gt=0, description="Seconds to wait for a quorum before aborting.")] = 60.0
+    lockstep: Annotated[bool, Meta(description="Whether to vectorize a gossip simulation across nodes.")] = False
     churn: Annotated[float, Meta(ge=0, lt=1, description="Probability that an honest node misses a round.")] = 0.0
     loss: Annotated[float, Meta(ge=0, lt=1, description="Probability that an honest node's message is lost.")] = 0.0
     cuts: Annotated[float, Meta(ge=0, lt=1, description="Probability that the network splits for 5 rounds.")] = 0.0
-    latency: Annotated[float, Meta(ge=0, description="Virtual seconds that a message takes. A step takes 1.")] = 0.0
-    bandwidth: Annotated[float, Meta(ge=0, description="Models a node sends per virtual second; 0 is no limit.")] = 0.0
-    stragglers: Annotated[float, Meta(ge=0, lt=1, description="Probability of a step of 10 virtual seconds.")] = 0.0
-    staleness: Annotated[int, Meta(ge=0, description="Rounds for which a model counts. With 0, nodes wait.")] = 0
+    latency: Annotated[float, Meta(ge=0, description="Simulated seconds per message. A step takes 1.")] = 0.0
+    bandwidth: Annotated[float, Meta(ge=0, description="Models sent per simulated second; 0: unlimited.")] = 0.0
+    stragglers: Annotated[float, Meta(ge=0, lt=1, description="Probability that a step is 10 times slower.")] = 0.0
+    staleness: Annotated[int, Meta(ge=0, description="Rounds a received model stays valid; 0: synchronous.")] = 0
     exchange: Annotated[
         Literal["gradients", "updates", ""],
         Meta(
-            description="Whether the nodes of a star send gradients, or updates of several steps. "
-            "Default: updates if there are attackers, an f or local steps; else, or with worker_momentum, gradients."
+            description="What nodes send to the server. Default: updates if attackers, f or local steps are set; "
+            "otherwise, or with worker_momentum, gradients."
         ),
     ] = ""
-    bits: Annotated[Literal[16], Meta(description="Bits per number. 16 halves a star's traffic.")] | None = None
-    program: Annotated[str, Meta(description="Your own program for all nodes, as module:function.")] | None = None
-    min_nodes: Annotated[int, Meta(ge=1, description="The run stops with fewer live training nodes than this.")] = 1
-    checkpoint: Annotated[str, Meta(description="Folder for the whole state, relative to this file.")] | None = None
-    checkpoint_every: Annotated[int, Meta(ge=1, description="Rounds between two checkpoints.")] = 1
+    bits: Annotated[Literal[16], Meta(description="Set to 16 to halve server traffic with bfloat16.")] | None = None
+    program: Annotated[str, Meta(description="Custom node program, as module:function.")] | None = None
+    min_nodes: Annotated[int, Meta(ge=1, description="Minimum number of live training nodes.")] = 1
+    checkpoint: Annotated[str, Meta(description="Checkpoint folder, relative to this file.")] | None = None
+    checkpoint_every: Annotated[int, Meta(ge=1, description="Checkpoint interval in rounds.")] = 1
     resume: Annotated[bool, Meta(description="Whether to resume from an existing checkpoint, as --resume.")] = False
     ledger: Annotated[str, Meta(description="Folder in which every aggregation is recorded.")] | None = None
     keep_checkpoints: Annotated[
-        bool, Meta(description="Whether the server of `byzflow node` keeps earlier rounds, for `byzflow rewind`.")
+        bool, Meta(description="Whether the `byzflow node` server keeps old checkpoints for rollback.")
     ] = False
     exclude_nodes: Annotated[
         tuple[Annotated[int, Meta(ge=0)], ...],
-        Meta(description="Ids of workers that the server of `byzflow node` sets aside; f stays. Default: none."),
+        Meta(description="Node ids that the `byzflow node` server excludes, without lowering f. Default: none."),
     ] = ()
 
     def __post_init__(self) -> None:
@@ -108,9 +110,9 @@ class ClustersSection(Section, frozen=True):
     """Groups, for the topology cluster; see `byzflow.federation.clusters.Clusters`."""
 
     count: Annotated[int, Meta(ge=1, description="Number of clusters. Default: sqrt(nodes.count / 2).")] | None = None
-    period: Annotated[int, Meta(ge=1, description="Rounds between two mixings of the clusters' heads.")] = 5
-    every: Annotated[int, Meta(ge=0, description="Rounds between regroupings by similarity; 0 keeps the groups.")] = 0
-    between: Annotated[str, Meta(description="Aggregator of the heads' models.")] = "median"
+    period: Annotated[int, Meta(ge=1, description="Rounds between exchanges among cluster heads.")] = 5
+    every: Annotated[int, Meta(ge=0, description="Rounds between reclustering by similarity; 0: never.")] = 0
+    between: Annotated[str, Meta(description="Aggregator used between cluster heads.")] = "median"
 
 
 class AddressSection(Section, frozen=True):
@@ -119,7 +121,7 @@ class AddressSection(Section, frozen=True):
     host: Annotated[str, Meta(description="Address to which the other nodes connect.")] | None = None
     port: Annotated[int, Meta(ge=1, le=65535, description="TCP port. Default: 9000 for the server.")] | None = None
     bind_host: Annotated[str, Meta(description="Address on which the node listens.")] = "0.0.0.0"
-    name: Annotated[str, Meta(description="Name in the trusted/ folders. Default: server, or node-3 for node 3.")] = ""
+    name: Annotated[str, Meta(description="Certificate name. Default: server, or node-3 for node 3.")] = ""
     keys: Annotated[str, Meta(description="Folder of the node's keys, relative to this file.")] | None = None
 
 
@@ -128,12 +130,12 @@ class NodesSection(Section, frozen=True):
     honest: Annotated[int, Meta(ge=1, le=10_000, description="Number of honest nodes; replaces count.")] | None = None
     byzantine: Annotated[
         Annotated[int, Meta(ge=0)] | tuple[Annotated[int, Meta(ge=0)], ...],
-        Meta(description="Number of simulated attackers, which are the last ones, or a list of their ids."),
+        Meta(description="Simulated attackers: a count (the last nodes), or a list of ids."),
     ] = 0
     roles: Annotated[
-        str | dict[int, str], Meta(description="Roles of all nodes or by id: train, eval, test, or several with '-'.")
+        str | dict[int, str], Meta(description="Node role, or roles by id: train, eval, test, joined by '-'.")
     ] = "train-eval"
-    backend: Annotated[str, Meta(description="Backend (inline, thread:, process: or ray:) of the nodes.")] = "inline"
+    backend: Annotated[str, Meta(description="Where nodes run: inline, thread:, process: or ray:.")] = "inline"
     workers: Annotated[int, Meta(ge=1, description="Workers shared by nodes. Default: one per node.")] | None = None
     max_restarts: Annotated[int, Meta(ge=0, description="Maximum restarts of a node whose worker dies.")] = 3
     addresses: Annotated[
@@ -142,7 +144,7 @@ class NodesSection(Section, frozen=True):
     sizes: (
         Annotated[
             tuple[float, ...] | dict[int, float] | Literal["samples"],
-            Meta(description="Declared numbers of samples: a list, by id, or samples. Default: all nodes count alike."),
+            Meta(description='Trusted dataset sizes: a list, a table by id, or "samples". Default: equal weights.'),
         ]
         | None
     ) = None
@@ -161,76 +163,85 @@ class DataSection(Section, frozen=True):
     """The data, and how the nodes share it."""
 
     name: Annotated[
-        str, Meta(description=f"One of {', '.join(DATA_SETS)}, cifar100, emnist, module:attr, or a file or folder.")
+        str, Meta(description=f"Dataset: {', '.join(DATA_SETS)}, cifar100, emnist, module:attr, or a file or folder.")
     ] = "digits"
-    label: (
-        Annotated[str | int, Meta(description="The column of a table to predict. Default: one named like label or y.")]
-        | None
-    ) = None
+    label: Annotated[str | int, Meta(description="Target column. Default: a column named like label or y.")] | None = (
+        None
+    )
     task: (
         Annotated[
             Literal["classification", "regression"],
-            Meta(description="Whether the label is a class or a number to predict. Default: a class."),
+            Meta(description="Prediction task. Default: classification."),
         ]
         | None
     ) = None
-    header: Annotated[bool, Meta(description="Whether a table's first row has names. Default: guessed.")] | None = None
-    exclude: Annotated[tuple[str | int, ...], Meta(description="Columns to leave out.")] | None = None
-    missing: Annotated[tuple[str | int | float, ...], Meta(description="More markers of missing cells.")] | None = None
-    decimal: Annotated[Literal[".", ","], Meta(description="A table's decimal mark. Default: guessed.")] | None = None
+    header: Annotated[bool, Meta(description="Whether tables have a header row. Default: detected.")] | None = None
+    exclude: Annotated[tuple[str | int, ...], Meta(description="Columns to ignore.")] | None = None
+    missing: Annotated[tuple[str | int | float, ...], Meta(description="Extra missing-value markers.")] | None = None
+    decimal: Annotated[Literal[".", ","], Meta(description="Decimal separator. Default: detected.")] | None = None
     description: (
-        Annotated[str, Meta(description="A file that `byzflow describe` wrote. Default: found from the data.")] | None
+        Annotated[str, Meta(description="Schema file written by `byzflow describe`. Default: inferred.")] | None
     ) = None
     reader: (
-        Annotated[Literal["legacy"], Meta(description="Read files as byzflow 0.1 did. Default: today's reader.")] | None
+        Annotated[Literal["legacy"], Meta(description="Set to legacy to parse files as byzflow 0.1 did.")] | None
     ) = None
     root: Annotated[str, Meta(description="Folder of MNIST, Fashion-MNIST, EMNIST and CIFAR.")] = "./data"
     partition: Annotated[
-        str, Meta(description="One of iid, gamma, dirichlet, label_skew, quantity_skew, own, or a file's column:NAME.")
+        str,
+        Meta(
+            description="Data split across nodes: iid, gamma, dirichlet, label_skew, quantity_skew, column:NAME, or own"
+            " (each node loads local data)."
+        ),
     ] = "iid"
-    gamma: (
+    gamma: Annotated[float, Meta(ge=0, le=1, description="IID fraction in the gamma partition. Default: 1.")] | None = (
+        None
+    )
+    alpha: (
         Annotated[
-            float, Meta(ge=0, le=1, description="Share that the partition gamma does not sort by label. Default: 1.")
+            float,
+            Meta(
+                gt=0, description="Concentration for dirichlet and quantity_skew; smaller is more skewed. Default: 0.5."
+            ),
         ]
         | None
     ) = None
-    alpha: Annotated[float, Meta(gt=0, description="Alpha of dirichlet and quantity_skew. Default: 0.5.")] | None = None
-    share: Annotated[float, Meta(gt=0, le=1, description="Share of a node's main label in label_skew.")] | None = None
+    share: Annotated[float, Meta(gt=0, le=1, description="Dominant-label fraction in label_skew.")] | None = None
     per_node: Annotated[int, Meta(ge=1, description="Number of labels per node in label_skew.")] | None = None
-    shards: Annotated[
-        dict[int, int], Meta(description="Part of the partition for each node, by id. Default: the parts in order.")
-    ] = msgspec.field(default_factory=dict)
-    validation: Annotated[float, Meta(gt=0, lt=1, description="Share of the training data for tuning.")] | None = None
+    shards: Annotated[dict[int, int], Meta(description="Partition index for each node id. Default: in order.")] = (
+        msgspec.field(default_factory=dict)
+    )
+    validation: Annotated[float, Meta(gt=0, lt=1, description="Fraction held out for validation.")] | None = None
     server_share: (
         Annotated[float, Meta(gt=0, lt=1, description="Server's share of data, for fltrust and loss_selection.")] | None
     ) = None
-    own_test: Annotated[float, Meta(gt=0, lt=1, description="Share of a node's samples that test it.")] | None = None
+    own_test: Annotated[float, Meta(gt=0, lt=1, description="Fraction held out for local testing.")] | None = None
     test_share: (
-        Annotated[float, Meta(ge=0, le=1, description="Share of digits or of a file that tests. Default: 0.25.")] | None
+        Annotated[float, Meta(ge=0, le=1, description="Test fraction of digits or a file. Default: 0.25.")] | None
     ) = None
-    train: Annotated[int, Meta(ge=1, description="Training samples of synthetic. Default: 2000.")] | None = None
-    test: Annotated[int, Meta(ge=1, description="Test samples of synthetic. Default: 500.")] | None = None
-    features: Annotated[int, Meta(ge=1, description="Number of features of synthetic. Default: 32.")] | None = None
+    train: Annotated[int, Meta(ge=1, description="Synthetic training samples. Default: 2000.")] | None = None
+    test: Annotated[int, Meta(ge=1, description="Synthetic test samples. Default: 500.")] | None = None
+    features: Annotated[int, Meta(ge=1, description="Synthetic features. Default: 32.")] | None = None
     classes: (
-        Annotated[int, Meta(ge=1, description="Number of classes. Default: 10 in synthetic, counted in module:attr.")]
+        Annotated[int, Meta(ge=1, description="Number of classes. Default: 10 for synthetic data, else inferred.")]
         | None
     ) = None
-    spread: Annotated[float, Meta(gt=0, description="Spread of the classes of synthetic. Default: 0.55.")] | None = None
+    spread: Annotated[float, Meta(gt=0, description="Spread of synthetic classes. Default: 0.55.")] | None = None
     min_rows: (
         Annotated[
             int,
-            Meta(ge=1, description="Rows, or people with data.person, that a value needs to leave a site. Default: 5."),
+            Meta(
+                ge=1, description="Minimum rows (people, with data.person) behind any value a site shares. Default: 5."
+            ),
         ]
         | None
     ) = None
     person: (
-        Annotated[str | int, Meta(description="The column that tells the person. Default: one named like patient_id.")]
-        | None
+        Annotated[str | int, Meta(description="Column that identifies a person. Default: one like patient_id.")] | None
     ) = None
     inputs: (
         Annotated[
             tuple[str | int, ...],
-            Meta(min_length=1, description="The only columns to learn from. Default: all but ids, names and text."),
+            Meta(min_length=1, description="Feature columns. Default: all except ids, names and free text."),
         ]
         | None
     ) = None
@@ -238,8 +249,8 @@ class DataSection(Section, frozen=True):
         Annotated[
             bool | tuple[_Mean | tuple[_Mean, ...], _Deviation | tuple[_Deviation, ...]],
             Meta(
-                description="Whether each channel of the inputs gets mean 0 and deviation 1. Or [mean, deviation], "
-                "each a number or a list by channel. Default: false."
+                description="Whether to standardize each input channel, or an explicit [mean, std], each a number or a "
+                "per-channel list. Default: false."
             ),
         ]
         | None
@@ -256,28 +267,27 @@ class ModelSection(Section, frozen=True):
     name: Annotated[
         str,
         Meta(
-            description="One of linear (for tables), softmax, mlp, cnn, a network of a paper such as resnet20, "
-            "or module:attr, called with no argument."
+            description="Model: linear (for tables), softmax, mlp, cnn, a published network such as resnet20, or "
+            "module:attr, called without arguments."
         ),
     ] = "mlp"
-    file: Annotated[str, Meta(description="The trained model's .safetensors, relative to this file.")] | None = None
+    file: Annotated[str, Meta(description="Output .safetensors file, relative to this file.")] | None = None
     keep: (
         Annotated[
             Literal["last", "best"],
             Meta(
-                description="The round that the file keeps: the last, or the best by metrics.score. "
-                "Default: last, unless a linear model tested clearly better before."
+                description="Which round to save; best uses metrics.score. Default: last, unless an earlier linear "
+                "model tested clearly better."
             ),
         ]
         | None
     ) = None
     init_std: (
-        Annotated[float, Meta(gt=0, le=1e6, description="Deviation of normal initial weights. Default: the model's.")]
+        Annotated[float, Meta(gt=0, le=1e6, description="Std of a normal initialization. Default: the model's own.")]
         | None
     ) = None
     own_start: (
-        Annotated[bool, Meta(description="Whether each node without a server draws its own weights. Default: false.")]
-        | None
+        Annotated[bool, Meta(description="Whether gossip nodes start from different weights. Default: false.")] | None
     ) = None
 
     def __post_init__(self) -> None:
@@ -291,7 +301,8 @@ class TrainingSection(Section, frozen=True):
     lr: Annotated[
         float,
         Meta(
-            gt=0, description=f"Step size. Default: {DEFAULT_LR}; {ADAM_LR} with Adam; {REGRESSION_LR} in a regression."
+            gt=0,
+            description=f"Learning rate. Default: {DEFAULT_LR}; {ADAM_LR} with Adam; {REGRESSION_LR} for regression.",
         ),
     ] = DEFAULT_LR
     momentum: (
@@ -302,23 +313,25 @@ class TrainingSection(Section, frozen=True):
         | None
     ) = None
     worker_momentum: Annotated[
-        float, Meta(ge=0, lt=1, description="Momentum of sent gradients. It lowers the noise in which attacks hide.")
+        float, Meta(ge=0, lt=1, description="Client-side gradient momentum; reduces noise that hides attacks.")
     ] = 0.0
-    weight_decay: Annotated[float, Meta(ge=0, description="Weight decay of each node's steps.")] = 0.0
+    weight_decay: Annotated[float, Meta(ge=0, description="Weight decay of the local optimizer.")] = 0.0
     milestones: Annotated[
         tuple[Annotated[int, Meta(ge=1)], ...], Meta(description="Rounds after which lr is multiplied by lr_decay.")
     ] = ()
     lr_decay: Annotated[float, Meta(gt=0, le=1, description="Factor at each milestone. Default: 0.5.")] | None = None
-    batch_size: Annotated[int, Meta(ge=1, description="Number of samples in a batch.")] = 32
-    local_steps: Annotated[int, Meta(ge=1, description="Steps per round. Default: 1, or 5 in an update.")] | None = None
+    batch_size: Annotated[int, Meta(ge=1, description="Batch size.")] = 32
+    local_steps: (
+        Annotated[int, Meta(ge=1, description="Local steps per round. Default: 5 when sending updates, else 1.")] | None
+    ) = None
     local_epochs: Annotated[int, Meta(ge=1, description="Epochs per round, instead of local_steps.")] | None = None
-    prox_mu: Annotated[float, Meta(ge=0, description="FedProx's pull of local steps to the round's start.")] = 0.0
-    server_lr: Annotated[float, Meta(gt=0, description="Step size with which the aggregated update is applied.")] = 1.0
-    server_momentum: Annotated[float, Meta(ge=0, lt=1, description="Momentum of the aggregated update's step.")] = 0.0
+    prox_mu: Annotated[float, Meta(ge=0, description="Coefficient of the FedProx proximal term.")] = 0.0
+    server_lr: Annotated[float, Meta(gt=0, description="Server learning rate.")] = 1.0
+    server_momentum: Annotated[float, Meta(ge=0, lt=1, description="Server momentum, as in FedAvgM.")] = 0.0
     class_weights: (
         Annotated[
             Literal["none", "balanced"] | dict[str, Annotated[float, Meta(gt=0, le=1e6)]],
-            Meta(description="Weights of the classes in the loss: none, balanced, or a table."),
+            Meta(description="Class weights in the loss: none, balanced, or a table."),
         ]
         | None
     ) = None
@@ -331,21 +344,21 @@ class TrainingSection(Section, frozen=True):
     optimizer: (
         Annotated[
             Literal["sgd", "adam", "adamw"],
-            Meta(description="Optimiser of the nodes. In local steps, its state starts anew each round. Default: sgd."),
+            Meta(description="Local optimizer. With local steps, its state is reset every round. Default: sgd."),
         ]
         | None
     ) = None
     lr_schedule: (
         Annotated[
             Literal["constant", "inverse_sqrt", "cosine"],
-            Meta(description="Course of lr: divided by sqrt(round), or a cosine that ends at 0. Default: constant."),
+            Meta(description="Learning rate schedule: lr / sqrt(round), or cosine decay to 0. Default: constant."),
         ]
         | None
     ) = None
     augment: (
         Annotated[
             tuple[Literal["crop", "flip"], ...],
-            Meta(description="Changes of training images: crop shifts by up to 4 pixels, and flip mirrors half."),
+            Meta(description="Image augmentation: random crop (shifts up to 4 pixels) and horizontal flip."),
         ]
         | None
     ) = None
@@ -362,26 +375,32 @@ class AggregationSection(Section, frozen=True):
         Annotated[
             str,
             Meta(
-                description="An aggregator or a chain, or auto for the advised one. Default: mean with f = 0; else "
-                "arc | caf, ios without a server, or arc | bounded_mean for the model linear."
+                description="Aggregator or chain; auto is recommended. Default: mean with f = 0; otherwise arc | caf,"
+                " ios in gossip, or arc | bounded_mean for the linear model."
             ),
         ]
         | None
     ) = None
     f: (
         Annotated[
-            int, Meta(ge=0, description="Attackers to withstand. Default: the most that send to one honest node.")
+            int,
+            Meta(
+                ge=0,
+                description="Byzantine nodes to tolerate. Default: the most simulated attackers that send to one "
+                "honest node.",
+            ),
         ]
         | None
     ) = None
     sample_weights: Annotated[
-        bool, Meta(description="Whether mean and the like weigh nodes by their samples, up to twice the median.")
+        bool, Meta(description="Whether to weight nodes by sample count, capped at twice the median.")
     ] = False
 
 
 class AttackSection(Section, frozen=True):
     name: Annotated[
-        str | dict[int, str], Meta(description="Attack of all or by id, such as alie(z=1.5), label_flip or none.")
+        str | dict[int, str],
+        Meta(description="Attack, or attacks by node id, such as alie(z=1.5), label_flip or none."),
     ] = "sign_flip"
     knowledge: Annotated[
         Literal["omniscient", "own"],
@@ -401,24 +420,27 @@ class MetricsSection(Section, frozen=True):
         tuple[str, ...], Meta(description="Live monitors: prometheus:PORT, tensorboard:FOLDER or mlflow:URI.")
     ] = ()
     every: Annotated[int, Meta(ge=1, description="Rounds between evaluations. The last is always evaluated.")] = 1
-    audit: Annotated[bool, Meta(description="Whether to measure each node's influence, which takes time.")] = True
+    audit: Annotated[bool, Meta(description="Whether to record aggregation weights, at some overhead.")] = True
     digests: Annotated[
         bool,
-        Meta(description="Whether a star compares its models each round. Default: false; `byzflow node` always does."),
+        Meta(
+            description="Whether to verify that all nodes hold the server's model. Default: false; `byzflow node` "
+            "always does."
+        ),
     ] = False
     score: (
         Annotated[
             Literal["accuracy", "balanced_accuracy", "auc", "r2"],
-            Meta(description="Metric by which sweeps compare and choose. Default: accuracy, or r2 in a regression."),
+            Meta(description="Metric for sweeps and model selection. Default: accuracy, or r2 for regression."),
         ]
         | None
     ) = None
     sites: Annotated[bool, Meta(description="Whether each site with its own test data reports its metrics.")] = True
-    mean_of_last: Annotated[int, Meta(ge=1, description="Number of last evaluations whose mean is the result.")] = 1
+    mean_of_last: Annotated[int, Meta(ge=1, description="Number of final evaluations to average.")] = 1
 
 
 class Config(Section, frozen=True):
-    """The whole file."""
+    """A validated config file."""
 
     federation: FederationSection = FederationSection()
     server: AddressSection = AddressSection()

@@ -17,7 +17,7 @@ from byzflow.learning.description.schema import Description
 COLUMNS_COMMENT = """\
 # The kind of a column decides which of its other keys count:
 #   kind = "number"   one input: (value - centre) / scale; a missing value counts as the centre
-#   kind = "word"     one input for each of the words; take it for codes, too
+#   kind = "word"     categorical: one-hot over the values in `words`; also for numeric codes
 #   kind = "unused"   the column is left out
 # Add missing = ["-9", "unknown"] for cells that mean "no value". Then let `byzflow describe --update`
 # find centre and scale again.
@@ -43,7 +43,7 @@ def load_description(path: str | Path, *, complete: bool = True) -> Description:
 
 def format_description(description: Description) -> str:
     data = msgspec.to_builtins(description)
-    lines = ["# The description of the data. Give it to all nodes, and name it in data.description."]
+    lines = ["# Data schema. Copy it to all nodes, and set data.description to its path."]
     lines += [f"format = {formats.DESCRIPTION}", ""]
     lines += _format_table("[label]", data["label"])
     if description.array is not None:

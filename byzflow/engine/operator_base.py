@@ -51,10 +51,10 @@ class Step:
 
 @dataclass(frozen=True)
 class Operator:
-    """Base class of all operators: immutable, thread-safe functions from n rows to one or more rows.
+    """Base class for aggregators, pre-aggregators and attacks. Operators are immutable and thread-safe.
 
-    `parse` returns one by its name. A call returns the result, and `explain` returns it with its audit. To write your
-    own, derive from `Mixing`, `CoordinateWise`, `PreAggregator` or `RowsOperator`. Its fields are its parameters.
+    `parse` creates one by name. Calling it returns the aggregate, and `explain` adds diagnostics. To write your own,
+    subclass `Mixing`, `CoordinateWise`, `PreAggregator` or `RowsOperator`, with parameters as dataclass fields.
 
     >>> import byzflow
     >>> import torch

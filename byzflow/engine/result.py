@@ -9,22 +9,21 @@ from torch import Tensor
 
 @dataclass(frozen=True, eq=False)
 class Aggregation:
-    """The value of one robust step and the audit of the participants.
+    """The result of one aggregation, with per-participant diagnostics.
 
     Attributes
     ----------
-    value : the result, in the kind, dtype and device of the rows.
-    operator : the spec that ran, with the f that it had.
-    n : the number of rows that took part.
-    weights : the weight of each input row in the result, (n,) float64; 0 for a rejected row, and None without an audit.
-        For a column rule, it is the share over a sample of coordinates.
-    distances : the distance of each input row to the result, (n,) float64; inf for a rejected row. None unless all
-        stages are mixings, whose Gram holds it; `byzflow.engine.row_audit.measure_distances` measures it in one more
-        pass.
-    rejected : the rows that held NaN or Inf.
-    votes : missing participants that voted for no change; see `byzflow.aggregation.participation`.
-    bound_exceeded : whether more rows were rejected than the f that was declared.
-    state : extras for the next call of the same operator; empty for a rule without state.
+    value : the aggregate, with the structure, dtype and device of one update.
+    operator : the spec that ran, including its effective f.
+    n : the number of aggregated updates.
+    weights : the aggregation weight of each update, (n,) float64; 0 if rejected, and None without an audit. For
+        coordinate-wise aggregators, it is estimated from a sample of coordinates.
+    distances : the distance from each update to the aggregate, (n,) float64; inf if rejected. None unless every stage
+        is a `Mixing`; `byzflow.engine.row_audit.measure_distances` then computes it in an extra pass.
+    rejected : indices of the updates that contained NaN or Inf.
+    votes : missing participants that were replaced by zero updates; see `byzflow.aggregation.participation`.
+    bound_exceeded : whether more than f updates were rejected.
+    state : keyword arguments to pass to the next call; empty for a stateless aggregator.
 
     >>> import byzflow
     >>> import torch

@@ -34,7 +34,7 @@ HEAD_STAGE = "between"
 
 @dataclass(frozen=True)
 class Clusters:
-    """The groups in which nodes mix, and how often these change and mix with each other.
+    """Settings for clustered (hierarchical) training.
 
     Parameters
     ----------

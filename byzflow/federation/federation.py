@@ -61,39 +61,39 @@ MAX_WORKER_LAG_ROUNDS = 16  # a worker of a star that is later than this is lost
 
 
 class Federation(deprecated.Federation):
-    """Nodes that train one model together, or one model each, round by round.
+    """A federated or peer-to-peer training run over a set of nodes.
 
         async with Federation(nodes, "star", "auto", f=2) as federation:
             history = await federation.run(rounds=10)
 
-    In a star, a server aggregates the updates of the nodes, and gives all of them the same step. In any other graph,
-    each node trains, and then aggregates its model with those of its neighbours.
+    In a star topology, a server aggregates the nodes' updates, and every node applies the same step. In any other
+    topology, each node trains locally and then mixes its model with its neighbours' models (gossip).
 
     Parameters
     ----------
-    nodes : honest and Byzantine nodes, by id or in a list (ids 0, 1, ...). A node is an object here or on a worker, or
-        a `VirtualNode`, which has its own id and is built at the start.
+    nodes : honest and Byzantine nodes, as a mapping by id or a list (ids 0, 1, ...). Each is a local object, an object
+        on a worker, or a `VirtualNode`, which has its own id and is built at startup.
     topology : "star", `Clusters` ("cluster", "cluster:3"), or anything that `byzflow.topology.topology` reads.
-    aggregator : "auto" for the advised one, a chain such as "nnm | trimmed_mean", or an operator. If only f > 0 is
-        given, it is "arc | caf" in a star, and "ios" in any other graph.
-    f : number of Byzantine nodes to withstand, among those whose vectors one node receives. In a graph, these are its
-        neighbours.
+    aggregator : "auto" (recommended), a chain such as "nnm | trimmed_mean", or an operator. If omitted with f > 0, it
+        is "arc | caf" in a star and "ios" in gossip, for backward compatibility.
+    f : the number of Byzantine nodes to tolerate. In gossip, it counts the neighbours of each node.
     program : a program of your own for each node, a coroutine over a `NodeContext`; see `byzflow.federation.programs`.
-    exchange : in a star, "gradients" or "updates" of several local steps. The default is updates where f > 0, a node
-        is Byzantine or `server_loss` is given, if all honest nodes can make them: a lasting attack does less harm.
+    exchange : what nodes send in a star: "gradients", or "updates" from several local steps, which resist persistent
+        attacks better. Default: updates if f > 0, a node is Byzantine or `server_loss` is given, provided that all
+        honest nodes support them.
     bits : in a star, 16 to send gradients and updates as bfloat16, at half the traffic. None sends them as they are.
-    begin : how the honest nodes begin. "check" raises an error unless all have the same model, "copy" gives them the
-        first node's, and "own" changes nothing. Different models at the start cost most of the accuracy, and the same
-        steps never make them equal.
+    begin : how to initialize honest nodes. "check" raises unless their models are identical, "copy" copies the first
+        node's model, and "own" leaves them unchanged. Different initial models cost most of the accuracy, because
+        identical steps never bring them together.
     roles : "train", "eval", "test", "aggregate" or several joined by "-", by id; "train-eval" if not given.
     server : the server's own model, an object with `apply_server_gradient`, where it has one. Aggregators such as
         "fltrust" compare the nodes with it: then it is a `LearnerNode` with data of its own.
     seed : seed for the nodes that are sampled for each round, and for random graphs.
-    rounds : which nodes count in a round, and how long the others wait for them; see `Rounds`.
+    rounds : client sampling, quorum and deadlines; see `Rounds`.
     adversary : which nodes are Byzantine, and how much they see; see `Adversary`.
-    supervision : where nodes live, and how dead workers are replaced; see `Supervision`.
+    supervision : worker backend and restart policy; see `Supervision`.
     checkpoint : where the run is saved, and whether it resumes from there; see `Checkpoint`.
-    reports : which results of a round are measured, and where they go; see `Reports`.
+    reports : evaluation and logging; see `Reports`.
     server_loss : for "loss_selection", a function from a model, a flat vector (d,), to its loss on clean samples.
 
     Raises

@@ -165,13 +165,13 @@ class ByzantineNode(Node):
 
 
 class AttackNode(ByzantineNode):
-    """A malicious node that runs a registered attack, such as "alie" or "sign_flip(scale=4)", together with the others.
+    """A simulated Byzantine node that runs an attack such as "alie", colluding with the other attackers.
 
     Parameters
     ----------
-    attack : the text of an attack, or an operator.
-    learner : an honest node with the attacker's own data. The attack then uses its honest vector, and no other. Without
-        it, the attack sees the vectors of the honest nodes.
+    attack : an attack spec such as "sign_flip(scale=4)", or an operator.
+    learner : an honest node holding the attacker's data. If given, the attack sees only this node's update. Otherwise
+        it sees the updates of all honest nodes.
 
     >>> import byzflow
     >>> import torch
@@ -337,7 +337,7 @@ class PoisonedNode(AttackNode):
 
 
 class LearnerNode(HonestNode):
-    """A `Learner` that takes part in a federation.
+    """An honest node that trains a PyTorch module on local data.
 
         LearnerNode(module, (x, y), lr=0.1, momentum=0.9, seed=3)
         LearnerNode(module, loader, local_steps=20, test=split, device="auto")
@@ -348,11 +348,11 @@ class LearnerNode(HonestNode):
     data : with a module, its training data: tensors (x, y), or a loader.
     settings : with a module, further arguments of its `Learner`, such as `lr`, `local_steps`, `seed` and `device`.
     test : test data for `evaluate`: (x, y), a `Split` or a loader. Nothing is evaluated without it.
-    validation : data for `evaluate` to measure the task's score as "validation", by which settings are chosen.
-    site_test, min_site_rows : the test data (x, y) of this site alone, and the samples that `evaluate_site` needs.
-    aim : samples with the labels that an attack wants, for `evaluate` to measure "attack_success".
-    worker_momentum : if > 0, the node sends a running mean of its gradients, in which less noise hides attacks.
-    server_lr, server_momentum : step size and momentum of the step that all nodes take with aggregated updates.
+    validation : data for model selection. `evaluate` reports the task's score on it as "validation".
+    site_test, min_site_rows : this site's local test set (x, y), and the minimum size that `evaluate_site` requires.
+    aim : samples with an attacker's target labels, on which `evaluate` measures "attack_success".
+    worker_momentum : if > 0, the node sends a moving average of its gradients, reducing the noise that hides attacks.
+    server_lr, server_momentum : learning rate and momentum with which the aggregated update is applied.
 
     >>> import byzflow
     >>> import torch

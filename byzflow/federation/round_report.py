@@ -224,7 +224,7 @@ Sink = Callable[[RoundReport], None]
 
 @dataclass(frozen=True)
 class Reports:
-    """The results that are measured in a round, and where they go.
+    """Evaluation and logging settings.
 
     Parameters
     ----------
@@ -353,7 +353,7 @@ def flatten_report(report: RoundReport) -> dict[str, float]:
 
 
 class RoundFile:
-    """A file with one line for each round: a table if its name ends in .csv, whole reports as JSON if in .jsonl.
+    """A per-round log: metrics in a .csv file, or full reports in a .jsonl file.
 
     RoundFile("metrics.csv", metrics=("accuracy", "loss"))
 

@@ -133,7 +133,7 @@ def format_coefficients(coefficients: Coefficients | None, is_regression: bool) 
         rows.append([*row, marks.get(name, "")])
     widths = [max(map(len, cells)) for cells in zip(*rows, strict=True)]
     meaning = "the prediction" if is_regression else "the log odds" if has_odds else "the score of each class"
-    lines = [f"coefficients: the change of {meaning} for one unit of a column, or for a word against the first one"]
+    lines = [f"coefficients: change in {meaning} per unit of a feature, or relative to its first category"]
     lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     if len(by_output[0]) > MAX_LINES or len(coefficients) > MAX_OUTPUTS:
         lines.append("--json has all coefficients")

@@ -283,7 +283,7 @@ def _check_columns(
         log.warning("%s: the columns %s are not used, because the description lacks them", path, join_words(others))
     for name, words in (train.unknown | test.unknown).items():
         shown = _join_shown_words(words, screen.list_shown_words(name))
-        _warn_once(f"{path}: column {name} has unknown words or rare ones, which count as missing: {shown}")
+        _warn_once(f"{path}: column {name} has unknown or rare categories, which count as missing: {shown}")
     if far := [name for name, magnitude in train.magnitude.items() if magnitude > FAR_MAGNITUDE]:
         log.warning("%s: the numbers in %s are far from the common scale: check their unit", path, join_words(far))
 
@@ -334,7 +334,7 @@ def _format_column_lines(description: Description, findings: Findings) -> list[s
         if column.kind == "number":
             text = f"number, centre {column.centre:.4g}, scale {column.scale:.4g}"
         elif column.kind == "word":
-            text = f"one input for each of {len(column.words)} words: {join_words(column.words, 8)}"
+            text = f"one-hot, {len(column.words)} categories: {join_words(column.words, 8)}"
         else:
             text = f"not used: {column.reason or 'the description says so'}"
         missing = findings.missing.get(column.name)

@@ -17,7 +17,7 @@ from byzflow.operators import seeded
 
 
 def make_model(name: str, shape: tuple[int, ...], classes: int, seed: int = 0) -> nn.Sequential:
-    """Return a model from samples of this shape to (batch, classes) scores, such as "softmax", "mlp" or "cnn".
+    """Build a model such as "softmax", "mlp" or "cnn" that maps inputs of this shape to (batch, classes) logits.
 
     The initial weights depend on the seed alone. Raises SpecError for an unknown name, and ModelError for a bad shape.
     """

@@ -91,7 +91,7 @@ class TrainedModel:
             hint = suggest_columns(absent, [*samples.columns, *samples.unused], self.description.columns)
             raise DataError(f"the columns {join_words(absent)} are missing: add them, even if they are empty{hint}")
         for name, words in findings.unknown.items():
-            log.warning("column %s has unknown words, which count as missing: %s", name, join_words(words))
+            log.warning("column %s has unknown categories, which count as missing: %s", name, join_words(words))
         _warn_of_far_numbers(self.description, samples)
         if self.description.standardize is not None:
             return standardize(torch.from_numpy(inputs), self.description.standardize)

@@ -42,22 +42,23 @@ def parse(
     registry: Registry | None = None,
     kind: Literal["aggregator", "attack"] | None = None,
 ) -> Operator:
-    """Return the operator of a spec such as "arc | nnm | trimmed_mean(f=2)"; `f` fills each f that is not written.
+    """Create an operator from a spec such as "arc | nnm | trimmed_mean(f=2)".
 
-    The name "auto" stands for the advised aggregator of a server, and needs f.
+    The name "auto" selects the recommended server-side aggregator, and requires f.
 
     Parameters
     ----------
     spec : names with their parameters, joined by "|", or an operator.
-    f : the number of malicious participants to withstand, or of updates that an attack makes.
-    preset : "byzfl", "byzpy", "flower", "garfield" or "paper". It fills other open parameters with the values that this
-        library uses. It sets parameters only: a definition that a library gets wrong stays right.
+    f : the number of Byzantine participants to tolerate or, for an attack, to simulate. It applies to every stage that
+        does not set its own f.
+    preset : "byzfl", "byzpy", "flower", "garfield" or "paper". Unset parameters get that source's defaults. A preset
+        does not reproduce a library's bugs.
     registry : where to look up names. Default: `installed()`.
     kind : "aggregator" or "attack", to suggest only such names for an unknown one.
 
     Returns
     -------
-    operator : an `Operator`, which is a `Chain` for several stages. Its text is a spec again.
+    operator : an `Operator`, or a `Chain` for several stages. `str(operator)` returns its spec.
 
     Raises
     ------

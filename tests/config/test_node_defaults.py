@@ -62,8 +62,8 @@ def test_the_defaults_of_the_model_linear_are_told(f: int) -> None:
     rounds = config.federation.rounds
     name = " | ".join(stage.name for stage in Resolved(config, "star").aggregator.parts)
 
-    assert f"for {rounds} at most." in MEANINGS["federation.rounds"]
-    assert (f"or {name} for the model linear" if f else f"{name} with f = 0") in DEFAULTS["aggregation.aggregator"]
+    assert f"up to {rounds} rounds." in MEANINGS["federation.rounds"]
+    assert (f"or {name} for the linear model" if f else f"{name} with f = 0") in DEFAULTS["aggregation.aggregator"]
 
 
 @pytest.mark.filterwarnings("ignore:the link to")

@@ -178,7 +178,7 @@ def test_an_edited_description_is_used(folder: Path, caplog: pytest.LogCaptureFi
     learners._log_once.cache_clear()  # an earlier test may have logged the same lines
     with caplog.at_level("INFO", "byzflow.data"):
         byzflow("run", "run.toml", federation_rounds=1, data_description="data.toml")
-    for line in ("pain: one input for each of 3 words", "bed: not used", "scale 16.33; 10 missing", "a: 20, b: 20"):
+    for line in ("pain: one-hot, 3 categories", "bed: not used", "scale 16.33; 10 missing", "a: 20, b: 20"):
         assert line in caplog.text
     assert load_model("model.safetensors").encode({"pain": 2, "chol": -9}).tolist() == [[0, 0, 1, 0]]
 

@@ -15,7 +15,7 @@ SUPERVISOR = "supervisor"
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """The values of one type and round, in the order of the requested senders, and the senders without a value."""
+    """Received messages in sender order, and the senders that did not reply."""
 
     values: Mapping[NodeId, Any]
     missing: tuple[NodeId, ...] = ()

@@ -80,7 +80,7 @@ class Agreement(NodeProcess):
                     task.cancel()
                 await asyncio.gather(agreeing, refused, return_exceptions=True)
         assert description is not None
-        self.say(f"the description of the data is {description.digest()}")
+        self.say(f"the data schema is {description.digest()}")
         return self._make_process(self._pending.deploy(description), self.id, **self._options)
 
     async def _agree_on_description(self) -> Description:

@@ -27,7 +27,7 @@ CUT_DURATION_ROUNDS = 5  # how long a network stays in two parts
 
 @dataclass(frozen=True)
 class Rounds:
-    """The nodes that count in a round, their weights, and how long the others wait for them.
+    """Round settings: client sampling, weighting, quorum and deadlines.
 
     Missing nodes never lower f, see `byzflow.aggregation.participation`.
 

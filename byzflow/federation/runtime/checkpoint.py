@@ -33,7 +33,7 @@ OUTDATED_MODEL = "outdated_model"
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """Where a federation is saved, whether the run resumes from there, and the file of the trained model.
+    """Settings for checkpointing, resuming and saving the trained model.
 
     Parameters
     ----------

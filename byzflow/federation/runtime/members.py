@@ -137,7 +137,7 @@ INLINE = "inline"
 
 
 class VirtualNode:
-    """A node that is described now and built later. Thousands of them need little memory.
+    """A node that is constructed lazily, so that thousands of them need little memory.
 
         VirtualNode(MyNode, "a", args=(model,), backend="process:")
         VirtualNode(lambda: LearnerNode(make_model("mlp", shape, 10), data), 3, pool=Workers("process:", 4))

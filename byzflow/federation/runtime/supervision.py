@@ -72,7 +72,7 @@ MAX_PARALLEL_STARTS = 8
 
 @dataclass(frozen=True)
 class Supervision:
-    """The workers on which nodes live, and how dead workers are replaced.
+    """The worker backend and restart policy of a federation.
 
     Parameters
     ----------
