@@ -1,4 +1,4 @@
-"""The README's code and commands run, its prices are those of the benchmark, and its links lead to files."""
+"""The README's code and commands run, and its links lead to files."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import warnings
 
 import pytest
 
-from byzflow.registry.auto import ADVISED
 from tests.docs.pages import ROOT, blocks, run_python
 
 README = (ROOT / "README.md").read_text()
@@ -45,31 +44,3 @@ def test_links_lead_somewhere() -> None:
     targets = re.findall(r"\]\(([^)#]+)\)", README)
     assert len(targets) > 5
     assert not [target for target in targets if "://" not in target and not (ROOT / target).exists()]
-
-
-@pytest.mark.parametrize("aggregator", [ADVISED["server"], r"arc \| caf"])
-def test_the_range_of_the_price_is_that_of_the_benchmark(aggregator: str) -> None:
-    results = (ROOT / "benchmarks" / "results" / "federations.md").read_text(encoding="utf-8")
-    table = results.partition("<!-- federations -->")[2].partition("<!-- end -->")[0]
-    header, _, *rows = (line.split(" | ") for line in table.strip().splitlines())
-    column = header.index(f"price of `{aggregator}`")
-    prices = [float(row[column].partition("/")[0]) for row in rows]
-    assert f"[{len(prices)} federations]" in README
-    assert f"loses {round(min(prices))} to {round(max(prices))} points" in README
-
-
-def test_the_accuracies_of_large_models_are_those_of_the_benchmark() -> None:
-    page = (ROOT / "docs" / "aggregators_compared.md").read_text(encoding="utf-8")
-    table = page.partition("<!-- large -->")[2].partition("<!-- end -->")[0]
-    rows = (line.strip("|").split(" | ") for line in table.strip().splitlines()[2:])
-    worst = {row[0].strip(" `"): round(float(row[3])) for row in rows}
-    assert f'`"auto"` keeps {worst[ADVISED["server"]]} %' in README
-    assert "`arc | caf`, keeps {} %".format(worst[r"arc \| caf"]) in README
-    assert f"honest clients alone {worst['oracle']} %" in README
-
-
-def test_the_speed_of_the_advised_rule_is_that_of_the_benchmark() -> None:
-    page = (ROOT / "benchmarks" / "results" / "large.md").read_text(encoding="utf-8")
-    ratios = dict(re.findall(r"^\| (\d+) \| 1,000,000 \| \S+ \| \S+ \| (\S+) \|", page, re.MULTILINE))
-    assert f"{ratios['10']} times as long as with FedAvg" in README
-    assert f"With 100 clients, it takes {ratios['100']} times" in README

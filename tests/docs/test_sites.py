@@ -94,7 +94,7 @@ def test_four_csv_files_give_a_prediction(practice: Path, caplog: pytest.LogCapt
 def test_both_files_of_the_guide_have_the_aggregator_that_it_names(practice: Path) -> None:
     one, many = (Resolved(config.load(name), "star").aggregator for name in ("clinics.toml", "sites.toml"))
     assert str(one) == str(many)
-    assert f"takes `{' | '.join(stage.name for stage in one.parts)}`" in PAGE
+    assert f"selects `{' | '.join(stage.name for stage in one.parts)}`" in PAGE
 
 
 def test_a_site_sees_its_claim(practice: Path) -> None:

@@ -235,15 +235,15 @@ def test_the_documentation_has_every_format() -> None:
 
 def test_the_manual_has_the_formats_of_this_version() -> None:
     constants = {
-        "checkpoints of federations": "CHECKPOINT",
+        "federation checkpoints": "CHECKPOINT",
         "ledgers": "LEDGER",
         "audits": "AUDIT",
-        "reports of rounds": "ROUNDS",
+        "round reports": "ROUNDS",
         "sweeps": "SWEEP",
-        "states in Lightning": "LIGHTNING",
-        "faults of ranks": "FAULTS",
+        "Lightning state": "LIGHTNING",
+        "rank fault logs": "FAULTS",
         "models": "MODEL",
-        "descriptions of the data": "DESCRIPTION",
+        "data schemas": "DESCRIPTION",
     }
     page = (ROOT / "docs" / "compatibility.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| ([\w ,]+) \| (\d+) \|", page, re.MULTILINE)

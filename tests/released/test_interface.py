@@ -133,8 +133,8 @@ def test_a_release_is_not_broken(release: str, interface: ModuleType, rest: dict
 
 
 def find_unlisted_members(interface: ModuleType, reference: str) -> list[str]:
-    """Return the members of public classes that 0.2.0 lacks, and that the reference does not list as `Class.member`."""
-    lines = Path(__file__).with_name("members_0.2.0.txt").read_text(encoding="utf-8").splitlines()
+    """Return the members of public classes that 0.4.0 lacks, and that the reference does not list as `Class.member`."""
+    lines = Path(__file__).with_name("members_0.4.0.txt").read_text(encoding="utf-8").splitlines()
     released = {name: members for name, *members in map(str.split, lines)}
     known: dict[type, set[str]] = {}
     for name in sorted({*released, *re.findall(r"^   (byzflow[\w.]+)$", reference, re.MULTILINE)}):
