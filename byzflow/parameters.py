@@ -26,9 +26,7 @@ def param(help: str, default: Any = MISSING, *, kw_only: bool = False, **bounds:
     return field(default=default, kw_only=kw_only, metadata={"help": help, "bounds": bounds})
 
 
-def faults(
-    help: str = "number of Byzantine updates to tolerate", default: Any = MISSING, *, le: float = math.inf
-) -> Any:
+def faults(help: str = "rows that may be Byzantine", default: Any = MISSING, *, le: float = math.inf) -> Any:
     """Declare the parameter `f`, an int >= 0. `parse(spec, f=...)` fills it in where the spec does not set it."""
     bounds: dict[str, Any] = {"ge": 0} if le == math.inf else {"ge": 0, "le": le}
     return param(help, default, **bounds)

@@ -38,7 +38,7 @@ NAMES_PER_LINE = 8
 NAMES_PER_BRIEF_LINE = 24
 SIGNATURE_WIDTH = 80
 COMMON_HELP = {
-    "number of Byzantine updates to tolerate",
+    "rows that may be Byzantine",
     "number of neighbours that may be Byzantine",
     "Number of Byzantine updates to produce.",
     "The updates that the attackers see.",

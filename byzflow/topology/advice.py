@@ -110,7 +110,7 @@ def _suggest_aggregator(graph: Topology, operator: Operator, f: int, min_vectors
     """Return a message that names a certified aggregator for this graph, or says that no aggregator is certified."""
     certified = _find_certified_aggregator(graph, f, min_vectors)
     if isinstance(operator, ClampedMixing):
-        proof = f"mixing by {operator.name} never makes the longest honest model longer, but agreement is not proven"
+        proof = f"mixing by {operator.name} never increases the largest honest model norm, but agreement is not proven"
         return f"{proof}; it is for {certified}" if certified else proof
     if certified:
         return f"nothing is proven for {operator.name}: use {certified}, which is certified on this graph"

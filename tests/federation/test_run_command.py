@@ -62,7 +62,13 @@ def file(tmp_path: Path) -> str:
 
 
 def test_the_example_learns_with_three_of_ten_malicious() -> None:
-    result = run(str(EXAMPLE), "--json", DIGESTS)
+    result = run(str(EXAMPLE), "--json")
+    assert result.exit_code == 0, result.output
+    assert json.loads(result.stdout)["metrics"]["accuracy"] >= 0.75  # the plain mean has 0.09
+
+
+def test_the_default_aggregator_gives_the_attackers_of_the_example_little_weight() -> None:
+    result = run(str(EXAMPLE), "--json", DIGESTS, "--set=aggregation.aggregator=arc | caf")
     assert result.exit_code == 0, result.output
     found = json.loads(result.stdout)
     assert found["rounds"] == 60
