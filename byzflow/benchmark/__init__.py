@@ -1,6 +1,8 @@
 """The benchmark behind the advice on aggregators, which `byzflow benchmark` runs.
 
-`tasks` has the 18 federations, with their `images`, `sites` and `models`. `training` runs many seeds at once, with
-byzflow's own aggregators and attacks. `cells` finds the runs that are left, and trains them on workers. `results` has
-the known accuracies and the figures that follow from them, which `tables` shows.
+`cells` trains the runs that are left on workers, and stores them. `drawn` has the tasks of `--tasks`, and `drawn_cells`
+plans their runs.
+
+Without `--tasks`, the command trains the 18 fixed federations of `tasks`, with their `images`, `sites` and `models`.
+Their `training` stays as it is, so that stored results stay valid. `tables` shows their `results`.
 """

@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 
@@ -17,6 +17,10 @@ from byzflow.actors.calls import task_group
 from byzflow.actors.subtask import Pool, SubTask
 from byzflow.aggregation.attack_extras import list_inner_operators
 from byzflow.aggregation.participation import count_required_participants
+from byzflow.benchmark.drawn.data import check_data
+from byzflow.benchmark.drawn.results import WITH_VALIDATION
+from byzflow.benchmark.drawn.runner import run_cell
+from byzflow.benchmark.drawn.tasks import find_task
 from byzflow.benchmark.results import Results, list_cases
 from byzflow.benchmark.tasks import CASES_WITHOUT_OPERATOR, FEDAVG, SEEDS, TASKS
 from byzflow.benchmark.training import Accuracy, count_rounds, make_attack, make_operator, train_runs
@@ -24,10 +28,11 @@ from byzflow.errors import DataError, NotEnoughSenders, WeakAttack, WorkerDied, 
 from byzflow.experiments.identity import hash_module_source, hash_settings
 from byzflow.experiments.store import Result, Run, Store
 from byzflow.experiments.trainer import await_with_grace, start_pool
-from byzflow.operators import Operator
+from byzflow.operators import Attack, Operator
 from byzflow.registry.plugins import GROUP, installed
+from byzflow.registry.spec import parse_aggregator
 
-Outcome = tuple[list[tuple[float, float]], float, str]
+Outcome = tuple[list[tuple[float, ...]], float, str]
 """The accuracies of a cell by seed, its CPU seconds, and its error, as plain data."""
 
 
@@ -38,6 +43,15 @@ class Cell:
     rule: str
     federation: str
     case: str
+    _figures: ClassVar[Any] = Accuracy  # the named tuple of one run
+
+    @property
+    def _seeds(self) -> Sequence[int]:
+        return SEEDS
+
+    @property
+    def _rounds(self) -> int:
+        return count_rounds(self.case)
 
     def describe_run(self, seed: int) -> dict[str, Any]:
         """Return the settings of one run. With another version or other code of a plugin, it is another run."""
@@ -49,7 +63,8 @@ class Cell:
 
     def hash_plugins(self) -> list[str]:
         """Return a digest of each module of another package that the cell runs."""
-        return _hash_plugins(self.rule, self.case, TASKS[self.federation].f)
+        attack = "" if self.case in CASES_WITHOUT_OPERATOR else self.case
+        return hash_plugins("mean" if self.rule == FEDAVG else self.rule, attack, TASKS[self.federation].f)
 
     def has_enough_sites(self) -> bool:
         """Return whether the federation has enough sites for the rule and the attack. Raises SpecError for others."""
@@ -58,22 +73,27 @@ class Cell:
             return False
         if self.case in CASES_WITHOUT_OPERATOR:
             return True
-        attack = make_attack(self.case, task.f)
-        if attack.knowledge != "omniscient":
-            return attack.min_senders <= (task.f if attack.knowledge == "colluders" else 1)
-        try:
-            with warnings.catch_warnings(action="ignore", category=WeakAttack):
-                attack.check(task.n - task.f)
-        except NotEnoughSenders:
-            return False
-        return True
+        return can_attack(make_attack(self.case, task.f), task.n - task.f)
+
+
+def can_attack(attack: Attack, honest: int) -> bool:
+    """Return whether an attack gets enough updates beside so many honest clients."""
+    if attack.knowledge != "omniscient":
+        return attack.min_senders <= (attack.f if attack.knowledge == "colluders" else 1)
+    try:
+        with warnings.catch_warnings(action="ignore", category=WeakAttack):
+            attack.check(honest)
+    except NotEnoughSenders:
+        return False
+    return True
 
 
 @cache
-def _hash_plugins(rule: str, case: str, f: int) -> list[str]:
-    operators = list(make_operator(rule, f).parts)
-    if case not in CASES_WITHOUT_OPERATOR:
-        operators.append(make_attack(case, f))
+def hash_plugins(rule: str, attack: str, f: int) -> list[str]:
+    """Return a digest of each module of another package in an aggregator and in an attack, which may be empty."""
+    operators = [parse_aggregator(rule, f)]
+    if attack:
+        operators.append(make_attack(attack, f))
     modules = {type(operator).__module__ for operator in _add_inner_operators(operators) if _is_plugin(operator)}
     return sorted(map(hash_module_source, modules))
 
@@ -90,11 +110,14 @@ def _is_plugin(operator: Operator) -> bool:
 
 
 def find_missing_data(names: Iterable[str]) -> dict[str, list[str]]:
-    """Return those of these federations whose data are not on this machine, by the reason."""
+    """Return those of these federations or drawn tasks whose data are not on this machine, by the reason."""
     missing: dict[str, list[str]] = {}
     for name in names:
         try:
-            TASKS[name].split.check_data()
+            if name in TASKS:
+                TASKS[name].split.check_data()
+            else:
+                check_data(find_task(name))
         except DataError as error:
             missing.setdefault(str(error), []).append(name)
     return missing
@@ -124,28 +147,32 @@ def is_known(cell: Cell, known: Results) -> bool:
     return cell.case in known.get(cell.rule, {}).get(cell.federation, {}) and not cell.hash_plugins()
 
 
-def read_finished_cells(store: Store, cells: Iterable[Cell]) -> dict[Cell, list[Accuracy]]:
-    """Return the accuracies of those of these cells that the database has."""
+def read_finished_cells(store: Store, cells: Iterable[Cell]) -> dict[Cell, list[Any]]:
+    """Return the figures of those of these cells that the database has, by seed."""
     stored = store.read_results()
     finished = {}
     for cell in cells:
-        results = [stored.get(cell.compute_id(seed)) for seed in SEEDS]
-        accuracies = [_read_accuracy(result) for result in results if result is not None and not result.error]
-        if len(accuracies) == len(SEEDS):
-            finished[cell] = accuracies
+        results = [stored.get(cell.compute_id(seed)) for seed in cell._seeds]
+        figures = [_read_figures(cell, result) for result in results if result is not None and not result.error]
+        if len(figures) == len(results):
+            finished[cell] = figures
     return finished
 
 
-def _read_accuracy(result: Result) -> Accuracy:
-    return Accuracy(**{name: value for _, name, value in result.metrics})
+def _read_figures(cell: Cell, result: Result) -> Any:
+    return cell._figures(**{name: value for _, name, value in result.metrics})
 
 
-def _list_stored_runs(cell: Cell, accuracies: Sequence[Accuracy], seconds: float) -> list[Run]:
+def _list_stored_runs(cell: Cell, by_seed: Sequence[Any], seconds: float) -> list[Run]:
     runs: list[Run] = []
-    for seed, accuracy in zip(SEEDS, accuracies, strict=True):
-        metrics = [(count_rounds(cell.case), name, value) for name, value in accuracy._asdict().items()]
-        runs.append((cell.compute_id(seed), cell.describe_run(seed), Result(metrics, seconds / len(SEEDS))))
+    for seed, figures in zip(cell._seeds, by_seed, strict=True):
+        metrics = [(cell._rounds, name, value) for name, value in figures._asdict().items()]
+        runs.append((cell.compute_id(seed), cell.describe_run(seed), Result(metrics, seconds / len(by_seed))))
     return runs
+
+
+def count_runs(cells: Iterable[Cell]) -> int:
+    return sum(len(cell._seeds) for cell in cells)
 
 
 def train_cell(rule: str, federation: str, case: str) -> Outcome:
@@ -153,19 +180,24 @@ def train_cell(rule: str, federation: str, case: str) -> Outcome:
     torch.set_num_threads(1)  # a worker a core
     torch.set_flush_denormal(True)
     start_s = time.process_time()
+    by_seed: Sequence[tuple[float, ...]]
     try:
-        accuracies = train_runs(TASKS[federation], rule, case, SEEDS)
+        if federation in TASKS:
+            by_seed = train_runs(TASKS[federation], rule, case, SEEDS)
+        else:
+            spec = rule.removesuffix(WITH_VALIDATION)
+            by_seed = [run_cell(find_task(federation), spec, case, validation=spec != rule)]
     except Exception as error:  # of a plugin: the other cells go on
         return [], 0.0, format_error(error)
     finally:
         torch.set_flush_denormal(False)
-    return [(overall, worst_site) for overall, worst_site in accuracies], time.process_time() - start_s, ""
+    return [tuple(map(float, figures)) for figures in by_seed], time.process_time() - start_s, ""
 
 
 async def run_cells(
     cells: Sequence[Cell],
     store: Store | None,
-    on_result: Callable[[Cell, list[Accuracy], str], None],
+    on_result: Callable[[Cell, list[Any], str], None],
     on: str = "process:",
     jobs: int | None = None,
     options: Mapping[str, Any] | None = None,
@@ -181,7 +213,7 @@ async def run_cells(
             pairs, seconds, error = await pool.run_subtask(call)
         except WorkerDied as death:
             pairs, seconds, error = [], 0.0, format_error(death)
-        accuracies = [Accuracy(*pair) for pair in pairs]
+        accuracies = [cell._figures(*pair) for pair in pairs]
         if store is not None and not error:
             await asyncio.to_thread(store.add, _list_stored_runs(cell, accuracies, seconds))
         on_result(cell, accuracies, error)
@@ -198,7 +230,7 @@ async def run_cells(
             group.create_task(train_in_turn(pool, pending))
 
 
-def add_cells(results: Results, finished: Mapping[Cell, list[Accuracy]]) -> None:
+def add_cells(results: Results, finished: Mapping[Cell, list[Any]]) -> None:
     """Put the accuracies of finished cells into the results."""
     for cell, accuracies in finished.items():
         results.setdefault(cell.rule, {}).setdefault(cell.federation, {})[cell.case] = accuracies

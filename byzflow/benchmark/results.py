@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -12,8 +13,8 @@ from byzflow.benchmark.tasks import ATTACKS, FEDAVG, LONG_PEACE, ORACLE, PEACE
 from byzflow.benchmark.training import Accuracy
 
 KNOWN_FILE = Path(__file__).with_name("known_results.jsonl")
-Runs = dict[str, list[Accuracy]]
-"""The accuracy for each seed, by attack."""
+Runs = dict[str, list[Any]]
+"""The `Accuracy` of each seed, or the `Figures` of a drawn task, by attack."""
 Results = dict[str, dict[str, Runs]]
 """By rule, and then by federation. A federation with too few sites for the rule is missing."""
 
@@ -36,10 +37,10 @@ def drop_incomplete_federations(results: Results) -> Results:
     return complete
 
 
-def read_results(file: Path) -> Results:
+def read_results(file: Path, figures: Callable[..., Any] = Accuracy) -> Results:
     results: Results = {}
     for rule, name, runs in map(json.loads, file.read_text(encoding="utf-8").splitlines() if file.exists() else []):
-        results.setdefault(rule, {})[name] = {attack: [Accuracy(*run) for run in runs[attack]] for attack in runs}
+        results.setdefault(rule, {})[name] = {attack: [figures(*run) for run in runs[attack]] for attack in runs}
     return results
 
 

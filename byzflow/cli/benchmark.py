@@ -1,4 +1,4 @@
-"""`byzflow benchmark`: an aggregator or an attack on 18 federations, beside the known ones."""
+"""`byzflow benchmark`: the accuracy of an aggregator under faults and attacks, beside known results."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout
+from dataclasses import asdict, dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -20,15 +21,18 @@ from byzflow.errors import DataError, SpecError, suggest_names
 
 if TYPE_CHECKING:
     from byzflow.benchmark.cells import Cell
+    from byzflow.benchmark.drawn.tasks import Task
     from byzflow.benchmark.results import Results
-    from byzflow.benchmark.training import Accuracy
 
 PICTURE_SUFFIXES = (".png", ".pdf", ".svg")
 FILE = click.Path(dir_okay=False, path_type=Path)
 
 
-@click.command(name="benchmark", short_help="Measure an aggregator or an attack on 18 federations.")
+@click.command(name="benchmark", short_help="Measure aggregators under faults and attacks.")
 @click.argument("aggregators", nargs=-1)
+@click.option("--tasks", metavar="SET", help="Draw tasks: all, quick, server, gossip, or a number of them.")
+@click.option("--seed", type=click.IntRange(0, 2**31), help="Seed of --tasks. [default: that of the known results]")
+@click.option("--validation", is_flag=True, help="With --tasks, give AGGREGATORS 200 validation samples.")
 @click.option("--attack", "attacks", multiple=True, metavar="ATTACK", help="Also measure this attack.")
 @click.option(
     "--federations",
@@ -40,7 +44,7 @@ FILE = click.Path(dir_okay=False, path_type=Path)
 @click.option("--database", type=FILE, default="benchmark.db", show_default=True, help="File of finished runs.")
 @add_worker_options
 @click.option("--again", is_flag=True, help="Also train the runs that are done.")
-@click.option("--picture", type=FILE, help="Draw price against protection into this file.")
+@click.option("--picture", type=FILE, help="Plot the results into this file.")
 @click.option("--json", "as_json", is_flag=True, help="Print the accuracy of each run, in place of tables.")
 def command(
     aggregators: tuple[str, ...],
@@ -55,43 +59,126 @@ def command(
     again: bool,
     picture: Path | None,
     as_json: bool,
+    tasks: str | None = None,
+    seed: int | None = None,
+    validation: bool = False,
 ) -> None:
-    """Train AGGREGATORS in peace and under ten attacks, and print them beside the known ones.
+    """Measure the accuracy of AGGREGATORS with and without attacks, beside known results.
 
-    Without arguments, it prints the known results. Start the same command again after a break: it trains the runs
-    that are left. The exit code is 1 if a run failed.
+    With --tasks, it reports no attack, ordinary faults and adaptive attacks separately, with the unprotected run.
+    Without it, it trains 18 small fixed federations under ten attacks.
+
+    Without arguments, it prints the known results. Repeat an interrupted command to resume it. The exit code is 1 if
+    a run failed.
     """
+    trainer = _Trainer(database, on, jobs, parse_worker_options(on, needs, keys, plain))
+    request = _Request(aggregators, tuple(dict.fromkeys(attacks)), again, picture, as_json)
+    if picture is not None:
+        _check_picture(picture)
+    if tasks is None:
+        if seed is not None or validation:
+            raise SpecError(f"{'--validation' if validation else '--seed'} needs drawn tasks: add --tasks quick")
+        _measure_federations(request, trainer, selections)
+    elif selections:
+        raise SpecError("--tasks and --federations select different benchmarks: remove one of them")
+    else:
+        _measure_drawn_tasks(request, trainer, tasks, seed, validation)
+    for error, count in trainer.errors.items():
+        _note(f"{count} runs failed: {error}")
+    if trainer.errors:
+        raise click.exceptions.Exit(1)
+
+
+class _Request(NamedTuple):
+    """The options that both kinds of task take."""
+
+    aggregators: Sequence[str]
+    attacks: Sequence[str]
+    again: bool
+    picture: Path | None
+    as_json: bool
+
+
+def _measure_federations(request: _Request, trainer: _Trainer, selections: Sequence[str]) -> None:
     from byzflow.benchmark import cells, tables
     from byzflow.benchmark.results import KNOWN_FILE, drop_incomplete_federations, read_results
 
-    options = parse_worker_options(on, needs, keys, plain)
-    if picture is not None:
-        _check_picture(picture)
+    aggregators, attacks, again, picture, as_json = request
     names = _select_federations(selections)
     rules = list(dict.fromkeys([*tables.COMPARED, *aggregators]))
     wanted = cells.plan_cells(aggregators, names) + cells.plan_attack_cells(rules, names, attacks)
     _check_enough_sites(wanted, aggregators, attacks)
     results = read_results(KNOWN_FILE)
     wanted = [cell for cell in dict.fromkeys(wanted) if again or not cells.is_known(cell, results)]
-    if wanted and not on.startswith(("ray:", "tcp:")):  # other machines have their own data
+    if wanted and trainer.is_local:
         names = _drop_missing_data(names, selections)
         wanted = [cell for cell in wanted if cell.federation in names]
-    for cell in wanted:  # if it fails, no known figure may stand for it
-        results.get(cell.rule, {}).get(cell.federation, {}).pop(cell.case, None)
-    errors: Counter[str] = Counter()
-    if wanted:
-        finished, errors = _train_cells(wanted, database, again, on, jobs, options)
-        cells.add_cells(results, finished)
+    trainer.add_cells(results, wanted, repeated=set(wanted) if again else set())
     if as_json:
         click.echo(_format_json(results, names))
     else:
         click.echo(tables.format_report(drop_incomplete_federations(results), names, aggregators, attacks))
     if picture is not None:
         tables.draw_picture(drop_incomplete_federations(results), names, picture)
-    for error, count in errors.items():
-        _note(f"{count} runs failed: {error}")
-    if errors:
-        raise click.exceptions.Exit(1)
+
+
+def _measure_drawn_tasks(
+    request: _Request, trainer: _Trainer, selection: str, seed: int | None, validation: bool
+) -> None:
+    from byzflow.benchmark.cells import is_known
+    from byzflow.benchmark.drawn import picture, tables
+    from byzflow.benchmark.drawn.results import KNOWN_SEED, read_known_results
+    from byzflow.benchmark.drawn.tasks import draw_tasks
+    from byzflow.benchmark.drawn_cells import plan_aggregator, plan_baselines
+
+    if validation and not request.aggregators:
+        raise SpecError("--validation needs an aggregator that uses it, such as 'loss_selection(progress=true)'")
+    if request.again and not (request.aggregators or request.attacks):
+        raise SpecError("--again repeats the runs of the given aggregators and attacks: name one")
+    tasks = draw_tasks(selection, KNOWN_SEED if seed is None else seed)
+    named = [cell for rule in request.aggregators for cell in plan_aggregator(rule, tasks, request.attacks, validation)]
+    if named:
+        suitable = {cell.federation for cell in named}
+        tasks = [task for task in tasks if task.name in suitable]
+    baselines = plan_baselines(tasks, request.attacks)
+    repeated = set()
+    if request.again:
+        repeated = {*named, *(cell for cell in baselines if cell.case in request.attacks)}
+    results = read_known_results()
+    wanted = [cell for cell in dict.fromkeys(baselines + named) if cell in repeated or not is_known(cell, results)]
+    if wanted and trainer.is_local:
+        present = _drop_missing_data([task.name for task in tasks], ())
+        tasks = [task for task in tasks if task.name in present]
+    tasks = _drop_tasks_that_do_not_learn(tasks, results, trainer)
+    places = {task.name: task.index for task in tasks}
+    wanted = [cell for cell in wanted if cell.federation in places]
+    wanted.sort(key=lambda cell: places[cell.federation])  # so that a worker prepares each task once
+    trainer.add_cells(results, wanted, repeated)
+    if request.as_json:
+        click.echo(_format_drawn_json(results, tasks))
+    else:
+        rules = list(dict.fromkeys(cell.rule for cell in named))
+        click.echo(tables.format_report(results, tasks, rules, request.attacks))
+    if request.picture is not None:
+        picture.draw_picture(results, tasks, request.picture)
+
+
+def _drop_tasks_that_do_not_learn(tasks: Sequence[Task], results: Results, trainer: _Trainer) -> list[Task]:
+    from byzflow.benchmark.cells import is_known
+    from byzflow.benchmark.drawn.results import has_learned
+    from byzflow.benchmark.drawn_cells import plan_learning_checks
+
+    checks = plan_learning_checks(tasks)
+    trainer.add_cells(results, [cell for cell in checks if not is_known(cell, results)], repeated=set())
+    kept = []
+    for task, check in zip(tasks, checks, strict=True):
+        if not is_known(check, results):  # its error is reported at the end
+            continue
+        if has_learned(results, task):
+            kept.append(task)
+        else:
+            _note(f"all tables leave out {task.name}, because it does not learn without an attack")
+    return kept
 
 
 def _note(text: str) -> None:
@@ -139,38 +226,63 @@ def _drop_missing_data(names: Sequence[str], selections: Sequence[str]) -> list[
     return present
 
 
-def _train_cells(
-    cells: Sequence[Cell], database: Path, again: bool, on: str, jobs: int | None, options: Mapping[str, Any]
-) -> tuple[dict[Cell, list[Accuracy]], Counter[str]]:
-    """Return the accuracies of these cells, from the database or trained now, and the number of runs by error."""
-    from byzflow.benchmark.cells import read_finished_cells, run_cells
-    from byzflow.benchmark.tasks import SEEDS
-    from byzflow.experiments.store import Store
+@dataclass
+class _Trainer:
+    """Trains cells on the command's workers. `errors` counts the failed runs."""
 
-    errors: Counter[str] = Counter()
+    database: Path
+    on: str
+    jobs: int | None
+    options: Mapping[str, Any]
+    errors: Counter[str] = field(default_factory=Counter)
 
-    def record_result(cell: Cell, accuracies: list[Accuracy], error: str) -> None:
-        for _ in SEEDS:
-            count_run()
-        if error:
-            errors[error] += len(SEEDS)
-        else:
-            finished[cell] = accuracies
+    @property
+    def is_local(self) -> bool:
+        """Whether the workers use this machine's data."""
+        return not self.on.startswith(("ray:", "tcp:"))
 
-    # Ray and a plugin may print; standard output is for results alone.
-    with Store(database, _note) as store, redirect_stdout(sys.stderr):
-        finished = {} if again else read_finished_cells(store, cells)
-        pending = [cell for cell in cells if cell not in finished]
-        _note(f"{len(cells) * len(SEEDS)} runs, {len(finished) * len(SEEDS)} done in {database}")
-        if pending:
-            store.begin([])
-        with show_progress(len(pending) * len(SEEDS), _note) as count_run:
-            try:
-                asyncio.run(run_cells(pending, store, record_result, on, jobs, options))
-            except KeyboardInterrupt:
-                _note("stopped; the same command goes on")
-                raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
-    return finished, errors
+    def add_cells(self, results: Results, cells: Sequence[Cell], repeated: set[Cell]) -> None:
+        """Put the cells into the results. Those in the database are not trained, unless they are `repeated`."""
+        from byzflow.benchmark.cells import add_cells, count_runs, read_finished_cells, run_cells
+        from byzflow.experiments.store import Store
+
+        def record_result(cell: Cell, figures: list[Any], error: str) -> None:
+            for _ in range(count_runs([cell])):
+                count_run()
+            if error:
+                self.errors[error] += count_runs([cell])
+            else:
+                finished[cell] = figures
+
+        if not cells:
+            return
+        for cell in cells:  # if it fails, no known figure may stand for it
+            results.get(cell.rule, {}).get(cell.federation, {}).pop(cell.case, None)
+        # Ray and a plugin may print; standard output is for results alone.
+        with Store(self.database, _note) as store, redirect_stdout(sys.stderr):
+            finished = read_finished_cells(store, [cell for cell in cells if cell not in repeated])
+            pending = [cell for cell in cells if cell not in finished]
+            _note(f"{count_runs(cells)} runs, {count_runs(finished)} done in {self.database}")
+            if pending:
+                store.begin([])
+            with show_progress(count_runs(pending), _note) as count_run:
+                try:
+                    asyncio.run(run_cells(pending, store, record_result, self.on, self.jobs, self.options))
+                except KeyboardInterrupt:
+                    _note("stopped; the same command goes on")
+                    raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
+        add_cells(results, {cell: finished[cell] for cell in cells if cell in finished})
+
+
+def _format_drawn_json(results: Results, tasks: Sequence[Task]) -> str:
+    """Return a line for each run."""
+    lines = []
+    for rule, by_name in results.items():
+        for task in tasks:
+            for case, (figures,) in by_name.get(task.name, {}).items():
+                run = {"aggregator": rule, "task": task.name, "group": task.group, "case": case}
+                lines.append(json_text(run | figures._asdict() | {"settings": asdict(task)}))
+    return "\n".join(lines)
 
 
 def _format_json(results: Results, names: Sequence[str]) -> str:

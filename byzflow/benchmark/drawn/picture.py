@@ -1,0 +1,54 @@
+"""One picture of all aggregators in the three cases."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import TYPE_CHECKING
+
+from byzflow.benchmark.drawn.results import KINDS, compute_gaps, group_tasks, list_measured
+from byzflow.benchmark.drawn.tasks import Task
+from byzflow.benchmark.results import Results
+from byzflow.errors import DataError
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+UNPROTECTED_COLOUR, ROBUST_COLOUR = "#e69f00", "#56b4e9"
+
+
+def draw_picture(results: Results, tasks: Sequence[Task], file: Path) -> None:
+    """Draw the points behind the oracle, with a row of panels for each group. Raises DataError without a task."""
+    from matplotlib.figure import Figure
+
+    groups = group_tasks(results, tasks)
+    if not groups:
+        raise DataError(f"no task has results to draw into {file}: choose more by --tasks")
+    measured = [list_measured(results, members) for members in groups.values()]
+    heights = [len(rules) for rules in measured]
+    figure = Figure(figsize=(10, 0.9 + 0.27 * sum(heights) + 0.3 * len(groups)), layout="constrained")
+    panels = figure.subplots(len(groups), len(KINDS), sharex="col", sharey="row", squeeze=False, height_ratios=heights)
+    for row, (group, members), rules in zip(panels, groups.items(), measured, strict=True):
+        for axes, kind in zip(row, KINDS, strict=True):
+            _draw_panel(axes, [compute_gaps(results, rule, complete, kind) for rule, complete in rules.items()])
+        labels = [rule if rules[rule] == members else f"{rule} ({len(rules[rule])} tasks)" for rule in rules]
+        labels[0] += " (unprotected)"
+        row[0].set_yticks(range(len(rules)), labels, parse_math=False)
+        row[0].set_ylim(len(rules) - 0.5, -0.5)
+        row[0].annotate(group, (0, 1), (0, 4), "axes fraction", "offset points", style="italic")
+    for axes, kind in zip(panels[0], KINDS, strict=True):
+        axes.set_title(kind.capitalize(), weight="bold", pad=20)
+    figure.supxlabel("Points behind the oracle (lower is better). Bars and numbers: mean. Dots: tasks.", size="medium")
+    figure.savefig(file, dpi=100)
+
+
+def _draw_panel(axes: Axes, gaps_by_rule: Sequence[Sequence[float]]) -> None:
+    for place, gaps in enumerate(gaps_by_rule):
+        axes.barh(place, fmean(gaps), 0.75, color=ROBUST_COLOUR if place else UNPROTECTED_COLOUR)
+        axes.plot(gaps, [place] * len(gaps), ".", color="black", alpha=0.45, markersize=4)
+        axes.text(1.14, place, f"{fmean(gaps):z.1f}", transform=axes.get_yaxis_transform(), ha="right", va="center")
+    axes.axvline(0, color="black", linewidth=0.6)
+    axes.spines[["top", "right", "left"]].set_visible(False)
+    axes.tick_params(axis="y", length=0)
+    axes.grid(axis="x", alpha=0.2)

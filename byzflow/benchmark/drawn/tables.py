@@ -1,0 +1,159 @@
+"""The results of drawn tasks as Markdown tables. Each table takes the tasks of one group."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import fmean
+
+from byzflow.benchmark.drawn.cases import ADAPTIVE_ATTACKS, FAULTS, MIDWAY, NO_ATTACK, list_faults
+from byzflow.benchmark.drawn.results import (
+    ADAPTIVE,
+    FAULTY,
+    KINDS,
+    ORACLE_ROW,
+    WITH_VALIDATION,
+    compute_gaps,
+    compute_score,
+    get_figures,
+    group_tasks,
+    has_runs,
+    list_baselines,
+    list_kind_cases,
+    list_measured,
+)
+from byzflow.benchmark.drawn.tasks import Task
+from byzflow.benchmark.results import Results
+from byzflow.benchmark.tables import format_table
+
+MIN_HARM = 3.0  # points that a fault must cost the unprotected run, to count for the verdict
+MIN_WEAKNESS = {NO_ATTACK: 3.0, FAULTY: 5.0, ADAPTIVE: 10.0}  # points behind the better baseline
+LEGEND = """\
+A score is the balanced test accuracy in %, or 100 x R^2. Each task counts with its mean fault and its worst attack.
+The oracle is the unprotected run without the faulty clients. "worst task" is the largest gap to it, in points."""
+
+
+def _format_rule(rule: str) -> str:
+    if rule == ORACLE_ROW:
+        return "oracle"
+    if rule in ("mean", "gossip"):
+        return f"`{rule}` (unprotected)"
+    spec, suffix, _ = rule.partition(WITH_VALIDATION)
+    return f"`{spec}`{suffix}"
+
+
+def format_summary(results: Results, tasks: Sequence[Task]) -> str:
+    """Return each aggregator's mean score and its worst task, in the three cases."""
+    rows = []
+    for rule, measured in (list_measured(results, tasks) | {ORACLE_ROW: list(tasks)}).items():
+        row = [_format_rule(rule)]
+        if len(measured) < len(tasks):
+            row[0] += f" (only {len(measured)} of {len(tasks)} tasks)"
+        for kind in KINDS:
+            row.append(f"{fmean(compute_score(results, rule, task, kind) for task in measured):.1f}")
+            row.append("" if rule == ORACLE_ROW else f"{-max(compute_gaps(results, rule, measured, kind)):+z.1f}")
+        rows.append(row)
+    title = "1 task" if len(tasks) == 1 else f"{len(tasks)} tasks"
+    return format_table([title, *(column for kind in KINDS for column in (kind, "worst task"))], rows)
+
+
+def format_cases(results: Results, tasks: Sequence[Task], attacks: Sequence[str] = ()) -> str:
+    """Return the mean score under each fault and attack, and under further attacks."""
+    rules = [*list_measured(results, tasks), ORACLE_ROW]
+    midway = "any fault" + MIDWAY
+    runs: dict[str, list[tuple[Task, str]]] = {case: [] for case in (*FAULTS, midway, *ADAPTIVE_ATTACKS, *attacks)}
+    for task in tasks:
+        for case in [*list_faults(task), *ADAPTIVE_ATTACKS, *attacks]:
+            if has_runs(results, rules[0], task, [case]):
+                runs[midway if case.endswith(MIDWAY) else case].append((task, case))
+    rows = []
+    for title, pairs in runs.items():
+        if pairs:
+            rows.append([title, str(len(pairs)), *(_format_mean(results, rule, pairs) for rule in rules)])
+    return format_table(["fault or attack", "tasks", *map(_format_rule, rules)], rows)
+
+
+def _format_mean(results: Results, rule: str, pairs: Sequence[tuple[Task, str]]) -> str:
+    if not all(has_runs(results, rule, task, [case]) for task, case in pairs):
+        return "-"
+    return f"{fmean(get_figures(results, rule, task, case).score for task, case in pairs):.1f}"
+
+
+def format_verdicts(results: Results, tasks: Sequence[Task]) -> str:
+    """Return the share of harmful clients that the verdict reports, and of runs in which it reports an honest one."""
+    rows = []
+    for rule, measured in list_measured(results, tasks).items():
+        hits, alarms = [], []
+        for kind in KINDS:
+            pairs = [(task, case) for task in measured for case in list_kind_cases(task, kind)]
+            alarms.append(_format_share([get_figures(results, rule, *pair).false_alarms > 0 for pair in pairs]))
+            if kind != NO_ATTACK:
+                harmful = [pair for pair in pairs if _is_harmful(results, *pair)]
+                hits.append(_format_share([get_figures(results, rule, *pair).hits for pair in harmful]))
+        rows.append([_format_rule(rule), *hits, *alarms])
+    header = "verdict with", "hits: faults", "attacks", "false alarms: no attack", "faults", "attacks"
+    return format_table(header, rows)
+
+
+def _is_harmful(results: Results, task: Task, case: str) -> bool:
+    unprotected = get_figures(results, list_baselines(task)[0], task, case)
+    return get_figures(results, ORACLE_ROW, task, case).score - unprotected.score >= MIN_HARM
+
+
+def _format_share(values: Sequence[float]) -> str:
+    return f"{fmean(values):.0%}" if values else "-"
+
+
+def format_tasks(results: Results, tasks: Sequence[Task]) -> str:
+    """Return the three scores on each task."""
+    measured = list_measured(results, tasks) | {ORACLE_ROW: list(tasks)}
+    rows = []
+    for task in tasks:
+        row = [f"{task.index}: {task.describe()}"]
+        for rule in measured:
+            if task in measured[rule]:
+                row.append(" / ".join(f"{compute_score(results, rule, task, kind):.0f}" for kind in KINDS))
+            else:
+                row.append("-")
+        rows.append(row)
+    return format_table(["no attack / faults / attacks", *map(_format_rule, measured)], rows)
+
+
+def format_weaknesses(results: Results, tasks: Sequence[Task], rule: str) -> str:
+    """Return the tasks of any group on which an aggregator is clearly behind a baseline, or has a false alarm."""
+    rows = []
+    for task in tasks:
+        if has_runs(results, rule, task) and (findings := _list_weaknesses(results, task, rule)):
+            rows.append([f"{task.index}: {task.scenario}", "; ".join(findings)])
+    return format_table(["task", f"weaknesses of {_format_rule(rule)}"], rows) if rows else ""
+
+
+def _list_weaknesses(results: Results, task: Task, rule: str) -> list[str]:
+    def list_scores(name: str) -> dict[str, float]:
+        scores = {case: get_figures(results, name, task, case).score for case in (NO_ATTACK, *list_faults(task))}
+        return scores | {ADAPTIVE: compute_score(results, name, task, ADAPTIVE)}
+
+    baselines = {name: list_scores(name) for name in list_baselines(task)}
+    findings = []
+    for case, score in list_scores(rule).items():
+        best, name = max((scores[case], name) for name, scores in baselines.items())
+        if best - score >= MIN_WEAKNESS.get(case, MIN_WEAKNESS[FAULTY]):
+            findings.append(f"{case}: {score:.0f} (`{name}` {best:.0f})")
+    if get_figures(results, rule, task, NO_ATTACK).false_alarms:
+        findings.append("false alarm without attack")
+    return findings
+
+
+def format_report(results: Results, tasks: Sequence[Task], rules: Sequence[str], attacks: Sequence[str] = ()) -> str:
+    """Return the details of each group, the weaknesses of `rules`, and last the summaries."""
+    groups = group_tasks(results, tasks)
+    parts = []
+    for group, members in groups.items():
+        parts += [f"## Details: {group}", format_tasks(results, members)]
+        parts += [format_cases(results, members, attacks), format_verdicts(results, members)]
+    reported = [task for members in groups.values() for task in members]
+    weaknesses = [format_weaknesses(results, reported, rule) for rule in rules]
+    if any(weaknesses):
+        parts += ["## Weaknesses", *filter(None, weaknesses)]
+    for group, members in groups.items():
+        parts += [f"## Summary: {group}", format_summary(results, members)]
+    return "\n\n".join([*parts, LEGEND])

@@ -1,0 +1,107 @@
+"""The cells of drawn tasks. `cells` trains and stores them as it does those of the 18 federations."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, ClassVar
+
+from byzflow.aggregation.participation import count_required_participants
+from byzflow.benchmark.cells import Cell, can_attack, hash_plugins
+from byzflow.benchmark.drawn.cases import MIDWAY, NO_ATTACK, ORACLE, is_catalogue_attack, list_cases
+from byzflow.benchmark.drawn.results import WITH_VALIDATION, list_baselines
+from byzflow.benchmark.drawn.runner import Figures, expand_rule, list_mixing_weights, make_operator
+from byzflow.benchmark.drawn.tasks import Task, find_task
+from byzflow.benchmark.training import make_attack
+from byzflow.errors import SpecError
+from byzflow.registry.auto import names_auto
+from byzflow.registry.spec import parse_aggregator
+
+
+@dataclass(frozen=True)
+class DrawnCell(Cell):
+    """One run. `federation` is the name of its task."""
+
+    _figures: ClassVar[Any] = Figures
+
+    @property
+    def task(self) -> Task:
+        return find_task(self.federation)
+
+    @property
+    def _seeds(self) -> Sequence[int]:
+        return [self.task.seed]
+
+    @property
+    def _rounds(self) -> int:
+        return self.task.rounds
+
+    def describe_run(self, seed: int) -> dict[str, Any]:
+        return super().describe_run(seed) | {"task": asdict(self.task)}
+
+    def hash_plugins(self) -> list[str]:
+        attack = self.case if is_catalogue_attack(self.case) else ""
+        return hash_plugins(self.rule.removesuffix(WITH_VALIDATION), attack, self.task.f)
+
+
+def plan_learning_checks(tasks: Sequence[Task]) -> list[Cell]:
+    """Return the runs that show whether the tasks learn at all."""
+    return [DrawnCell(list_baselines(task)[0], task.name, NO_ATTACK) for task in tasks]
+
+
+def plan_baselines(tasks: Sequence[Task], attacks: Sequence[str]) -> list[Cell]:
+    """Return the cells of the oracle and of both baselines. Raises SpecError for an attack that fits no task."""
+    cells: list[Cell] = []
+    for task in tasks:
+        baselines = list_baselines(task)
+        cells += [DrawnCell(baselines[0], task.name, case) for case in (ORACLE, ORACLE + MIDWAY)]
+        cells += [DrawnCell(rule, task.name, case) for rule in baselines for case in _list_cases(task, attacks)]
+    for attack in attacks:
+        if not any(cell.case == attack for cell in cells):
+            raise SpecError(f"--attack {attack} needs a task with a server and enough clients: use --tasks server")
+    return cells
+
+
+def plan_aggregator(rule: str, tasks: Sequence[Task], attacks: Sequence[str], validation: bool) -> list[Cell]:
+    """Return the cells of an aggregator on the tasks that suit it. Raises SpecError if none does."""
+    cells: list[Cell] = []
+    for task in _select_tasks(rule, tasks, validation):
+        operator = make_operator(rule, task, validation)
+        if count_required_participants(operator, task.f) <= _count_senders(task):
+            name = expand_rule(rule, task) + (WITH_VALIDATION if validation else "")
+            cells += [DrawnCell(name, task.name, case) for case in _list_cases(task, attacks)]
+    if not cells:
+        raise SpecError(f"{rule} needs more clients than these tasks have: choose others by --tasks")
+    return cells
+
+
+def _select_tasks(rule: str, tasks: Sequence[Task], validation: bool) -> Sequence[Task]:
+    """Return the tasks of an aggregator's kind. One for a server runs in gossip only if no task has a server."""
+    server = [task for task in tasks if not task.topology]
+    gossip = [task for task in tasks if task.topology]
+    if validation:
+        if not server:
+            raise SpecError("--validation needs tasks with a server: use --tasks server")
+        return server
+    operator = parse_aggregator(expand_rule(rule, tasks[0]), tasks[0].f)
+    if operator.starts_from_own:
+        if not gossip:
+            raise SpecError(f"{rule} is for gossip, and these tasks have a server: use --tasks gossip")
+        return gossip
+    if names_auto(rule) and len(operator.parts) == 1:
+        return tasks
+    return server or gossip
+
+
+def _list_cases(task: Task, attacks: Sequence[str]) -> list[str]:
+    if task.topology:
+        return list_cases(task)
+    honest = _count_senders(task) - task.f
+    return list_cases(task) + [spec for spec in attacks if can_attack(make_attack(spec, task.f), honest)]
+
+
+def _count_senders(task: Task) -> int:
+    """Return the fewest vectors that a receiver expects."""
+    if task.topology:
+        return 1 + min(map(len, list_mixing_weights(task)[0].of.values()))
+    return task.sampled or task.clients
