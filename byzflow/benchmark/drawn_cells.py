@@ -88,6 +88,8 @@ def _select_tasks(rule: str, tasks: Sequence[Task], validation: bool) -> Sequenc
         if not gossip:
             raise SpecError(f"{rule} is for gossip, and these tasks have a server: use --tasks gossip")
         return gossip
+    if operator.needs_matrices and not server:
+        raise SpecError(f"{rule} needs updates, and peers mix whole models: use --tasks server")
     if names_auto(rule) and len(operator.parts) == 1:
         return tasks
     return server or gossip

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 import byzflow
-from benchmarks import averaging
-from benchmarks.averaging import AGGREGATORS, ATTACKS, main, mixed, run
+from benchmarks.accuracy import averaging
+from benchmarks.accuracy.averaging import AGGREGATORS, ATTACKS, main, mixed, run
 
 MEASURED = {
     "cs_plus": (1.4e-4, 3.6e-5, 1.0e-1, 2.4e-2),

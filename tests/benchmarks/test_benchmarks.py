@@ -13,16 +13,34 @@ import pytest
 import torch
 
 import byzflow
-from benchmarks import report
-from benchmarks.apart import THREAD_VARIABLES, Apart
-from benchmarks.case import TOLERANCE, Case, build, contestants, difference, flat, rows_of, yardsticks
-from benchmarks.machine import name_processor
-from benchmarks.memory import peak
-from benchmarks.peak import multiply_adds
-from benchmarks.peers import PEERS, available
-from benchmarks.plot import slope
-from benchmarks.timing import measure
-from benchmarks.workloads import Workload, byzpy, forms, growth, make_rows, make_state_dict, operators, small_calls
+from benchmarks.speed.machine import name_processor
+from benchmarks.speed.operators import report
+from benchmarks.speed.operators.contestants import (
+    TOLERANCE,
+    Case,
+    build,
+    contestants,
+    difference,
+    flat,
+    rows_of,
+    yardsticks,
+)
+from benchmarks.speed.operators.limited_process import THREAD_VARIABLES, LimitedProcess
+from benchmarks.speed.operators.memory import peak
+from benchmarks.speed.operators.peak import multiply_adds
+from benchmarks.speed.operators.peers import PEERS, available
+from benchmarks.speed.operators.plot import slope
+from benchmarks.speed.operators.timing import measure
+from benchmarks.speed.operators.workloads import (
+    Workload,
+    byzpy,
+    forms,
+    growth,
+    make_rows,
+    make_state_dict,
+    operators,
+    small_calls,
+)
 
 ROOT = Path(__file__).parents[2]
 RULES = ("median", "krum", "nnm | trimmed_mean")
@@ -32,7 +50,7 @@ ABSENT = available()
 @pytest.fixture(scope="module")
 def record(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     folder = tmp_path_factory.mktemp("benchmark")
-    command = [sys.executable, "-m", "benchmarks.operators", "--quick", "--rounds", "2", "--shapes", "9x300"]
+    command = [sys.executable, "-m", "benchmarks.speed.operators", "--quick", "--rounds", "2", "--shapes", "9x300"]
     command += [word for rule in RULES for word in ("--only", rule)]
     command += ["--section", "operators", "--section", "threads", "--json", str(folder / "run.json")]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
@@ -66,7 +84,17 @@ def _fields(workload: dict[str, Any]) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_a_flower_round_is_measured_alone(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "benchmarks.flower_round", "--shapes", "9x300", "--rounds", "2", "--leaves", "3"]
+    command = [
+        sys.executable,
+        "-m",
+        "benchmarks.speed.flower_round",
+        "--shapes",
+        "9x300",
+        "--rounds",
+        "2",
+        "--leaves",
+        "3",
+    ]
     command += ["--only", "mean", "--only", "nnm | trimmed_mean", "--json", str(tmp_path / "run.json")]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
     assert done.returncode == 0, done.stderr
@@ -308,11 +336,11 @@ def test_peak_memory_sees_what_a_call_allocates() -> None:
 def test_what_takes_too_long_or_too_much_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in THREAD_VARIABLES:
         monkeypatch.setenv(name, "1")
-    apart = Apart(1, 30)
-    assert apart.run(max, 1, 2).value == 2
-    assert apart.run(_sleep, limit=0.5).state == "over"
-    assert apart.run(_hoard).state == "does not fit"
-    assert apart.run(_fail).detail == "KeyError: 'no'"
+    process = LimitedProcess(1, 30)
+    assert process.run(max, 1, 2).value == 2
+    assert process.run(_sleep, limit=0.5).state == "over"
+    assert process.run(_hoard).state == "does not fit"
+    assert process.run(_fail).detail == "KeyError: 'no'"
 
 
 def _sleep() -> None:

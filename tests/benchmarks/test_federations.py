@@ -1,4 +1,4 @@
-"""The benchmark of rules trains as Flower does, and the manual shows its stored results."""
+"""The 18 federations train as Flower does, and keep their stored results."""
 
 import json
 from dataclasses import dataclass, replace
@@ -12,9 +12,6 @@ from click.testing import CliRunner
 from torch import nn
 
 import byzflow
-from benchmarks.backdoors.tasks import make_small_cnn
-from benchmarks.federations import __main__ as command
-from benchmarks.federations.flower import train_in_flower
 from byzflow.benchmark import results as measured
 from byzflow.benchmark.tables import COMPARED, PARTS
 from byzflow.benchmark.tasks import CNN, FEDAVG, FOR_CHOICE, SEEDS, TASKS, UNUSED
@@ -23,8 +20,9 @@ from byzflow.cli.benchmark import command as benchmark
 from byzflow.errors import ByzflowError
 from byzflow.gram import smallest
 from byzflow.parameters import faults
+from tests.benchmarks.flower_clients import train_in_flower
 
-STORED = measured.read_results(command.STORED)
+STORED = measured.read_results(measured.KNOWN_FILE)
 
 
 @pytest.mark.parametrize(("rule", "attack"), [(FEDAVG, ""), ("bounded_mean", "ipm")])
@@ -34,7 +32,8 @@ def test_stacked_runs_give_the_accuracy_of_ordinary_flower_clients(rule, attack)
 
 
 def test_the_cnn_is_that_of_torch():
-    module, x = make_small_cnn(), torch.randn(3, 1, 14, 14)
+    convolutions = nn.Conv2d(1, 8, 4, 2), nn.ReLU(), nn.Conv2d(8, 16, 2, 2), nn.ReLU()
+    module, x = nn.Sequential(*convolutions, nn.Flatten(), nn.Linear(144, 10)), torch.randn(3, 1, 14, 14)
     first, second, last = (layer for layer in module if isinstance(layer, nn.Conv2d | nn.Linear))
     weights = [
         first.weight.flatten(1).T,
@@ -65,11 +64,7 @@ def test_the_unused_third_has_data_of_its_own():
     assert not list_data(UNUSED) & list_data(FOR_CHOICE)
 
 
-def test_the_manual_has_the_stored_results():
-    pages = [file.read_text(encoding="utf-8") for file in (command.PAGE, command.LONG_TABLES)]
-    assert [command.format_page(page, STORED) for page in pages] == pages
-    for table in "all", "unused", "near-third", "long", "federations", "named":
-        assert "".join(pages).count(f"<!-- {table} -->") == 1
+def test_the_stored_results_are_complete():
     for rule, by_name in STORED.items():
         assert all(runs.keys() >= {*measured.list_cases(rule)} for runs in by_name.values())
 
@@ -197,8 +192,3 @@ def test_a_mistake_is_refused_before_any_training(arguments, word, trained):
     assert word in str(error)
     assert not trained
     assert not Path("benchmark.db").exists()
-
-
-def test_the_script_for_the_manual_prints_the_known_results(capsys):
-    command.main(["--part", "choice"])
-    assert "`bounded_mean`" in capsys.readouterr().out

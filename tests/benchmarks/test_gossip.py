@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from benchmarks.gossip import ours, table
+from benchmarks.speed.gossip import ours, table
 
 
 def test_it_runs() -> None:

@@ -9,14 +9,24 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.echo import ROOT
-from benchmarks.transport import CONTESTANTS, SIZES, figures, goals, table
+from benchmarks.speed.transport.__main__ import CONTESTANTS, SIZES, figures, goals, table
+from benchmarks.speed.transport.echo import ROOT
 
 
 @pytest.mark.slow
 def test_it_runs(tmp_path: Path) -> None:
     file, names = tmp_path / "out.json", ["byzflow thread:", "byzflow tcp:, link alone, plain"]
-    command = [sys.executable, "-m", "benchmarks.transport", "--rounds", "1", "--json", str(file), "--only", *names]
+    command = [
+        sys.executable,
+        "-m",
+        "benchmarks.speed.transport",
+        "--rounds",
+        "1",
+        "--json",
+        str(file),
+        "--only",
+        *names,
+    ]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
     assert done.returncode == 0, done.stderr
     found = json.loads(file.read_text())["results"]

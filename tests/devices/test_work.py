@@ -12,7 +12,7 @@ from tests.second_device import DEVICE, NAME
 if DEVICE != NAME:
     pytest.skip("only the second device counts its work", allow_module_level=True)
 
-from benchmarks.device_work import count_call
+from benchmarks.speed.device_work import count_call
 from tests.second_device.device import count_work
 
 

@@ -20,7 +20,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.experiments import find_preset_tables, list_pages, written
+from benchmarks.accuracy.presets import find_preset_tables, list_pages, written
 from byzflow.cli import group
 from byzflow.cli.sweep import show_progress
 from byzflow.config.config import Config, Section, TrainingSection, parse_config

@@ -43,6 +43,7 @@ STATEFUL = [
     "rop",
     "mimic_adaptive(warmup=2)",
     "undo_progress(evaluations=20)",
+    "shape_search(evaluations=3)",
     "switching(first=rop, second=mimic_adaptive)",
 ]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.site_sizes import draw_sites, federated_accuracy, pooled_accuracy
+from benchmarks.sites.site_sizes import draw_sites, federated_accuracy, pooled_accuracy
 from byzflow.learning import load
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks import flower_matrix
+from benchmarks.accuracy import flower_matrix
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ import pytest
 import torch
 from flwr.app import ArrayRecord, Message, RecordDict
 
-from benchmarks import privacy
+from benchmarks.accuracy import privacy
 from byzflow.errors import FederationError
 
 pytestmark = pytest.mark.slow  # importing Opacus takes seconds

@@ -98,10 +98,10 @@ def test_a_model_that_is_lost_already_ends_the_run_with_a_reason() -> None:
 
 PEAK = """
 import sys
-from benchmarks.flower_step import build
-from benchmarks.case import rows_of, small
-from benchmarks.memory import peak
-from benchmarks.workloads import Workload
+from benchmarks.speed.operators.flower_step import build
+from benchmarks.speed.operators.contestants import rows_of, small
+from benchmarks.speed.operators.memory import peak
+from benchmarks.speed.operators.workloads import Workload
 workload = Workload("flower", sys.argv[1], sys.argv[1], 10, 2_000_000, 2, leaves=int(sys.argv[2]))
 first, given = build(small(workload), "byzflow", rows_of(small(workload)))
 first(given)

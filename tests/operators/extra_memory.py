@@ -13,8 +13,8 @@ import numpy as np
 import torch
 
 import byzflow
-from benchmarks.case import size
-from benchmarks.memory import peak
+from benchmarks.speed.operators.contestants import size
+from benchmarks.speed.operators.memory import peak
 from byzflow.operators import Operator
 from byzflow.testing import make_sample_extras, shape_rows
 from tests.operators.test_contract import instance

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.metrics import log_loss
 
-from benchmarks import site_tables
+from benchmarks.sites import site_tables
 from byzflow.cli import group
 from byzflow.config.build import build_federation, resolve_config
 from byzflow.config.config import parse_config

@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from benchmarks import site_tables
+from benchmarks.sites import site_tables
 from byzflow.config.build import build_federation
 from byzflow.config.config import parse_config
 from byzflow.config.linear_model import find_coefficients

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import byzflow
-from benchmarks.device_work import count_call
+from benchmarks.speed.device_work import count_call
 from byzflow.engine import cuda
 from byzflow.engine.kernels import use_sum_order
 from byzflow.engine.passes import compute_inner_products

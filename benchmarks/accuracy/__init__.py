@@ -1,0 +1,1 @@
+"""How well does a model learn, with and without attacks?"""

@@ -1,0 +1,96 @@
+"""Publish runs of `byzflow benchmark`: add them to the known results, and write the manual's tables and picture.
+
+    python -m benchmarks.accuracy.aggregators auto --tasks all
+
+The arguments are those of `byzflow benchmark`. Without any, it only writes the pages.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from benchmarks.accuracy.presets import BEGIN, ROOT, written
+from byzflow.benchmark import results as fixed
+from byzflow.benchmark import tables as fixed_tables
+from byzflow.benchmark.drawn import results as drawn
+from byzflow.benchmark.drawn import tables as drawn_tables
+from byzflow.benchmark.drawn.picture import draw_picture
+from byzflow.benchmark.drawn.runner import Figures
+from byzflow.benchmark.drawn.tasks import draw_tasks
+from byzflow.benchmark.tasks import PEACE, SEEDS
+from byzflow.registry.auto import ADVISED
+
+RESULTS = ROOT / "benchmarks" / "results"
+PAGES = ROOT / "docs" / "aggregators_compared.md", RESULTS / "tasks.md", RESULTS / "federations.md"
+PICTURE = ROOT / "docs" / "three_cases.png"
+TASKS = draw_tasks("all", drawn.KNOWN_SEED)
+EXAMINED = list(dict.fromkeys([ADVISED["server"], ADVISED["gossip"], "clamped_mean", "clamped_gossip"]))
+"""The aggregators whose weaknesses the page lists."""
+
+
+def add_known_runs(runs: Iterable[dict[str, Any]]) -> None:
+    """Store the lines of `byzflow benchmark --json`. Exits for a task that the manual does not have."""
+    of_federations, of_tasks = fixed.read_results(fixed.KNOWN_FILE), drawn.read_known_results()
+    for run in runs:
+        if "federation" in run:
+            cases = of_federations.setdefault(run["aggregator"], {}).setdefault(run["federation"], {})
+            by_seed = cases.setdefault(run["attack"] or PEACE, [None] * len(SEEDS))
+            by_seed[SEEDS.index(run["seed"])] = run["overall"], run["worst_site"]
+        elif any(task.name == run["task"] for task in TASKS):
+            cases = of_tasks.setdefault(run["aggregator"], {}).setdefault(run["task"], {})
+            cases[run["case"]] = [[run[name] for name in Figures._fields]]
+        else:
+            sys.exit(f"the manual does not have task {run['task']}: use --tasks all, without --seed")
+    fixed.write_results(fixed.KNOWN_FILE, of_federations)
+    fixed.write_results(drawn.KNOWN_FILE, of_tasks)
+
+
+def format_tables() -> dict[str, str]:
+    """Return the tables of the known results, by their marks in the pages."""
+    results = fixed.read_results(fixed.KNOWN_FILE)
+    tables = {
+        "long": fixed_tables.format_long_runs(results, fixed_tables.PARTS["unused"]),
+        "federations": fixed_tables.format_federations(results, fixed_tables.PARTS["all"]),
+    }
+    for part in "all", "unused", "near-third":
+        names = fixed_tables.PARTS[part]
+        complete = {rule: runs for rule, runs in results.items() if runs.keys() >= {*names}}
+        tables[part] = fixed_tables.format_summary(complete, names)
+    results = drawn.read_known_results()
+    groups = drawn.group_tasks(results, TASKS)
+    for group in "server", "server, extremely non-IID", "gossip":
+        tables[f"tasks: {group}"] = drawn_tables.format_summary(results, groups[group])
+    tables["tasks: verdicts"] = drawn_tables.format_verdicts(results, groups["server"])
+    tables["tasks: report"] = drawn_tables.format_report(results, TASKS, EXAMINED)
+    return tables
+
+
+def format_page(page: str, tables: dict[str, str]) -> str:
+    for mark, table in tables.items():
+        if BEGIN.format(mark) in page:
+            page = written(page, mark, table)
+    return page
+
+
+def main(arguments: Sequence[str]) -> None:
+    if "--help" in arguments:
+        print(__doc__)
+        return
+    if arguments:
+        command = [sys.executable, "-m", "byzflow", "benchmark", *arguments, "--json"]
+        process = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
+        if process.returncode:
+            sys.exit(process.returncode)
+        add_known_runs(map(json.loads, process.stdout.splitlines()))
+    tables = format_tables()
+    for page in PAGES:
+        page.write_text(format_page(page.read_text(encoding="utf-8"), tables), encoding="utf-8")
+    draw_picture(drawn.read_known_results(), TASKS, PICTURE)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

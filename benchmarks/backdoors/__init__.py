@@ -1,1 +1,0 @@
-"""Backdoors, and a third of malicious clients: the tables of backdoors.md in docs/ and benchmarks/results/."""

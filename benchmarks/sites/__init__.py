@@ -1,0 +1,1 @@
+"""Does a federation of sites match the model of their pooled tables?"""

@@ -1,0 +1,1 @@
+"""Arrays between two processes: an `echo` through byzflow, and through other libraries."""

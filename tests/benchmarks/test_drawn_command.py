@@ -1,0 +1,113 @@
+"""`byzflow benchmark --tasks` plans, stores and reports its runs."""
+
+import json
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from byzflow.benchmark.drawn.cases import ADAPTIVE_ATTACKS, NO_ATTACK
+from byzflow.benchmark.drawn.runner import Figures
+from byzflow.benchmark.drawn.tasks import draw_task
+from byzflow.cli.benchmark import command
+from byzflow.errors import ByzflowError
+from byzflow.registry.auto import ADVISED
+
+
+@pytest.fixture
+def trained(monkeypatch, tmp_path):
+    """The runs that the command trains. Task 2 does not learn, and `phocas` fails under one fault."""
+    calls = []
+
+    def record_cell(task, rule, case, validation):
+        calls.append((task.index, rule, case, validation))
+        if (rule, case) == ("phocas", "flipped sign"):
+            raise ValueError("unlucky")
+        if task.index == 2:
+            return Figures(55, 0, 0)
+        if case == ADAPTIVE_ATTACKS[1] and rule == "median":
+            return Figures(20 + 10 * task.index, 0, 1)
+        return Figures(30, 1, 0) if case == "flipped sign" else Figures(90, 0, 0)
+
+    monkeypatch.setattr("byzflow.benchmark.cells.run_cell", record_cell)
+    monkeypatch.setattr("torch.set_num_threads", lambda count: None)
+    monkeypatch.chdir(tmp_path)
+    return calls
+
+
+def invoke(*arguments):
+    return CliRunner().invoke(command, [*arguments, "--on", "thread:", "--jobs", "1"])
+
+
+def draw(*arguments, tasks="2"):
+    return invoke(*arguments, "--tasks", tasks, "--seed", "0")
+
+
+def test_the_report_has_the_three_cases_beside_the_baselines(trained):
+    result = draw("median", "--picture", "cases.png", tasks="3")
+    assert result.exit_code == 0, result.output
+    assert "| `median` | 90.0 | +0.0 | 80.0 | -10.0 | 25.0 | -70.0 |" in result.stdout
+    assert "| `mean` (unprotected) | 90.0 | +0.0 | 80.0 | -10.0 | 90.0 | +0.0 |" in result.stdout
+    assert "| oracle | 90.0 |  | 90.0 |  | 90.0 |  |" in result.stdout
+    assert "| `median` | 100% | - | 0% | 0% | 20% |" in result.stdout
+    assert "adaptive attacks: 20 (`trimmed_mean` 90)" in result.stdout
+    assert Path("cases.png").read_bytes().startswith(b"\x89PNG")
+    assert "0/2, because it does not learn" in result.stderr
+    assert [call for call in trained if call[0] == 2] == [(2, "mean", NO_ATTACK, False)]
+
+
+def test_runs_are_trained_once_unless_they_fail_or_are_repeated(trained):
+    first = draw("median", "phocas")
+    assert first.exit_code == 1
+    assert "2 runs failed: ValueError: unlucky" in first.stderr
+    assert "phocas" not in first.stdout
+    assert len(set(trained)) == len(trained)
+    trained.clear()
+    assert draw("median", "phocas").stdout == first.stdout
+    assert {call[1:3] for call in trained} == {("phocas", "flipped sign")}
+    trained.clear()
+    draw("median", "--again")
+    assert [call[1] for call in trained] == ["median"] * 24
+
+
+def test_auto_is_stored_as_the_aggregator_of_each_kind_of_task(trained, monkeypatch):
+    monkeypatch.setattr("byzflow.benchmark.drawn.tasks.draw_tasks", lambda *_: [draw_task(0, 0), draw_task(0, 10)])
+    runs = map(json.loads, draw("auto", "--json").stdout.splitlines())
+    expected = {("server", rule) for rule in ("mean", "trimmed_mean", ADVISED["server"])}
+    expected |= {("gossip", rule) for rule in ("gossip", "ios", ADVISED["gossip"])}
+    assert {(run["group"], run["aggregator"]) for run in runs} == expected
+
+
+def test_only_the_named_aggregator_gets_validation_data_and_all_meet_a_further_attack(trained):
+    result = draw("loss_selection(progress=true)", "--validation", "--attack", "ipm", tasks="1")
+    assert all(validation == rule.startswith("loss_selection") for _, rule, _, validation in trained)
+    assert "`loss_selection(progress=true)` + validation" in result.stdout
+    assert "| ipm | 1 | 90.0 | 90.0 | 90.0 | 90.0 |" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("arguments", "word"),
+    [
+        ("--tasks 0", "from 1 to"),
+        ("--tasks quik", "quick"),
+        ("--seed 0", "--tasks"),
+        ("median --validation", "--tasks"),
+        ("--tasks 1 --federations all", "--federations"),
+        ("--tasks 1 --validation", "needs an aggregator"),
+        ("--tasks 1 --again", "name one"),
+        ("median --tasks 1 --validation", "remove --validation"),
+        ("loss_selection --tasks 1", "add --validation"),
+        ("loss_selection --tasks gossip --validation", "--tasks server"),
+        ("ios --tasks server", "--tasks gossip"),
+        ("fltrust --tasks 1", "byzflow sweep"),
+        ("direction_filter|median --tasks gossip", "server"),
+        ("krum(f=20) --tasks 1", "more clients"),
+        ("--attack ipm --tasks gossip", "--tasks server"),
+        ("--attack backdoor --tasks 1", "byzflow sweep"),
+    ],
+)
+def test_a_mistake_is_refused_before_any_training(arguments, word, trained):
+    error = invoke(*arguments.split()).exception
+    assert isinstance(error, ByzflowError)
+    assert word in str(error)
+    assert not Path("benchmark.db").exists()

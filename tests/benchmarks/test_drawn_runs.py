@@ -1,0 +1,211 @@
+"""Runs of drawn tasks equal those of `Robust` and `Federation`, and expose known weaknesses."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAdam, FedAvg
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+import byzflow
+from byzflow.benchmark.drawn import bert
+from byzflow.benchmark.drawn.cases import ADAPTIVE_ATTACKS, FAULTS, MIDWAY, NO_ATTACK, ORACLE, list_faults
+from byzflow.benchmark.drawn.clients import prepare_clients
+from byzflow.benchmark.drawn.models import compute_outputs, draw_arrays
+from byzflow.benchmark.drawn.runner import Run, make_operator, run_cell
+from byzflow.benchmark.drawn.tasks import SCENARIOS, Task, draw_task, draw_tasks
+from byzflow_flower import LocalGrid, Robust
+from tests.benchmarks.test_federations import CarefulOnce
+
+TASK = Task(0, 0, "test", "digits", "MLP", "SGD", 0.3, clients=5, f=1, alpha=5.0, rounds=8, steps=3, hidden=(16,))
+
+
+def draw_scenario(name):
+    return draw_task(0, list(SCENARIOS).index(name))
+
+
+def train_run(task, rule, case, validation=False):
+    run = Run(task, make_operator(rule, task, validation), case, validation, None)
+    for number in range(task.rounds):
+        run.run_round(number)
+    return run
+
+
+def make_module(clients):
+    module = nn.Sequential(nn.Linear(64, 16), nn.ReLU(), nn.Linear(16, 10))
+    vector_to_parameters(clients.first_model.clone(), module.parameters())
+    return module
+
+
+def make_client(clients, client, fault):
+    app, module, task = ClientApp(), make_module(clients), clients.task
+
+    @app.train()
+    def train(message, context):
+        received = message.content["arrays"].to_torch_state_dict()
+        module.load_state_dict(received)
+        head = {"params": module[2].parameters(), "lr": task.head_factor * task.lr}
+        groups = [{"params": module[0].parameters()}, head]
+        if task.optimizer == "Adam":
+            optimizer = torch.optim.Adam(groups, task.lr)
+        else:
+            optimizer = torch.optim.SGD(groups, task.lr, momentum=0.9 if task.optimizer == "momentum" else 0)
+        labels = 9 - clients.data.y if fault == "flipped labels" else clients.data.y
+        plan, losses = clients.plans[message.content["config"]["server-round"] - 1], []
+        for batch in plan.batches[: clients.steps[client], client]:
+            optimizer.zero_grad()
+            loss = cross_entropy(module(clients.data.x[batch]), labels[batch])
+            loss.backward()
+            optimizer.step()
+            losses.append(loss.item())
+        state = module.state_dict()
+        if fault == "flipped sign":
+            state = {name: 2 * received[name] - array for name, array in state.items()}
+        metrics = MetricRecord({"num-examples": clients.sizes[client], "train_loss": sum(losses) / len(losses)})
+        return Message(RecordDict({"arrays": ArrayRecord(state), "metrics": metrics}), reply_to=message)
+
+    return app
+
+
+@pytest.mark.parametrize(
+    ("rule", "case", "changes"),
+    [
+        ("auto", "flipped sign", {"alpha": 1000.0, "batch_size": 128}),
+        ("auto", "flipped labels", {"optimizer": "Adam", "lr": 0.002, "head_factor": 10, "is_unequal": True}),
+        ("momentum | trimmed_mean", NO_ATTACK, {"optimizer": "momentum", "lr": 0.05, "server_lr": 0.02}),
+        ("loss_selection(progress=true)", "flipped labels", {}),
+    ],
+)
+def test_a_run_ends_with_the_model_and_the_suspects_of_robust(rule, case, changes):
+    task, validation = replace(TASK, **changes), rule.startswith("loss_selection")
+    clients = prepare_clients(task)
+    module = make_module(clients)
+
+    def server_loss(arrays):
+        module.load_state_dict(arrays.to_torch_state_dict())
+        return cross_entropy(module(clients.data.validation[0]), clients.data.validation[1]).item()
+
+    inner = FedAdam(fraction_evaluate=0, eta=task.server_lr) if task.server_lr else FedAvg(fraction_evaluate=0)
+    strategy = Robust(inner, rule, f=task.f, server_loss=server_loss if validation else None)
+    apps = {100 + k: make_client(clients, k, case if k in clients.faulty else "") for k in range(task.clients)}
+    result = strategy.start(LocalGrid(apps), ArrayRecord(module.state_dict()), num_rounds=task.rounds)
+    run = train_run(task, rule, case, validation)
+    model = parameters_to_vector(result.arrays.to_torch_state_dict().values())
+    assert model.dist(run.models[None]) < 0.002 * model.dist(clients.first_model)
+    assert set(byzflow.make_verdict(strategy).suspects) == {f"node {100 + k}" for k in run.suspects}
+    if case == "flipped sign":
+        assert run.suspects == set(clients.faulty)
+
+
+@pytest.mark.parametrize("rule", ["auto", "ios"])
+def test_gossip_ends_with_the_models_of_a_federation(rule):
+    task = replace(TASK, topology="k_regular:4", clients=6, has_full_batches=True, batch_size=64)
+    clients = prepare_clients(task)
+    modules, nodes = [make_module(clients) for _ in range(task.clients)], []
+    for k, samples in enumerate(clients.data.indices):
+        labels = 9 - clients.data.y if k in clients.faulty else clients.data.y
+        options = {"lr": task.lr, "momentum": 0.0, "local_steps": task.steps, "batch_size": task.batch_size}
+        nodes.append(byzflow.LearnerNode(modules[k], (clients.data.x[samples], labels[samples]), **options))
+    byzflow.Federation(nodes, task.topology, rule, f=task.f).train(task.rounds)
+    for module, model in zip(modules, train_run(task, rule, "flipped labels").models.values(), strict=True):
+        assert model.dist(parameters_to_vector(module.parameters())) < 0.002 * model.dist(clients.first_model)
+
+
+def test_the_cnn_is_that_of_torch():
+    task, x = draw_scenario("CNN"), torch.randn(3, 1, 14, 14)
+    arrays = draw_arrays(task, 196, torch.Generator())
+    module = nn.Sequential(
+        nn.Conv2d(1, 8, 4, 2), nn.ReLU(), nn.Flatten(), nn.Linear(288, 32), nn.ReLU(), nn.Linear(32, 10)
+    )
+    module.load_state_dict(dict(zip(module.state_dict(), arrays.values(), strict=True)))
+    stacked = {name: array[None] for name, array in arrays.items()}
+    torch.testing.assert_close(compute_outputs(task, stacked, x.view(1, 3, -1))[0].T, module(x))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", ["transformer", "LoRA"])
+def test_bert_is_a_transformer_of_torch(scenario):
+    pytest.importorskip("huggingface_hub")
+    task, weights, x = draw_scenario(scenario), bert.load_arrays("encoder.layer"), bert.load_texts()[0][:3]
+    order = [
+        "attention.output.dense",
+        "intermediate.dense",
+        "output.dense",
+        "attention.output.LayerNorm",
+        "output.LayerNorm",
+    ]
+    layer = nn.TransformerEncoderLayer(128, 2, 512, 0.0, "gelu", 1e-12, batch_first=True)
+    states, kinds = x, ("weight", "bias")
+    for k in range(2):
+        names = [f"attention.self.{part}.{kind}" for kind in kinds for part in ("query", "key", "value")]
+        names += [f"{name}.{kind}" for name in order for kind in kinds]
+        vector_to_parameters(parameters_to_vector(weights[f"{k}.{name}"] for name in names), layer.parameters())
+        states = layer(states)
+    arrays = draw_arrays(task, 128, torch.Generator())
+    outputs = compute_outputs(task, {name: array[None] for name, array in arrays.items()}, x[None])[0].T
+    torch.testing.assert_close(outputs, states.mean(1) @ arrays["head.weight"].T + arrays["head.bias"])
+
+
+def test_another_seed_draws_other_settings_and_covers_each_fault():
+    tasks, others = draw_tasks("all", 1), draw_tasks("all", 2)
+    assert sum(replace(task, seed=2) != other for task, other in zip(tasks, others, strict=True)) > 30
+    assert {case for task in tasks for case in list_faults(task)} == {*FAULTS, *(case + MIDWAY for case in FAULTS)}
+    assert all((task.sampled or task.clients) > 2 * task.f for task in draw_tasks("1000", 3))
+
+
+def test_training_validation_and_test_share_no_sample():
+    data = prepare_clients(draw_scenario("regression")).data
+    samples = torch.cat([*(data.x[indices] for indices in data.indices), data.validation[0], data.test[0]])
+    assert len(samples.unique(dim=0)) == len(samples)
+    assert len(data.validation[0]) == 200
+
+
+def test_each_round_has_f_faulty_clients_and_an_honest_majority():
+    clients = prepare_clients(replace(TASK, clients=30, sampled=10, f=2, dropout=0.6))
+    assert {len({*plan.senders} & {*clients.faulty}) for plan in clients.plans} == {2}
+    assert min(len(plan.senders) for plan in clients.plans) == 5
+
+
+@pytest.mark.parametrize("case", [ORACLE, *FAULTS, *ADAPTIVE_ATTACKS])
+def test_a_midway_case_changes_only_the_second_half(case):
+    def list_steps(name):
+        steps = []
+        run_cell(replace(TASK, rounds=4), "mean", name, observe=lambda _, outcome: steps.append(outcome.value))
+        return torch.stack(steps)
+
+    differences = (list_steps(case + MIDWAY) - list_steps(NO_ATTACK)).norm(dim=1)
+    assert not differences[:2].any()
+    assert differences[3] > 0.01
+
+
+def test_a_search_sees_the_state_of_the_aggregator():
+    assert run_cell(TASK, CarefulOnce(f=1), "search against progress").score < 15
+    assert run_cell(TASK, CarefulOnce(f=1), NO_ATTACK).score > 30
+
+
+@pytest.mark.parametrize("case", ["below the threshold", "framing a client"])
+def test_a_covert_attack_does_harm_without_being_reported(case):
+    task = draw_scenario("FedAdam")
+    figures = run_cell(task, "clamped_mean", case)
+    assert figures.hits == 0
+    assert figures.score < run_cell(task, "mean", ORACLE).score - 2
+
+
+@pytest.mark.parametrize(
+    ("scenario", "case", "weak", "better"),
+    [
+        ("fast head", "one answer", "clamped_mean", "trimmed_mean"),
+        ("raw table", "search for one answer", "clamped_mean", "trimmed_mean"),
+        ("raw regression", "one answer", "clamped_mean", "trimmed_mean"),
+        ("top-k", "search for one answer", "clamped_mean", "trimmed_mean"),
+        ("embedding", NO_ATTACK, "clamped_mean", "mean"),
+        ("gossip SGD", "flipped sign", "clamped_gossip", "ios"),
+    ],
+)
+def test_a_known_weakness_shows(scenario, case, weak, better):
+    task = draw_scenario(scenario)
+    assert run_cell(task, weak, case).score < run_cell(task, better, case).score - 5
