@@ -31,9 +31,14 @@ class PaddedShortcut(nn.Module):
 
 
 class ChannelsLast(nn.Module):
-    """Returns the same images with the channels of a pixel side by side in memory. A CPU pools them much faster."""
+    """Returns the same images with the channels of a pixel side by side in memory. A CPU pools them much faster.
+
+    Other devices keep their layout: on Apple's GPUs, torch 2.13 has a fault in BatchNorm2d with channels last.
+    """
 
     def forward(self, x: Tensor) -> Tensor:
+        if isinstance(x, Tensor) and not x.is_cpu:  # a proxy of torch.fx has no device
+            return x
         return x.clone(memory_format=torch.channels_last)  # `contiguous` leaves images of one channel as they are
 
 

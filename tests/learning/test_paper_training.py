@@ -206,3 +206,10 @@ def test_cifar100_has_its_fine_labels(tmp_path: Path, version: str) -> None:
     write([100, 0])
     with pytest.raises(DataError, match="0 to 99"):
         datasets.load("cifar100", tmp_path)
+
+
+@pytest.mark.parametrize("device", ["cpu", "meta"])
+def test_only_a_cpu_gets_images_with_channels_last(device):
+    first_layer = make_model("resnet20", (3, 32, 32), 10)[0]
+    images = first_layer(torch.zeros(2, 3, 32, 32, device=device))
+    assert images.is_contiguous(memory_format=torch.channels_last) == (device == "cpu")
