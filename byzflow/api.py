@@ -10,7 +10,7 @@ import torch
 
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.server_loss import SERVER_LOSS
-from byzflow.aggregation.state_dicts import Arrays, Records, is_record
+from byzflow.aggregation.state_dicts import Arrays, Records, averages_statistics, is_record, make_buffer_median
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import NonFiniteRows, SpecError
 from byzflow.layout import CPU
@@ -87,12 +87,10 @@ def _aggregate_records(
     extras: Mapping[str, Any],
 ) -> Any:
     """Aggregate updates that consist of several arrays: the weights by the operator, and the buffers by the median."""
-    is_robust = operator.made_for is not None or operator.bounds(3, 1, None).breakdown != 0
-    if buffer_names is None and not is_robust:  # the plain mean averages the buffers too
+    if buffer_names is None and averages_statistics(operator):
         buffer_names = ()
     records = Records(updates, buffer_names)
-    n = len(updates) + len(missing)
-    median = parse("median", f=min(operator.declared, (n - 1) // 2))
+    median = make_buffer_median(operator, len(updates) + len(missing))
 
     def restore_record(weights: Any) -> Any:
         return records.restore(weights, lambda arrays: _aggregate_statistics(median, arrays, nonfinite, missing))

@@ -8,6 +8,7 @@ from byzflow.common.lazy import export_lazily
 
 if TYPE_CHECKING:
     from byzflow.actors.backend import Backend as Backend
+    from byzflow.actors.calls import run_blocking as run_blocking
     from byzflow.actors.host import Host as Host
     from byzflow.actors.host import here as here
     from byzflow.actors.pool import ActorPool as ActorPool
@@ -27,6 +28,7 @@ __all__, __getattr__, __dir__ = export_lazily(
     __name__,
     {
         "backend": "Backend",
+        "calls": "run_blocking",
         "host": "Host here",
         "pool": "ActorPool ActorPoolConfig PoolChannel",
         "ref": "ActorRef spawn",

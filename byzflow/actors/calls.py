@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
+from weakref import WeakKeyDictionary
+
+from byzflow.common.blocking import run_blocking as run_blocking  # exported by this package
 
 
 def call_with_plain_errors(fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -35,6 +39,26 @@ async def await_with_plain_errors(awaitable: Awaitable[Any]) -> Any:
 CANCEL_WAIT_S = 10.0  # a cancelled caller waits so long for a local worker, which then computes on without it
 STILL_RUNNING = "the worker still runs the call"
 """The argument of a CancelledError after `CANCEL_WAIT_S`."""
+SILENT_WAIT_S = 1.0  # a longer wait for a cancelled call is logged
+THREAD_STILL_RUNS = "a cancelled call still runs in a thread, which cannot be stopped: Python exits when it returns"
+_quiet_until: WeakKeyDictionary[asyncio.AbstractEventLoop, float] = WeakKeyDictionary()
+
+
+@contextmanager
+def log_long_wait(message: str) -> Iterator[None]:
+    """Log the message if the block takes long. Calls that are cancelled together, as by Ctrl-C, share one line."""
+    loop = asyncio.get_running_loop()
+
+    def log_once() -> None:
+        if loop.time() >= _quiet_until.get(loop, 0.0):
+            _quiet_until[loop] = loop.time() + CANCEL_WAIT_S
+            logging.getLogger("byzflow").warning(message)
+
+    timer = loop.call_later(SILENT_WAIT_S, log_once)
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 async def wait_ignoring_errors(future: asyncio.Future[Any]) -> None:

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Protocol
 from weakref import finalize
 
@@ -55,6 +56,20 @@ def start_child(
         except BaseException:
             parent_end.close()
             raise
+
+
+def make_thread_variables(threads: int) -> dict[str, str]:
+    """Return the environment variables that limit the threads of torch and BLAS."""
+    return dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), str(threads))
+
+
+def preload_workers() -> None:
+    """Load torch for later `process:` workers in the background, while this process imports it too."""
+    if system.can_fork() and "torch" not in sys.modules:
+        from byzflow.actors.template import preload_template
+
+        with suppress(OSError):  # the start of the workers reports it
+            preload_template(make_thread_variables(1))
 
 
 def reap_child(process: ChildProcess) -> int:

@@ -25,6 +25,7 @@ from byzflow.actors.backend import Backend
 from byzflow.actors.host import here
 from byzflow.actors.mailbox import Message
 from byzflow.actors.schemes import resolve
+from byzflow.common.blocking import run_blocking
 from byzflow.errors import ActorError, MessageTimeout, WorkerDied
 
 
@@ -102,7 +103,7 @@ Start = Callable[..., Awaitable[Backend]]
 def check_backend(make: str | Callable[[], Backend], **options: Any) -> None:
     """Raise AssertionError if the backend breaks a rule. `make` is a URL, or a function that makes a worker."""
     for check in CHECKS:
-        asyncio.run(_run_check(check, make, options))
+        run_blocking(_run_check(check, make, options))
 
 
 async def _run_check(check: Callable[[Start], Awaitable[None]], backend_factory: Any, options: dict[str, Any]) -> None:

@@ -13,6 +13,8 @@ from byzflow.actors.host import Route
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError
 
+MAX_JOBS_ON_GPU = 4  # by default: each process takes some hundred MB of the GPU's memory
+
 
 class CudaBackend(ThreadBackend):
     """A worker that runs functions one after the other on its own stream, with its GPU as torch's current device.

@@ -7,7 +7,7 @@ import socket
 from typing import Any, Self
 
 from byzflow.actors.child_main import NOT_STARTED
-from byzflow.actors.child_process import ChildProcess, reap_child, start_child
+from byzflow.actors.child_process import ChildProcess, make_thread_variables, reap_child, start_child
 from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
 from byzflow.errors import ActorError
 from byzflow.transport.link import Link
@@ -47,9 +47,7 @@ class ProcessBackend(LinkBackend):
         return self._pid
 
     async def connect(self, name: str) -> Link:
-        count = str(self.threads)
-        threads = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), count)
-        self._process, control = start_child(MAIN, [name], threads, messages=True)
+        self._process, control = start_child(MAIN, [name], make_thread_variables(self.threads), messages=True)
         control.setblocking(False)
         try:
             self._pid = await asyncio.to_thread(self._process.wait_for_pid)

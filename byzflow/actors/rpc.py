@@ -115,11 +115,14 @@ class Rpc:
 
     async def _cancel_request(self, number: int, future: asyncio.Future[Any]) -> bool:
         """Cancel a request at the other end, and wait for its end. Return False if it still runs there."""
+        limit_s = calls.CANCEL_WAIT_S if self.link.trusted else CANCEL_TIMEOUT_S
+        notice = f"waiting up to {limit_s:g} s for workers to finish their cancelled calls; Ctrl-C stops waiting"
         try:
-            async with asyncio.timeout(calls.CANCEL_WAIT_S if self.link.trusted else CANCEL_TIMEOUT_S):
+            async with asyncio.timeout(limit_s):
                 with suppress(LinkClosed):
                     await self.link.send(Frame(CANCEL, number))
-                await wait_ignoring_errors(future)
+                with calls.log_long_wait(notice):
+                    await wait_ignoring_errors(future)
         except TimeoutError:
             if self.link.trusted:
                 return False

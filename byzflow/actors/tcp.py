@@ -242,6 +242,10 @@ class ActorServer(Hub):
         await super().__aenter__()
         if self._peer_limits.data_folders is None:
             log.warning("clients may read any data file of this user: limit them by --data-folder, or data_folders=")
+        if self.ucx is not None:  # ucxx takes a port for its listener, but no address
+            log.warning(
+                "each UCX worker listens on a free port of all addresses, whatever --listen says: use a firewall"
+            )
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:

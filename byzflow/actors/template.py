@@ -107,6 +107,11 @@ def fork(
     return Forked(status_reader), parent_end
 
 
+def preload_template(environment: Mapping[str, str]) -> None:
+    """Let the template for these variables load in the background."""
+    _start_template(**environment)
+
+
 @cache
 def _start_template(**environment: str) -> socket.socket:
     """Start a template with these variables, which libraries read when they are loaded. Return its socket."""
@@ -143,7 +148,7 @@ def main() -> None:
     gc.freeze()  # so that children share this memory
     server = _ForkServer(owner_pid, requests)
     server.serve()
-    signal.set_wakeup_fd(-1)  # the children end with this process, and nobody reads the wakeup socket any more
+    os._exit(0)  # without the slow cleanup of torch, because the children end only with this process
 
 
 class _ForkServer:
@@ -216,6 +221,7 @@ class _ForkServer:
         os.chdir(folder)
         sys.path[:] = path
         sys.modules["numpy"].random.seed()  # or all children would draw the same numbers
+        sys.modules["torch"].default_generator.seed()
         resolve_name(function)(socket.socket(fileno=control_fd), *arguments)
 
 

@@ -87,7 +87,8 @@ class ThreadBackend(Backend):
             await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             task.cancel()
-            done, _ = await asyncio.wait(futures, timeout=calls.CANCEL_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
+            with calls.log_long_wait(calls.THREAD_STILL_RUNS):
+                done, _ = await asyncio.wait(futures, timeout=calls.CANCEL_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
             if on_late is not None and task.done() and not task.cancelled() and task.exception() is None:
                 on_late(task.result())
             if not done:

@@ -11,6 +11,7 @@ import asyncio
 import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
+from itertools import compress
 from typing import Any, ClassVar
 
 import torch
@@ -52,7 +53,8 @@ class Tile:
     async def run(self, *call: Any) -> dict[str, Any]:
         """Return this tile's part of an aggregation as plain data.
 
-        `call` is the operator, `nonfinite`, `audit`, the extras, and those of them that have d coordinates.
+        `call` is the operator, `nonfinite`, `audit`, the extras, and those of them that have d coordinates. A flag
+        for each leaf may follow, which tells whether the leaf takes part.
         """
         if self._sums is not None:
             raise ActorError("an operator runs on this tile already; one call after the other")
@@ -87,7 +89,11 @@ class Tile:
         audit: bool,
         extras: Mapping[str, Any],
         vectors: Mapping[str, PackedVectors],
+        leaf_mask: Sequence[bool] | None = None,
     ) -> dict[str, Any]:
+        if leaf_mask is not None:
+            selected = compress(zip(*self.rows.sources, strict=True), leaf_mask)
+            return Tile(*selected)._run_operator(sums, operator, nonfinite, audit, extras, vectors)
         stage = parse(operator)
         arguments = dict(extras)
         for name, (present, leaves) in vectors.items():

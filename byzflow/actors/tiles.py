@@ -11,6 +11,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import compress
 from typing import Any, Self
 
 import torch
@@ -19,12 +20,14 @@ from torch import Tensor
 from byzflow.actors.backend import Backend
 from byzflow.actors.calls import task_group
 from byzflow.actors.pool import ActorPool, Worker
+from byzflow.actors.record_buffers import RecordBuffers
 from byzflow.actors.tile import PackedVectors, Tile
+from byzflow.aggregation.state_dicts import Records, is_record
 from byzflow.common.numerics import is_finite
 from byzflow.engine.execute import check_shardable
 from byzflow.engine.extras import PerRow, get_declared_extras
 from byzflow.engine.result import Aggregation
-from byzflow.errors import ActorError, ExtraError, RowsError, WorkerDied
+from byzflow.errors import ActorError, ExtraError, RowsError, SpecError, WorkerDied
 from byzflow.layout import Layout, Leaf, Span
 from byzflow.operators import Attack, Nonfinite, Operator
 from byzflow.registry.spec import parse
@@ -44,6 +47,8 @@ class _TileLocation:
     backend: Backend
     number: int
     spans: tuple[Span, ...]
+    leaf_mask: list[bool] | None = None
+    """The leaves of the tile that `spans` describes; None for all."""
 
     async def invoke(self, method: str, *arguments: Any) -> Any:
         """Return the result of a method of the tile. Errors get a note with the name of the worker."""
@@ -295,8 +300,9 @@ class HeldRows:
         sliced = {name: _slice_vectors(present, rows, place.spans) for name, (present, rows) in vectors.items()}
         # the spec of a custom operator cannot be parsed elsewhere, so the object is sent where that is allowed
         spec = rule if place.backend.trusted else str(rule)
+        selection = [] if place.leaf_mask is None else [place.leaf_mask]
         try:
-            return await place.invoke("run", spec, *call, sliced)  # type: ignore[no-any-return]
+            return await place.invoke("run", spec, *call, sliced, *selection)  # type: ignore[no-any-return]
         except WorkerDied as error:
             worker.died = True
             raise WorkerDied(f"{rule} ended, because worker {place.worker!r} died with its tile: {error}") from error
@@ -336,6 +342,40 @@ class HeldRows:
         return [int(vector is not None) for vector in values], existing
 
 
+class _HeldRecords(HeldRows):
+    """State dicts or lists of arrays, whose floating-point arrays are on workers."""
+
+    def __init__(self, held: HeldRows, buffers: RecordBuffers) -> None:
+        super().__init__(held.pool, held.places, held.layout, held.n)
+        self._buffers = buffers
+
+    async def _run_operator(
+        self, operator: str | Operator, f: int | None, nonfinite: Nonfinite, audit: bool, extras: Mapping[str, Any]
+    ) -> Aggregation:
+        rule = parse(operator, f=f)
+        if isinstance(rule, Attack):
+            all_arrays = HeldRows(self.pool, self.places, self._buffers.get_attack_layout(), self.n)
+            return await all_arrays._run_operator(rule, None, nonfinite, audit, extras)
+        weights = self._select_leaves(self._buffers.get_weight_names(rule))
+        result = await weights._run_operator(rule, None, nonfinite, audit, self._buffers.select_weights(rule, extras))
+        return replace(result, value=self._buffers.restore(rule, result.value, nonfinite))
+
+    def _select_leaves(self, names: set[Any]) -> HeldRows:
+        """Return a view of the arrays with these names. Nothing is sent."""
+        kept = [k for k, leaf in enumerate(self.layout.leaves) if leaf.name in names]
+        new_index = {old: new for new, old in enumerate(kept)}
+        places = []
+        for place in self.places:
+            mask = [span.leaf in new_index for span in place.spans]
+            spans = tuple(Span(new_index[span.leaf], span.start, span.stop) for span in compress(place.spans, mask))
+            if spans:
+                places.append(replace(place, spans=spans, leaf_mask=None if all(mask) else mask))
+        if not places:
+            raise RowsError("the updates hold only buffers, so the pool has nothing to do: call byzflow.aggregate")
+        layout = replace(self.layout, leaves=tuple(self.layout.leaves[k] for k in kept))
+        return HeldRows(self.pool, places, layout, self.n)
+
+
 async def aggregate_over(
     pool: ActorPool,
     operator: str | Operator,
@@ -343,21 +383,40 @@ async def aggregate_over(
     f: int | None = None,
     *,
     nonfinite: Nonfinite = "reject",
+    buffer_names: Sequence[str | int] | None = None,
     **extras: Any,
 ) -> Any:
     """Run an operator on the workers of a pool. Each worker gets some coordinates of all rows.
 
     The result is that of `HeldRows.aggregate`. On a single host `byzflow.aggregate` is faster.
     """
-    rows = Rows.of(rows)
-    _check_tileable(parse(operator, f=f), rows.n)  # before anything is sent
-    async with await spread(pool, rows) as held:
+    if not is_record(rows):
+        rows = Rows.of(rows)
+    n = rows.n if isinstance(rows, Rows) else len(rows)
+    rule = _check_tileable(parse(operator, f=f), n)  # before anything is sent
+    if buffer_names is not None and "buffer_names" in rule.accepts:  # a plugin's own argument
+        extras["buffer_names"] = buffer_names
+        buffer_names = None
+    async with await spread(pool, rows, buffer_names=buffer_names) as held:
         return await held.aggregate(operator, f, nonfinite=nonfinite, **extras)
 
 
-async def spread(pool: ActorPool, rows: Any) -> HeldRows:
-    """Divide n rows into tiles of about equal size, one for each worker, and send them. There are at most d tiles."""
-    rows = Rows.of(rows)
+async def spread(pool: ActorPool, rows: Any, *, buffer_names: Sequence[str | int] | None = None) -> HeldRows:
+    """Divide n rows into tiles of about equal size, one for each worker, and send them. There are at most d tiles.
+
+    The rows and `buffer_names` are as for `byzflow.aggregate`. Buffers are aggregated in this process.
+    """
+    if is_record(rows):
+        buffers = RecordBuffers(rows, buffer_names)
+        if buffers.is_needed:
+            floating_arrays = Records(rows, ()).weights
+            return _HeldRecords(await _spread_rows(pool, Rows.of(floating_arrays)), buffers)
+    elif buffer_names is not None:
+        raise SpecError("buffer_names needs updates that are lists or mappings of arrays")
+    return await _spread_rows(pool, Rows.of(rows))
+
+
+async def _spread_rows(pool: ActorPool, rows: Rows) -> HeldRows:
     layout = replace(rows.layout, total=None)
     tile_count = min(pool.size, layout.d)
     if not tile_count:

@@ -22,6 +22,8 @@ from torch import Tensor
 from byzflow.aggregation.model_arrays import find_statistics, is_floating
 from byzflow.common.numerics import is_finite, select_lower_median
 from byzflow.errors import RowsError, SpecError
+from byzflow.operators import Operator
+from byzflow.registry.spec import parse
 
 Leaf = Tensor | np.ndarray[Any, Any]
 Arrays = dict[Any, Leaf]
@@ -33,6 +35,16 @@ def is_record(rows: Any) -> bool:
     """Return whether the rows are a list of mappings or of lists."""
     is_list = isinstance(rows, Sequence) and not isinstance(rows, str | bytes)
     return is_list and len(rows) > 0 and isinstance(rows[0], Mapping | list | tuple)
+
+
+def averages_statistics(operator: Operator) -> bool:
+    """Return whether BatchNorm's statistics count as weights by default, as for the plain mean, which is not robust."""
+    return operator.made_for is None and operator.bounds(3, 1, None).breakdown == 0
+
+
+def make_buffer_median(operator: Operator, n: int) -> Operator:
+    """Return the aggregator for the statistics of n rows, whose weights this operator aggregates."""
+    return parse("median", f=min(operator.declared, (n - 1) // 2))
 
 
 class Records:
@@ -82,8 +94,13 @@ class Records:
             if 2 * len(infinite) > len(arrays):
                 common = _find_majority_array(infinite)
                 if 2 * sum(_are_equal(common, array) for array in infinite) > len(arrays):
-                    self._constants[name] = common.detach().clone() if isinstance(common, Tensor) else common.copy()
+                    self._constants[name] = _copy_array(common)
         self.weight_names = [name for name in self.weight_names if name not in self._constants]
+
+    def release_weights(self) -> None:
+        """Keep only what `restore` and `select_weights` need, so that the caller may change or free the rows."""
+        names = [*self._statistics, *self._integers]
+        self._rows = [{name: _copy_array(row[name]) for name in names} | self._constants for row in self._rows]
 
     def restore(self, weights: Any, median: Callable[[list[Arrays]], Arrays]) -> Any:
         """Return one row with these weights, or several for a list of them. `median` aggregates the statistics."""
@@ -93,6 +110,10 @@ class Records:
         if isinstance(weights, list):  # of a pre-aggregator
             return [_restore_containers(self._template, row | buffers) for row in weights]
         return _restore_containers(self._template, weights | buffers)
+
+
+def _copy_array(array: Leaf) -> Leaf:
+    return array.detach().clone() if isinstance(array, Tensor) else array.copy()
 
 
 def _match_patterns(arrays: Arrays, patterns: Sequence[str | int]) -> list[Any]:

@@ -18,10 +18,12 @@ import torch
 
 from byzflow.actors.backend import make_task_pool
 from byzflow.actors.calls import task_group
+from byzflow.actors.cuda import MAX_JOBS_ON_GPU
 from byzflow.actors.data_folders import get_data_folders, is_inside, require_readable
 from byzflow.actors.pool import ActorPool, ActorPoolConfig
 from byzflow.actors.schemes import resolve
 from byzflow.actors.subtask import Pool, SubTask, Tasks
+from byzflow.common.blocking import run_blocking
 from byzflow.common.devices import AUTO, CPU
 from byzflow.common.system import count_processors
 from byzflow.config import schemas
@@ -41,7 +43,6 @@ T = TypeVar("T")
 log = logging.getLogger("byzflow")
 PlainResult = tuple[list[MetricValue], float, str]
 """A `Result` as plain data."""
-MAX_JOBS_ON_GPU = 4  # by default: each process takes some hundred MB of the GPU's memory
 CANCEL_GRACE_S = 0.5  # seconds in which results that are on their way still arrive when a sweep is stopped
 GRAPH_WITH_ARGUMENTS = re.compile(r"[\w\s-]+(:[^/]*[\d.]|\([^/]*\))\s*")  # such as erdos_renyi:0.5, which has a suffix
 
@@ -248,7 +249,7 @@ def _train_alone(config: Config) -> PlainResult:
             return await record_rounds(federation, config)
 
     try:
-        metrics = asyncio.run(run_federation())
+        metrics = run_blocking(run_federation())
     except Exception as error:  # of an attack, a model or a plugin: the other runs go on
         return [], time.process_time() - start_s, format_error(error)
     return metrics, time.process_time() - start_s, ""

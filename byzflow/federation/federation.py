@@ -12,6 +12,7 @@ from torch import Tensor
 
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.aggregation.state import as_checkpoint_error, save_state
+from byzflow.common.blocking import run_blocking
 from byzflow.errors import FederationError, NotWritten, Stopped, format_error
 from byzflow.federation import deprecated
 from byzflow.federation.clusters import GROUPS_SETTING, HEAD_STAGE, Clusters, Grouping
@@ -41,7 +42,7 @@ from byzflow.federation.runtime.observer import Observer
 from byzflow.federation.runtime.saved_run import load_checkpoint
 from byzflow.federation.runtime.step_loss import make_step_loss
 from byzflow.federation.runtime.stored_history import StoredHistory
-from byzflow.federation.runtime.supervision import Supervision
+from byzflow.federation.runtime.supervision import Supervision, check_aggregation_pool
 from byzflow.federation.runtime.validation import (
     cap_sample_claims,
     check_names,
@@ -266,6 +267,8 @@ class Federation(deprecated.Federation):
             return
         self._checkpoint.check()
         try:
+            if self._step_loss is None and self._program is None:  # otherwise the pool may never be used
+                await check_aggregation_pool(self.state.policy.pool)
             await self.state.supervisor.build_nodes(self.members.values())
             if self._lifecycle.ended:  # while the nodes were built
                 raise Stopped("the run was stopped before it began")
@@ -471,14 +474,14 @@ class Federation(deprecated.Federation):
         )
 
     def train(self, rounds: int) -> History:
-        """Start, run this many rounds and stop. Call it once, outside of an event loop; inside, use `run`."""
+        """Start, run this many rounds and stop. Call it once. It blocks, also in a notebook; `run` is async."""
         self._check_not_stopped()
 
         async def run_and_stop() -> History:
             async with self:
                 return await self.run(rounds)
 
-        return asyncio.run(run_and_stop())
+        return run_blocking(run_and_stop())
 
     async def stop(self) -> None:
         """End the programs of all nodes, and the workers that were started here. May be called twice."""

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import cache
-from logging import getLogger
 from typing import Any
 
 from byzflow.actors.subtask import Pool
@@ -14,15 +12,10 @@ from byzflow.graph.operator import OpContext, Operator
 ATTACK_INPUT_NAMES = {"model", "x", "y", "honest_grads", "base_grad"}
 
 
-@cache  # once, and not in each round
-def _warn_of_unused_pool(name: str) -> None:
-    advice = "that is as fast on one machine; to use the pool's workers, pass RobustOp(operator, spread=True)"
-    getLogger("byzflow").warning("%s computes in this process, and not on the pool: %s", name, advice)
-
-
 class RobustOp(Operator):
     """An aggregator, pre-aggregator or attack. The first input of the node holds its rows, the others its extras.
 
+    State dicts get the result of `byzflow.aggregate`, which treats their buffers separately.
     An attack returns the row of one attacker if all inputs have names of `Attack.apply`.
 
     By default the engine computes with its own threads, which is as fast as a pool on the same host. With `spread`,
@@ -49,8 +42,6 @@ class RobustOp(Operator):
 
     async def run(self, inputs: Mapping[str, Any], *, context: OpContext, pool: Pool | None = None) -> Any:
         """Aggregate, mix or attack the rows, in this process or over the pool's workers. Raises GraphError."""
-        if pool is not None and not self.spread and not hasattr(self.operator, "apply"):
-            _warn_of_unused_pool(self.name)
         if pool is None or not self.spread:
             return await super().run(inputs, context=context, pool=pool)
         from byzflow.actors.pool import ActorPool
@@ -66,7 +57,27 @@ class RobustOp(Operator):
         if inputs and inputs.keys() <= ATTACK_INPUT_NAMES and hasattr(self.operator, "apply"):
             return self.operator.apply(**inputs)
         rows, extras = self._split_rows_and_extras(inputs, context)
+        if self._aggregates_records(rows):
+            from byzflow.api import aggregate
+
+            return aggregate(self.operator, rows, **extras)
         return self.operator(rows, **extras)
+
+    def _aggregates_records(self, rows: Any) -> bool:
+        from byzflow.aggregation.state_dicts import is_record
+        from byzflow.operators import Attack
+
+        return is_record(rows) and RobustOp.takes(self.operator) and not isinstance(self.operator, Attack)
+
+    def _may_use_pool(self) -> bool:
+        if type(self).run is not RobustOp.run:
+            return True
+        return self.spread or self._is_overridden("create_subtasks") or self._is_overridden("run_barriered_subtasks")
+
+    def _get_pool_advice(self) -> str:
+        if hasattr(self.operator, "apply"):  # an attack may need the model, which is in this process
+            return ""
+        return f"use RobustOp({self.name!r}, spread=True), which is no faster on one machine"
 
     def _split_rows_and_extras(self, inputs: Mapping[str, Any], context: OpContext) -> tuple[Any, dict[str, Any]]:
         if not inputs:

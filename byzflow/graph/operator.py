@@ -8,7 +8,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from byzflow.actors.calls import await_with_plain_errors, call_with_plain_errors, wait_ignoring_errors
+from byzflow.actors.calls import (
+    THREAD_STILL_RUNS,
+    await_with_plain_errors,
+    call_with_plain_errors,
+    log_long_wait,
+    wait_ignoring_errors,
+)
 from byzflow.actors.subtask import Pool, SubTask, run_subtasks
 from byzflow.common.deprecation import keep_old_names
 from byzflow.errors import GraphError
@@ -58,6 +64,13 @@ class Operator:
                 return await call_without_blocking(self.reduce_subtasks, partials, inputs, context=context)
         return await call_without_blocking(self.compute, inputs, context=context)
 
+    def _may_use_pool(self) -> bool:
+        return any(map(self._is_overridden, ("run", "run_barriered_subtasks", "create_subtasks")))
+
+    def _get_pool_advice(self) -> str:
+        """Return how to move this step to a pool; empty if it is meant to run in this process."""
+        return f"give {type(self).__name__} create_subtasks() and reduce_subtasks()"
+
     def _is_overridden(self, method: str) -> bool:
         return getattr(type(self), method) is not getattr(Operator, method)
 
@@ -70,15 +83,27 @@ async def call_without_blocking(fn: Callable[..., Any], *args: Any, **kwargs: An
     try:
         result = await asyncio.shield(thread_call)
     except asyncio.CancelledError:
-        await wait_ignoring_errors(thread_call)  # a thread cannot be stopped, and must not be left running
+        with log_long_wait(THREAD_STILL_RUNS):
+            await wait_ignoring_errors(thread_call)  # a thread cannot be stopped, and must not be left running
         raise
     return await await_with_plain_errors(result) if inspect.isawaitable(result) else result
 
 
 class CallableOp(Operator):
-    """A function as a step. `input_mapping` gives the node's input for each parameter, by default the same name."""
+    """A function as a step. `input_mapping` gives the node's input for each parameter, by default the same name.
 
-    def __init__(self, fn: Callable[..., Any], *, input_mapping: Mapping[str, str] | None = None) -> None:
+    With `on_pool=True`, the function runs on a worker of the scheduler's pool, if there is one. A worker in another
+    process gets a copy of the function and its inputs. Otherwise the function runs in this process. The scheduler warns
+    about a pool that no step uses, unless you pass `on_pool=False`.
+    """
+
+    _runs_on_pool: bool | None = None
+
+    def __init__(
+        self, fn: Callable[..., Any], *, input_mapping: Mapping[str, str] | None = None, on_pool: bool | None = None
+    ) -> None:
+        if on_pool is not None:  # a subclass may have another default
+            self._runs_on_pool = on_pool
         self.fn = fn
         self.name = getattr(fn, "__name__", "callable")
         self.input_mapping = None if input_mapping is None else dict(input_mapping)
@@ -94,8 +119,16 @@ class CallableOp(Operator):
         return {parameter: inputs[source] for parameter, source in self.input_mapping.items()}
 
     async def run(self, inputs: Mapping[str, Any], *, context: OpContext, pool: Pool | None = None) -> Any:
-        """Return `fn(**inputs)`, computed in this process."""
+        """Return `fn(**inputs)`, computed in this process or on a worker."""
+        if self._runs_on_pool and pool is not None:
+            return await pool.run_subtask(SubTask(self.fn, kwargs=self.arguments(inputs), name=self.name))
         return await call_without_blocking(self.fn, **self.arguments(inputs))
+
+    def _may_use_pool(self) -> bool:
+        return bool(self._runs_on_pool) or type(self).run is not CallableOp.run
+
+    def _get_pool_advice(self) -> str:
+        return f"use CallableOp({self.name}, on_pool=True)" if self._runs_on_pool is None else ""
 
 
 keep_old_names(__name__)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from logging import getLogger
 from typing import Any
 
 from byzflow.actors.calls import task_group
@@ -18,7 +21,8 @@ from byzflow.graph.operator import OpContext
 class NodeScheduler:
     """Runs a graph, over a pool if there is one. Independent nodes run at the same time.
 
-    Several runs may overlap, because the scheduler keeps no state of a run.
+    Several runs may overlap, because the scheduler keeps no state of a run. A result that is no output is freed when
+    the last node that needs it has finished.
 
         results = await NodeScheduler(graph, pool=pool).run({"gradients": rows})
     """
@@ -43,7 +47,12 @@ class NodeScheduler:
         values = dict(inputs or {})
         if missing := sorted(self.graph.required_inputs - values.keys()):
             raise GraphError(f"missing graph inputs: {', '.join(missing)}; got: {', '.join(sorted(values)) or 'none'}")
+        if self.pool is not None:
+            _check_pool_use(self.graph)
         results: dict[str, Any] = {}
+        finished: set[str] = set()
+        consumers = Counter(name for node in self.graph.nodes.values() for name in node.dependencies())
+        consumers.update(self.graph.outputs)  # the caller
         sorter = self.graph.sorter()
 
         async def run_node(node: GraphNode) -> None:
@@ -54,6 +63,11 @@ class NodeScheduler:
             except Exception as error:
                 error.add_note(f"in graph node {node.name!r}")
                 raise
+            for name in node.dependencies():
+                consumers[name] -= 1
+                if not consumers[name]:
+                    del results[name]
+            finished.add(node.name)
             sorter.done(node.name)
             start_ready_nodes()
 
@@ -63,7 +77,7 @@ class NodeScheduler:
 
         async with task_group() as group:
             start_ready_nodes()
-        if unfinished := [name for name in self.graph.nodes if name not in results]:
+        if unfinished := [name for name in self.graph.nodes if name not in finished]:
             raise GraphError(f"graph node {unfinished[0]!r} cancelled its own task, so it has no result")
         return {name: results[name] for name in self.graph.outputs}
 
@@ -81,6 +95,21 @@ class NodeScheduler:
         if not isinstance(payload, Mapping) or value.field not in payload:
             raise GraphError(f"the message {value.message_type!r} has no field {value.field!r}")
         return payload[value.field]
+
+
+def _check_pool_use(graph: ComputationGraph) -> None:
+    steps = [node.op for node in graph.nodes.values()]
+    if any(step._may_use_pool() for step in steps):
+        return
+    for step in steps:
+        if advice := step._get_pool_advice():
+            _warn_of_unused_pool(advice)
+            return
+
+
+@lru_cache(maxsize=256)  # once, and not in each round
+def _warn_of_unused_pool(advice: str) -> None:
+    getLogger("byzflow").warning("no step of this graph uses the pool, so all run in this process: %s", advice)
 
 
 def make_single_operator_graph(*, node_name: str, operator: Any, input_keys: Sequence[str]) -> ComputationGraph:

@@ -139,21 +139,29 @@ class Place:
         self._name = name
         self._serving: asyncio.Task[None] | None = None
         self._link: MemoryLink | None = None
+        self._early_frames: dict[int, Frame] = {}
+        self._next_position = 0
 
     async def ready(self) -> None:
         self._link, inside = MemoryLink.pair(limit=0)
         self._serving = asyncio.create_task(serve_link(inside, LinkWorker(self._name)))
 
-    async def put(self, head: bytes, buffers: list[Any]) -> None:
-        """Take a frame from the owner."""
-        assert self._link is not None
-        await self._link.send(unpack_frame(head, buffers))
+    async def put(self, head: bytes, buffers: list[Any], position: int) -> None:
+        """Take a frame from the owner. `position` counts the frames of this link."""
+        await self._forward_in_order(position, unpack_frame(head, buffers))
 
-    async def put_shared(self, number: int, packed: tuple[bytes, list[Any]]) -> None:
+    async def put_shared(self, number: int, packed: tuple[bytes, list[Any]], position: int) -> None:
         """Take a frame that other workers get too, each under its own number."""
-        assert self._link is not None
         frame = unpack_frame(*packed)
-        await self._link.send(Frame(frame.kind, number, frame.body))
+        await self._forward_in_order(position, Frame(frame.kind, number, frame.body))
+
+    async def _forward_in_order(self, position: int, frame: Frame) -> None:
+        """Ray starts a call once its arguments have arrived, so a small frame can overtake a large one."""
+        assert self._link is not None
+        self._early_frames[position] = frame
+        while self._next_position in self._early_frames:
+            await self._link.send(self._early_frames.pop(self._next_position))
+            self._next_position += 1
 
     async def take(self) -> tuple[bytes, list[Any]]:
         """Return the next frame for the owner."""
@@ -169,6 +177,7 @@ class RayLink(Link):
     def __init__(self, actor: Any, peer: str) -> None:
         super().__init__()
         self.peer, self._actor, self._closed = peer, actor, asyncio.Event()
+        self._next_position = 0
 
     async def send(self, frame: Frame) -> None:
         """Send a frame. Raises TypeError for a value that cannot be sent.
@@ -178,12 +187,14 @@ class RayLink(Link):
         with _join_broadcast(frame) as broadcast:
             await asyncio.sleep(0)  # the other links join now; all frames wait alike, and so keep their order
         if broadcast.receivers == 1:
-            await self._call_actor("put", *pack_frame(frame))
+            reference = self._submit("put", *pack_frame(frame), self._next_position)
         else:
-            await self._call_actor("put_shared", frame.number, broadcast.pack_once(frame))
+            reference = self._submit("put_shared", frame.number, broadcast.pack_once(frame), self._next_position)
+        self._next_position += 1  # only now: the worker would wait for ever for a frame that could not be sent
+        await self._wait_for_call(reference)
 
     async def recv(self) -> Frame:
-        head, buffers = await self._call_actor("take")
+        head, buffers = await self._wait_for_call(self._submit("take"))
         self.frames_in += 1
         return unpack_frame(head, buffers)
 
@@ -191,12 +202,15 @@ class RayLink(Link):
         """Close this side. The backend ends the actor."""
         self._closed.set()
 
-    async def _call_actor(self, method: str, *arguments: Any) -> Any:
-        from ray.exceptions import RayError
-
+    def _submit(self, method: str, *arguments: Any) -> Any:
         if self._closed.is_set():
             raise LinkClosed("this link was closed")
-        call = asyncio.ensure_future(await_reference(getattr(self._actor, method).remote(*arguments)))
+        return getattr(self._actor, method).remote(*arguments)
+
+    async def _wait_for_call(self, reference: Any) -> Any:
+        from ray.exceptions import RayError
+
+        call = asyncio.ensure_future(await_reference(reference))
         closing = asyncio.ensure_future(self._closed.wait())
         try:
             await asyncio.wait([call, closing], return_when=asyncio.FIRST_COMPLETED)
@@ -204,6 +218,7 @@ class RayLink(Link):
                 raise LinkClosed("this link was closed")
             return call.result()
         except RayError as error:
+            self._closed.set()  # no later frame could pass a lost one
             raise LinkClosed(f"{self.peer} is gone: {type(error).__name__}") from None
         finally:
             closing.cancel()

@@ -202,3 +202,26 @@ def test_a_pool_ends_while_a_cancelled_call_still_runs(tmp_path: Path, monkeypat
             await asyncio.wait([call])
 
     asyncio.run(asyncio.wait_for(main(), 300))
+
+
+@pytest.mark.parametrize("kind", ["thread:", pytest.param("process:", marks=pytest.mark.slow)])
+def test_the_wait_for_cancelled_calls_is_logged_once(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(calls, "SILENT_WAIT_S", 0.0)
+    starts = [tmp_path / "first", tmp_path / "second"]
+    end = tmp_path / "end"
+
+    async def main() -> None:
+        async with ActorPool(ActorPoolConfig(kind, 2)) as pool:
+            work = asyncio.create_task(pool.run_many(SubTask(compute, (str(start), str(end))) for start in starts))
+            while not all(start.exists() for start in starts):
+                await asyncio.sleep(0.01)
+            work.cancel()
+            while not caplog.text and not work.done():
+                await asyncio.sleep(0.01)
+            end.touch()
+            await asyncio.wait([work])
+
+    asyncio.run(asyncio.wait_for(main(), 300))
+    assert caplog.text.count("cancelled call") == 1

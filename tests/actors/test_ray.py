@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import warnings
 from collections.abc import Iterator
 from contextlib import suppress
@@ -18,9 +19,10 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import numpy as np
 import pytest
 
-from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, resolve
+from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, resolve, spawn
 from byzflow.actors.conformance import CHECKS, _run_check, echo
 from byzflow.errors import ActorError, WorkerDied
 from tests.metadata_mock import MetadataMock
@@ -218,3 +220,33 @@ def test_wrong_options_are_refused() -> None:
             resolve(url, **options)
     with pytest.raises(WorkerDied, match="never started"):
         asyncio.run(resolve("ray:").call(echo, (1,)))
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_no_call_overtakes_a_broadcast() -> None:
+    class Holder:
+        def load(self, weights: Any) -> None:
+            self.number = int(weights[0])
+
+        def read(self) -> int:
+            return self.number
+
+    async def main() -> None:
+        async with await spawn(Holder, backend="ray:") as first, await spawn(Holder, backend="ray:") as second:
+            with pytest.raises(TypeError):  # a frame that is never sent holds up no other
+                await first.load(threading.Lock())
+            for number in range(20):
+                weights = np.full(250_000, number)
+                answers = await asyncio.gather(first.load(weights), second.load(weights), first.read(), second.read())
+                assert answers[2:] == [number, number]
+
+    asyncio.run(main())
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_flower_clients_keep_their_state_when_an_actor_dies() -> None:
+    from tests.flower.test_grid_workers import ask, make_grid
+
+    with make_grid(on="ray:", jobs=1) as grid:
+        assert ask(grid, [1, 2, 3], kill=2) == [(1, 1), (3, 1)]
+        assert ask(grid, [1, 2, 3]) == [(1, 2), (2, 1), (3, 2)]

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 from byzflow.actors.process import ProcessBackend
 from byzflow.actors.template import _start_template, fork
@@ -60,8 +61,8 @@ def test_an_environment_may_be_longer_than_a_message(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.slow
 def test_workers_do_not_draw_the_same_numbers() -> None:
-    def drawn() -> tuple[float, float]:
-        return random.random(), np.random.rand()
+    def drawn() -> tuple[float, ...]:
+        return random.random(), np.random.rand(), torch.rand((), dtype=torch.float64).item()
 
     one, other = answers(drawn, drawn)
     assert not set(one) & set(other)

@@ -435,3 +435,13 @@ def test_a_link_that_ends_gives_its_bytes_back_and_waits_no_longer() -> None:
         assert budget.used == 0
 
     asyncio.run(main())
+
+
+@needs_ucxx
+@pytest.mark.parametrize("ucx", [False, True])
+def test_the_server_says_that_ucx_listens_on_all_addresses(ucx: bool, caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        async with ActorServer("tcp://127.0.0.1:0", ucx=ucx, trusted_fabric=ucx):
+            assert ("all addresses" in caplog.text) == ucx
+
+    asyncio.run(main())

@@ -8,7 +8,7 @@ import torch
 from byzflow.actors import ActorPool, ActorPoolConfig
 from byzflow.errors import ArgumentError
 from byzflow.graph import run_operator
-from byzflow.graph.aggregation import _warn_of_unused_pool
+from byzflow.graph.scheduler import _warn_of_unused_pool
 from byzflow_compat import byzpy
 from byzflow_compat.byzpy.nodes_file import translate
 from byzflow_compat.red import TopologyManager, ray

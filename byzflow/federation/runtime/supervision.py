@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from statistics import fmean, pstdev
 from typing import Any
 
+from byzflow.actors.pool import ActorPool
 from byzflow.actors.ref import ActorRef, ping_worker
 from byzflow.actors.subtask import Pool
 from byzflow.common.old_pickles import make_setstate
@@ -81,6 +82,7 @@ class Supervision:
         Without `workers` there is one for each node.
     worker_options : the options of that backend, such as {"num_gpus": 0.25} for "ray:".
     pool : computes the aggregations of the server on its workers. One host is as fast without it.
+        Workers at `tcp://` and `ucx://` are refused, because they accept no aggregator objects.
     max_restarts : how often a node is built again; after that it is lost.
     max_task_retries : how often a node is built again within one round.
     period : seconds between heartbeats; 0 for none, so that only a call reveals a dead worker.
@@ -118,6 +120,19 @@ class Supervision:
                 raise FederationError(f"{name} must be > 0 seconds, got {value!r}")
 
     __setstate__ = make_setstate()
+
+
+async def check_aggregation_pool(pool: Pool | None) -> None:
+    """Start the pool. Raises FederationError if one of its workers cannot receive an aggregator with its state."""
+    if not isinstance(pool, ActorPool):
+        return
+    await pool.start()
+    for worker in pool.workers.values():
+        if worker.backend is not None and not worker.backend.trusted:
+            raise FederationError(
+                f"Supervision(pool=...) needs thread:, process:, cuda: or ray: workers, "
+                f"got {worker.backend.scheme}://, which accepts no aggregator objects: remove pool="
+            )
 
 
 class Supervisor:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Self
@@ -10,6 +9,7 @@ from typing import Any, Self
 from byzflow import actors
 from byzflow.actors import ActorPoolConfig as PoolConfig
 from byzflow.actors.subtask import Pool
+from byzflow.common.blocking import run_blocking
 from byzflow.errors import GraphError, suggest_names
 from byzflow.graph import ComputationGraph, GraphInput, GraphNode, Mailbox, Operator
 from byzflow_compat.byzpy.conventions import UnknownPipeline
@@ -79,10 +79,10 @@ class NodeApplication:
     def run_pipeline_sync(
         self, name: str, inputs: Mapping[str, Any] | None = None, *, metadata: Metadata = None
     ) -> dict[str, Any]:
-        """Do the same without a running event loop, and without the pool, which needs one."""
+        """Do the same as a blocking call, and without the pool, which belongs to one event loop."""
         scheduler = self.scheduler(name, metadata)
         scheduler.pool = None
-        return asyncio.run(scheduler.run(inputs))
+        return run_blocking(scheduler.run(inputs))
 
     async def shutdown(self) -> None:
         """End the pool. May be called twice."""
@@ -101,7 +101,7 @@ class HonestNodeApplication(NodeApplication):
         return _get_output(await self.run_pipeline(self.GRADIENT_PIPELINE, inputs, metadata=metadata))
 
     def honest_gradient_sync(self, inputs: Mapping[str, Any], *, metadata: Metadata = None) -> Any:
-        """Do the same without a running event loop."""
+        """Do the same as a blocking call."""
         return _get_output(self.run_pipeline_sync(self.GRADIENT_PIPELINE, inputs, metadata=metadata))
 
     async def aggregate(self, *, gradients: Any, metadata: Metadata = None) -> Any:
@@ -111,7 +111,7 @@ class HonestNodeApplication(NodeApplication):
         )
 
     def aggregate_sync(self, *, gradients: Any, metadata: Metadata = None) -> Any:
-        """Do the same without a running event loop."""
+        """Do the same as a blocking call."""
         return _get_output(
             self.run_pipeline_sync(self.AGGREGATION_PIPELINE, {"gradients": gradients}, metadata=metadata)
         )
@@ -127,7 +127,7 @@ class ByzantineNodeApplication(NodeApplication):
         return _get_output(await self.run_pipeline(self.ATTACK_PIPELINE, inputs, metadata=metadata))
 
     def run_attack_sync(self, *, inputs: Mapping[str, Any], metadata: Metadata = None) -> Any:
-        """Do the same without a running event loop."""
+        """Do the same as a blocking call."""
         return _get_output(self.run_pipeline_sync(self.ATTACK_PIPELINE, inputs, metadata=metadata))
 
 

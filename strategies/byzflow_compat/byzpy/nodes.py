@@ -78,7 +78,7 @@ class DistributedHonestNode(_Distributed, ModelOfANode, HonestNode):
         self.application: HonestNodeApplication = HonestNodeApplication(name=name or type(self).__name__, **settings)
         for pipeline, operator, keys in (
             ("aggregate", aggregator, ("gradients",)),
-            ("honest_gradient", CallableOp(self.honest_gradient), ("x", "y")),
+            ("honest_gradient", CallableOp(self.honest_gradient, on_pool=False), ("x", "y")),
         ):
             graph = make_single_operator_graph(node_name=pipeline, operator=operator, input_keys=keys)
             self.application.register_pipeline(pipeline, graph)
@@ -95,7 +95,7 @@ class DistributedHonestNode(_Distributed, ModelOfANode, HonestNode):
         return await self.application.aggregate(gradients=gradients)
 
     def aggregate_sync(self, gradients: Sequence[Tensor]) -> Any:
-        """Do the same without a running event loop."""
+        """Do the same as a blocking call."""
         return self.application.aggregate_sync(gradients=gradients)
 
 

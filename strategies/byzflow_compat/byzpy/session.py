@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 from byzflow.actors.subtask import Pool
+from byzflow.common.blocking import pause_running_loop
 from byzflow.graph import ComputationGraph, OpContext, Operator, RobustOp
 from byzflow.graph.session import hash_content
 from byzflow_compat.byzpy.conventions import WrongCaller
@@ -49,7 +50,8 @@ class ExecutionFuture:
         loop = self._task.get_loop()
         if loop.is_running():
             raise WrongCaller("Cannot call result() while the graph's event loop runs: await the future")
-        return loop.run_until_complete(asyncio.wait_for(self._task, timeout))
+        with pause_running_loop():
+            return loop.run_until_complete(asyncio.wait_for(self._task, timeout))
 
 
 @dataclass(frozen=True)

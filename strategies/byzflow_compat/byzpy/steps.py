@@ -25,6 +25,12 @@ class _WrappedStep(Operator):
     async def run(self, inputs: Mapping[str, Any], *, context: OpContext, pool: Pool | None = None) -> Any:
         return await self._run_step(self._step, inputs, context, pool)
 
+    def _may_use_pool(self) -> bool:
+        return self._step._may_use_pool()
+
+    def _get_pool_advice(self) -> str:
+        return self._step._get_pool_advice()
+
 
 def wrap_steps(graph: ComputationGraph, run_step: RunStep) -> ComputationGraph:
     """Return the same graph, in which `run_step(step, inputs, context, pool)` runs each step."""
@@ -129,11 +135,7 @@ class MessageAwareNodeScheduler(NodeScheduler):
 class RemoteCallableOp(CallableOp):
     """A function that runs on a worker of the pool, or in this process without a pool."""
 
-    async def run(self, inputs: Mapping[str, Any], *, context: OpContext, pool: Pool | None = None) -> Any:
-        """Return fn(**inputs), computed on a worker."""
-        if pool is None:
-            return await super().run(inputs, context=context)
-        return await pool.run_subtask(SubTask(self.fn, kwargs=self.arguments(inputs), name=self.name))
+    _runs_on_pool = True
 
 
 class MessageTriggerOp(Operator):

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from byzflow.common.blocking import run_blocking
 from byzflow.config import schemas
 from byzflow.config.config import parse_config
 from byzflow.config.typed_file import read_config_file
@@ -57,7 +57,7 @@ def _run_built_in_schema(schema: str, topology: str | None, config: Any, log: An
         async with federation:
             return await federation.run(settings.federation.rounds)
 
-    return asyncio.run(train())
+    return run_blocking(train())
 
 
 def _read_red_keys(config: Any) -> dict[str, Any]:

@@ -1,0 +1,62 @@
+"""Functions run on the pool on request, an unused pool is reported, and intermediate results are freed."""
+
+import asyncio
+import weakref
+
+import pytest
+import torch
+
+from byzflow.actors import ActorPool, ActorPoolConfig, here
+from byzflow.graph import CallableOp, GraphBuilder, NodeScheduler, run_operator
+from byzflow.graph.scheduler import _warn_of_unused_pool
+
+
+def run_twice(*steps):
+    _warn_of_unused_pool.cache_clear()
+    builder = GraphBuilder()
+    graph = builder.build(*(builder.input("rows").apply(step) for step in steps))
+
+    async def main():
+        async with ActorPool(ActorPoolConfig("thread:", 2)) as pool:
+            for _ in range(2):
+                results = await NodeScheduler(graph, pool=pool).run({"rows": torch.ones(3, 2)})
+        return list(results.values())
+
+    return asyncio.run(main())
+
+
+def test_functions_run_on_the_workers_and_other_steps_draw_no_warning(caplog):
+    step = CallableOp(lambda rows: here().name, on_pool=True)
+    assert sorted(run_twice(step, step, "median", lambda rows: 1)[:2]) == ["thread-0", "thread-1"]
+    assert not caplog.text
+
+
+def test_the_same_step_runs_without_a_pool():
+    assert asyncio.run(run_operator(CallableOp(lambda x: x + 1, on_pool=True), {"x": 1})) == 2
+
+
+@pytest.mark.parametrize(("on_pool", "lines"), [(None, 1), (False, 0)])
+def test_an_unused_pool_is_reported_once(on_pool, lines, caplog):
+    assert run_twice(CallableOp(lambda rows: len(rows), on_pool=on_pool)) == [3]
+    assert caplog.text.count("on_pool=True") == lines
+
+
+def test_a_result_lives_until_its_last_consumer_or_as_an_output():
+    results = []
+
+    async def add(a, b):
+        total = a + b
+        results.append(weakref.ref(total))
+        return total
+
+    def list_alive(early, last):
+        return [k for k, result in enumerate(results) if result() is not None]
+
+    builder = GraphBuilder()
+    chain = [builder.input("x")]
+    for _ in range(6):
+        chain.append(builder.node(add, a=chain[-1], b=chain[-1]))
+    graph = builder.build(chain[3], builder.node(list_alive, early=chain[1], last=chain[-1]))
+    third, alive = asyncio.run(NodeScheduler(graph).run({"x": torch.ones(1)})).values()
+    assert third.item() == 8
+    assert alive == [0, 2, 5]
