@@ -31,6 +31,8 @@ from byzflow.errors import ByzflowError
     show_default=True,
     help="Folder for the HTML report.",
 )
+@click.option("--jobs", metavar="N", type=click.IntRange(1), help="Parallel runs. [default: one per available core]")
+@click.option("--on", metavar="URL", help="Workers: process:, cuda:N or ray:. [default: process:]")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
 def command(
     aggregators: tuple[str, ...],
@@ -41,16 +43,24 @@ def command(
     seed: int,
     out: Path,
     as_json: bool,
+    jobs: int | None = None,
+    on: str | None = None,
 ) -> None:
     """Train a small network on handwritten digits with Flower, under several attacks and with several aggregators.
 
-    Without options, a table compares the advised aggregator, auto, with four others, without an attack and under five.
+    Without options, a table compares the recommended aggregator, auto, with four others, under five attacks and none.
     Further runs show auto with more malicious clients. --aggregator and --attack choose a column, a row or one
     cell of the table. Both can be given more than once:
 
     \b
         byzflow demo --aggregator "arc | nnm | trimmed_mean" --attack "ipm(tau=3)" --f 2
     """
+    from byzflow.actors.child_process import preload_workers
+    from byzflow.common.system import count_processors
+
+    is_whole_table = not attacks and not aggregators
+    if is_whole_table and on in (None, "process:") and (jobs or count_processors()) > 1:
+        preload_workers()
     try:
         from byzflow_flower.cli import runs
         from byzflow_flower.cli.report import run_and_report
@@ -70,6 +80,9 @@ def command(
         features_default=not aggregators,
     )
     plan.check()
-    if not attacks and not aggregators:
+    if is_whole_table:
         plan = plan.add_limits()
-    run_and_report(plan, lambda progress: runs.run_demo(plan, progress), out, as_json)
+    if on is None and jobs is None:
+        jobs = runs.count_demo_jobs(plan)
+    workers = runs.choose_workers(plan, on, jobs)
+    run_and_report(plan, lambda progress: runs.run_demo(plan, progress, workers), out, as_json)

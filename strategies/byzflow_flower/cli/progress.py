@@ -21,7 +21,8 @@ class Progress:
     """
 
     def __init__(self, plan: Plan) -> None:
-        self._total = len(plan.attacks) * len(plan.aggregators) + len(plan.limits)
+        self._total = plan.count_runs()
+        self._has_pool = False
         self._started = time.monotonic()
         self._outcome = Outcome(plan, (), 0.0)
         self._status = ""  # of the current run
@@ -46,9 +47,21 @@ class Progress:
         if first and not self._live:
             self._print_line(f"{self._total} runs{self.format_time_left()}")
 
+    def on_pool_start(self, workers: int) -> None:
+        self._has_pool = True
+        self._started = time.monotonic()
+        self._status = f"{workers} at a time"
+        if not self._live:
+            self._print_line(f"{self._total} runs, {self._status}")
+
+    def on_pool_progress(self, share: float) -> None:
+        self._estimate_end(share * self._total)
+
     def on_result(self, outcome: Outcome, cell: Cell) -> None:
-        self._outcome, self._status = outcome, ""
-        self._estimate_end(self._count_finished_runs())
+        self._outcome = outcome
+        if not self._has_pool:
+            self._status = ""
+            self._estimate_end(self._count_finished_runs())
         if not self._live:
             value = format_result(cell, outcome.plan, outcome.attack_free).plain.strip(" !+")
             limit = outcome.limits[-1][0] if outcome.limits else None

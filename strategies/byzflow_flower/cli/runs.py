@@ -8,14 +8,20 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import product
 from typing import Protocol
 
 import torch
 
+from byzflow.actors.isolated import configure_isolated_workers
+from byzflow.actors.pool import ActorPoolConfig
 from byzflow.aggregation.participation import DEFAULT
+from byzflow.common.system import count_processors
 from byzflow.errors import SpecError
 from byzflow.registry.plugins import AUTO
 from byzflow_flower.audit.round_audit import RoundAudit
+from byzflow_flower.cli.run_graph import RoundCallback, Run, RunListener, start_runs
 from byzflow_flower.digits.client_app import app
 from byzflow_flower.digits.server_app import run_federation
 from byzflow_flower.digits.settings import Settings
@@ -26,6 +32,8 @@ ADAPTIVE_ATTACK = "undo_progress"  # tries its updates on a copy of the aggregat
 ATTACKS = ("none", "sign_flip(scale=4)", "ipm", "alie(z=1.5)", "label_flip", ADAPTIVE_ATTACK)
 AGGREGATORS = ("mean", AUTO, DEFAULT, "median", "nnm | trimmed_mean")
 MAX_CLIENTS = 200  # each needs some of the 1,348 training digits
+MIN_POOL_MESSAGES = 1500  # of all runs together; a smaller demo gains too little to pay for the start of workers
+ADAPTIVE_RUN_COST = 3.0  # the adaptive attack on "auto" takes about three times as long as another run
 
 
 @dataclass(frozen=True)
@@ -72,6 +80,9 @@ class Plan:
             num_server_rounds=self.rounds,
             seed=self.seed,
         )
+
+    def count_runs(self) -> int:
+        return len(self.attacks) * len(self.aggregators) + len(self.limits)
 
     def add_limits(self) -> Plan:
         """Return the plan with two more runs: nearly a third of malicious clients, and one more than f.
@@ -174,44 +185,67 @@ class Outcome:
         return self.get_cell(max(self.plan.attacks, key=measure_gap), shown)
 
 
-class ProgressListener(Protocol):
-    """Receives the progress of the runs."""
-
-    def on_round(self, attack: str, aggregator: str, number: int, rounds: int) -> None:
-        """Called when a run has finished this round."""
+class ProgressListener(RunListener, Protocol):
+    """Receives the progress and the results of the runs."""
 
     def on_result(self, outcome: Outcome, cell: Cell) -> None:
         """Called when a run has ended. `outcome` has all results so far."""
 
 
-def run_demo(plan: Plan, listener: ProgressListener) -> Outcome:
+def choose_workers(plan: Plan, on: str | None, jobs: int | None) -> ActorPoolConfig | None:
+    """Return the workers for the options --on and --jobs, or None to train in this process."""
+    if on is None and jobs in (None, 1):
+        return None
+    return configure_isolated_workers(on, jobs, plan.count_runs())
+
+
+def count_demo_jobs(plan: Plan) -> int:
+    """Return the demo's default for --jobs."""
+    if plan.count_runs() * plan.rounds * plan.clients < MIN_POOL_MESSAGES:
+        return 1
+    return min(count_processors(), plan.count_runs())
+
+
+def run_demo(plan: Plan, listener: ProgressListener, workers: ActorPoolConfig | None = None) -> Outcome:
     started = time.perf_counter()
     outcome = Outcome(plan, (), 0.0)
-    with silence_flower_log(), use_one_thread():
-        for attack in plan.attacks:
-            for aggregator in plan.aggregators:
-                cell = _run_cell(plan.make_settings(attack, aggregator), plan.clients, listener)
-                outcome = Outcome.from_cells(plan, (*outcome.cells, cell), started)
-                listener.on_result(outcome, cell)
-        for limit in plan.limits:
-            settings = replace(plan.make_settings(ADAPTIVE_ATTACK, AUTO), malicious=limit.malicious, f=limit.f)
-            cell = _run_cell(settings, plan.clients, listener)
+    table_runs = [
+        _make_run(plan.make_settings(*pair), plan.clients) for pair in product(plan.attacks, plan.aggregators)
+    ]
+    limit_runs = []
+    for limit in plan.limits:
+        settings = replace(plan.make_settings(ADAPTIVE_ATTACK, AUTO), malicious=limit.malicious, f=limit.f)
+        limit_runs.append(_make_run(settings, plan.clients))
+    with start_runs([*table_runs, *limit_runs], workers, listener) as wait_for_result:
+        for run in table_runs:
+            cell = wait_for_result(run)
+            outcome = Outcome.from_cells(plan, (*outcome.cells, cell), started)
+            listener.on_result(outcome, cell)
+        for limit, run in zip(plan.limits, limit_runs, strict=True):
+            cell = wait_for_result(run)
             outcome = replace(outcome, limits=(*outcome.limits, (limit, cell)), seconds=time.perf_counter() - started)
             listener.on_result(outcome, cell)
     return outcome
 
 
-def _run_cell(settings: Settings, clients: int, listener: ProgressListener) -> Cell:
+def _make_run(settings: Settings, clients: int) -> Run[Cell]:
+    is_long = (settings.attack, settings.aggregator) == (ADAPTIVE_ATTACK, AUTO)
+    cost = ADAPTIVE_RUN_COST if is_long else 1.0
+    return Run(settings.attack, settings.aggregator, partial(_run_cell, settings, clients), cost)
+
+
+def _run_cell(settings: Settings, clients: int, on_round: RoundCallback) -> Cell:
     attack, aggregator = settings.attack, settings.aggregator
     accuracies: list[float] = []
 
     def record_accuracy(accuracy: float) -> None:
         accuracies.append(accuracy)
         if len(accuracies) > 1:  # the first is the accuracy of the untrained model
-            listener.on_round(attack, aggregator, len(accuracies) - 1, settings.num_server_rounds)
+            on_round(len(accuracies) - 1, settings.num_server_rounds)
 
     grid = LocalGrid(dict.fromkeys(range(clients), app), run_config=settings.run_config())
-    strategy = run_federation(grid, settings, record_accuracy)
+    with silence_flower_log(), use_one_thread():
+        strategy = run_federation(grid, settings, record_accuracy)
     return Cell(attack, aggregator, tuple(accuracies), tuple(strategy.audit))
 
 

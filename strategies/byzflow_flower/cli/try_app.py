@@ -1,4 +1,4 @@
-"""A user's unchanged Flower app, run in this process with attackers, with and without a robust aggregator."""
+"""A user's unchanged Flower app, run with attackers, with and without a robust aggregator."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import chdir, contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, replace
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from importlib import import_module
 from inspect import signature
 from pathlib import Path
@@ -30,10 +30,12 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import Result, Strategy
 
+from byzflow.actors.pool import ActorPoolConfig
 from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
 from byzflow.errors import ByzflowError, NoPrivacy, SpecError, format_error, suggest_names
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.audit.round_audit import RoundAudit
+from byzflow_flower.cli.run_graph import RoundCallback, Run, start_runs
 from byzflow_flower.cli.runs import Cell, Outcome, Plan, ProgressListener, silence_flower_log, use_one_thread
 from byzflow_flower.cli.try_loss import AppLoss
 from byzflow_flower.grids.attacked import AttackedGrid
@@ -60,6 +62,16 @@ class App:
     server: ServerApp
     client: ClientApp
     config: Mapping[str, UserConfigValue]
+
+
+@dataclass(frozen=True)
+class _Trial:
+    """The result of one run: each metric by round, and the rest of a `Cell`."""
+
+    curves: Mapping[str, tuple[float, ...]]
+    audit: tuple[RoundAudit, ...] = ()
+    note: str = ""
+    failure: str = ""
 
 
 def load_app(folder: Path, run_config: str = "") -> App:
@@ -89,34 +101,55 @@ def load_app(folder: Path, run_config: str = "") -> App:
     return App(str(project.get("project", {}).get("name", folder.name)), folder.absolute(), server, client, config)
 
 
-def run_trials(app: App, plan: Plan, metric: str | None, listener: ProgressListener) -> Outcome:
+def run_trials(
+    app: App, plan: Plan, metric: str | None, listener: ProgressListener, workers: ActorPoolConfig | None = None
+) -> Outcome:
     """Run the app under each attack, without `Robust` and with each aggregator.
 
     Without a `metric`, the app's accuracy is used, or else its loss. Raises ByzflowError if the app reports none.
     """
     _check_plan(plan)
     started = time.perf_counter()
+    # A worker imports the app by itself: a pickle would lack what the import sets up.
+    get_app = (lambda: app) if workers is None else partial(_load_app_on_worker, app.folder, app.config)
+    with tempfile.TemporaryDirectory() as scratch:  # a worker that is stopped cannot delete its copy of the app
+        runs: dict[str, list[Run[_Trial]]] = {attack: [] for attack in plan.attacks}
+        for attack in plan.attacks:
+            for aggregator in reversed(plan.aggregators):  # first those that may need more clients than the app samples
+                train = partial(_measure_trial, get_app, plan, attack, aggregator, scratch)
+                runs[attack].append(Run(attack, aggregator, train))
+        with start_runs(list(itertools.chain(*runs.values())), workers, listener) as wait_for_result:
+            return _collect_trials(plan, metric, runs, wait_for_result, listener, started)
+
+
+def _collect_trials(
+    plan: Plan,
+    metric: str | None,
+    runs: Mapping[str, Sequence[Run[_Trial]]],
+    wait_for_result: Callable[[Run[_Trial]], _Trial],
+    listener: ProgressListener,
+    started: float,
+) -> Outcome:
     outcome = Outcome(plan, (), 0.0)
     for attack in plan.attacks:
-        for aggregator in reversed(plan.aggregators):  # first those that may need more clients than the app samples
+        for run in runs[attack]:
             try:
-                result, audit, note = _run_trial(app, plan, attack, aggregator, listener)
+                trial = wait_for_result(run)
             except ByzflowError as error:
-                if attack in plan.optional_attacks and aggregator != PLAIN:
+                if attack in plan.optional_attacks:
                     plan = plan.drop_attack(attack, str(error))
                     kept = [cell for cell in outcome.cells if cell.attack != attack]
                     outcome = _build_outcome(plan, str(metric), kept, started)
                     break
-                if attack == "none" or aggregator != PLAIN:
-                    raise
-                reason = format_error(error.__cause__ or error)
-                cell = Cell(attack, aggregator, (math.nan,), (), reason)  # it ran well with `Robust`
+                raise
+            if trial.failure:
+                cell = Cell(attack, run.aggregator, (math.nan,), (), trial.failure)
             else:
-                curves = _extract_curves(result)
+                curves = trial.curves
                 metric = _choose_metric(metric, curves)
                 poisons = attack != "none" and parse_attack(attack).poisons
                 success = curves[SUCCESS_METRIC][-1] if poisons and SUCCESS_METRIC in curves else math.nan
-                cell = Cell(attack, aggregator, curves[metric], audit, success=success, note=note)
+                cell = Cell(attack, run.aggregator, curves[metric], trial.audit, success=success, note=trial.note)
             outcome = _build_outcome(plan, str(metric), [*outcome.cells, cell], started)
             listener.on_result(outcome, cell)
     return outcome
@@ -170,10 +203,28 @@ def _check_plan(plan: Plan) -> None:
             raise SpecError(f"{operator} needs {needed} clients, got {plan.clients}: take --clients {needed}")
 
 
-def _run_trial(
-    app: App, plan: Plan, attack: str, aggregator: str, listener: ProgressListener
-) -> tuple[Result, tuple[RoundAudit, ...], str]:
-    """Return the app's result, the audit of its rounds, and a note for the reader or ""."""
+_load_app_once = cache(load_app)
+
+
+def _load_app_on_worker(folder: Path, config: Mapping[str, UserConfigValue]) -> App:
+    with redirect_stdout(io.StringIO()):  # the command's own import has shown this output
+        return replace(_load_app_once(folder), config=config)
+
+
+def _measure_trial(
+    get_app: Callable[[], App], plan: Plan, attack: str, aggregator: str, scratch: str, on_round: RoundCallback
+) -> _Trial:
+    """Run the app once. An attack that crashes the unprotected app is a result, and any other failure an error."""
+    app = get_app()
+    try:
+        return _run_trial(app, plan, attack, aggregator, scratch, on_round)
+    except ByzflowError as error:
+        if attack == "none" or aggregator != PLAIN:
+            raise
+        return _Trial({}, failure=format_error(error.__cause__ or error))
+
+
+def _run_trial(app: App, plan: Plan, attack: str, aggregator: str, scratch: str, on_round: RoundCallback) -> _Trial:
     random.seed(plan.seed)
     np.random.seed(plan.seed)
     torch.manual_seed(plan.seed)
@@ -200,7 +251,7 @@ def _run_trial(
         def report_round(number: int) -> None:
             if loss is not None:
                 loss.server_round = number + 1
-            listener.on_round(attack, aggregator, number, max(number, arguments.get("num_rounds", 0)))
+            on_round(number, max(number, arguments.get("num_rounds", 0)))
 
         _install_round_callback(strategy, report_round)
         result = strategy.start(*args, **kwargs)
@@ -211,7 +262,7 @@ def _run_trial(
 
     context = Context(run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=dict(app.config))
     with (
-        _work_in_copy(app.folder),
+        _work_in_copy(app.folder, scratch),
         silence_flower_log(),
         use_one_thread(),
         redirect_stdout(io.StringIO()),
@@ -238,7 +289,7 @@ def _run_trial(
             "wants_backdoor(message) of byzflow_flower.mods"
         )
     strategy, result, note = finished[-1]
-    return result, tuple(strategy.audit if isinstance(strategy, Robust) else ()), note
+    return _Trial(_extract_curves(result), tuple(strategy.audit if isinstance(strategy, Robust) else ()), note)
 
 
 def _force_mean_metrics(strategy: Any) -> None:
@@ -359,7 +410,7 @@ def _intercept_start(start: Callable[..., Result]) -> Iterator[None]:
 
 
 @contextmanager
-def _work_in_copy(folder: Path) -> Iterator[None]:
+def _work_in_copy(folder: Path, scratch: str) -> Iterator[None]:
     """Change to a copy of the app's folder, because apps save their models in the working folder.
 
     Links lead to the same places. A folder that is too large is not copied, and the app starts in an empty one.
@@ -368,7 +419,8 @@ def _work_in_copy(folder: Path) -> Iterator[None]:
     for parent, folders, files in os.walk(folder):
         folders[:] = [name for name in folders if not name.startswith(".") and name not in NEVER_COPIED]
         paths += (Path(parent, name) for name in (*folders, *files) if not name.startswith("."))
-    with tempfile.TemporaryDirectory() as copy:
+    is_local = os.path.isdir(scratch)  # a Ray worker may be on another machine
+    with tempfile.TemporaryDirectory(dir=scratch if is_local else None) as copy:
         if sum(path.lstat().st_size for path in paths) <= MAX_COPIED_BYTES:
             for path in paths:
                 target = Path(copy, path.relative_to(folder))

@@ -35,6 +35,10 @@ ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5)", GRADIENT_ATTACK)
     show_default=True,
     help="Folder for the HTML report.",
 )
+@click.option(
+    "--jobs", metavar="N", type=click.IntRange(1), help="Parallel runs. [default: 1; with --on, one per core]"
+)
+@click.option("--on", metavar="URL", help="Workers: process:, cuda:N or ray:. [default: process:]")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
 def command(
     app: Path,
@@ -47,25 +51,34 @@ def command(
     seed: int,
     out: Path,
     as_json: bool,
+    jobs: int | None = None,
+    on: str | None = None,
 ) -> None:
     """Attack the Flower app in the folder APP (default: this one): unprotected, with the default and with auto.
 
-    The app's own ServerApp and ClientApp run in this process, without a simulation, in a copy of their folder that is
-    deleted in the end. A folder of more than 500 MB is not copied: the app then starts in an empty one. Files with an
-    absolute path, such as checkpoints, are written as usual, so do not let it overwrite good ones. If the app has
-    `Robust` already, the options here replace its own. The aggregator loss_selection uses the app's `server_loss`, or
-    else its `evaluate_fn`. The attack one_answer needs clients that compute a cross-entropy with torch. For example:
+    Each run starts the app's own ServerApp and ClientApp, without Flower's simulation engine, in a temporary copy of
+    the folder. A folder of more than 500 MB is not copied: the app then starts in an empty one. Files with an absolute
+    path, such as checkpoints, are written as usual, so take care that the app overwrites nothing you need. With --jobs,
+    each parallel run has its own process, and needs the app's full memory.
+
+    If the app already uses `Robust`, the options here replace its own. The aggregator loss_selection uses the app's
+    `server_loss`, or else its `evaluate_fn`. The attack one_answer needs clients that compute a cross-entropy with
+    torch. For example:
 
     \b
         byzflow try . --clients 20 --f 4 --attack "ipm(tau=3)" --run-config "num-server-rounds=5"
     """
     if sys.stderr.isatty():
         click.echo(f"Loading the app in {app.absolute()}", err=True)  # which may take long
+    if on in (None, "process:") and (jobs or 1) > 1:
+        from byzflow.actors.child_process import preload_workers
+
+        preload_workers()
     from byzflow.aggregation.participation import DEFAULT
     from byzflow.registry.plugins import AUTO
     from byzflow_flower.cli import try_app
     from byzflow_flower.cli.report import run_and_report
-    from byzflow_flower.cli.runs import Plan
+    from byzflow_flower.cli.runs import Plan, choose_workers
 
     flower_app = try_app.load_app(app, run_config)
     plan = Plan(
@@ -79,4 +92,5 @@ def command(
         undefended=try_app.PLAIN,
         optional_attacks=() if attacks else (GRADIENT_ATTACK,),
     )
-    run_and_report(plan, lambda progress: try_app.run_trials(flower_app, plan, metric, progress), out, as_json)
+    workers = choose_workers(plan, on, jobs)
+    run_and_report(plan, lambda progress: try_app.run_trials(flower_app, plan, metric, progress, workers), out, as_json)

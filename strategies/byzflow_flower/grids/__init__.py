@@ -1,1 +1,1 @@
-"""Flower grids for simulations: clients in this process, and clients that attack together."""
+"""Flower grids for simulations: clients in this process or on workers, and clients that attack together."""

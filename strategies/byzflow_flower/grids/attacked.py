@@ -54,7 +54,7 @@ class AttackedGrid(Grid):
     metrics and its integer arrays. If its client gave none, those of an honest reply are used. Only attackers that were
     asked in a round attack in it. Evaluation, and messages sent with `push_messages`, are not attacked. For "backdoor",
     the app's train function must check `wants_backdoor(message)`. "one_answer" reads a gradient from the clients'
-    training, so it needs a `LocalGrid`. With other grids, use the mod `send`.
+    training, so it needs a `LocalGrid` without workers. With other grids, use the mod `send`.
 
     An attack such as "rop" gets the last change of the model as `center`, or the aggregator's own centre. The attack
     keeps its state between rounds, and the `checkpoint` of `Robust` holds it.
@@ -319,9 +319,13 @@ def _check_local_attack(attack: LocalAttack, grid: Grid, extras: Collection[str]
         raise SpecError(f"{attack.name} gets all its arguments from the clients: remove {min(extras)}=")
     while isinstance(grid, AttackedGrid):
         grid = grid.grid
-    if attack.wanted_class is not None and not isinstance(grid, LocalGrid):
-        remedy = f"give the ClientApp the mod byzantine(send({attack.name!r}), f=...)"
+    if attack.wanted_class is None:
+        return
+    remedy = f"give the ClientApp the mod byzantine(send({attack.name!r}), f=...)"
+    if not isinstance(grid, LocalGrid):
         raise SpecError(f"{attack.name} needs the clients in a LocalGrid, got {type(grid).__name__}: {remedy}")
+    if grid._client_pool is not None:
+        raise SpecError(f"{attack.name} needs the clients in this process, got a LocalGrid with workers: {remedy}")
 
 
 def _warn_of_unknown_state(attack: byzflow.Attack, against: str | byzflow.Operator) -> None:

@@ -1,32 +1,39 @@
-"""Flower grid inside one process: real ClientApps and real messages, without SuperLink and Ray."""
+"""Flower grid for simulations: real ClientApps and real messages, without a SuperLink."""
 
 from __future__ import annotations
 
-import copy
 import itertools
 import time
+import weakref
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, Self
 
-from flwr.app import ArrayRecord, Context, Error, Message, RecordDict, UserConfigValue
+from flwr.app import Context, Message, RecordDict, UserConfigValue
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower import internals
+from byzflow_flower.grids.client_call import CLIENT_APP_RAISED_EXCEPTION as CLIENT_APP_RAISED_EXCEPTION
+from byzflow_flower.grids.client_call import call_client, copy_message
 
-CLIENT_APP_RAISED_EXCEPTION = 2  # Flower's own code for this error
+if TYPE_CHECKING:
+    from byzflow_flower.grids.client_pool import ClientPool
 
 
 class LocalGrid(Grid):
-    """Grid that runs the ClientApp of each node in this process, one after the other.
+    """Flower grid that simulates the clients in this process, or in parallel on workers, without a SuperLink.
 
-    It is made for tests and small studies: a round of ten small clients takes milliseconds. As in Flower, each node
-    keeps its `Context.state` between messages, and gets a copy of each message. If its app raises an error, the node
-    replies with that error, and its state does not change.
+    As in Flower, each node keeps its `Context.state` between messages, and gets a copy of each message. If its app
+    raises an error, the node replies with that error, and its state does not change. The timeout applies to each
+    client's own running time: the reply of a slower client does not arrive.
 
-    The timeout holds as if all clients ran in parallel: if one client takes longer, its reply does not arrive. But the
-    client is not interrupted, and the grid waits for it.
+    By default the clients run one after the other, and the grid waits even for one that exceeds the timeout. A round of
+    ten small clients takes milliseconds.
+
+    With `on` or `jobs`, each worker process gets a copy of the apps, and any worker may serve any node. If a client
+    crashes or exceeds the timeout, its reply is missing, its state does not change, and its worker is replaced. Use the
+    grid in a `with` block, or call `close`, to stop the workers.
 
     Parameters
     ----------
@@ -34,10 +41,16 @@ class LocalGrid(Grid):
     run_config : the `context.run_config` of every node.
     node_configs : the `context.node_config` by node id. Other nodes get `partition-id` (their place among the sorted
         node ids, from 0) and `num-partitions` (the number of nodes).
+    on : the workers: "process:" (the default with `jobs`), "cuda:N" for processes that see only that GPU, or "ray:".
+    jobs : the number of workers, at most one for each node. Default with `on`: one for each core of this machine, but
+        at most 4 on a GPU.
+    worker_options : the options of that backend, such as {"threads": 2}, or {"num_gpus": 0.25} for "ray:".
 
     Raises
     ------
-    SpecError : a message is for a node that is not in `apps`.
+    SpecError : a message is for a node that is not in `apps`, or `on` or `jobs` is invalid.
+    ArgumentError : the apps cannot be pickled for the workers.
+    ActorError : a worker does not start, or cannot load the apps.
 
     >>> import numpy as np
     >>> from byzflow_flower import LocalGrid
@@ -56,12 +69,17 @@ class LocalGrid(Grid):
     [array([1., 1.])]
     """
 
+    _client_pool: ClientPool | None = None
+
     def __init__(
         self,
         apps: Mapping[int, ClientApp],
         *,
         run_config: Mapping[str, UserConfigValue] | None = None,
         node_configs: Mapping[int, Mapping[str, UserConfigValue]] | None = None,
+        on: str | None = None,
+        jobs: int | None = None,
+        worker_options: Mapping[str, Any] | None = None,
     ) -> None:
         internals.check_all_names()
         internals.set_server_identity()
@@ -79,6 +97,15 @@ class LocalGrid(Grid):
             )
             for index, node in enumerate(sorted(apps))
         }
+        if on is not None or jobs is not None:
+            from byzflow.actors.isolated import configure_isolated_workers
+            from byzflow_flower.grids.client_pool import ClientPool
+
+            workers = configure_isolated_workers(on, jobs, max(1, len(apps)), worker_options)
+            self._client_pool = ClientPool(self._apps, workers)
+            weakref.finalize(self, self._client_pool.close_in_background).atexit = False
+        elif worker_options:
+            raise SpecError("worker_options have no effect without workers: set on or jobs")
 
     def set_run(self, run: Any) -> None:
         self._run = run
@@ -102,19 +129,35 @@ class LocalGrid(Grid):
         return self._deliver_messages(messages, None)
 
     def _deliver_messages(self, messages: Iterable[Message], timeout: float | None) -> list[str]:
+        if self._client_pool is not None:
+            return self._deliver_to_workers(self._client_pool, messages, timeout)
         sent = []
         for message in messages:
-            node = message.metadata.dst_node_id
-            if node not in self._apps:
-                raise SpecError(f"unknown node {node} in this grid; it has {sorted(self._apps)}")
-            message_id = next(self._message_ids)
-            internals.stamp_message(message, message_id)
+            message_id = self._assign_message_id(message)
             started = time.monotonic()
-            reply = self._run_client(node, message)
+            reply = self._run_client(message.metadata.dst_node_id, message)
             if timeout is None or time.monotonic() - started <= timeout:
                 self._replies[message_id] = reply
             sent.append(message_id)
         return sent
+
+    def _deliver_to_workers(self, pool: ClientPool, messages: Iterable[Message], timeout: float | None) -> list[str]:
+        sent = []
+        copies = []
+        for message in messages:
+            sent.append(self._assign_message_id(message))
+            copies.append(copy_message(message))  # a generator may change the same records for its next message
+        for position, reply in pool.run_clients(copies, self.contexts, timeout).items():
+            self._replies[sent[position]] = reply
+        return sent
+
+    def _assign_message_id(self, message: Message) -> str:
+        node = message.metadata.dst_node_id
+        if node not in self._apps:
+            raise SpecError(f"unknown node {node} in this grid; it has {sorted(self._apps)}")
+        message_id = next(self._message_ids)
+        internals.stamp_message(message, message_id)
+        return message_id
 
     def pull_messages(
         self, message_ids: Iterable[str] | None = None, *, reply_to_message_ids: Iterable[str] | None = None
@@ -129,32 +172,17 @@ class LocalGrid(Grid):
         """Send the messages and return the replies that are in time, in the order of the messages."""
         return self.pull_messages(self._deliver_messages(messages, timeout))
 
+    def close(self) -> None:
+        """Stop the workers, as the end of a `with` block does. Contexts stay; a later message starts new workers."""
+        if self._client_pool is not None:
+            self._client_pool.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
     def _run_client(self, node: int, message: Message) -> Message:
-        context = copy.copy(self.contexts[node])
-        context.state = _copy_content(context.state)
-        try:
-            reply = self._apps[node](_copy_message(message), context)
-            if not isinstance(reply, Message):
-                raise ArgumentError(f"a ClientApp must return a Message, not {type(reply).__name__}")
-        except Exception as error:  # every error in a client is the client's, as in Flower
-            reason = f"{type(error).__name__}: {error}"
-            return Message(Error(CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)
-        self.contexts[node] = context
-        return _copy_message(reply)
-
-
-def _copy_message(message: Message) -> Message:
-    """Return a copy of the message for the other side, so that later changes on one side do not reach the other."""
-    duplicate = copy.copy(message)
-    if duplicate.has_content():
-        duplicate.content = _copy_content(duplicate.content)
-    return duplicate
-
-
-def _copy_content(content: RecordDict) -> RecordDict:
-    # The bytes of an array cannot change, so only their containers are copied.
-    records = {
-        name: ArrayRecord(dict(record)) if isinstance(record, ArrayRecord) else copy.deepcopy(record)
-        for name, record in content.items()
-    }
-    return RecordDict(records)
+        reply, self.contexts[node] = call_client(self._apps[node], message, self.contexts[node])
+        return reply

@@ -30,7 +30,7 @@ def slow(seconds: float) -> Mod:
 
 
 def silent(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-    """Send no reply for longer than Flower waits by default. This blocks `LocalGrid`, which waits for every client."""
+    """Send no reply for longer than Flower waits by default. This blocks a `LocalGrid` without workers."""
     return slow(SILENCE_S)(message, context, call_next)
 
 
