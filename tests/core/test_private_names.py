@@ -22,6 +22,9 @@ NOT_OF_LIBRARIES = {
     "byzflow.engine.kernels": {"_kernels_"},
     "byzflow.federation.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
     "byzflow.federation.network.tcp": {"_close_after_delivery"},
+    "byzflow.common.blocking": {"_enter_task", "_leave_task", "_set_running_loop"},  # in asyncio's `__all__`
+    "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
+    "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
     "byzflow.config.build": {"_examples"},
     "byzflow.federation.processes.process_roles": {"_examples"},
