@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
@@ -18,7 +18,6 @@ MAX_LINE_CHARS = 600
 MAX_NAMES = 5  # in one line
 KINDS = ("suspect", "rejected", "failed", "missing", "low share", "served badly", "unusual")
 SUSPECT, REJECTED, FAILED, MISSING, LOW_SHARE, SERVED_BADLY, UNUSUAL = KINDS
-WEAK_KINDS = (LOW_SHARE, UNUSUAL)
 OTHER_DATA = "byzflow cannot tell an attacker from an honest participant with other data"
 ADVICE = {
     SUSPECT: f"{OTHER_DATA}. Next: check the data and the code of each suspect, and remove it if they are wrong.",
@@ -155,10 +154,19 @@ def needs_attention(verdict: Verdict) -> bool:
     return any(finding.kind != UNUSUAL for finding in verdict.findings)
 
 
-def split_weak_findings(verdict: Verdict) -> tuple[Verdict, list[str]]:
-    """Return the verdict without the findings that honest participants often cause, and lines for those."""
-    strong = tuple(finding for finding in verdict.findings if finding.kind not in WEAK_KINDS)
-    weak = [finding for finding in verdict.findings if finding.kind in WEAK_KINDS]
+def split_weak_findings(verdict: Verdict, dropouts: Collection[str]) -> tuple[Verdict, list[str]]:
+    """Return the verdict without the findings that honest participants often cause, and lines for those.
+
+    `dropouts` are the participants that were missing only now and then.
+    """
+
+    def is_weak(finding: Finding) -> bool:
+        if finding.kind == MISSING:
+            return finding.participant in dropouts
+        return finding.kind in (LOW_SHARE, UNUSUAL)
+
+    strong = tuple(finding for finding in verdict.findings if not is_weak(finding))
+    weak = list(filter(is_weak, verdict.findings))
     if not weak:
         return verdict, []
     kinds = {finding.kind for finding in strong}

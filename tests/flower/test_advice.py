@@ -317,6 +317,20 @@ def test_a_lasting_fault_is_logged_when_it_begins_and_when_it_ends(caplog):
     assert "round 5: node 100 is accepted again" in second
 
 
+@pytest.mark.parametrize("silent", [set(), {106}])
+def test_dropouts_are_quiet_unless_they_last(silent, caplog):
+    class Dropping(LocalGrid):
+        def send_and_receive(self, messages, *, timeout=None):
+            lost = {100 + len(strategy.audit) % 3, *silent}
+            return super().send_and_receive([entry for entry in messages if entry.metadata.dst_node_id not in lost])
+
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), RULE, f=1)
+    train(strategy, Dropping(dict.fromkeys(range(100, 107), client())), 8)
+    assert sum("rejected: no reply" in line for line in list_own_lines(caplog)) == 1 + len(silent)
+    assert re.findall(r"node (\d+)", " ".join(list_warnings(caplog))) == list(map(str, silent))
+    assert "missing: node 101" in str(byzflow.make_verdict(strategy))
+
+
 def test_names_give_no_markup_in_markdown(tmp_path):
     names, audit = {100: "<img src=x> ![a](b)"}, tmp_path / "audit.jsonl"
     train(Robust(FedAvg(), RULE, f=1, node_names=names, audit_file=audit), grid(5, {0: make_site({})}), 1)

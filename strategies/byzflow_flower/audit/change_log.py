@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Mapping
 from logging import getLogger
 
@@ -16,6 +17,7 @@ from byzflow_flower.audit.round_audit import NO_REPLY, RoundAudit
 logger = getLogger("flwr")  # Flower's own
 MAX_SHOWN_NODES = 5
 MAX_REPLY_LINES = 10  # of one step
+LASTING_SILENCE = 8  # requests in a row; dropouts by chance are rarely so long
 
 
 class ChangeLog:
@@ -24,23 +26,39 @@ class ChangeLog:
     def __init__(self) -> None:
         self._repeats = LogBackoff()
         self._reasons: dict[tuple[str, int], str] = {}  # by step and node, if its last reply was rejected
+        self._silences: Counter[tuple[str, int]] = Counter()  # by step and node: unanswered requests in a row
 
     def log_replies(self, audit: RoundAudit, asked: Collection[int], names: Mapping[int, str]) -> None:
-        """Log each node that is rejected for a new reason, and each that is accepted again."""
+        """Log each node that is rejected for a new reason, and each that is accepted again.
+
+        Dropouts are normal. Only the first one is logged, and each that lasts.
+        """
         reasons = {rejection.node_id: rejection.reason for rejection in audit.rejected}
         lines = []
         for node, reason in reasons.items():
+            if reason == NO_REPLY:
+                is_first = not self._silences
+                self._silences[audit.step, node] += 1
+                if not is_first and self._silences[audit.step, node] < LASTING_SILENCE:
+                    continue
             kind = re.sub(r"\d+", "#", reason)
             if self._reasons.get((audit.step, node)) != kind:
                 self._reasons[audit.step, node] = kind
                 lines.append(f"{name_node(node, names.get(node))} rejected: {reason}")
         for node in asked:
+            if reasons.get(node) != NO_REPLY and (audit.step, node) in self._silences:
+                self._silences[audit.step, node] = 0
             if node not in reasons and self._reasons.pop((audit.step, node), None) is not None:
                 lines.append(f"{name_node(node, names.get(node))} is accepted again")
         if len(lines) > MAX_REPLY_LINES:
             lines[MAX_REPLY_LINES:] = [f"the audit has {len(lines) - MAX_REPLY_LINES} more changes"]
         for line in lines:
             logger.info("aggregate_%s: round %d: %s", audit.step, audit.server_round, line)
+
+    def list_dropouts(self, rounds: int) -> list[int]:
+        """Return the nodes that missed some of a run's `rounds` of training, and whose silence does not last."""
+        limit = min(rounds, LASTING_SILENCE)
+        return [node for (step, node), count in self._silences.items() if step == "train" and count < limit]
 
     def log_training(self, before: RoundAudit | None, audit: RoundAudit, f: int, names: Mapping[int, str]) -> None:
         """Log the changes of a round of training besides its replies. `before` is None for the first one."""

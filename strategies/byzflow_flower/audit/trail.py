@@ -13,6 +13,7 @@ from typing import Any
 
 from byzflow.aggregation.suspects import list_suspects, list_unusual
 from byzflow.errors import ByzflowError
+from byzflow.verdicts.rounds import name_node
 from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow.verdicts.verdict import Verdict, judge_rounds, split_weak_findings
 from byzflow_flower.audit import file as audit_file
@@ -101,7 +102,8 @@ class AuditTrail:
         verdict = self.judge_run()
         if verdict is None:
             return
-        strong, weak = split_weak_findings(verdict)
+        dropouts = set(self._changes.list_dropouts(len(self.training))).intersection(self.members or ())
+        strong, weak = split_weak_findings(verdict, {name_node(node, self.names.get(node)) for node in dropouts})
         lines = strong.lines()
         if weak:
             lines[0] += " Weak evidence is omitted: set FLWR_LOG_LEVEL=DEBUG to log it."
