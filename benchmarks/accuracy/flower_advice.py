@@ -1,7 +1,7 @@
 """Run `Robust` on the tasks of `byzflow benchmark`: is its log quiet, and is its rollback command safe to follow?
 
-    python -m benchmarks.flower_advice log        # healthy runs
-    python -m benchmarks.flower_advice rollback   # runs with a fault that begins midway
+    python -m benchmarks.accuracy.flower_advice log        # healthy runs
+    python -m benchmarks.accuracy.flower_advice rollback   # runs with a fault that begins midway
 
 A rollback is good if the resumed model holds no faulty update, and no honest client is excluded.
 """
@@ -118,7 +118,9 @@ def measure_rollback(task: Task, rule: str, fault: str, folder: Path) -> dict[st
     strategy, score = train(grid, rule, checkpoint=folder / "run", keep_checkpoints=True)
     command = re.search(r"`byzflow (rewind .* --round \d+)`", str(byzflow.make_verdict(strategy)))
     if command is None:
-        return {"good": False, "fault": fault, "score": score, "round": None}
+        cleared = {node - FIRST_ID for audit in strategy.audit for node in audit.suspects or ()}
+        num_cleared = len(cleared.intersection(grid.clients.faulty))
+        return {"good": False, "fault": fault, "score": score, "round": None, "faulty but cleared": num_cleared}
     output = CliRunner().invoke(group, shlex.split(command[1])).output
     ((checkpoint, excluded),) = re.findall(r'with checkpoint=(".*"), exclude_nodes=(\[.*\])', output)
     nodes = json.loads(excluded)
