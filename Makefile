@@ -101,18 +101,20 @@ test-oldest: $(VENV)/ready  ## run the main tests on the oldest versions of torc
 # pip alone would settle for an old Flower, and Flower pins Ray: so each is upgraded in turn. Warnings stay errors,
 # which shows what these versions deprecate. torch for Linux brings 5 GB of CUDA.
 NEWEST := build/newest
+NEWEST_PYTHON ?= python$(shell sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml | tail -1)
 NEWEST_PIP = $(NEWEST)/bin/python -m pip --disable-pip-version-check install --quiet
 NEWEST_PYTEST = $(NEWEST)/bin/python -m pytest -q -n 2 --max-worker-restart 0 --dist loadfile
 
 test-newest: export OMP_NUM_THREADS := 1
-test-newest:  ## run the main tests and the simulated GPU on the newest versions of torch, Lightning, Flower and Ray
-	$(PYTHON) -m venv $(NEWEST)
+test-newest:  ## run the main tests and the simulated GPU on the newest supported Python, torch, Lightning, Flower and Ray
+	@command -v $(NEWEST_PYTHON) > /dev/null || { echo "$(NEWEST_PYTHON) is missing: make NEWEST_PYTHON=..."; exit 1; }
+	$(NEWEST_PYTHON) -m venv --clear $(NEWEST)
 	$(NEWEST_PIP) --upgrade pip torch
 	$(NEWEST_PIP) -e ".[all]" --group test
-	$(NEWEST_PIP) --upgrade flwr lightning pytorch-lightning torchmetrics
+	$(NEWEST_PIP) --upgrade flwr lightning pytorch-lightning torchmetrics torchdata datasets
 	$(NEWEST_PIP) --upgrade ray
 	$(NEWEST)/bin/byzflow doctor
-	$(NEWEST_PYTEST) $(MAIN)
+	$(NEWEST_PYTEST) $(MAIN) tests/lightning/test_loaders.py
 	BYZFLOW_TEST_DEVICE=second $(NEWEST_PYTEST) $(DEVICE_TESTS)
 
 lint: $(VENV)/ready-dev  ## check style and types
@@ -158,10 +160,11 @@ $(VENV)/ready: $(PINS)
 	$(PIP) install --quiet -c constraints.txt --build-constraint constraints.txt -e ".[flower,plots]"
 	@touch $@
 
-# The libraries that the tests compare with, those of pretrained models, and Triton get folders of their own.
-$(VENV)/ready-dev: $(VENV)/ready tests/operators/peers.txt tests/flower/hub.txt tests/triton_kernels/triton.txt
+# The libraries that the tests compare with, those of pretrained models, other data loaders and Triton get folders of their own.
+$(VENV)/ready-dev: $(VENV)/ready tests/operators/peers.txt tests/flower/hub.txt tests/lightning/loaders.txt tests/triton_kernels/triton.txt
 	$(PIP) install --quiet -c constraints.txt --group dev
 	$(PIP) install --quiet --upgrade --no-deps --target $(VENV)/peers -r tests/operators/peers.txt
 	$(PIP) install --quiet --upgrade --no-deps --target $(VENV)/hub -r tests/flower/hub.txt
+	$(PIP) install --quiet --upgrade --no-deps --no-compile --target $(VENV)/loaders -r tests/lightning/loaders.txt
 	$(PIP) install --quiet --upgrade --no-deps --no-compile --target $(VENV)/triton -r tests/triton_kernels/triton.txt
 	@touch $@

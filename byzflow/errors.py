@@ -13,6 +13,7 @@ import warnings
 from collections.abc import Iterable
 from contextlib import suppress
 from difflib import get_close_matches
+from itertools import dropwhile
 from typing import Any
 
 MAX_MESSAGE_CHARS = 4000  # characters of an error's message that are sent to another machine
@@ -278,9 +279,20 @@ def sanitize_line(text: str, max_chars: int = MAX_MESSAGE_CHARS) -> str:
 
 def format_error(error: BaseException) -> str:
     """Return the type and message of an error on one line. A private error of byzflow gives only its message."""
+    if worker_message := _read_worker_message(error):
+        return " ".join(worker_message.split())
     name = type(error).__name__
     prefix = "" if isinstance(error, ByzflowError) and name.startswith("_") else f"{name}: "
     return " ".join(f"{prefix}{error}".split())
+
+
+def _read_worker_message(error: BaseException) -> str:
+    """Return the original type and message of an error that torch has passed on from a worker, else ""."""
+    head, _, traceback = str(error).partition(".\nOriginal ")
+    if not head.startswith("Caught ") or " in DataLoader worker process " not in head:
+        return ""
+    lines = traceback.rpartition("Traceback (most recent call last):\n")[2].splitlines()
+    return "\n".join(dropwhile(lambda line: line.startswith(" "), lines))
 
 
 # The names that earlier releases documented

@@ -149,6 +149,8 @@ PICKLED_CLASSES = {
     "byzflow_flower.standing.Standing": "byzflow_flower.audit.reputation.Reputation",
     "byzflow_lightning.backdoor.Trigger": "byzflow_lightning.virtual_workers.backdoor.Trigger",
     "byzflow_lightning.contest.Contest": _REMOVED,
+    "byzflow_lightning.ddp.loaders.EvenLoader": "byzflow_lightning.deprecated.WrappedLoader",
+    "byzflow_lightning.ddp.loaders.SizedLoader": "byzflow_lightning.deprecated.WrappedLoader",
     "byzflow_lightning.momenta.Momenta": _REMOVED,
     "byzflow_lightning.rank_watch.RankWatch": "byzflow_lightning.watch.rank_watch.RankWatch",
     "byzflow_lightning.robust_ddp.RobustDDP": "byzflow_lightning.ddp.callback.RobustDDP",

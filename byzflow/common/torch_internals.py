@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from operator import attrgetter
 from typing import Any
 
@@ -39,6 +40,9 @@ DISTRIBUTED_NAMES = (
     PrivateNames("torch.distributed.distributed_c10d", "_timeout", is_optional=True, in_functions=True),
     PrivateNames("torch.distributed.distributed_c10d:ProcessGroup", "_get_backend", is_optional=True),
     PrivateNames("torch.multiprocessing", "_prctl_pr_set_pdeathsig"),
+    PrivateNames("torch.utils.data._utils.signal_handling", "_error_if_any_worker_fails _set_SIGCHLD_handler"),
+    PrivateNames("torch:_C", "_dispatch_get_all_op_names _dispatch_keyset_full_after"),
+    PrivateNames("torch.distributed._functional_collectives", "_c10d_functional", is_optional=True, in_functions=True),
     PrivateNames("torch._dynamo:OptimizedModule", "_orig_mod", is_optional=True),
     PrivateNames("torch.distributed._composable.replicate:_ReplicateState", "_ddp lazy_init", is_optional=True),
     PrivateNames("torch.distributed._composable.fsdp", "FSDPModule", is_optional=True),
@@ -235,6 +239,42 @@ def set_signal_at_death_of_parent(number: int) -> None:
     """Let this process get a signal when its parent ends. It does nothing outside of Linux."""
     multiprocessing: Any = torch.multiprocessing
     multiprocessing._prctl_pr_set_pdeathsig(number)
+
+
+def install_worker_check() -> None:
+    """Install the handler of SIGCHLD that torch installs with the first worker of a DataLoader."""
+    torch.utils.data._utils.signal_handling._set_SIGCHLD_handler()
+
+
+def raise_if_worker_died() -> None:
+    """Raise RuntimeError for the first DataLoader with a dead worker that torch has not reported yet."""
+    signal_handling: Any = torch.utils.data._utils.signal_handling
+    signal_handling._error_if_any_worker_fails()
+
+
+def call_before_functional_collectives(prefixes: tuple[str, ...], callback: Callable[[], None]) -> Any:
+    """Call a function before each functional collective with such a name, as long as the returned library lives.
+
+    These operators call their process group from C++, also in compiled code.
+    """
+    extension: Any = torch._C
+    disable: Any = torch.compiler.disable
+    later_keys = extension._dispatch_keyset_full_after(extension.DispatchKey.BackendSelect)
+
+    def call_and_redispatch(operator: Any, keys: Any, *args: Any, **kwargs: Any) -> Any:
+        if not keys.has(extension.DispatchKey.Meta):  # else a compiler only traces it
+            callback()
+        return operator.redispatch(keys & later_keys, *args, **kwargs)
+
+    library_class: Any = torch.library.Library
+    library = library_class("_c10d_functional", "IMPL")
+    for full_name in extension._dispatch_get_all_op_names():
+        namespace, _, name = full_name.partition("::")
+        if namespace == "_c10d_functional" and name.startswith(prefixes):
+            packet, _, overload = name.partition(".")
+            operator = getattr(getattr(torch.ops._c10d_functional, packet), overload or "default")
+            library.impl(name, partial(disable(call_and_redispatch), operator), "BackendSelect", with_keyset=True)
+    return library
 
 
 def is_within_join(ddp: Any) -> bool:

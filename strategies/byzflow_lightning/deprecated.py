@@ -1,10 +1,27 @@
-"""Names of the reducer in earlier releases."""
+"""Names of the reducer in earlier releases, and classes of their pickles."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from byzflow.common.deprecation import warn_of_attribute
+
+
+class WrappedLoader:
+    """The wrapper that versions up to 0.4 left in a user's CombinedLoader. Only pickles create it."""
+
+    loader: Any
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or name == "loader":
+            raise AttributeError(name)
+        return getattr(self.loader, name)
+
+    def __iter__(self) -> Any:
+        return iter(self.loader)
+
+    def __len__(self) -> int:
+        return len(self.loader)
 
 
 class RobustReducer:

@@ -24,12 +24,14 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(":Trainer", "_checkpoint_connector _logger_connector _results _signal_connector"),
     PrivateNames(":Trainer", "_run_stage _teardown"),
     PrivateNames(".trainer.call", "_interrupt"),
-    PrivateNames(".loops:_FitLoop", "_combined_loader _data_source _restarting _should_accumulate"),
+    PrivateNames(".loops:_FitLoop", "_combined_loader _data_fetcher _data_source _restarting _should_accumulate"),
     PrivateNames(".loops:_FitLoop", "advance done on_advance_start on_run_end run setup_data"),
     PrivateNames(".loops:_FitLoop", "_loaded_from_state_dict _resuming_from_checkpoint", since=(2, 6)),
     PrivateNames(".loops:_TrainingEpochLoop", "_batches_that_stepped _results advance done on_run_start reset run"),
     PrivateNames(".loops:_TrainingEpochLoop", "on_advance_end"),
-    PrivateNames(".loops:_EvaluationLoop", "_results"),
+    PrivateNames(".loops:_EvaluationLoop", "_combined_loader _data_fetcher _data_source _results setup_data"),
+    PrivateNames(".utilities:CombinedLoader", "_mode flattened limits"),
+    PrivateNames(".trainer.connectors.data_connector:_DataLoaderSource", "dataloader"),
     PrivateNames(".plugins:Precision", "_after_closure"),
     PrivateNames(".strategies:DDPStrategy", "_configure_launcher _ddp_comm_hook _ddp_kwargs _launcher"),
     PrivateNames(".strategies.launchers:_MultiProcessingLauncher", "get_extra_results update_main_process_results"),
@@ -38,6 +40,7 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".trainer.connectors.logger_connector.result:_ResultMetric", "_computed _forward_cache"),
     PrivateNames(".trainer.connectors.signal_connector:_SignalConnector", "_sigterm_notifier_fn received_sigterm"),
     PrivateNames(".trainer.connectors.signal_connector:_SignalConnector", "_slurm_sigusr_handler_fn"),
+    PrivateNames(".trainer.connectors.signal_connector:_SignalConnector", "register_signal_handlers"),
 )
 TORCHMETRICS_NAMES = (
     PrivateNames(
@@ -80,6 +83,11 @@ def check_all_names() -> None:
 def unwrap_fabric_module(model: nn.Module) -> nn.Module:
     inner = get_children(model).get("_forward_module")
     return model if inner is None else inner
+
+
+def get_trainer(module: Any) -> Any:
+    """Return the Trainer of a module, or None."""
+    return module._trainer
 
 
 @contextmanager
@@ -174,6 +182,34 @@ def list_train_loaders(trainer: Any) -> list[Any]:
 def request_train_loader(trainer: Any) -> Any:
     """Return the result of `train_dataloader` of the module or the data module."""
     return trainer.fit_loop._data_source.dataloader()
+
+
+def get_data_source(loop: Any) -> Any:
+    """Return the object whose method `dataloader` gives a loop the user's loaders."""
+    return loop._data_source
+
+
+def combine_loaders(trainer: Any, loaders: Any, mode: str) -> Any:
+    """Return loaders as a CombinedLoader, unless they are one."""
+    combined_class = import_module(f"{find_package(trainer)}.utilities").CombinedLoader
+    return loaders if isinstance(loaders, combined_class) else combined_class(loaders, mode)
+
+
+def is_sequential(combined: Any) -> bool:
+    return bool(combined._mode == "sequential")
+
+
+def get_combined_loader(loop: Any) -> Any:
+    return loop._combined_loader
+
+
+def replace_combined_loader(loop: Any, combined: Any) -> None:
+    """Give a loop and its fetcher another CombinedLoader, if they have one."""
+    if loop._combined_loader is not None:
+        loop._combined_loader = combined
+    if loop._data_fetcher is not None:
+        loop._data_fetcher.setup(combined)
+        loop._data_fetcher.iterator = combined
 
 
 def clear_restart_flags(loop: Any) -> None:

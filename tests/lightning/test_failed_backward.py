@@ -9,7 +9,8 @@ from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from byzflow_lightning.ddp.failed_backward import BackwardTracker, clear_error_frames
-from byzflow_lightning.ddp.loaders import EvenLoader
+from byzflow_lightning.ddp.loader_workers import WorkerWatch
+from byzflow_lightning.ddp.loaders import BatchSource
 from byzflow_lightning.reducer.overlap import Overlap
 
 
@@ -65,7 +66,7 @@ def test_an_error_frees_its_tensors_and_leaves_the_loader_open():
         memories.append(StorageWeakRef(batch.untyped_storage()))
         return 1 / index
 
-    batches = iter(EvenLoader(map(read_batch, [0, 1, 2]), 3, bool))
+    batches = iter(BatchSource(map(read_batch, [0, 1, 2]), WorkerWatch(lambda: False, None), pytest.fail))
     missing = next(batches)
     assert not memories[0].expired()
     clear_error_frames(missing)

@@ -1,12 +1,14 @@
 """RobustDDP survives each mishap that DDP does. `test_mishaps_crossed.py` crosses more options, once a week."""
 
+import os
 import sys
+from unittest import mock
 
 import lightning.pytorch as pl
 import pytest
 from torch.utils.data import DataLoader
 
-from byzflow.errors import SpecError
+from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow_lightning import RobustDDP
 from tests.lightning.mishaps import Cell, check_cell
 from tests.lightning.model import Net, blobs
@@ -81,11 +83,13 @@ class Tested(Net):
 
 
 @pytest.mark.filterwarnings("ignore")  # Lightning's advice on workers
-def test_one_device_tests_and_fits_only_with_the_option(caplog):
-    options = QUIET | {"accelerator": "cpu", "devices": 1, "max_steps": 2}
+@mock.patch.dict(os.environ, {"MASTER_PORT": "0"})  # "ddp" sets more variables
+@pytest.mark.parametrize(("strategy", "error"), [("auto", SpecError), ("ddp", NotEnoughSenders)])
+def test_one_device_tests_and_fits_only_with_the_option(caplog, one_rank, strategy, error):
+    options = QUIET | {"accelerator": "cpu", "devices": 1, "strategy": strategy, "max_steps": 2}
     trainer = pl.Trainer(callbacks=[RobustDDP(f=1)], **options)
     assert trainer.test(Tested(), DataLoader(blobs(8), 8), verbose=False)[0]["loss"] > 0
-    with pytest.raises(SpecError, match="allow_single_device=True"):
+    with pytest.raises(error, match="allow_single_device=True"):
         trainer.fit(Tested())
     trainer = pl.Trainer(callbacks=[RobustDDP(f=1, allow_single_device=True)], **options)
     trainer.fit(Tested())

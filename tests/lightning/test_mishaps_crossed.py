@@ -6,6 +6,7 @@ from itertools import combinations, product
 
 import pytest
 
+from tests.lightning.endings import check_failure, run_cases
 from tests.lightning.mishaps import Cell, check_cell
 from tests.lightning.stops import check_stops
 
@@ -42,3 +43,10 @@ def test_robust_ddp_ends_at_least_as_well_as_plain_ddp(cell, tmp_path):
 @pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
 def test_torchrun_with_loader_workers_resumes_after_each_of_20_stops(tmp_path):
     check_stops(tmp_path, 20)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
+def test_no_process_outlives_any_of_20_kills_of_a_worker(tmp_path):
+    for report in run_cases(tmp_path, [f"killed worker:{seed}" for seed in range(20)]).values():
+        check_failure(report, "RuntimeError: DataLoader worker")

@@ -11,7 +11,7 @@ from byzflow.common.deprecation import accept_old_arguments
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import SpecError
 from byzflow.verdicts.verdict import Verdict
-from byzflow_lightning.ddp.checks import check_single_device_fit, check_strategy, is_single_device
+from byzflow_lightning.ddp.checks import check_single_device_fit, check_strategy, is_single_device, lacks_other_ranks
 from byzflow_lightning.ddp.metrics import MetricRule
 from byzflow_lightning.ddp.spawned_results import register_callback
 from byzflow_lightning.ddp.strategy import MAX_ERRORS, RobustRanks
@@ -123,7 +123,8 @@ class RobustDDP(Callback):
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Make the strategy robust before it is used."""
         strategy = trainer.strategy
-        if is_single_device(strategy):
+        may_run_alone = self._allows_single_device or stage != "fit"
+        if is_single_device(strategy) or (may_run_alone and lacks_other_ranks(strategy, self.reducer.aggregator)):
             if stage == "fit":
                 check_single_device_fit(strategy, self._allows_single_device)
             return

@@ -5,6 +5,7 @@ from __future__ import annotations
 from logging import getLogger
 from typing import Any
 
+from byzflow import Operator
 from byzflow.errors import SpecError
 from byzflow_lightning import internals
 from byzflow_lightning.reducer.gradient_buffer import list_trainable_parameters
@@ -16,6 +17,16 @@ SELF_REDUCING_STRATEGIES = {"DeepSpeedStrategy": "DeepSpeed", "XLAStrategy": "XL
 
 def is_single_device(strategy: Any) -> bool:
     return any(base.__name__ == "SingleDeviceStrategy" for base in type(strategy).__mro__)
+
+
+def lacks_other_ranks(strategy: Any, aggregator: Operator) -> bool:
+    """Return whether a strategy such as "ddp" has one rank, and the aggregator needs more."""
+    return getattr(strategy, "world_size", None) == 1 and aggregator.min_senders > 1
+
+
+def check_prediction_lengths(lengths: list[int]) -> None:
+    if len(set(lengths)) > 1:
+        raise SpecError(f"with FSDP, all ranks must predict as many batches, got {lengths}: pad the data")
 
 
 def check_single_device_fit(strategy: Any, is_allowed: bool) -> None:

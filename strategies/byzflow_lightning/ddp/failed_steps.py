@@ -13,6 +13,7 @@ import torch
 from byzflow.errors import ByzflowError, format_error
 from byzflow_lightning.ddp.failed_backward import BackwardTracker, clear_error_frames
 from byzflow_lightning.ddp.hooks import Method
+from byzflow_lightning.ddp.loader_workers import is_worker_death
 from byzflow_lightning.ddp.loaders import MissingBatch
 from byzflow_lightning.ddp.run_agreement import RunAgreement
 from byzflow_lightning.ddp.step_collectives import StepCollectives
@@ -30,7 +31,7 @@ class FailureHandler:
         self._tracker = tracker
         self.run = run
         self.is_sharded = is_sharded
-        self._last_batches: dict[Any, Any] = {}  # by stage
+        self._last_batches: dict[Any, Any] = {}  # by whether they are for training
         self.missing_batch: MissingBatch | None = None  # why the batch of this step is not a new one
         self._error: Exception | None = None  # since the last step of an optimizer
         self._failed_steps = 0  # in a row, with an error on this rank
@@ -39,21 +40,21 @@ class FailureHandler:
         self._returned_none = False  # whether the last training_step returned None, which Lightning allows
         self._error_counts: Counter[type] = Counter()
         run_id = run.gather_counts(randbits(48))[0]  # that of rank 0; the store may hold keys of an earlier run
-        self.collectives = StepCollectives(run_id)
+        self.collectives = StepCollectives(run_id, may_skip_steps=not is_sharded)
 
     def move_or_repeat_batch(self, move: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
         """Return the batch on its device. If it is missing or cannot be moved, return the last batch of this stage.
 
         `missing_batch` is set to the reason, or to None. Without an earlier batch, the `MissingBatch` is returned.
         """
-        stage = self._module.trainer.state.stage
+        is_training = self._module.trainer.training
         if not isinstance(batch, MissingBatch):
             try:
-                batch = self._last_batches[stage] = move(batch, *args, **kwargs)
+                batch = self._last_batches[is_training] = move(batch, *args, **kwargs)
             except Exception as error:
                 batch = MissingBatch.from_error(error)
         self.missing_batch = batch if isinstance(batch, MissingBatch) else None
-        return self._last_batches.get(stage, batch)
+        return self._last_batches.get(is_training, batch)
 
     def run_training_step(self, step: Method, *args: Any, **kwargs: Any) -> Any:
         """Return the loss of a step, or else one that lets this rank join the backward pass without counting.
@@ -61,7 +62,7 @@ class FailureHandler:
         That stand-in is a zero that depends on all trained parameters, and this rank's gradient is marked as unusable.
         An error ends the run with FSDP or manual optimization, or if other ranks wait for this one within the step.
         """
-        self.collectives.begin_phase()
+        self.collectives.begin_phase(is_training=True)
         self.collectives.begin_pass()
         if self.is_sharded or not self._module.automatic_optimization:
             try:
@@ -74,7 +75,7 @@ class FailureHandler:
         except StopIteration:
             raise
         except Exception as error:
-            self._raise_if_group_fails(error)
+            self._raise_unless_skippable(error)
             may_skip = self.collectives.is_next_claimed() and self.collectives.claim_missing_loss(format_error(error))
             if not may_skip:
                 self._leave_other_ranks(error)
@@ -102,19 +103,23 @@ class FailureHandler:
             with self.run.exclude_from_metrics():
                 return step(*args, **kwargs)
 
-    def _raise_if_group_fails(self, error: Exception) -> None:
-        if is_group_error(error):
-            self._strategy.reducer.fault_log.report_fatal_error(error)
-            raise error
+    def _raise_unless_skippable(self, error: Exception) -> None:
+        """End the run after an error of the group, within an exchange, or from torch's signal handler at any line."""
+        if is_group_error(error) or is_worker_death(error) or self.collectives.has_failed_exchange():
+            self.end_run_alone(error)
+
+    def end_run_alone(self, error: BaseException) -> NoReturn:
+        """Raise an error that the other ranks do not know of. From now on, this rank waits for none of them."""
+        self.collectives.has_left_others = True
+        self._strategy.reducer.fault_log.report_fatal_error(error)
+        raise error
 
     def _leave_other_ranks(self, error: BaseException) -> NoReturn:
         """End the run with an error of this rank, because the others wait for it within their step."""
         if isinstance(error, MissingBatch):
             error = error.__cause__ or ByzflowError("a step communicates, and has no batch: give all ranks as many")
-        self.collectives.has_left_others = True
         log.error("rank %d ends the run, because it cannot skip a step that communicates", self._strategy.global_rank)
-        self._strategy.reducer.fault_log.report_fatal_error(error)
-        raise error
+        self.end_run_alone(error)
 
     def _run_collective_training_step(self, step: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
         """Run a step that communicates within itself, so that an error must end the run."""
@@ -144,9 +149,10 @@ class FailureHandler:
             with self.collectives.watch_backward():
                 loss = backward(loss, *args, **kwargs)
         except Exception as error:
-            if self._tracker is None or isinstance(error, ByzflowError) or is_group_error(error):
+            if self._tracker is None or isinstance(error, ByzflowError):
                 reducer.fault_log.report_fatal_error(error)
                 raise
+            self._raise_unless_skippable(error)
             if not self.collectives.claim_rest_of_pass(format_error(error)):
                 self._leave_other_ranks(error)
             self._count_training_error(error)
@@ -162,15 +168,17 @@ class FailureHandler:
         self.run.note_failure()
         if isinstance(error, MissingBatch) and isinstance(error.__cause__, Exception):
             error = error.__cause__
+        if isinstance(error, MissingBatch):  # the data have ended, and nothing has failed
+            return
         self._raise_if_error_lasts(error)
         self._error = error
         self._failed_steps += 1
-        if self._failed_steps > self._strategy.max_errors and not isinstance(error, MissingBatch):  # data may end
+        if self._failed_steps > self._strategy.max_errors:
             log.error("rank %d ends the run after %d errors in a row", self._strategy.global_rank, self._failed_steps)
+            self.collectives.has_left_others = True
             raise error
-        if not isinstance(error, MissingBatch):
-            self._strategy.reducer.monitor.cause = format_error(error)
-            self._print_error(error)
+        self._strategy.reducer.monitor.cause = format_error(error)
+        self._print_error(error)
 
     def _print_error(self, error: Exception) -> None:
         """Log the 1st, 2nd, 4th and so on error of each type, before this rank waits for others that may never come.
@@ -216,10 +224,13 @@ class FailureHandler:
     def run_evaluation_step(self, step: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
         """Return the output of a step that does not train; None if it fails or has no batch, and can be skipped.
 
-        With FSDP, an error ends the run, and a missing batch is replaced by the last one, without its metrics.
+        With FSDP, an error ends the run, and a missing batch is replaced by the last one, without its metrics. So is a
+        batch that SIGTERM has cost, because the rank must reach the end of the evaluation together with the others.
         """
         missing = self.missing_batch
         self.missing_batch = None
+        if missing is not None and self.run.has_signal():
+            self.run.termination.has_incomplete_evaluation = True
         if self.is_sharded:  # an error ends the run: the other ranks wait for this one
             if isinstance(batch, MissingBatch):
                 raise batch.__cause__ or batch
@@ -228,14 +239,18 @@ class FailureHandler:
         output = None
         error = None if missing is None else missing.__cause__  # also None if the data have only ended
         self.collectives.begin_pass()
+        repeats_batch = missing is not None and missing.is_interrupted and not isinstance(batch, MissingBatch)
+        if repeats_batch:
+            missing = None
         if missing is None:
+            metrics = self.run.exclude_from_metrics() if repeats_batch else nullcontext()
             try:
-                with self.collectives.watch_step():
+                with self.collectives.watch_step(), metrics:
                     output = step(batch, *args, **kwargs)
             except StopIteration:
                 raise
             except Exception as step_error:
-                self._raise_if_group_fails(step_error)
+                self._raise_unless_skippable(step_error)
                 error = step_error
         failure = error or missing
         if failure is not None and not self.collectives.claim_rest_of_pass(format_error(failure)):
@@ -246,7 +261,7 @@ class FailureHandler:
             self._failed_evaluations += 1
             is_power_of_two = self._failed_evaluations.bit_count() == 1
             if is_power_of_two:
-                log.warning("rank %d has no metrics of a batch: %r", self._strategy.global_rank, error)
+                log.warning("rank %d has no metrics of a batch: %s", self._strategy.global_rank, format_error(error))
         elif missing is not None:
             self.run.note_failure()
         self.run.agree_on_evaluation_step()

@@ -1,71 +1,104 @@
-"""Workers of a DataLoader that outlive SIGTERM and SLURM's signal, so that their rank can end its step and save.
+"""Reports the death of a loader's worker when a batch is fetched, and nowhere else.
 
-torchrun and schedulers signal all processes of a job. If a worker dies of that, torch raises at any line of its rank.
+torch raises that error from a signal handler, so at any line of the rank, even amid an exchange with the other ranks.
+And torchrun and schedulers send SIGTERM to all processes of a job: the rank must outlive its workers to save its step.
 """
 
 from __future__ import annotations
 
 import multiprocessing
-import os
+import re
 import signal
-from collections.abc import Callable
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
-from multiprocessing.util import Finalize
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from torch.utils.data import DataLoader
+from byzflow.common.torch_internals import install_worker_check, raise_if_worker_died
+
+MAX_DEAD_LOADERS = 1000  # torch reports one loader in each call
+SIGNAL_WAIT_S = 1.0  # a scheduler may signal the workers before their rank
+POLL_S = 0.01
 
 
-class WorkerShield:
-    """Lets the workers that start before `release` ignore SIGTERM until then, and SLURM's signal for good."""
+def is_worker_death(error: BaseException) -> bool:
+    return isinstance(error, RuntimeError) and re.match(r"DataLoader worker \(pid", str(error)) is not None
 
-    def __init__(self, requeue_signal: int | None = None) -> None:
-        self._ignored = [] if requeue_signal is None else [requeue_signal]
-        self._is_needed: Any = None  # a flag in shared memory, from the first worker on
-        self._clear_flag: Callable[[], Any] | None = None
-        self._iterate = iterate = DataLoader.__iter__
 
-        def iterate_shielded(loader: Any) -> Any:
-            if not loader.num_workers or not hasattr(signal, "pthread_sigmask"):
-                return iterate(loader)
-            return self._start_workers(loader)
+class WorkerWatch:
+    """Watches the workers of one run. `is_stopping()` tells whether the rank has a signal to stop or to requeue."""
 
-        DataLoader.__iter__ = iterate_shielded  # type: ignore[method-assign]
+    def __init__(self, is_stopping: Callable[[], bool], requeue_signal: int | None) -> None:
+        self.is_stopping = is_stopping
+        self._requeue_signal = requeue_signal
+        # Process -> torch's message of its death. A worker of a closed loader drops out, however it has ended.
+        self._deaths: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+        self._is_fetching = False
 
-    def release(self) -> None:
-        DataLoader.__iter__ = self._iterate  # type: ignore[method-assign]
-        if self._clear_flag is not None:
-            self._clear_flag()
+    def register_handlers(self, register_lightning_handlers: Callable[[], None]) -> None:
+        """Add a handler of SIGCHLD to Lightning's handlers. Lightning restores the earlier ones after the run."""
+        install_worker_check()  # else torch would later put its handler in front of ours
+        register_lightning_handlers()
+        if hasattr(signal, "SIGCHLD") and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGCHLD, partial(self._handle_child_exit, signal.getsignal(signal.SIGCHLD)))
 
-    def _start_workers(self, loader: Any) -> Any:
-        if self._is_needed is None:
-            self._is_needed = multiprocessing.RawValue("b", 1)
-            # Also at exit, where multiprocessing ends the workers by SIGTERM and waits for them
-            self._clear_flag = Finalize(None, setattr, (self._is_needed, "value", 0), exitpriority=0)
-        # A worker inherits the mask, which protects it until it has its handler. A fork server would keep it for ever.
-        has_server = (loader.multiprocessing_context or multiprocessing).get_start_method() == "forkserver"
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [] if has_server else [signal.SIGTERM, *self._ignored])
-        initialize = loader.worker_init_fn
-        loader.worker_init_fn = partial(_initialize_worker, self._is_needed, self._ignored, initialize)
+    def _handle_child_exit(self, earlier_handler: Any, number: int, frame: Any) -> None:
+        urgent_message = ""
+        for _ in range(MAX_DEAD_LOADERS):
+            try:
+                raise_if_worker_died()
+                if callable(earlier_handler):
+                    earlier_handler(number, frame)
+                break
+            except RuntimeError as error:
+                if not is_worker_death(error):
+                    raise
+                can_wait = self._record_death(str(error)) or self.is_stopping()
+                if self._is_fetching or not can_wait:  # a fetch could wait for the rest of a batch for ever
+                    urgent_message = str(error)
+        if urgent_message:
+            raise RuntimeError(urgent_message)
+
+    def _record_death(self, message: str) -> bool:
+        """Return whether the next fetch reports this death. It does not for a loader that a hook runs by itself."""
+        for worker in list(self._deaths):
+            with suppress(ValueError):  # the program has closed this process
+                if f"(pid {worker.pid})" in message:
+                    self._deaths[worker] = message
+                    return True
+        return False
+
+    def fetch(self, read: Callable[[Any], Any], source: Any) -> Any:
+        """Return `read(source)`, or raise torch's error if a worker has died before or meanwhile."""
         try:
-            return self._iterate(loader)
+            self._is_fetching = True
+            for message in list(self._deaths.values()):
+                if message:
+                    raise RuntimeError(message)
+            return read(source)
         finally:
-            loader.worker_init_fn = initialize
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            self._is_fetching = False
 
+    @contextmanager
+    def watch_new_workers(self) -> Iterator[None]:
+        """Watch the workers that run after the block. New ones inherit a mask for SLURM's signal to requeue."""
+        earlier_mask = None
+        if self._requeue_signal is not None:
+            earlier_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [self._requeue_signal])
+        try:
+            yield
+        finally:
+            if earlier_mask is not None:
+                signal.pthread_sigmask(signal.SIG_SETMASK, earlier_mask)
+        for worker in multiprocessing.active_children():
+            self._deaths.setdefault(worker, "")
 
-def _initialize_worker(
-    is_needed: Any, ignored: list[int], initialize: Callable[[int], None] | None, worker_id: int
-) -> None:
-    parent = os.getppid()
-
-    def exit_unless_needed(*_: Any) -> None:
-        if not is_needed.value or os.getppid() != parent:
-            os._exit(0)
-
-    signal.signal(signal.SIGTERM, exit_unless_needed)
-    for number in ignored:
-        signal.signal(number, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, *ignored])
-    if initialize is not None:
-        initialize(worker_id)
+    def is_caused_by_stop(self, error: Exception) -> bool:
+        """Return whether the error of a fetch follows from a signal that stops the whole job."""
+        deadline = time.monotonic() + SIGNAL_WAIT_S
+        while is_worker_death(error) and not self.is_stopping() and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+        return self.is_stopping()

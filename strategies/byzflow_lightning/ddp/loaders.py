@@ -1,26 +1,25 @@
-"""Data loaders that continue when the data of one rank fail or end."""
+"""Reads batches from the user's loaders, and keeps the ranks in step when the data of one rank fail or end."""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator
-from logging import getLogger
-from typing import Any
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Any, NoReturn
 
-from byzflow.errors import SpecError
-from byzflow_lightning.ddp.run_agreement import RunAgreement
-from byzflow_lightning.reducer.agreement import combine_robustly
+from torch.utils.data import DataLoader, IterableDataset
 
-log = getLogger("byzflow_lightning")
+from byzflow.common.deprecation import keep_old_names
+from byzflow_lightning.ddp.loader_workers import WorkerWatch, is_worker_death
+
 MAX_FAILED_BATCHES = 100  # in a row, of a loader without a length
 
 
 class MissingBatch(Exception):
     """Placeholder for a batch that this rank cannot read or does not have."""
 
-    @property
-    def is_filler(self) -> bool:
-        """Whether the data have ended, and nothing has failed."""
-        return self.__cause__ is None
+    is_interrupted = False  # whether a signal to stop the job has ended the loader's workers
 
     @classmethod
     def from_error(cls, error: Exception) -> MissingBatch:
@@ -29,94 +28,125 @@ class MissingBatch(Exception):
         return missing
 
 
-class EvenLoader:
-    """Loader that yields a `MissingBatch` for each batch that it cannot read.
+class Supply(IntEnum):
+    """What a rank tells the others about its next batch. A malformed message counts as 0."""
 
-    With a `length`, it yields that many batches. Without one, it calls `should_continue` before each batch, and tells
-    it whether this rank has another batch.
-    """
-
-    def __init__(self, loader: Any, length: int | None, should_continue: Callable[[bool], bool]) -> None:
-        # Through `vars`, because `__setattr__` writes to the wrapped loader.
-        vars(self).update(loader=loader, length=length, should_continue=should_continue)
-
-    def __getattr__(self, name: str) -> Any:
-        if name == "__len__" or name.startswith("__") or "loader" not in vars(self):
-            raise AttributeError(name)
-        return getattr(vars(self)["loader"], name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        setattr(vars(self)["loader"], name, value)  # for example worker_init_fn
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._iter_batches(iter(self.loader))  # at once, as without this wrapper: it draws random numbers
-
-    def _iter_batches(self, batches: Iterator[Any]) -> Iterator[Any]:
-        count = failures = 0
-        while self.length is None or count < self.length:
-            try:
-                batch = next(batches)
-                failures = 0
-            except StopIteration:
-                batch = MissingBatch("no more data")
-            except Exception as error:
-                batch = MissingBatch.from_error(error)
-                failures += 1
-            has_no_data = isinstance(batch, MissingBatch) and batch.is_filler
-            ended = has_no_data or failures > MAX_FAILED_BATCHES
-            if self.length is None and not self.should_continue(not ended):
-                return
-            yield batch
-            count += 1
+    ENDED = 0
+    AVAILABLE = 1  # or unreadable, with more to come
+    INTERRUPTED = 2
 
 
-class SizedLoader(EvenLoader):
-    """An `EvenLoader` with a length, which alone ends it."""
+def find_length(loader: Any) -> int | None:
+    try:
+        return len(loader)
+    except (TypeError, NotImplementedError):
+        return None
 
-    def __init__(self, loader: Any, length: int, should_continue: Callable[[bool], bool] = bool) -> None:
-        """Wrap the loader. `should_continue` is never called."""
-        super().__init__(loader, length, should_continue)
+
+def has_exact_length(loader: Any) -> bool:
+    """Return whether a loader surely yields `len` batches. A stream or a resumed loader may yield fewer."""
+    if type(loader) in (list, tuple, range):
+        return True
+    if type(loader) is not DataLoader or isinstance(loader.dataset, IterableDataset):
+        return False
+    samplers = (loader.sampler, loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None))
+    return all(type(sampler).__module__.startswith("torch.") for sampler in samplers if sampler is not None)
+
+
+@dataclass(eq=False)
+class BatchSource:
+    """One loader, as only Lightning's iterator sees it. It yields a `MissingBatch` for each batch that fails."""
+
+    loader: Any
+    workers: WorkerWatch
+    end_run: Callable[[Exception], NoReturn]
+    length: int | None = None  # the agreed one
+    padding: Padding | None = None  # None if the batches are padded together with those of other loaders
+    last_failure: MissingBatch | None = None
 
     def __len__(self) -> int:
-        length: int = self.length
-        return length
+        if self.length is None:
+            raise TypeError("the loader has no length")
+        return self.length
+
+    def __iter__(self) -> Iterator[Any]:
+        try:
+            with self.workers.watch_new_workers():
+                batches = self._read_batches(self.workers.fetch(iter, self.loader))  # at once: it draws random numbers
+        except Exception as error:
+            if not self.workers.is_caused_by_stop(error):
+                self.end_run(error)
+            batches = self._repeat_interruption(error)
+        return batches if self.padding is None else self._pad_batches(self.padding, batches)
+
+    def _pad_batches(self, padding: Padding, batches: Iterator[Any]) -> Iterator[Any]:
+        yield from padding.pad_batches(batches, self.length)  # the length is agreed after `__iter__`
+
+    def _read_batches(self, iterator: Iterator[Any]) -> Iterator[Any]:
+        for index in itertools.count():
+            try:
+                if index == 0:  # a generator starts its workers only now
+                    with self.workers.watch_new_workers():
+                        batch = self.workers.fetch(next, iterator)
+                else:
+                    batch = self.workers.fetch(next, iterator)
+            except StopIteration:
+                return
+            except Exception as error:
+                if self.workers.is_caused_by_stop(error):
+                    yield from self._repeat_interruption(error)
+                if is_worker_death(error):
+                    self.end_run(error)
+                batch = self.last_failure = MissingBatch.from_error(error)
+            yield batch
+
+    def _repeat_interruption(self, error: Exception) -> Iterator[MissingBatch]:
+        """Yield placeholders until the ranks have answered the signal. After a requeue, the job's data are gone."""
+        while self.workers.is_stopping():
+            self.last_failure = MissingBatch("a signal has ended the workers of the loader")
+            self.last_failure.is_interrupted = True
+            yield self.last_failure
+        self.end_run(error)
 
 
-def wrap_loader(loader: Any, run: RunAgreement, is_sharded: bool) -> Any:
-    """Return the loader for the Trainer's current stage. Every rank must call this.
+@dataclass
+class Padding:
+    """Decides how many steps a rank makes, and supplies a `MissingBatch` for those beyond its data.
 
-    In training, all ranks make as many steps: the most that more than f ranks have batches for. With FSDP, an
-    evaluation takes the steps of the longest rank. Without FSDP, each rank evaluates its own number of batches. For a
-    prediction, the loader is returned as it is. A rank with too few batches gets a `MissingBatch` in each further step.
+    If the loop `is_in_step`, all ranks make as many steps: by the agreed length, or by a `vote` before each batch.
     """
-    trainer = run.trainer
-    try:
-        length = len(loader)
-    except (TypeError, NotImplementedError):
-        length = -1  # unknown
-    if trainer.predicting and not is_sharded:
-        return loader
-    lengths = run.gather_counts(length)
-    is_evaluating = trainer.evaluating or trainer.sanity_checking
-    if trainer.predicting:
-        if len(set(lengths)) > 1:
-            raise SpecError(f"with FSDP, all ranks must predict as many batches, got {lengths}: pad the data")
-        return loader
-    if is_evaluating and not is_sharded:
-        if length < 0:
-            return EvenLoader(loader, None, should_continue=bool)  # while this rank has a batch
-        if length == 0 and any(lengths):  # a rank without any batch would skip the hooks
-            length = 1
-        return SizedLoader(loader, length)
-    f = 0 if is_evaluating else run.f
 
-    def should_continue(has_batch: bool) -> bool:
-        ranks_with_batch = sum(count > 0 for count in run.gather_counts(has_batch))
-        return ranks_with_batch > f
+    is_in_step: bool
+    vote: Callable[[Supply], bool] | None = None
 
-    if max(lengths) < 0:
-        return EvenLoader(loader, None, should_continue)
-    steps = int(combine_robustly(lengths, len(lengths), f, "max"))
-    if trainer.is_global_zero and len(set(lengths)) > 1:
-        log.warning("ranks have %s batches: all make %d steps, without a gradient where data lack", lengths, steps)
-    return SizedLoader(loader, steps)
+    def pad_batches(self, batches: Iterator[Any], length: int | None) -> Iterator[Any]:
+        failures = 0  # in a row
+        for index in itertools.count():
+            supply = Supply.AVAILABLE
+            try:
+                batch = next(batches)
+                failures = failures + 1 if isinstance(batch, MissingBatch) else 0
+            except StopIteration:
+                batch = MissingBatch("no more data")
+                supply = Supply.ENDED
+            if isinstance(batch, MissingBatch) and batch.is_interrupted:
+                supply = Supply.INTERRUPTED
+            if length is None and failures > MAX_FAILED_BATCHES:
+                supply = Supply.ENDED
+            if self.vote is not None:
+                continues = self.vote(supply)
+            elif length is not None and supply is Supply.ENDED:
+                has_ended_early = failures > 0 or index == 0  # an error closes a generator
+                continues = index < length and (self.is_in_step or has_ended_early)
+            elif length is None and supply is Supply.INTERRUPTED:
+                # Nobody knows how many steps the others make. An error tells those that wait within this step.
+                yield MissingBatch.from_error(batch)
+                return
+            else:
+                continues = supply is not Supply.ENDED
+            if not continues:
+                return
+            yield batch
+
+
+keep_old_names(__name__)

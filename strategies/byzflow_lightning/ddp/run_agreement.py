@@ -50,6 +50,16 @@ class RunAgreement:
         self._evaluation_error = evaluation_error or self._evaluation_error
         self._states.clear_cached_results()
 
+    def has_signal(self) -> bool:
+        """Return whether this rank has got SIGTERM, or a signal to requeue that it has not answered yet."""
+        return bool(self.termination.make_claim() or self.requeue.make_claim())
+
+    def stop_if_terminated(self) -> None:
+        """Raise Lightning's SIGTERMException now if any rank has got SIGTERM. Every rank must call this."""
+        self.termination.stop_if_claimed(self._agreement.exchange(self.termination.make_claim()))
+        if self.trainer.received_sigterm:
+            self.termination.raise_if_unanswered()
+
     def start_copy_of_metrics(self) -> None:
         """Begin to copy the step's logged values from a GPU, which saves `agree_on_metrics` a wait."""
         self._logged.start_copy()
@@ -106,7 +116,7 @@ class RunAgreement:
 
     def gather_counts(self, number: int) -> list[int]:
         """Return a count of each rank, 0 for a rank that sends no count. Every rank must call this."""
-        return [int(value) if math.isfinite(value) else 0 for value in self._agreement.gather(number)]
+        return self._agreement.gather_counts(number)
 
     @contextmanager
     def exclude_from_metrics(self) -> Iterator[None]:

@@ -17,7 +17,12 @@ import torch.distributed as dist
 
 from byzflow.common.torch_internals import get_default_store
 from byzflow.errors import sanitize_line
-from byzflow_lightning.reducer.program_collectives import listen_to_collectives, wrap_group_methods
+from byzflow_lightning.ddp.hooks import do_nothing
+from byzflow_lightning.reducer.program_collectives import (
+    count_failed_exchanges,
+    listen_to_collectives,
+    wrap_group_methods,
+)
 
 FIRST_CLAIMS = 8  # so many operations of each pass are always claimed
 MAX_CAUSE_CHARS = 400
@@ -27,26 +32,39 @@ STARTED, MISSED = "started", "missed"
 class StepCollectives:
     """The claims of one rank until `release`. A pass is a step, or a backward pass. All ranks count them alike."""
 
-    def __init__(self, run_id: int) -> None:
-        self.has_communicated = False  # in any pass so far
+    def __init__(self, run_id: int, may_skip_steps: bool = True) -> None:
         self.has_left_others = False  # whether this rank ends the run while others wait elsewhere
         self._run_id = run_id
         self._phase = self._pass = self._count = 0
         self._final_counts = {0}  # the numbers of operations of the earlier passes
         self._own_keys: list[str] = []
         self._is_failed = False  # in this phase
-        self.release = wrap_group_methods(type(dist.group.WORLD))
+        self._is_training = True
+        self._has_communicated = {True: False, False: False}  # by `_is_training`
+        self._failed_exchanges = count_failed_exchanges()  # before this pass
+        self.release = wrap_group_methods(type(dist.group.WORLD)) if may_skip_steps else do_nothing
 
-    def begin_phase(self) -> None:
+    @property
+    def has_communicated(self) -> bool:
+        """Whether any pass of the present kind, training or evaluation, has communicated so far."""
+        return self._has_communicated[self._is_training]
+
+    def has_failed_exchange(self) -> bool:
+        """Return whether an error has left an exchange with the other ranks in this pass."""
+        return count_failed_exchanges() > self._failed_exchanges
+
+    def begin_phase(self, *, is_training: bool) -> None:
         """Begin a training step or an evaluation. All ranks have left the phase before it."""
         while self._own_keys:
             get_default_store().delete_key(self._own_keys.pop())
+        self._is_training = is_training
         self._phase += 1
         self._pass = 0
         self._is_failed = False
 
     def begin_pass(self) -> None:
         self._final_counts.add(self._count)
+        self._failed_exchanges = count_failed_exchanges()
         self._pass += 1
         self._count = 0
 
@@ -79,7 +97,7 @@ class StepCollectives:
         return self._claim(number, position, MISSED, cause)[0] == MISSED
 
     def _claim_start(self) -> None:
-        self.has_communicated = True
+        self._has_communicated[self._is_training] = True
         if not self.is_next_claimed():
             self._count += 1
             return

@@ -6,6 +6,7 @@ rank makes the same decisions by itself.
 
 from __future__ import annotations
 
+import sys
 from abc import ABC
 from collections.abc import Iterable
 from functools import partial, wraps
@@ -23,13 +24,12 @@ from byzflow_lightning import internals
 from byzflow_lightning.ddp import checks
 from byzflow_lightning.ddp.failed_backward import BackwardTracker
 from byzflow_lightning.ddp.failed_steps import FailureHandler
+from byzflow_lightning.ddp.fetching import NO_LENGTH, Fetching
 from byzflow_lightning.ddp.hooks import Method, replace_method, unwrap_methods, wrap_method
-from byzflow_lightning.ddp.loader_workers import WorkerShield
-from byzflow_lightning.ddp.loaders import wrap_loader
+from byzflow_lightning.ddp.loaders import find_length
 from byzflow_lightning.ddp.metrics import MetricRule
 from byzflow_lightning.ddp.module_hooks import ModuleHooks
 from byzflow_lightning.ddp.reports import AuditLogger
-from byzflow_lightning.ddp.requeue import find_requeue_signal
 from byzflow_lightning.ddp.run_agreement import RunAgreement
 from byzflow_lightning.ddp.subclasses import convert_launcher, register_strategy_class
 from byzflow_lightning.packages import INSTALLED_PACKAGES
@@ -37,7 +37,7 @@ from byzflow_lightning.reducer.buffers import BufferRule
 from byzflow_lightning.reducer.checks import check_choice, check_optimizers, check_positive_int
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.faults.fault_log import begin_training, record_ending
-from byzflow_lightning.reducer.faults.lasting_error import is_lasting_error
+from byzflow_lightning.reducer.faults.lasting_error import is_group_error, is_lasting_error
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.loss_scale import copy_scale, note_scaler
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
@@ -112,7 +112,7 @@ class RobustRanks(Base):
     _metric_rule: MetricRule = None
     _run: RunAgreement | None = None  # from `setup` to `teardown`; never in a process that only spawns the ranks
     _backward_tracker: BackwardTracker | None = None
-    _workers: WorkerShield | None = None
+    _fetching: Fetching | None = None
     _failures: FailureHandler  # beside `_run`
 
     def __init__(
@@ -169,14 +169,15 @@ class RobustRanks(Base):
         self._has_stepped = False  # whether any step of an optimizer went through this strategy
         self._audit_logger = AuditLogger(self.reducer, model)
         self._hooks = ModuleHooks(model, self.reducer, self._audit_logger)
+        self._release_fetching()
+        trainer = internals.get_trainer(model)
+        if trainer is not None and trainer.state.status == "running" and trainer.state.fn != "predict":
+            self._fetching = Fetching(trainer)
 
     def setup(self, trainer: Any) -> None:
         """Reject unsupported settings, and replace DDP's reduction."""
         if is_fit := trainer.state.fn == "fit":
             checks.check_strategy(self)
-        self._release_workers()
-        if trainer.state.fn != "predict":  # first: `estimated_stepping_batches` starts workers within the setup
-            self._workers = WorkerShield(find_requeue_signal(trainer))
         super().setup(trainer)
         assert self.model is not None
         if is_fit:
@@ -200,11 +201,13 @@ class RobustRanks(Base):
         self._run = RunAgreement(trainer, self.f, world, self.root_device, self._metric_rule)
         self._failures = FailureHandler(self, self._run, self._backward_tracker, is_sharded(self.model))
         self._hooks.failures = self._failures
+        if self._fetching is not None:
+            self._fetching.failures = self._failures
 
-    def _release_workers(self) -> None:
-        if self._workers is not None:
-            self._workers.release()
-            self._workers = None
+    def _release_fetching(self) -> None:
+        if self._fetching is not None:
+            self._fetching.release()
+            self._fetching = None
 
     def configure_ddp(self) -> None:
         """Let gradients be views of DDP's buckets by default. This saves the memory that received gradients take."""
@@ -213,15 +216,12 @@ class RobustRanks(Base):
             super().configure_ddp()
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        """Return a loader that continues where a batch cannot be read.
-
-        In training, all ranks make as many steps, and a missing batch gives no gradient. In validation, test and
-        prediction each sample counts once.
-        """
+        """Return the loader as it is. With FSDP, raise SpecError unless all ranks predict as many batches."""
         dataloader = super().process_dataloader(dataloader)
-        if self._run is None:  # a program that loads its data before the Trainer runs
-            return dataloader
-        return wrap_loader(dataloader, self._run, self._failures.is_sharded)
+        if self._run is not None and self._run.trainer.predicting and self._failures.is_sharded:
+            length = find_length(dataloader)
+            checks.check_prediction_lengths(self._run.gather_counts(NO_LENGTH if length is None else length))
+        return dataloader
 
     # Steps
 
@@ -309,7 +309,7 @@ class RobustRanks(Base):
 
     def _begin_evaluation(self) -> None:
         if self._run is not None:
-            self._failures.collectives.begin_phase()
+            self._failures.collectives.begin_phase(is_training=False)
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a validation step. If it fails, this rank has no metrics of the batch."""
@@ -346,6 +346,9 @@ class RobustRanks(Base):
     def _has_left_others(self) -> bool:
         if self._run is None:
             return False
+        error = sys.exception()
+        if self._run.trainer.interrupted and error is not None and is_group_error(error):  # another rank has left
+            return True
         return self._failures.collectives.has_left_others or self._run.requeue.saves_alone
 
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
@@ -369,7 +372,7 @@ class RobustRanks(Base):
         """Log the verdict of a training, and restore the module's own hooks."""
         if self._run is not None:
             self._run.termination.raise_if_unanswered()  # the Trainer then calls this method again
-        self._release_workers()
+        self._release_fetching()
         if self._backward_tracker is not None:
             self._backward_tracker.release()
         if self._run is not None:

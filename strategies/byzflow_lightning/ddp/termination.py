@@ -13,11 +13,12 @@ from typing import Any
 
 from byzflow.common.torch_internals import set_signal_at_death_of_parent
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import Method, unwrap_method, unwrap_methods, wrap_method
+from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
 from byzflow_lightning.reducer.agreement import Numbers
 
 log = getLogger("byzflow_lightning")
 KEY = "sigterm"
+INCOMPLETE_KEY = "incomplete evaluation"
 MAX_EVALUATION_WAIT_S = 3.0  # ranks agree only at the end of an evaluation, which can take long
 EXIT_CODE = 128 + signal.SIGTERM  # as a shell reports that signal
 
@@ -28,6 +29,7 @@ class Termination:
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._connector = trainer, internals.get_signal_connector(trainer)
         self._signal_time: float | None = None
+        self.has_incomplete_evaluation = False  # because the signal has ended the workers of this rank's loader
         self._is_spawned = internals.is_spawned_rank(trainer)
         if trainer.state.fn != "predict":  # there, ranks agree on nothing
             wrap_method(self._connector, internals.SIGTERM_HANDLER, self._note_signal)
@@ -35,7 +37,7 @@ class Termination:
                 wrap_method(trainer, internals.STAGE_METHOD, self._run_spawned_stage)
 
     def release(self) -> None:
-        unwrap_methods(self._connector)
+        unwrap_method(self._connector, internals.SIGTERM_HANDLER)
         unwrap_method(self._trainer, internals.STAGE_METHOD)
 
     def _run_spawned_stage(self, run_stage: Method) -> Any:
@@ -57,15 +59,24 @@ class Termination:
                 launcher.kill(number)
 
     def make_claim(self) -> Numbers:
-        return {} if self._signal_time is None else {KEY: 1.0}
+        if self._signal_time is None:
+            return {}
+        if self.has_incomplete_evaluation:
+            return {KEY: 1.0, INCOMPLETE_KEY: 1.0}
+        return {KEY: 1.0}
 
     def stop_if_claimed(self, rank_numbers: list[Numbers]) -> None:
-        """Let the Trainer raise its SIGTERMException after this step, if any rank has got the signal."""
+        """Let the Trainer raise its SIGTERMException after this step, if any rank has got the signal.
+
+        After an incomplete evaluation it is raised at once, so that no checkpoint is chosen by those metrics.
+        """
         ranks = [rank for rank, numbers in enumerate(rank_numbers) if KEY in numbers]
         if ranks and not self._connector.received_sigterm:
             self._connector.received_sigterm = True
             if self._trainer.is_global_zero:
                 log.warning("step %d: rank %d has got SIGTERM, so all ranks stop", self._trainer.global_step, ranks[0])
+        if any(INCOMPLETE_KEY in rank_numbers[rank] for rank in ranks):
+            self.raise_if_unanswered()
 
     def set_exit_code(self, exception: BaseException) -> None:
         """Let a machine's first rank fail if only a claim has stopped it. Lightning's code 0 would mean success.

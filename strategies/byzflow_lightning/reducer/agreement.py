@@ -57,6 +57,10 @@ class Agreement:
         """Return one number of each rank, NaN for a malformed message. Every rank must call this."""
         return [numbers.get("", math.nan) for numbers in self.exchange({"": float(number)})]
 
+    def gather_counts(self, number: int) -> list[int]:
+        """Return a count of each rank, 0 for a rank that sends no count. Every rank must call this."""
+        return [int(value) if math.isfinite(value) else 0 for value in self.gather(number)]
+
 
 def combine_robustly(
     values: Sequence[float], n: int, f: int, reduction: str = "mean", last: float | None = None

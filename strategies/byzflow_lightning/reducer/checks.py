@@ -119,6 +119,8 @@ def run_trial(
         aggregator.check(n)
     except NotEnoughSenders as error:
         reason = f"{error.why}: each rank is one; start more processes, or lower f"
+        if n == 1:
+            reason += "; RobustDDP(allow_single_device=True) trains without protection"
         if n == 2:
             reason += '; on two ranks, RobustDDP("mean") without f still survives NaN'
         raise NotEnoughSenders(error.operator, error.needed, error.given, reason) from None

@@ -9,9 +9,14 @@ from typing import Any, TypeVar, cast
 
 import torch
 
+from byzflow.common.torch_internals import call_before_functional_collectives
+
 Function = TypeVar("Function", bound=Callable[..., Any])
 METHOD_PREFIXES = ("all", "barrier", "broadcast", "gather", "recv", "reduce", "scatter", "send")
+FUNCTIONAL_PREFIXES = (*METHOD_PREFIXES, "batch_p2p", "irecv", "isend")
 _listeners: list[Callable[[], None] | None] = [None]  # the last one counts; a GPU's backward pass has its own thread
+_failed_exchanges = 0
+_kernels: list[Any] = []  # at most one library: torch allows one kernel for each operator
 
 
 @contextmanager
@@ -29,28 +34,45 @@ def note_collective() -> None:
         listener()
 
 
+def count_failed_exchanges() -> int:
+    """Return how often an error has left an exchange. Then nobody knows which messages the other ranks expect."""
+    return _failed_exchanges
+
+
+def _run_exchange(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    global _failed_exchanges
+    try:
+        return function(*args, **kwargs)
+    except Exception:
+        _failed_exchanges += 1  # no mark on the error: DDP may raise another one in its place
+        raise
+
+
 def hide_collectives(function: Function) -> Function:
     """Mark a function whose collective operations every rank reaches, also after a failed step."""
 
     @wraps(function)
     def run_hidden(*args: Any, **kwargs: Any) -> Any:
         if _listeners[-1] is None:
-            return function(*args, **kwargs)
+            return _run_exchange(function, *args, **kwargs)
         with listen_to_collectives(None):
-            return function(*args, **kwargs)
+            return _run_exchange(function, *args, **kwargs)
 
     return cast(Function, run_hidden)
 
 
 def wrap_group_methods(group_class: type) -> Callable[[], None]:
-    """Let the collective operations of a class of process groups call the listener. Return a function to undo that."""
+    """Let a class of process groups and the functional collectives call the listener. Return a function to undo it."""
     originals = {
         name: method for name, method in vars(group_class).items() if name.removeprefix("_").startswith(METHOD_PREFIXES)
     }
     for name in originals:
         setattr(group_class, name, _wrap_group_method(getattr(group_class, name)))
+    if not _kernels:
+        _kernels.append(call_before_functional_collectives(FUNCTIONAL_PREFIXES, note_collective))
 
     def restore_methods() -> None:
+        _kernels.clear()
         for name, method in originals.items():
             setattr(group_class, name, method)
 
@@ -60,7 +82,7 @@ def wrap_group_methods(group_class: type) -> Callable[[], None]:
 def _wrap_group_method(method: Callable[..., Any]) -> Any:
     def note_and_run(*args: Any, **kwargs: Any) -> Any:
         note_collective()
-        return method(*args, **kwargs)
+        return _run_exchange(method, *args, **kwargs)
 
     disable: Any = torch.compiler.disable
     return disable(note_and_run)

@@ -1,0 +1,228 @@
+"""Trainings on three ranks that cannot go on: `python -m tests.lightning.endings CASE ...` writes `endings.json`.
+
+No launcher ends the ranks, so each must end by itself. A case is a name of CASES, and optionally ":" and a seed.
+"""
+
+import ctypes
+import json
+import multiprocessing
+import os
+import random
+import select
+import signal
+import sys
+import threading
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import lightning.pytorch as pl
+import torch
+import torch.distributed as dist
+import torch.distributed._functional_collectives as functional
+from torch.utils.data import DataLoader, Dataset
+
+from byzflow_lightning import RobustDDP
+from tests.lightning.conftest import run_python
+from tests.lightning.mishaps import ERROR_TEXT, signal_all_processes
+from tests.lightning.ranks import prepare_forks
+from tests.lightning.run import fit, rank
+
+RANKS, STEP = 3, 3
+DEADLINE_S = 120
+MAX_DELAY_S = 0.5
+WORKERS = {"num_workers": 2, "multiprocessing_context": "fork"}
+
+
+class Samples(Dataset):
+    """A batch exceeds the buffer of a pipe, so a worker usually dies amid a message."""
+
+    def __init__(self, count=10_000, stuck_index=None):
+        self.count, self.stuck_index = count, stuck_index
+
+    def __len__(self):
+        return self.count
+
+    def __getitem__(self, index):
+        if index == self.stuck_index:
+            lock = ctypes.create_string_buffer(64)
+            for _ in range(2):
+                ctypes.CDLL(None).pthread_mutex_lock(lock)
+        return torch.ones(1), bytes(100_000)
+
+
+class Resumable(DataLoader):
+    """Starts its workers without `DataLoader.__iter__`, as torchdata's does. SIGTERM can come while it waits."""
+
+    signal_index = None
+    done = 0
+
+    def __iter__(self):
+        for index, batch in enumerate(self._get_iterator()):
+            if index == self.signal_index:
+                signal_all_processes(signal.SIGTERM)
+                time.sleep(DEADLINE_S)  # until the death of a worker is raised
+            self.done = index + 1
+            yield batch
+
+    def state_dict(self):
+        return {"done": self.done}
+
+    def load_state_dict(self, state):
+        self.done = state["done"]
+
+
+class Module(pl.LightningModule):
+    def __init__(self, loader, event, step, val_loader):
+        super().__init__()
+        self.layer = torch.nn.Linear(1, 1)
+        self.loader, self.event, self.step, self.val_loader = loader, event, step, val_loader
+
+    def train_dataloader(self):
+        return self.loader
+
+    def val_dataloader(self):
+        return self.val_loader
+
+    def training_step(self, batch, index):
+        if self.global_step == self.step:
+            self.event()
+        return self.layer(batch[0]).square().mean()
+
+    def validation_step(self, batch, index):
+        self.all_gather(batch[0])
+
+    def on_validation_epoch_end(self):
+        Path("validated").touch()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01)
+
+
+def train(loader, event=None, step=STEP, val_loader=None, **options):
+    options |= {"use_distributed_sampler": False, "num_sanity_val_steps": 0, "enable_checkpointing": True}
+    options["limit_val_batches"] = float(val_loader is not None)
+    module = Module(loader, event, step if event else None, val_loader)
+    fit(module, {}, options, RobustDDP("auto", f=1), pl.callbacks.OnExceptionCheckpoint("."))
+
+
+def kill_worker():
+    os.kill(multiprocessing.active_children()[0].pid, signal.SIGKILL)
+
+
+def kill_at_random_moment():
+    timer = threading.Timer(random.uniform(0, MAX_DELAY_S), kill_worker)
+    is_chosen = random.randrange(RANKS) == rank()
+    train(DataLoader(Samples(), **WORKERS), timer.start if is_chosen else None)
+
+
+def fail_in_exchange():
+    patch = mock.patch.object(dist, "all_to_all_single", side_effect=[ValueError(ERROR_TEXT)])
+    train(DataLoader(Samples(8)), patch.start if rank() == 1 else None)
+
+
+def miss_functional_collective(is_compiled):
+    def reduce(x):
+        return functional.all_reduce(x, "sum", dist.group.WORLD) + 1
+
+    def communicate():
+        function = torch.compile(reduce, backend="aot_eager", fullgraph=True) if is_compiled else reduce
+        assert function(torch.ones(1)).item() == RANKS + 1
+        if rank() == 1:
+            raise ValueError(ERROR_TEXT)
+        function(torch.ones(1))
+
+    train(DataLoader(Samples(8)), communicate, step=0)
+
+
+def outlive_stuck_worker():
+    is_stuck = rank() == 1
+    train(DataLoader(Samples(3, 2), timeout=2, **WORKERS) if is_stuck else DataLoader(Samples(3)))
+
+
+def stop_in_step(starts_early):
+    loader = Resumable(Samples(), **WORKERS)
+    if starts_early:
+        loader = DataLoader(Samples(), persistent_workers=True, **WORKERS)
+        next(iter(loader))
+    train(loader, partial(signal_all_processes, signal.SIGTERM))
+
+
+def stop_in_fetch(ranks, validates=False):
+    loader = Resumable(Samples(8), **WORKERS)
+    if rank() in ranks:
+        loader.signal_index = STEP
+    if validates:
+        train(DataLoader(Samples(2)), val_loader=loader)
+    else:
+        train(loader)
+
+
+CASES = {
+    "killed worker": kill_at_random_moment,
+    "stuck worker": outlive_stuck_worker,
+    "error in the exchange": fail_in_exchange,
+    "functional collective": partial(miss_functional_collective, is_compiled=False),
+    "compiled collective": partial(miss_functional_collective, is_compiled=True),
+    "SIGTERM with a subclass": partial(stop_in_step, starts_early=False),
+    "SIGTERM with earlier workers": partial(stop_in_step, starts_early=True),
+    "SIGTERM while all fetch": partial(stop_in_fetch, range(RANKS)),
+    "SIGTERM while one fetches": partial(stop_in_fetch, [1]),
+    "SIGTERM in validation": partial(stop_in_fetch, [0, 1], validates=True),
+}
+
+
+def run_rank(number, case, folder):
+    os.setsid()
+    os.chdir(folder)
+    os.dup2(os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND), 2)
+    os.environ["LOCAL_RANK"] = str(number)
+    dist.init_process_group("gloo", (folder / "store").as_uri(), rank=number, world_size=RANKS)
+    random.seed(case)
+    with mock.patch("byzflow_lightning.ddp.termination.MAX_EVALUATION_WAIT_S", DEADLINE_S):
+        CASES[case.partition(":")[0]]()
+
+
+def run_case(case, folder):
+    folder.mkdir()
+    reader, writer = os.pipe()  # ranks and workers inherit it, so it ends with the last of them
+    context = multiprocessing.get_context("fork")
+    ranks = [context.Process(target=run_rank, args=(number, case, folder)) for number in range(RANKS)]
+    for process in ranks:
+        process.start()
+    os.close(writer)
+    have_ended = bool(select.select([reader], [], [], DEADLINE_S)[0])
+    os.close(reader)
+    for process in ranks:
+        if not have_ended:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+        process.join()
+    report = {"all processes ended": have_ended, "codes": [process.exitcode for process in ranks]}
+    report |= {"log": (folder / "log").read_text(), "validated": (folder / "validated").exists()}
+    if (file := folder / "on_exception.ckpt").exists():
+        checkpoint = torch.load(file, weights_only=False)
+        report |= {"step": checkpoint["global_step"], "has state": "byzflow" in checkpoint}
+        report["loader states"] = checkpoint["loops"]["fit_loop"]["state_dict"].get("combined_loader", [])
+    return report
+
+
+def run_cases(folder, cases):
+    run_python(folder, "-m", "tests.lightning.endings", *cases)
+    return json.loads((folder / "endings.json").read_text())
+
+
+def check_failure(report, message):
+    assert report["all processes ended"], report["log"]
+    assert report["codes"] == [1] * RANKS, report["log"]
+    assert f"it ends the run with {message}" in report["log"] or f"communicates, with {message}" in report["log"]
+    assert "step" in report, report["log"]
+
+
+if __name__ == "__main__":
+    RobustDDP("auto", f=1)  # loads the plugins once
+    prepare_forks()
+    reports = {case: run_case(case, Path(f"case{index}").absolute()) for index, case in enumerate(sys.argv[1:])}
+    Path("endings.json").write_text(json.dumps(reports))
