@@ -105,7 +105,10 @@ class FailureHandler:
 
     def _raise_unless_skippable(self, error: Exception) -> None:
         """End the run after an error of the group, within an exchange, or from torch's signal handler at any line."""
-        if is_group_error(error) or is_worker_death(error) or self.collectives.has_failed_exchange():
+        if is_group_error(error) or is_worker_death(error):
+            self.end_run_alone(error)
+        if self.collectives.has_failed_exchange():
+            self._raise_if_error_lasts(error)  # a GPU raises late, often in the exchange
             self.end_run_alone(error)
 
     def end_run_alone(self, error: BaseException) -> NoReturn:
@@ -194,6 +197,7 @@ class FailureHandler:
         """End the run if the device can no longer compute: then this rank cannot join the others in any step."""
         device = self._strategy.root_device
         if is_lasting_error(error, device):
+            self.collectives.has_left_others = True
             self._strategy.reducer.fault_log.report_fatal_error(error)
             fault = f"rank {self._strategy.global_rank} cannot skip this step, because {device} has a lasting error"
             raise ByzflowError(f"{fault}: {format_error(error)}. Next: {RESTART}") from error
